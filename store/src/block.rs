@@ -12,7 +12,7 @@ use zstd::zstd_safe::{CCtx, CParameter, DCtx, MAGIC_DICTIONARY};
 
 use crate::entries::block_context;
 use crate::limits::{self, BLOCK_CHUNKS_MAX};
-use crate::pages::{PageMap, Previous, SharedPage};
+use crate::pages::{PageMap, SharedPage};
 use crate::service_key::ServiceKey;
 
 /// Most plain bytes of a block of chunks.
@@ -100,18 +100,19 @@ impl Encoder {
         })
     }
 
-    /// Adds a chunk to the block, with what it refers to and what was there before.
+    /// Adds a chunk to the block, with what it refers to, and what tells where pages are stored already
+    /// ([`PageMap::compare`]).
     pub(crate) fn add(
         &mut self,
         id: ChunkId,
         plain: &[u8],
         reference: Option<(ChunkId, &[u8])>,
-        previous: Option<&Previous<'_>>,
+        stored: impl FnMut(usize, &[u8]) -> Option<SharedPage>,
     ) {
         debug_assert!(self.chunks.len() < BLOCK_CHUNKS_MAX && plain.len() <= CHUNK_BYTES);
         let old = reference.map(|(_, old)| old);
         let mut shared = Vec::new();
-        let pages = PageMap::compare(plain, old, previous, &mut shared);
+        let pages = PageMap::compare(plain, old, stored, &mut shared);
         pages.append_data(plain, &mut self.data);
         if let Some(old) = old {
             pages.append_prefix(plain.len(), old, &mut self.prefix);
@@ -312,7 +313,7 @@ mod tests {
         let (mut encoder, mut decoder) = (encoder(), Decoder::new().unwrap());
         for (plain, reference, expected) in cases {
             encoder.clear();
-            encoder.add(id(1), plain, reference.map(|old| (id(2), old)), None);
+            encoder.add(id(1), plain, reference.map(|old| (id(2), old)), |_, _| None);
             let prefix = encoder.prefix.clone();
             let block = encoder.finish().unwrap().unwrap();
             assert_eq!(block.encoding, expected);
@@ -337,7 +338,7 @@ mod tests {
         let mut new = old.clone();
         new[100..200].copy_from_slice(&noise(2, 100));
         let mut encoder = encoder();
-        encoder.add(id(1), &new, Some((id(2), &old)), None);
+        encoder.add(id(1), &new, Some((id(2), &old)), |_, _| None);
         let prefix = encoder.prefix.clone();
         assert!(prefix == old[..4_096]);
         let block = encoder.finish().unwrap().unwrap();
@@ -356,7 +357,7 @@ mod tests {
             encoder.clear();
             let mut new = old.clone();
             new[..100].copy_from_slice(&noise(number, 100));
-            encoder.add(id(1), &new, Some((id(2), &old)), None);
+            encoder.add(id(1), &new, Some((id(2), &old)), |_, _| None);
             let prefix = encoder.prefix.clone();
             let stored = opened(&encoder.finish().unwrap().unwrap());
             let mut data = Vec::with_capacity(4_096);
@@ -374,7 +375,7 @@ mod tests {
             let mut new = old.clone();
             new[9_000..9_100].copy_from_slice(&noise(number + 2, 100));
             assert_eq!(encoder.chunk_count(), usize::from(number));
-            encoder.add(id(number), &new, Some((id(100), &old)), None);
+            encoder.add(id(number), &new, Some((id(100), &old)), |_, _| None);
         }
         let block = encoder.finish().unwrap().unwrap();
         let new_bytes = 100 * BLOCK_CHUNKS_MAX;

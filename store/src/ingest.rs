@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sustain_proto::limits::{CHUNK_BYTES, INDEX_BYTES_MAX};
 use sustain_proto::{ChunkId, Region, RegionIndex, chunk_bytes_at, is_zero};
@@ -18,7 +18,8 @@ use crate::catalogue::{Catalogue, Place};
 use crate::chunk_reader::{ChunkReader, Chunks};
 use crate::located::LocatedRegion;
 use crate::pack_writer::PackSink;
-use crate::pages::{PAGES_MAX, Page, Previous, SharedPage};
+use crate::page_marks::{PageMark, PageMarks};
+use crate::pages::{PAGES_MAX, Page, SharedPage, page_at};
 use crate::parallel::{Pace, for_each_batch_then};
 use crate::service_key::ServiceKey;
 use crate::store::Shared;
@@ -37,7 +38,6 @@ pub(crate) struct Known<'a> {
     pub(crate) base: Option<&'a LocatedRegion>,
     /// What the parent has of it, whose pages need not be stored again.
     pub(crate) parent: Option<&'a LocatedRegion>,
-    pub(crate) pace: Pace,
 }
 
 /// What a region holds.
@@ -112,7 +112,7 @@ pub(crate) fn ingest(
     };
     // What did not fill a block.
     let end = |worker: &mut Worker| Ok(store_block(&output, &mut worker.encoder)?);
-    *workers = for_each_batch_then(known.pace, spans.total, limits::BATCH_POSITIONS, make, work, end)?;
+    *workers = for_each_batch_then(Pace::Full, spans.total, limits::BATCH_POSITIONS, make, work, end)?;
     workers.append(&mut lock(&idle));
     let mut found: Vec<(u64, ChunkId)> =
         workers.iter_mut().flat_map(|worker| worker.found.drain(..)).collect();
@@ -147,11 +147,44 @@ fn add_chunk(
     let chunks = Chunks { cache: known.cache, ..Chunks::new(known.shared, known.catalogue) };
     let reference = base.and_then(|place| made_use_of(known, place, reader.referred(chunks, place)));
     let reference = reference.as_ref().map(|(chunk, part)| (chunk.id, part.get()));
-    let previous = parent.and_then(|place| made_use_of(known, place, reader.as_stored(chunks, place)));
-    let previous = previous.map(|(chunk, plain)| Previous { plain, stored: stored_pages(&chunk) });
-    encoder.add(id, plain, reference, previous.as_ref());
+    let before = parent.and_then(|place| Before::of(known, chunks, reader, place));
+    let mut marks = PageMarks::default();
+    encoder.add(id, plain, reference, |number, page| {
+        // Nobody asks for the pages of a base's chunks: what changes is compared with the base itself.
+        known.base?;
+        let mark = PageMark::of(known.key, page);
+        marks[number] = Some(mark);
+        before.as_ref().and_then(|before| before.has(number, mark))
+    });
+    if known.base.is_some() {
+        known.shared.marks.put(id, marks);
+    }
     let most = if known.base.is_some() { limits::BLOCK_CHUNKS_MAX } else { limits::BASE_BLOCK_CHUNKS };
     if encoder.chunk_count() == most { store_block(output, encoder) } else { Ok(()) }
+}
+
+/// What a position held before.
+struct Before {
+    marks: Arc<PageMarks>,
+    stored: [Option<SharedPage>; PAGES_MAX],
+}
+
+impl Before {
+    fn of(known: &Known<'_>, chunks: Chunks<'_>, reader: &mut ChunkReader, place: Place) -> Option<Self> {
+        let chunk = known.catalogue.entry(place);
+        if let Some(marks) = known.shared.marks.get(&chunk.id) {
+            return Some(Self { marks, stored: stored_pages(&chunk) });
+        }
+        let (chunk, plain) = made_use_of(known, place, reader.as_stored(chunks, place))?;
+        let stored = stored_pages(&chunk);
+        let mark = |number: usize| stored[number].map(|_| PageMark::of(known.key, page_at(plain, number)));
+        Some(Self { marks: Arc::new(std::array::from_fn(mark)), stored })
+    }
+
+    /// Where a page is stored, if it is what the position had there.
+    fn has(&self, number: usize, page: PageMark) -> Option<SharedPage> {
+        self.stored[number].filter(|_| self.marks[number] == Some(page))
+    }
 }
 
 /// A chunk that is here, with what was read of it. Where it can't be read, the new one is stored as if there were none.

@@ -56,6 +56,7 @@ mod open;
 mod pack_ends;
 mod pack_file;
 mod pack_writer;
+mod page_marks;
 mod pages;
 mod parallel;
 mod partial;

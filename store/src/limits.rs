@@ -69,6 +69,10 @@ pub const PUSH_CACHE_ITEMS: usize = 16;
 /// Blocks that its table is laid out for.
 pub const BLOCK_CACHE_ITEMS: usize = 512;
 
+/// Chunks of deltas of whose pages a store keeps the marks, each some 300 bytes: those of a memory of 4 GiB that
+/// changes throughout. Those beyond are read again when they change.
+pub const MARKED_CHUNKS_MAX: usize = 1 << 16;
+
 /// Services of which a store keeps what the last push has read. A guess: nodes run few at once.
 pub const RECENT_SERVICES_MAX: usize = 4;
 

@@ -19,6 +19,7 @@ use crate::join::join;
 use crate::key::{KeySource, compare_keys, read_keys};
 use crate::keys::Keys;
 use crate::layout::Layout;
+use crate::page_marks::MarkCache;
 use crate::pins::Pins;
 use crate::processes::{Others, Registration, new_process};
 use crate::read_only::Lenient;
@@ -172,6 +173,7 @@ impl Store {
             state: RwLock::new(state),
             directories: DirectoryCache::default(),
             blocks: BlockCache::default(),
+            marks: MarkCache::default(),
             recents: Recents::default(),
             codes: Codes::default(),
             fragments: Mutex::default(),

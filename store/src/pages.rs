@@ -36,13 +36,6 @@ pub(crate) struct SharedPage {
     pub(crate) page: u8,
 }
 
-/// What a position held before: its bytes, and where each page is stored, if it is stored at all.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Previous<'a> {
-    pub(crate) plain: &'a [u8],
-    pub(crate) stored: [Option<SharedPage>; PAGES_MAX],
-}
-
 /// The pages of a chunk, two bits each, the first one lowest: 0 zero, 1 data, 2 same, 3 shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PageMap(u32);
@@ -54,6 +47,12 @@ fn page_count(chunk_bytes: usize) -> usize {
 /// A page's bytes, if the chunk has all of them.
 fn page(chunk: &[u8], start: usize, bytes: usize) -> Option<&[u8]> {
     chunk.get(start..start + bytes)
+}
+
+/// A chunk's page, which is shorter at its end.
+pub(crate) fn page_at(chunk: &[u8], number: usize) -> &[u8] {
+    let start = (number * PAGE_BYTES).min(chunk.len());
+    &chunk[start..chunk.len().min(start + PAGE_BYTES)]
 }
 
 /// Where the pages of a chunk begin, and how many bytes each has.
@@ -79,24 +78,23 @@ impl PageMap {
         self.0
     }
 
-    /// What is to be stored of a chunk, given what it refers to and what was there before, if there is any. Adds the
-    /// pages that are stored already to `shared`.
+    /// What is to be stored of a chunk, given what it refers to, if there is anything. Of each other page but zeros
+    /// `stored` is asked where it is stored already, by its number and bytes; that is added to `shared`.
     pub(crate) fn compare(
         plain: &[u8],
         reference: Option<&[u8]>,
-        previous: Option<&Previous<'_>>,
+        mut stored: impl FnMut(usize, &[u8]) -> Option<SharedPage>,
         shared: &mut Vec<SharedPage>,
     ) -> Self {
         let mut bits = 0;
         for (number, start, bytes) in spans(plain.len()) {
             let new = &plain[start..start + bytes];
             let old = reference.and_then(|reference| page(reference, start, bytes));
-            let stored = || previous.and_then(|previous| previous.has(number, start, new));
             let what = if old == Some(new) {
                 2
             } else if is_zero(new) {
                 0
-            } else if let Some(page) = stored() {
+            } else if let Some(page) = stored(number, new) {
                 shared.push(page);
                 3
             } else {
@@ -198,16 +196,6 @@ impl PageMap {
     }
 }
 
-impl Previous<'_> {
-    /// Where a page with these bytes is stored, if the position had it before.
-    fn has(&self, number: usize, start: usize, new: &[u8]) -> Option<SharedPage> {
-        let old = page(self.plain, start, new.len())?;
-        // The last page of a chunk is stored as long as it is.
-        let whole = new.len() == PAGE_BYTES || self.plain.len() == start + new.len();
-        self.stored[number].filter(|_| old == new && whole)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -224,10 +212,20 @@ mod tests {
         (prop::collection::vec(0_u8..3, 16), 1..=CHUNK_BYTES).prop_map(|(pages, bytes)| chunk(&pages, bytes))
     }
 
-    fn stored_with(chunk: u8, pages: &[usize]) -> [Option<SharedPage>; PAGES_MAX] {
-        let page =
-            |page| SharedPage { chunk: ChunkId::from_bytes([chunk; 32]), page: u8::try_from(page).unwrap() };
-        std::array::from_fn(|number| pages.contains(&number).then(|| page(number)))
+    fn nowhere(_: usize, _: &[u8]) -> Option<SharedPage> {
+        None
+    }
+
+    fn shared(page: usize) -> SharedPage {
+        SharedPage { chunk: ChunkId::from_bytes([9; 32]), page: u8::try_from(page).unwrap() }
+    }
+
+    /// Finds what a chunk had before, of which these pages are stored.
+    fn stored_of<'a>(
+        before: &'a [u8],
+        pages: &'a [usize],
+    ) -> impl FnMut(usize, &[u8]) -> Option<SharedPage> + 'a {
+        |page, new| (pages.contains(&page) && page_at(before, page) == new).then(|| shared(page))
     }
 
     proptest! {
@@ -238,9 +236,8 @@ mod tests {
             before in chunks(),
             stored in prop::collection::vec(0..PAGES_MAX, 0..PAGES_MAX),
         ) {
-            let previous = Previous { plain: &before, stored: stored_with(1, &stored) };
             let mut pages = Vec::new();
-            let map = PageMap::compare(&plain, old.as_deref(), Some(&previous), &mut pages);
+            let map = PageMap::compare(&plain, old.as_deref(), stored_of(&before, &stored), &mut pages);
             prop_assert_eq!(map.check(plain.len(), old.is_some()), Ok(()));
             prop_assert_eq!(map.count(Page::Shared), pages.len());
             let (mut data, mut prefix) = (Vec::new(), Vec::new());
@@ -256,10 +253,7 @@ mod tests {
             }
             let shared: Vec<u8> = pages
                 .iter()
-                .flat_map(|page| {
-                    let start = usize::from(page.page) * PAGE_BYTES;
-                    before[start..before.len().min(start + PAGE_BYTES)].to_vec()
-                })
+                .flat_map(|page| page_at(&before, page.page.into()).to_vec())
                 .collect();
             let mut again = vec![9; plain.len()];
             map.assemble(&data, old.as_deref().unwrap_or_default(), &shared, &mut again).unwrap();
@@ -280,13 +274,16 @@ mod tests {
     #[test]
     fn only_what_differs_is_stored() {
         let (old, new) = (chunk(&[1, 2, 3, 0], CHUNK_BYTES), chunk(&[1, 7, 0, 8], CHUNK_BYTES));
-        let map = PageMap::compare(&new, Some(&old), None, &mut Vec::new());
+        let map = PageMap::compare(&new, Some(&old), nowhere, &mut Vec::new());
         assert_eq!(map.bits(), 0b01_00_01_10);
         let (mut data, mut prefix) = (Vec::new(), Vec::new());
         map.append_data(&new, &mut data);
         map.append_prefix(new.len(), &old, &mut prefix);
         assert_eq!((data, prefix), ([[7; PAGE_BYTES], [8; PAGE_BYTES]].concat(), vec![2; PAGE_BYTES]));
-        assert_eq!(PageMap::compare(&old, None, None, &mut Vec::new()).data_bytes(old.len()), 3 * PAGE_BYTES);
+        assert_eq!(
+            PageMap::compare(&old, None, nowhere, &mut Vec::new()).data_bytes(old.len()),
+            3 * PAGE_BYTES
+        );
         assert_eq!(PageMap::all_data(CHUNK_BYTES).data_bytes(CHUNK_BYTES), CHUNK_BYTES);
         assert_eq!(PageMap::all_data(5_000).data_bytes(5_000), 5_000);
     }
@@ -296,11 +293,10 @@ mod tests {
     fn what_the_position_had_before_is_not_stored_again() {
         let (base, before) = (chunk(&[1, 2, 3, 4], CHUNK_BYTES), chunk(&[1, 7, 3, 4], CHUNK_BYTES));
         let now = chunk(&[1, 7, 3, 8], CHUNK_BYTES);
-        let previous = Previous { plain: &before, stored: stored_with(9, &[1]) };
-        let mut shared = Vec::new();
-        let map = PageMap::compare(&now, Some(&base), Some(&previous), &mut shared);
+        let mut found = Vec::new();
+        let map = PageMap::compare(&now, Some(&base), stored_of(&before, &[1]), &mut found);
         assert_eq!((map.bits(), map.data_bytes(now.len())), (0b01_10_11_10, PAGE_BYTES));
-        assert_eq!(shared, [stored_with(9, &[1])[1].unwrap()]);
+        assert_eq!(found, [shared(1)]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::ingest::Worker;
 use crate::listing::{append_index, list_packs};
 use crate::located::Located;
 use crate::pack_writer::{FinishedPack, PackSink};
-use crate::parallel::{Pace, workers_max};
+use crate::parallel::workers_max;
 use crate::pins::Pin;
 use crate::processes::Pinned;
 use crate::publish::{Unpublished, add_snapshots, rename_packs, sync_packs, write_manifests};
@@ -75,7 +75,6 @@ pub struct Push {
     pub(crate) regions: Vec<Region>,
     pub(crate) index: SnapshotIndex,
     pub(crate) broken: bool,
-    pub(crate) pace: Pace,
 }
 
 impl fmt::Debug for Push {
@@ -209,7 +208,6 @@ impl Store {
             regions: Vec::new(),
             index: SnapshotIndex::default(),
             broken: false,
-            pace: Pace::Full,
         })
     }
 }
@@ -225,13 +223,6 @@ fn load(shared: &Shared, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Resu
 }
 
 impl Push {
-    /// Takes as much of the machine from now on: all of it, unless told otherwise.
-    #[must_use]
-    pub fn at_pace(mut self, pace: Pace) -> Self {
-        self.pace = pace;
-        self
-    }
-
     /// Makes the snapshot durable and visible.
     ///
     /// # Errors

@@ -112,7 +112,7 @@ impl Push {
         let base = base.map(|region| region.unwrap_or(&none));
         let parent = self.parent.as_ref().and_then(|parent| parent.located.region(&region.name));
         let cache = self.cache.as_ref().unwrap_or(&shared.blocks);
-        let known = Known { shared, catalogue, cache, key, base, parent, pace: self.pace };
+        let known = Known { shared, catalogue, cache, key, base, parent };
         let output = (&mut self.sink, &mut self.new);
         let stored = ingest(&known, region, source, spans, &mut self.workers, output);
         let stored = stored.and_then(|ingested| {

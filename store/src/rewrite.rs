@@ -143,7 +143,7 @@ fn check_and_move(
             effort.progress.advance(plain.len() as u64);
             if job.moves {
                 let id = from.catalogue.id_at(job.place);
-                encoder.add(names.map_or(id, |names| names.name(id, plain)), plain, None, None);
+                encoder.add(names.map_or(id, |names| names.name(id, plain)), plain, None, |_, _| None);
                 if encoder.chunk_count() == limits::BASE_BLOCK_CHUNKS {
                     append(encoder)?;
                 }
@@ -229,7 +229,7 @@ impl Draft {
                 let reference = self.reference(base, &mut references, name, position)?;
                 let place = place_at(old, name, position).ok_or_else(|| absent(old, chunk))?;
                 let plain = reader.chunk(from, place)?;
-                encoder.add(chunk, plain, reference, None);
+                encoder.add(chunk, plain, reference, |_, _| None);
                 if encoder.chunk_count() == limits::BLOCK_CHUNKS_MAX {
                     append(&mut encoder, &mut sink)?;
                 }

@@ -20,6 +20,7 @@ use crate::incoming::Incoming;
 use crate::key::write_note;
 use crate::keys::{Keys, Ring};
 use crate::layout::Layout;
+use crate::page_marks::MarkCache;
 use crate::parallel::all_at_once;
 use crate::pins::Pins;
 use crate::recent::Recents;
@@ -85,6 +86,7 @@ pub(crate) struct Shared {
     pub(crate) state: RwLock<State>,
     pub(crate) directories: DirectoryCache,
     pub(crate) blocks: BlockCache,
+    pub(crate) marks: MarkCache,
     pub(crate) recents: Recents,
     pub(crate) codes: Codes,
     pub(crate) fragments: Mutex<Weak<FragmentsOpen>>,

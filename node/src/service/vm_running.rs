@@ -239,7 +239,7 @@ impl Running {
             return Err(StillFetching { seq: self.seq }.into());
         }
         self.rest = None;
-        let push = self.saving.store.begin_push(PushRequest {
+        let mut push = self.saving.store.begin_push(PushRequest {
             service: self.saving.service.clone(),
             lineage: PushLineage::Explicit {
                 term: self.term,
@@ -249,8 +249,6 @@ impl Running {
             },
             time_ms: clock::wall_ms(),
         })?;
-        // The guest does not wait for it, and would notice.
-        let mut push = push.at_pace(Pace::Behind);
         // What the push finds as its parent is what the VM's changes are counted from: the last snapshot
         // that was committed, or the one that it was restored from.
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };

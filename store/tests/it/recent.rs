@@ -3,6 +3,8 @@
 use std::fs;
 
 use crate::common::*;
+use crate::simulated_disk::Simulated;
+use crate::world;
 
 const PAGE: usize = 4_096;
 
@@ -28,6 +30,28 @@ fn what_is_kept_between_pushes_changes_nothing_of_what_is_stored() {
         assert_eq!(restore(&open, kept.snapshot), content, "push {number}");
         step(&mut content, number);
     }
+}
+
+/// To tell which pages have changed, a push read the chunks that the one before had stored, and all the blocks with
+/// which they share pages: of a snapshot each second that was three quarters of the work.
+#[test]
+fn a_push_reads_nothing_of_the_deltas_before_it() {
+    let disk = Simulated::default();
+    let store = world::open(&disk).unwrap();
+    let mut ram = memory_like(1, 1 << 20);
+    ram.resize(2 << 20, 0);
+    let mut content = regions(&[("ram", ram)]);
+    push(&store, "mail", &content);
+    let mut reads = |page: usize| {
+        let ram = content.get_mut("ram").unwrap();
+        ram[page * PAGE..][..PAGE].copy_from_slice(&noise(page as u64, PAGE));
+        let before = disk.reads();
+        push(&store, "mail", &content);
+        disk.reads() - before
+    };
+    // Page after page of a chunk that the base has, and pages of chunks that nobody has.
+    let (changed, new): (Vec<_>, Vec<_>) = (0..12).map(|n| (reads(n), reads(256 + 16 * n))).unzip();
+    assert_eq!(changed[4..], new[4..], "{changed:?}, {new:?}");
 }
 
 /// A chunk that only a lost pack holds must be stored again, though the push before knew where it is.

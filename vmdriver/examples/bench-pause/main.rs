@@ -24,7 +24,7 @@ use client::{Pinger, ask, wait_for_boot};
 use options::Options;
 use rivals::Rival;
 use sustain_proto::{NodeId, RegionName, ServiceName};
-use sustain_store::{Pace, Push, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
+use sustain_store::{Push, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
 use sustain_vmdriver::{
     PortForward, QemuDriver, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmDriver, VmSpec,
 };
@@ -114,10 +114,10 @@ impl Bench {
     }
 
     /// One snapshot into the store, as a node does it.
-    fn snapshot(&mut self, vm: &mut dyn Vm, spec: &VmSpec, pace: Pace) -> Outcome<SnapshotTimings> {
+    fn snapshot(&mut self, vm: &mut dyn Vm, spec: &VmSpec) -> Outcome<SnapshotTimings> {
         let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([1; 32]), nonce: 1 };
         let request = PushRequest { service: spec.service.clone(), lineage, time_ms: 0 };
-        let mut push = self.store.begin_push(request)?.at_pace(pace);
+        let mut push = self.store.begin_push(request)?;
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
         let timings = vm.snapshot(scope, &mut Sink(&mut push))?;
         push.commit()?;
@@ -129,7 +129,7 @@ impl Bench {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
         set_load(address, pages)?;
         // The first of its kind is the first after a rest: not what is measured.
-        self.snapshot(vm, spec, Pace::Behind)?;
+        self.snapshot(vm, spec)?;
         let mut figures = Figures::default();
         let interval = Duration::from_millis(self.options.interval_ms);
         for _ in 0..self.options.snapshots {
@@ -138,7 +138,7 @@ impl Bench {
             std::thread::sleep(interval / 10);
             figures.quiet_gaps_ms.push(quiet.stop()?);
             let pinger = Pinger::start(address)?;
-            let timings = self.snapshot(vm, spec, Pace::Behind)?;
+            let timings = self.snapshot(vm, spec)?;
             figures.gaps_ms.push(pinger.stop()?);
             figures.timings.push(timings);
             std::thread::sleep(interval.saturating_sub(started.elapsed()));

@@ -6,7 +6,6 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use sustain_store::Pace;
 use sustain_vmdriver::{Vm, VmSpec};
 
 use crate::client::spins;
@@ -20,10 +19,10 @@ pub(crate) enum Way {
     /// Snapshots that nobody stores: looks, copies, pauses.
     NotStored,
     /// Snapshots as a node takes them.
-    Stored(Pace),
+    Stored,
 }
 
-const WAYS: [Way; 4] = [Way::Without, Way::NotStored, Way::Stored(Pace::Behind), Way::Stored(Pace::Full)];
+const WAYS: [Way; 3] = [Way::Without, Way::NotStored, Way::Stored];
 
 /// The way that the result is of.
 const AS_A_NODE: usize = 2;
@@ -69,7 +68,7 @@ impl Bench {
             match way {
                 Way::Without => {}
                 Way::NotStored => self.snapshot_for_nobody(vm)?,
-                Way::Stored(pace) => self.snapshot(vm, spec, pace).map(drop)?,
+                Way::Stored => self.snapshot(vm, spec).map(drop)?,
             }
             std::thread::sleep(interval.saturating_sub(started.elapsed()));
         }
@@ -93,7 +92,7 @@ impl Bench {
         for _ in 0..self.options.slowdown_turns {
             let windows = WAYS.map(|way| {
                 // What was written meanwhile belongs to nobody's window.
-                self.snapshot(vm, spec, Pace::Full)?;
+                self.snapshot(vm, spec)?;
                 self.window(vm, spec, way)
             });
             turns.push(windows.into_iter().collect::<Outcome<Vec<_>>>()?);
