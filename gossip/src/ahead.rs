@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sustain_proto::SnapshotId;
 use sustain_store::{ForeignDirectory, Later, Partial, SnapshotReader, error_chain};
 
+use crate::canvass::{Ring, Search};
 use crate::gather::{self, Packs};
 use crate::limits;
 use crate::member::Member;
@@ -25,7 +26,7 @@ pub(crate) async fn open(
     if lacking.values().map(|pack| pack.bytes).sum::<u64>() < limits::OPENED_AHEAD_BYTES_MIN {
         return;
     }
-    let Ok((holders, _)) = ask_all(member, id, lacking).await else { return };
+    let Ok((holders, _)) = ask_all(&mut Search::new(Ring::All), member, id, lacking).await else { return };
     if holders.len() < lacking.len() {
         return;
     }

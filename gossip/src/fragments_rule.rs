@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sustain_proto::NodeId;
 
 use crate::code::Code;
-use crate::holdings::{Holdings, Move, View};
+use crate::holdings::{Fragment, Holdings, Move, View};
 use crate::overlay::Overlay;
 use crate::study::Rule;
 
@@ -23,6 +23,11 @@ pub(crate) struct Fragments {
 impl Fragments {
     pub(crate) fn new(code: Code, tolerance: usize) -> Self {
         Self { code, tolerance, holdings: Holdings::default(), nodes: BTreeSet::new() }
+    }
+
+    /// The fragment that a node holds.
+    pub(crate) fn of(&self, node: &NodeId) -> Option<Fragment> {
+        self.holdings.of(node)
     }
 
     fn view<'a>(&'a self, overlay: &'a Overlay) -> View<'a> {

@@ -1,6 +1,6 @@
 //! Gathers a snapshot: asks who has what, fetches the packs from several peers at once, imports (P11, P21).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use serde::Serialize;
 use sustain_proto::wire::{Request, Response, SnapshotSummary};
 use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId};
 use sustain_store::{Progress, Store};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::ahead::{self, Opened};
+use crate::canvass::{Canvass, Ring, Search};
 use crate::conduct::What;
 use crate::error::{GatherError, RequestError};
 use crate::gathering::Gathering;
@@ -19,7 +19,6 @@ use crate::keeping::LineView;
 use crate::limits;
 use crate::member::Member;
 use crate::rebuilding;
-use sustain_store::error_chain;
 
 /// What watches a gathering.
 pub type SharedProgress = Arc<dyn Progress + Send + Sync>;
@@ -106,7 +105,8 @@ pub(crate) async fn not_here(
     left.await.map_err(|_| GatherError::Cancelled { id })
 }
 
-/// Fetches packs: whole, from all peers that have them; what none has is made of fragments.
+/// Fetches packs: whole, from all peers that have them; what none has is made of fragments. Far and lost peers are
+/// waited for only if the near ones don't have enough (P11).
 pub(crate) async fn fetch_packs(
     member: &Arc<Member>,
     id: SnapshotId,
@@ -118,19 +118,54 @@ pub(crate) async fn fetch_packs(
         return Ok(());
     }
     let _gathers = member.keeping.gathered.begin(wanted.keys().copied());
-    let whole = Gathering::new(member.clone(), id, wanted.clone(), progress.clone()).run(report).await;
+    let mut search = Search::new(Ring::Near);
+    let near = match fetch_in(&mut search, member, id, wanted.clone(), progress.clone(), report).await {
+        Err(error) if search.is_partial && is_lack(&error) => error,
+        outcome => return outcome,
+    };
+    let left = not_here(member, id, wanted).await?;
+    let outcome = fetch_in(&mut Search::new(Ring::All), member, id, left, progress, report).await;
+    outcome.map_err(|all| match (near, all) {
+        // What became of those who had it says more than that they have it no longer.
+        (near @ GatherError::Damaged { .. }, GatherError::Missing { .. })
+        | (
+            near @ GatherError::Unreachable { .. },
+            GatherError::Missing { .. } | GatherError::NoPeers { .. },
+        ) => near,
+        (_, all) => all,
+    })
+}
+
+/// Whether other peers might help.
+fn is_lack(error: &GatherError) -> bool {
+    use GatherError::{Damaged, Missing, NoPeers, TooFew, Unreachable};
+    matches!(error, NoPeers { .. } | Missing { .. } | Unreachable { .. } | Damaged { .. } | TooFew { .. })
+}
+
+/// Fetches packs, and gives up when those of a ring have neither them nor enough fragments.
+async fn fetch_in(
+    search: &mut Search,
+    member: &Arc<Member>,
+    id: SnapshotId,
+    wanted: Packs,
+    progress: SharedProgress,
+    report: &mut GatherReport,
+) -> Result<(), GatherError> {
+    let whole =
+        Gathering::new(member.clone(), id, wanted.clone(), progress.clone()).run(search, report).await;
     match whole {
         Err(
             error @ (GatherError::Missing { .. }
             | GatherError::Unreachable { .. }
             | GatherError::Damaged { .. }),
-        ) => make_packs(member, id, (wanted, error), progress, report).await,
+        ) => make_packs(search, member, id, (wanted, error), progress, report).await,
         outcome => tidied(member, outcome).await,
     }
 }
 
 /// Makes those packs of fragments that are not here: nobody gives them whole, for this reason.
 pub(crate) async fn make_packs(
+    search: &mut Search,
     member: &Arc<Member>,
     id: SnapshotId,
     (wanted, reason): (Packs, GatherError),
@@ -138,7 +173,7 @@ pub(crate) async fn make_packs(
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
     let left = not_here(member, id, wanted).await?;
-    let made = rebuilding::rebuild(member, id, left, progress, report).await;
+    let made = rebuilding::rebuild(member, search, id, left, progress, report).await;
     tidied(member, made.map_err(|other| clearer(reason, other))).await
 }
 
@@ -232,33 +267,22 @@ async fn manifest(member: &Arc<Member>, id: SnapshotId) -> Result<Vec<u8>, Gathe
     if let Ok(Some(bytes)) = member.tasks.blocking(move || known_manifest(&store, id)).await {
         return Ok(bytes);
     }
-    let mut waiting: VecDeque<NodeId> = member.asking_order().into();
-    let mut asking = JoinSet::new();
+    let mut canvass = Canvass::of_all(member, Request::GetManifest { id });
     let mut asked = 0;
-    loop {
-        while asking.len() < limits::PEERS_ASKED_AT_ONCE {
-            let Some(peer) = waiting.pop_front() else { break };
-            let known = member.clone();
-            let request = Request::GetManifest { id };
-            asking.spawn(async move { (peer, known.question(peer, &request).await) });
-        }
-        match asking.join_next().await {
-            None if asked == 0 => return Err(GatherError::NoPeers { id }),
-            None => return Err(GatherError::Unknown { id, asked }),
-            Some(Ok((peer, Ok(Response::Manifest { bytes })))) => {
+    while let Some((peer, answer)) = canvass.next(Ring::All).await {
+        match answer {
+            Ok(Response::Manifest { bytes }) => {
                 asked += 1;
                 if Manifest::decode(&bytes).is_ok_and(|(found, _)| found == id) {
                     return Ok(bytes);
                 }
                 member.misbehaved(peer, What::WrongBytes);
             }
-            Some(Ok((_, Ok(_) | Err(RequestError::Refused { .. } | RequestError::Improper { .. })))) => {
-                asked += 1;
-            }
-            Some(Ok((_, Err(error)))) => tracing::debug!(%error, "a peer could not be asked for a manifest"),
-            Some(Err(_)) => return Err(GatherError::Cancelled { id }),
+            Ok(_) | Err(RequestError::Refused { .. } | RequestError::Improper { .. }) => asked += 1,
+            Err(_) => {}
         }
     }
+    Err(if asked == 0 { GatherError::NoPeers { id } } else { GatherError::Unknown { id, asked } })
 }
 
 /// The snapshots of a service that its servers have kept by the cluster, newest last, by what they have signed. Where a
@@ -317,23 +341,10 @@ pub(crate) async fn ask_all(
     peers: Vec<NodeId>,
     request: &Request,
 ) -> Vec<(NodeId, Response)> {
-    let mut waiting = peers.into_iter();
-    let mut asking = JoinSet::new();
+    let mut canvass = Canvass::new(member, peers, request.clone());
     let mut found = Vec::new();
-    loop {
-        while asking.len() < limits::PEERS_ASKED_AT_ONCE {
-            let Some(peer) = waiting.next() else { break };
-            let (known, request) = (member.clone(), request.clone());
-            asking.spawn(async move { (peer, known.question(peer, &request).await) });
-        }
-        match asking.join_next().await {
-            None => break,
-            Some(Ok((peer, Ok(answer)))) => found.push((peer, answer)),
-            Some(Ok((_, Err(error)))) => {
-                tracing::debug!(error = error_chain(&error), "a peer did not answer");
-            }
-            Some(Err(_)) => {}
-        }
+    while let Some((peer, answer)) = canvass.next(Ring::All).await {
+        found.extend(answer.ok().map(|answer| (peer, answer)));
     }
     found.sort_unstable_by_key(|(peer, _)| *peer);
     found

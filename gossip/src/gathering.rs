@@ -1,6 +1,6 @@
 //! Fetches packs from all peers that have them: does what the plan says, and tells the plan what came of it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use crate::canvass::{Canvass, Reply, Ring, Search};
 use crate::error::GatherError;
 use crate::gather::{GatherReport, SharedProgress};
 use crate::limits;
@@ -47,10 +48,9 @@ pub(crate) struct Gathering {
     /// Whole, and not yet being kept.
     whole: Vec<Arc<GroupReceiver>>,
     keeping: usize,
-    to_ask: VecDeque<NodeId>,
+    canvass: Canvass,
     /// Peers that gave no answer; none once they were asked again.
     silent: Option<Vec<NodeId>>,
-    asking: usize,
     answers: usize,
     last_failure: String,
     started: Instant,
@@ -67,7 +67,7 @@ impl Gathering {
         let sizes = wanted.values().map(|pack| (Piece::Pack(pack.id), pack.bytes));
         Self {
             plan: Plan::new(PLAN_LIMITS, sizes),
-            to_ask: member.asking_order().into(),
+            canvass: Canvass::of_all(&member, Request::HavePacks { ids: wanted.keys().copied().collect() }),
             transfers: Transfers { member, events: sender, progress },
             id,
             wanted,
@@ -80,20 +80,24 @@ impl Gathering {
             whole: Vec::new(),
             keeping: 0,
             silent: Some(Vec::new()),
-            asking: 0,
             answers: 0,
             last_failure: String::new(),
             started: Instant::now(),
         }
     }
 
-    pub(crate) async fn run(mut self, report: &mut GatherReport) -> Result<(), GatherError> {
-        let outcome = self.fetch(report).await;
+    pub(crate) async fn run(
+        mut self,
+        search: &mut Search,
+        report: &mut GatherReport,
+    ) -> Result<(), GatherError> {
+        let outcome = self.fetch(search.ring, report).await;
+        search.close(&self.canvass);
         report.liars.extend(self.plan.liars());
         outcome
     }
 
-    async fn fetch(&mut self, report: &mut GatherReport) -> Result<(), GatherError> {
+    async fn fetch(&mut self, ring: Ring, report: &mut GatherReport) -> Result<(), GatherError> {
         let id = self.id;
         self.transfers.progress.total(self.wanted.values().map(|pack| pack.bytes).sum());
         let mut look = tokio::time::interval(LOOK);
@@ -101,20 +105,20 @@ impl Gathering {
             if self.transfers.progress.cancelled() || self.transfers.member.tasks.stopping() {
                 return Err(GatherError::Cancelled { id });
             }
-            self.ask();
             while let Some(step) = self.plan.next(self.now_ms()) {
                 self.take(step);
             }
             self.open();
             match self.plan.verdict() {
                 Verdict::Finished => return Ok(()),
-                Verdict::Stuck(stuck) if self.asking == 0 && !self.ask_again() => {
+                Verdict::Stuck(stuck) if !self.canvass.awaits(ring) && !self.ask_again(ring) => {
                     return Err(self.hopeless(stuck));
                 }
                 Verdict::Going | Verdict::Stuck(_) => {}
             }
             tokio::select! {
                 _ = look.tick() => while self.tasks.try_join_next().is_some() {},
+                Some(reply) = self.canvass.next(Ring::All) => self.hear(reply),
                 event = self.events.recv() => match event {
                     Some(event) => self.happened(event, report)?,
                     None => return Err(GatherError::Cancelled { id }),
@@ -127,33 +131,21 @@ impl Gathering {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Asks peers what they have.
-    fn ask(&mut self) {
-        while self.asking < limits::PEERS_ASKED_AT_ONCE {
-            let Some(peer) = self.to_ask.pop_front() else { return };
-            let transfers = self.transfers.clone();
-            let request = Request::HavePacks { ids: self.wanted.keys().copied().collect() };
-            self.asking += 1;
-            self.tasks.spawn(async move {
-                let member = &transfers.member;
-                let packs = match member.question(peer, &request).await {
-                    Ok(Response::Having { packs }) => Some(packs),
-                    Ok(_) => None,
-                    Err(error) => {
-                        tracing::debug!(%error, "a peer could not be asked for packs");
-                        None
-                    }
-                };
-                transfers.tell(Event::Has(peer, packs)).await;
-            });
+    /// A peer has said what it has, or has not.
+    fn hear(&mut self, (peer, answer): Reply) {
+        if let Ok(Response::Having { packs }) = answer {
+            self.answers += 1;
+            self.plan.holds(peer, packs.into_iter().map(Piece::Pack));
+        } else if let Some(silent) = &mut self.silent {
+            silent.push(peer);
         }
     }
 
     /// Has those asked again, once, that gave no answer: one that was busy for a moment may have all that the others
     /// took with them. True if there are such.
-    fn ask_again(&mut self) -> bool {
-        self.to_ask.extend(self.silent.take().into_iter().flatten());
-        !self.to_ask.is_empty()
+    fn ask_again(&mut self, ring: Ring) -> bool {
+        self.canvass.again(self.silent.take().unwrap_or_default());
+        self.canvass.awaits(ring)
     }
 
     fn take(&mut self, step: Step) {
@@ -233,15 +225,6 @@ impl Gathering {
 
     fn happened(&mut self, event: Event, report: &mut GatherReport) -> Result<(), GatherError> {
         match event {
-            Event::Has(peer, packs) => {
-                self.asking -= 1;
-                if let Some(packs) = packs {
-                    self.answers += 1;
-                    self.plan.holds(peer, packs.into_iter().map(Piece::Pack));
-                } else {
-                    self.silent.iter_mut().for_each(|silent| silent.push(peer));
-                }
-            }
             Event::Listed(id, piece, list) => {
                 if self.plan.listed(id, piece, self.now_ms()) {
                     self.note_list(piece, list);

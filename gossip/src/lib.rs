@@ -1,7 +1,7 @@
 //! The cluster: who is in it and can be reached, and how snapshots get from node to node.
 //!
 //! *Logic* (no I/O, no tasks, no clock): [`audit`], `probe`, `conduct`, `pace`, `overlay`, `code`, `holdings`, `study`
-//! and its rules, `plan`, `rebuilding::lanes`, `sources`, `backoff`, [`membership`], [`keeper`] and its simulator
+//! and its rules, `plan`, `rebuilding::schedule`, `sources`, `backoff`, [`membership`], [`keeper`] and its simulator
 //! [`sim`]. *Drivers* turn what it decides into connections, transfers and files, and what comes of these into events:
 //! `transport`, `control` and `serve` below, `prober`, `healths` and `registry` for the membership, `keeping` and
 //! `depot` for the keeper, `auditing`, `gathering`, `rebuilding` and `start` for what is fetched. [`Cluster`] starts
@@ -16,6 +16,7 @@ pub mod limits;
 
 mod auditing;
 mod backoff;
+mod canvass;
 mod cluster;
 mod code;
 mod conduct;
@@ -88,6 +89,6 @@ pub use remote::RemoteSnapshot;
 pub use roster_file::{RosterFileError, replace_file, save_roster};
 pub use share::Share;
 pub use start::Started;
-pub use study::{Answer, Question, Study};
+pub use study::{Answer, Lines, Question, Study};
 pub use tls::TlsError;
 pub use tuning::{Tuning, TuningError};

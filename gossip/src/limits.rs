@@ -133,6 +133,13 @@ pub const PARTS_COMING_MAX: usize = 512;
 /// Peers asked at once what they hold.
 pub const PEERS_ASKED_AT_ONCE: usize = 32;
 
+/// Peers whose answers a gathering waits for at first, at a node with so many neighbours: all of these, and as many others
+/// as take no longer to ask.
+#[must_use]
+pub fn near_peers(neighbours: usize) -> usize {
+    neighbours.max(PEERS_ASKED_AT_ONCE)
+}
+
 /// How long `shutdown` waits for tasks, and then for peers to hear that this node leaves.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 

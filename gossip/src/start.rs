@@ -14,6 +14,7 @@ use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId};
 use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader};
 use tokio::task::JoinSet;
 
+use crate::canvass::{Canvass, Ring, Search};
 use crate::error::GatherError;
 use crate::gather::{self, GatherReport, Packs, boxed};
 use crate::limits;
@@ -41,7 +42,14 @@ pub(crate) async fn gather_to_start(
     let manifests = gather::manifests(&member, id).await?;
     let (mut lacking, mut report) = gather::lacking(&member, id, &manifests).await?;
     if !lacking.is_empty() && !lazy.is_empty() {
-        let (holders, lost) = ask_holders(&member, id, &mut lacking, &mut report).await?;
+        // Not the near ones alone: what a far one has whole need not come before the start.
+        let mut search = Search::new(Ring::Reachable);
+        let (holders, lost) = match ask_holders(&mut search, &member, id, &mut lacking, &mut report).await {
+            Ok((_, Some(_))) | Err(GatherError::NoPeers { .. }) if search.is_partial => {
+                ask_holders(&mut Search::new(Ring::All), &member, id, &mut lacking, &mut report).await?
+            }
+            found => found?,
+        };
         let sought = (&manifests[..], &lazy[..], &lacking, &holders);
         match (lazily(&member, id, sought, &mut report).await, lost) {
             (Ok(Some(remote)), _) => return Ok(Started { report, remote: Some(remote) }),
@@ -63,12 +71,13 @@ pub(crate) async fn gather_to_start(
 /// few of these, too, the error says so: others may still have set it aside as damaged and give its sound chunks, which
 /// are most of them, and who knows what a guest will need.
 async fn ask_holders(
+    search: &mut Search,
     member: &Arc<Member>,
     id: SnapshotId,
     lacking: &mut Packs,
     report: &mut GatherReport,
 ) -> Result<(Holders, Option<GatherError>), GatherError> {
-    let (holders, asked) = ask_all(member, id, lacking).await?;
+    let (holders, asked) = ask_all(search, member, id, lacking).await?;
     let missing: Packs = lacking
         .iter()
         .filter(|(pack, _)| !holders.contains_key(*pack))
@@ -78,7 +87,7 @@ async fn ask_holders(
         return Ok((holders, None));
     }
     let reason = GatherError::Missing { id, missing: missing.keys().copied().collect(), asked };
-    let made = gather::make_packs(member, id, (missing, reason), Arc::new(NoProgress), report).await;
+    let made = gather::make_packs(search, member, id, (missing, reason), Arc::new(NoProgress), report).await;
     *lacking = gather::not_here(member, id, std::mem::take(lacking)).await?;
     match made {
         Ok(()) => Ok((holders, None)),
@@ -143,36 +152,27 @@ async fn open(
     }
 }
 
-/// Asks all peers, until somebody has said of each pack that it has it. How many have answered, too.
+/// Asks all peers, until somebody has said of each pack that it has it, or those of the search's ring have replied. How
+/// many have answered, too.
 pub(crate) async fn ask_all(
+    search: &mut Search,
     member: &Arc<Member>,
     id: SnapshotId,
     packs: &Packs,
 ) -> Result<(Holders, usize), GatherError> {
-    let mut waiting: VecDeque<NodeId> = member.asking_order().into();
-    let mut asking = JoinSet::new();
+    let mut canvass = Canvass::of_all(member, Request::HavePacks { ids: packs.keys().copied().collect() });
     let mut holders = Holders::new();
     let mut asked = 0;
     while holders.len() < packs.len() {
-        while asking.len() < limits::PEERS_ASKED_AT_ONCE {
-            let Some(peer) = waiting.pop_front() else { break };
-            let (known, request) =
-                (member.clone(), Request::HavePacks { ids: packs.keys().copied().collect() });
-            asking.spawn(async move { (peer, known.question(peer, &request).await) });
-        }
-        match asking.join_next().await {
-            None if asked == 0 => return Err(GatherError::NoPeers { id }),
-            None => break,
-            Some(Ok((peer, Ok(Response::Having { packs: having })))) => {
-                asked += 1;
-                for pack in having.into_iter().filter(|pack| packs.contains_key(pack)) {
-                    holders.entry(pack).or_default().insert(peer);
-                }
+        let Some((peer, answer)) = canvass.next(search.ring).await else {
+            search.close(&canvass);
+            return if asked == 0 { Err(GatherError::NoPeers { id }) } else { Ok((holders, asked)) };
+        };
+        if let Ok(Response::Having { packs: having }) = answer {
+            asked += 1;
+            for pack in having.into_iter().filter(|pack| packs.contains_key(pack)) {
+                holders.entry(pack).or_default().insert(peer);
             }
-            Some(Ok((peer, answer))) => {
-                tracing::debug!(peer = %peer.short(), ?answer, "a peer could not be asked for packs");
-            }
-            Some(Err(_)) => return Err(GatherError::Cancelled { id }),
         }
     }
     Ok((holders, asked))

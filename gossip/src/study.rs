@@ -11,12 +11,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde::Serialize;
-use sustain_proto::NodeId;
+use sustain_proto::{Cut, NodeId};
 
 use crate::code::Code;
 use crate::copies_rule::Copies;
 use crate::fragments_rule::Fragments;
 use crate::overlay::{Members, Overlay};
+use crate::rebuilding::simulated::{self, Holder};
 
 /// What is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +34,17 @@ pub struct Question {
     pub catastrophes: usize,
     /// Where chance begins.
     pub seed: u64,
+}
+
+/// What the nodes are connected by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lines {
+    /// What each node can send.
+    pub upload_bytes_per_second: u64,
+    /// What each node can receive.
+    pub download_bytes_per_second: u64,
+    /// From one node to another and back, on average: for each it is drawn between half of this and half as much again.
+    pub round_trip_ms: u32,
 }
 
 /// A rule for who stores what, as the study plays it.
@@ -96,6 +108,33 @@ impl Question {
             coded: self.play(Fragments::new(code, self.tolerance)),
             copies: self.play(Copies::new(self.tolerance)),
         }
+    }
+
+    /// Milliseconds that a node which has nothing takes to gather so many bytes from fragments, when the server is lost.
+    /// None where nodes hold whole copies, or too few fragments are left. Playing it takes the longer, the slower the
+    /// lines are.
+    #[must_use]
+    pub fn gather_ms(&self, bytes: u64, lines: Lines) -> Option<u64> {
+        let code = Code::for_cluster(self.nodes, self.degree, self.tolerance);
+        let cut = Cut::in_groups(code.needed.try_into().ok()?, code.total.try_into().ok()?)?;
+        let mut random = StdRng::seed_from_u64(self.seed);
+        let nodes: Vec<_> = (0..self.nodes).map(|_| new_node(&mut random)).collect();
+        let overlay = Overlay::new(&nodes.iter().cloned().collect(), self.degree);
+        let mut rule = Fragments::new(code, self.tolerance);
+        rule.changed(&overlay);
+        let [_server, (gatherer, _), others @ ..] = &nodes[..] else { return None };
+        let mean_ms = u64::from(lines.round_trip_ms);
+        let holder = |(id, _): &(NodeId, String)| {
+            Some(Holder {
+                id: *id,
+                fragment: rule.of(id)?,
+                round_trip_ms: random.random_range(mean_ms - mean_ms / 2..=mean_ms + mean_ms / 2),
+                upload_bytes_per_second: lines.upload_bytes_per_second,
+            })
+        };
+        let mut peers: Vec<Holder> = others.iter().filter_map(holder).collect();
+        peers.sort_by_key(|peer| (!overlay.near(gatherer).contains(&peer.id), peer.id));
+        simulated::gather_ms(&peers, self.degree, cut, bytes, lines.download_bytes_per_second)
     }
 
     fn play(&self, mut rule: impl Rule) -> Answer {
@@ -196,6 +235,15 @@ mod tests {
         let study = answer(5, 8, 1);
         assert_eq!((study.needed, study.coded.stored, study.coded.moved), (1, 1.0, 1.0));
         assert_eq!(study.coded.survived_nearby, [1.0; 9]);
+    }
+
+    #[test]
+    fn more_neighbours_than_are_asked_at_once_are_all_gathered_from() {
+        let question =
+            Question { nodes: 100, degree: 40, tolerance: 1, changes: 0, catastrophes: 0, seed: 3 };
+        let lines =
+            Lines { upload_bytes_per_second: 1 << 20, download_bytes_per_second: u64::MAX, round_trip_ms: 0 };
+        assert!(question.gather_ms(1 << 20, lines).is_some());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quinn::RecvStream;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{
-    GROUP_VALUE_BYTES, GroupList, GroupValue, NodeId, PackId, PackRef, Piece, PieceRange, group_count,
+    GROUP_VALUE_BYTES, GroupList, GroupValue, NodeId, PackRef, Piece, PieceRange, group_count,
 };
 use sustain_store::{GroupReceiver, ImportError, PackBuilder, Received, error_chain};
 use tokio::sync::mpsc;
@@ -23,8 +23,6 @@ use crate::pump;
 
 /// What a gathering is told.
 pub(crate) enum Event {
-    /// A peer said which packs it has; none if it gave no answer.
-    Has(NodeId, Option<Vec<PackId>>),
     /// The next list of an order came.
     Listed(OrderId, Piece, GroupList),
     /// What is here of some pieces was looked at.

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde::Serialize;
-use sustain_gossip::{Answer, Question, Study};
+use sustain_gossip::{Answer, Lines, Question, Study};
 use sustain_node::operations::Failure;
 
 use crate::output::Output;
@@ -12,6 +12,10 @@ use crate::text;
 /// Most nodes: a study of more takes minutes.
 const NODES_MAX: u64 = 1_000;
 const DEGREE_MAX: u64 = 64;
+/// Bytes a second of the slowest line: the least that a node's upload may be limited to.
+const RATE_MIN: u64 = 256 << 10;
+/// Longest round trip. Connections don't come about over longer ones.
+const ROUND_TRIP_MS_MAX: i64 = 1_000;
 
 /// Tell what a cluster of some size would store, move and survive
 ///
@@ -20,7 +24,9 @@ const DEGREE_MAX: u64 = 64;
 /// Two ways are compared: fragments, of which some number rebuilds the data, and plain copies. Clusters that are not
 /// larger than --degree + 1 hold copies of everything on every node.
 ///
-/// Example: snapctl plan --nodes 100 --degree 8 --tolerate 1 --data 20GiB
+/// With --data and --upload it also tells how long a node that has nothing takes to gather all data from fragments.
+///
+/// Example: snapctl plan --nodes 100 --degree 8 --tolerate 1 --data 20GiB --upload 4MiB
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
     /// Nodes of the cluster
@@ -39,6 +45,18 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "SIZE", value_parser = size)]
     data: Option<u64>,
 
+    /// Bytes a second that each node can send, so that the time of gathering is told, too
+    #[arg(long, value_name = "SIZE", value_parser = rate, requires = "data")]
+    upload: Option<u64>,
+
+    /// Bytes a second that the node which gathers can receive [default: all that it is sent]
+    #[arg(long, value_name = "SIZE", value_parser = rate, requires = "upload")]
+    download: Option<u64>,
+
+    /// Milliseconds from one node to another and back, on average
+    #[arg(long, value_name = "MS", default_value_t = 40, requires = "upload", value_parser = clap::value_parser!(u32).range(0..=ROUND_TRIP_MS_MAX))]
+    round_trip: u32,
+
     /// Nodes that leave, and others that join
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     changes: u64,
@@ -56,6 +74,15 @@ struct Plan {
     tolerate: u64,
     #[serde(flatten)]
     study: Study,
+    /// None unless it was asked for, and there are fragments.
+    gather_ms: Option<u64>,
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    match size(text)? {
+        rate if rate < RATE_MIN => Err(format!("it must be {} or more", text::bytes(RATE_MIN))),
+        rate => Ok(rate),
+    }
 }
 
 pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {
@@ -70,17 +97,29 @@ pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {
         catastrophes: 50,
         seed: args.seed,
     };
-    let plan =
-        Plan { nodes: args.nodes, degree: args.degree, tolerate: args.tolerate, study: question.answer() };
-    output.result(&plan, |plan| words(plan, args.data))?;
+    let gather_ms = args.data.zip(args.upload).and_then(|(bytes, upload_bytes_per_second)| {
+        let download_bytes_per_second = args.download.unwrap_or(u64::MAX);
+        question.gather_ms(
+            bytes,
+            Lines { upload_bytes_per_second, download_bytes_per_second, round_trip_ms: args.round_trip },
+        )
+    });
+    let plan = Plan {
+        nodes: args.nodes,
+        degree: args.degree,
+        tolerate: args.tolerate,
+        study: question.answer(),
+        gather_ms,
+    };
+    output.result(&plan, |plan| words(plan, args))?;
     Ok(0)
 }
 
-fn words(plan: &Plan, data: Option<u64>) -> String {
+fn words(plan: &Plan, args: &PlanArgs) -> String {
     let Study { needed, total, coded, copies } = &plan.study;
     let coded_name =
         if *needed == 1 { "copies on all".to_owned() } else { format!("any {needed} of {total}") };
-    let share = |value: f64| match data {
+    let share = |value: f64| match args.data {
         Some(data) => format!("{value:.3} ({})", text::bytes((data as f64 * value) as u64)),
         None => format!("{value:.3}"),
     };
@@ -103,6 +142,16 @@ fn words(plan: &Plan, data: Option<u64>) -> String {
         add(&what, &|answer| percent(answer.survived_nearby[number]));
     }
     let mut text = text::table(&rows);
+    if let Some(gather_ms) = plan.gather_ms {
+        let seconds = gather_ms as f64 / 1e3;
+        text.push_str(&format!(
+            "a node that has nothing gathers all data in {seconds:.1} s, if only the lines take time\n"
+        ));
+    } else if args.upload.is_some() {
+        text.push_str(
+            "no time of gathering: it is played through only where data are gathered from fragments\n",
+        );
+    }
     if coded.short_for_good > 0 {
         text.push_str(&format!(
             "{} neighbourhoods stay short: --degree {} is too small for --tolerate {}\n",

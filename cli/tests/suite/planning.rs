@@ -22,3 +22,15 @@ fn a_plan_tells_what_a_cluster_stores_moves_and_survives() {
     assert!(fails(&["plan", "--nodes", "1"], 2).contains("2..=1000"));
     assert!(fails(&["plan", "--nodes", "3", "--tolerate", "3"], 2).contains("somebody has to be left"));
 }
+
+#[test]
+fn a_plan_tells_how_long_gathering_takes() {
+    let lines = ["--changes", "1", "--data", "100MiB", "--upload", "4MiB", "--download", "10MiB"];
+    let said = plan(&[&lines[..], &["--nodes", "30", "--json"]].concat());
+    let gather_ms = serde_json::from_str::<serde_json::Value>(&said).unwrap()["gather_ms"].as_u64().unwrap();
+    assert!((10_000..13_000).contains(&gather_ms), "the download takes 10 s: {gather_ms} ms");
+    assert!(plan(&[&lines[..], &["--nodes", "30"]].concat()).contains("gathers all data in 1"));
+    assert!(plan(&[&lines[..], &["--nodes", "5"]].concat()).contains("no time of gathering"));
+    assert!(fails(&["plan", "--nodes", "30", "--upload", "4MiB"], 2).contains("--data"));
+    assert!(fails(&["plan", "--nodes", "30", "--data", "1GiB", "--upload", "1"], 2).contains("or more"));
+}

@@ -11,12 +11,12 @@ use crate::limits;
 
 impl Rebuilding<'_> {
     pub(super) fn finish_if_whole(&mut self, pack: PackId) {
-        let Some(work) = self.works.get_mut(&pack) else { return };
-        if work.is_finishing || work.done.len() < work.needed {
+        let Some(work) = self.schedule.works.get_mut(&pack) else { return };
+        if work.is_finishing || !work.is_enough() {
             return;
         }
         work.is_finishing = true;
-        self.whole.push(work.making.clone());
+        self.whole.extend(self.makings.get(&pack).cloned());
         self.finish_next();
     }
 
@@ -41,53 +41,39 @@ impl Rebuilding<'_> {
             self.made_one(pack, outcome)?;
         }
         self.finish_next();
-        self.abandon_unneeded();
+        for round in self.schedule.abandon_unneeded(self.now_ms()) {
+            self.rounds.remove(&round).into_iter().for_each(|task| task.abort());
+        }
         Ok(())
     }
 
     fn made_one(&mut self, pack: PackId, outcome: Result<PackRef, FragmentError>) -> Result<(), GatherError> {
         match outcome {
             Ok(_) => {
-                let Some(work) = self.works.remove(&pack) else { return Ok(()) };
+                let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };
+                self.makings.remove(&pack);
                 self.report.packs_fetched += 1;
                 self.report.packs_rebuilt += 1;
-                self.progress.advance(work.making.sheet.pack.bytes);
+                self.progress.advance(work.pack_bytes);
             }
             // One that was held could not be read: others make up for it.
             Err(FragmentError::Incomplete { .. }) => {
-                let Some(work) = self.works.get_mut(&pack) else { return Ok(()) };
+                let Some(work) = self.schedule.works.get_mut(&pack) else { return Ok(()) };
                 work.is_finishing = false;
                 work.needed += 1;
             }
             Err(error) if error.kind() == sustain_store::ErrorKind::Corrupt => {
-                let Some(work) = self.works.remove(&pack) else { return Ok(()) };
+                let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };
                 let error = error_chain(&error);
                 tracing::warn!(%pack, error, "a sheet names fragments that make another pack");
                 for peer in work.holders.values().flatten() {
-                    self.lanes.lied(*peer);
+                    self.schedule.lanes.lied(*peer);
                 }
-                self.false_sheets.push((work.making.sheet.pack, work.check));
+                self.false_sheets
+                    .extend(self.makings.remove(&pack).map(|making| (making.sheet.pack, making.check)));
             }
             Err(error) => return Err(self.store_failure(error)),
         }
         Ok(())
-    }
-
-    /// Ends rounds of which nothing is needed any more.
-    fn abandon_unneeded(&mut self) {
-        let unneeded: Vec<u64> = self
-            .rounds
-            .iter()
-            .filter(|(_, placed)| placed.jobs.iter().all(|(pack, _)| !self.works.contains_key(pack)))
-            .map(|(round, _)| *round)
-            .collect();
-        for round in unneeded {
-            if let Some(placed) = self.rounds.remove(&round) {
-                placed.task.abort();
-                self.lanes.released(placed.peer, placed.bytes.saturating_sub(placed.came));
-                let now_ms = self.now_ms();
-                self.lanes.measured(placed.peer, placed.came, now_ms - placed.begun_ms);
-            }
-        }
     }
 }

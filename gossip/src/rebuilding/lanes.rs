@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::NodeId;
 
-use super::survey::Holders;
+/// Who holds each fragment.
+pub(super) type Holders = BTreeMap<u8, BTreeSet<NodeId>>;
 
 /// What a peer of which nothing is known is taken to send. A guess: a home connection's uplink.
 const RATE_UNKNOWN: f64 = 2_000.0;

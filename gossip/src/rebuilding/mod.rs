@@ -10,6 +10,8 @@
 mod finishing;
 mod lanes;
 mod round;
+mod schedule;
+pub(crate) mod simulated;
 mod survey;
 mod work;
 
@@ -17,25 +19,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::{NodeId, PackId, PackRef, SnapshotId};
+use sustain_proto::{PackId, PackRef, SnapshotId};
 use sustain_store::{FragmentError, Fragments};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use crate::canvass::Search;
 use crate::error::GatherError;
 use crate::gather::{GatherReport, SharedProgress};
 use crate::limits;
 use crate::member::Member;
-use lanes::Lanes;
 use round::{Job, Making, Round, Told};
+use schedule::{Order, Schedule, Short};
 use survey::{SheetCheck, Source, Survey};
-use work::{Placed, Work};
+use work::Work;
 
 /// How often to look for slow peers, and whether to stop.
-const LOOK: Duration = Duration::from_millis(50);
-/// All that may be under way.
-const FULL: u64 = 1_000;
+const LOOK: Duration = Duration::from_millis(schedule::LOOK_MS);
 
 struct Rebuilding<'a> {
     member: Arc<Member>,
@@ -44,14 +45,13 @@ struct Rebuilding<'a> {
     progress: SharedProgress,
     report: &'a mut GatherReport,
     survey: Survey,
-    lanes: Lanes,
+    schedule: Schedule,
     waiting: VecDeque<(PackRef, Source)>,
-    works: BTreeMap<PackId, Work>,
+    makings: BTreeMap<PackId, Arc<Making>>,
     /// Packs of which enough is here, until they are ended together; and how often that is being done now.
     whole: Vec<Arc<Making>>,
     finishing: usize,
-    rounds: BTreeMap<u64, Placed>,
-    rounds_ever: u64,
+    rounds: BTreeMap<u64, AbortHandle>,
     /// Packs whose sheet made another pack.
     false_sheets: Vec<(PackRef, SheetCheck)>,
     told: mpsc::Sender<Told>,
@@ -60,9 +60,10 @@ struct Rebuilding<'a> {
     started: Instant,
 }
 
-/// Rebuilds these packs.
+/// Rebuilds these packs, of what peers have told by the time that those of the search's ring have.
 pub(crate) async fn rebuild(
     member: &Arc<Member>,
+    search: &mut Search,
     id: SnapshotId,
     packs: BTreeMap<PackId, PackRef>,
     progress: SharedProgress,
@@ -73,7 +74,7 @@ pub(crate) async fn rebuild(
         store.fragments().map_err(|error| (error.kind().into(), crate::gather::boxed(error)))
     });
     let fragments = fragments.await?;
-    let survey = Survey::take(member, &packs).await;
+    let survey = Survey::take(member, search, &packs).await;
     let (told, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
     let mut rebuilding = Rebuilding {
         member: member.clone(),
@@ -82,13 +83,12 @@ pub(crate) async fn rebuild(
         progress,
         report,
         survey,
-        lanes: Lanes::default(),
+        schedule: Schedule::default(),
         waiting: VecDeque::new(),
-        works: BTreeMap::new(),
+        makings: BTreeMap::new(),
         whole: Vec::new(),
         finishing: 0,
         rounds: BTreeMap::new(),
-        rounds_ever: 0,
         false_sheets: Vec::new(),
         told,
         inbox,
@@ -96,7 +96,8 @@ pub(crate) async fn rebuild(
         started: Instant::now(),
     };
     let outcome = rebuilding.all(packs).await;
-    let liars = rebuilding.lanes.liars();
+    let liars = rebuilding.schedule.lanes.liars();
+    rebuilding.let_go().await;
     report.liars.extend(liars);
     outcome
 }
@@ -122,8 +123,21 @@ impl Rebuilding<'_> {
         Ok(())
     }
 
+    /// Waits for what still writes to unfinished packs: a fragment has one receiver at a time, and the next attempt would
+    /// take it for one that can't be had.
+    async fn let_go(mut self) {
+        self.inbox.close();
+        self.tasks.shutdown().await;
+        self.whole.clear();
+        let is_in_use =
+            |making: &Arc<Making>| Arc::strong_count(making) > 1 || Arc::strong_count(&making.builder) > 1;
+        while self.makings.values().any(is_in_use) && !self.member.tasks.stopping() {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
     fn too_few(&self, pack: PackId, found: usize, needed: Option<usize>) -> GatherError {
-        GatherError::TooFew { id: self.id, pack, found, needed, asked: self.survey.answers }
+        GatherError::TooFew { id: self.id, pack, found, needed, asked: self.survey.answered.len() }
     }
 
     fn now_ms(&self) -> u64 {
@@ -138,15 +152,13 @@ impl Rebuilding<'_> {
             }
             self.begin().await?;
             self.place()?;
-            if self.works.is_empty() && self.waiting.is_empty() {
-                self.tasks.abort_all();
-                self.rounds.clear();
+            if self.makings.is_empty() && self.waiting.is_empty() {
                 return Ok(());
             }
             tokio::select! {
                 _ = look.tick() => {
                     while self.tasks.try_join_next().is_some() {}
-                    self.doubt();
+                    self.schedule.doubt(self.now_ms());
                 }
                 told = self.inbox.recv() => match told {
                     Some(told) => self.hear(told)?,
@@ -156,23 +168,13 @@ impl Rebuilding<'_> {
         }
     }
 
-    /// How much is under way, with so many files and bytes more, of [`FULL`].
-    fn fullness(&self, files: usize, bytes: u64) -> u64 {
-        let files = files + self.works.values().map(|work| work.needed + 1).sum::<usize>();
-        let bytes = bytes + self.works.values().map(|work| work.making.sheet.pack.bytes).sum::<u64>();
-        let by_files = (files as u64).saturating_mul(FULL) / limits::REBUILT_FILES_MAX as u64;
-        by_files.max(bytes.saturating_mul(FULL) / limits::REBUILT_BYTES_MAX)
-    }
-
     /// Begins packs, as many as there is room for.
     async fn begin(&mut self) -> Result<(), GatherError> {
-        // Many at a time: what is asked of a peer for each of them goes in one request.
-        if !self.works.is_empty() && 2 * self.fullness(0, 0) > FULL {
+        if !self.schedule.wants_packs() {
             return Ok(());
         }
         while let Some((pack, source)) = self.waiting.front() {
-            let more = (usize::from(source.sheet.cut.needed) + 1, pack.bytes);
-            if !self.works.is_empty() && self.fullness(more.0, more.1) > FULL {
+            if !self.schedule.has_room(*pack, source.sheet.cut) {
                 return Ok(());
             }
             let Some((pack, source)) = self.waiting.pop_front() else { return Ok(()) };
@@ -188,9 +190,9 @@ impl Rebuilding<'_> {
                 Ok(Err(error)) => return Err(self.store_failure(error)),
                 Err(_) => return Err(GatherError::Cancelled { id: self.id }),
             };
-            let making = Making { sheet, builder: Arc::new(builder) };
-            let work = Work::new(making, source.holders, source.check, done);
-            self.works.insert(pack.id, work);
+            self.schedule.works.insert(pack.id, Work::new(pack, sheet.cut, source.holders, done));
+            let making = Making { sheet, check: source.check, builder: Arc::new(builder) };
+            self.makings.insert(pack.id, Arc::new(making));
             self.finish_if_whole(pack.id);
         }
         Ok(())
@@ -203,55 +205,17 @@ impl Rebuilding<'_> {
 
     /// Asks for what is lacking.
     fn place(&mut self) -> Result<(), GatherError> {
-        let mut of_peer: BTreeMap<NodeId, Vec<Job>> = BTreeMap::new();
-        let mut short = None;
-        for (pack, work) in &self.works {
-            let count = work.lacking();
-            if count == 0 {
-                continue;
-            }
-            let chosen = work.others(&self.lanes, count, None);
-            if chosen.len() < count && work.fetching.is_empty() {
-                short = Some((*pack, work.to_be_had(&self.lanes), work.needed));
-            }
-            for (index, peer) in chosen {
-                self.lanes.asked(peer, work.fragment_bytes());
-                of_peer.entry(peer).or_default().push(Job { making: work.making.clone(), index });
-            }
-        }
-        if let Some((pack, found, needed)) = short {
-            return Err(self.too_few(pack, found, Some(needed)));
-        }
-        for (peer, jobs) in of_peer {
-            for jobs in jobs.chunks(limits::FRAGMENTS_PER_ROUND) {
-                self.ask(peer, jobs.to_vec());
-            }
+        let orders = self.schedule.place(self.now_ms());
+        let orders =
+            orders.map_err(|Short { pack, found, needed }| self.too_few(pack, found, Some(needed)))?;
+        for Order { round: number, peer, fragments } in orders {
+            let job = |(pack, index)| Some(Job { making: self.makings.get(&pack)?.clone(), index });
+            let jobs = fragments.into_iter().filter_map(job).collect();
+            let (member, progress, told) = (self.member.clone(), self.progress.clone(), self.told.clone());
+            let round = Round { member, progress, number, peer, told };
+            self.rounds.insert(number, self.tasks.spawn(round.run(jobs)));
         }
         Ok(())
-    }
-
-    fn ask(&mut self, peer: NodeId, jobs: Vec<Job>) {
-        self.rounds_ever += 1;
-        let number = self.rounds_ever;
-        for job in &jobs {
-            if let Some(work) = self.works.get_mut(&job.pack()) {
-                work.fetching.insert(job.index, number);
-                work.late.remove(&job.index);
-            }
-        }
-        let now_ms = self.now_ms();
-        let names = jobs.iter().map(|job| (job.pack(), job.index)).collect();
-        let bytes = jobs.iter().map(Job::bytes).sum();
-        let round = Round {
-            member: self.member.clone(),
-            progress: self.progress.clone(),
-            number,
-            peer,
-            told: self.told.clone(),
-        };
-        let task = self.tasks.spawn(round.run(jobs));
-        let placed = Placed { peer, task, jobs: names, bytes, came: 0, begun_ms: now_ms, moved_ms: now_ms };
-        self.rounds.insert(number, placed);
     }
 
     fn hear(&mut self, told: Told) -> Result<(), GatherError> {
@@ -259,94 +223,29 @@ impl Rebuilding<'_> {
         match told {
             Told::Came { round, bytes } => {
                 self.report.bytes_fetched += bytes;
-                if let Some(placed) = self.rounds.get_mut(&round) {
-                    placed.came += bytes;
-                    placed.moved_ms = now_ms;
-                    self.lanes.came(placed.peer, bytes);
-                    *self.report.peers.entry(placed.peer).or_insert(0) += bytes;
+                if let Some(peer) = self.schedule.came(round, bytes, now_ms) {
+                    *self.report.peers.entry(peer).or_insert(0) += bytes;
                 }
             }
             Told::Done { round, pack, index, resumed } => {
                 self.report.bytes_resumed += resumed;
-                if let Some(placed) = self.rounds.get_mut(&round) {
-                    placed.moved_ms = now_ms;
-                    self.lanes.released(placed.peer, resumed);
-                }
-                self.end_job(round, pack, index);
-                if let Some(work) = self.works.get_mut(&pack) {
-                    work.done.insert(index);
-                }
+                self.schedule.done(round, (pack, index), resumed, now_ms);
                 self.finish_if_whole(pack);
             }
-            Told::Unfit { round, pack, index, lied } => {
-                let Some(peer) = self.rounds.get(&round).map(|placed| placed.peer) else { return Ok(()) };
-                if lied {
-                    self.lanes.lied(peer);
+            Told::Unfit { round, pack, index, lied } => self.schedule.unfit(round, (pack, index), lied),
+            Told::Ended { round, failure } => {
+                self.rounds.remove(&round);
+                if let (Some(peer), Some(reason)) = (self.schedule.ended(round, now_ms), failure) {
+                    tracing::debug!(peer = %peer.short(), reason, "a transfer broke off");
+                    self.report.transfers_broken += 1;
+                    self.schedule.lanes.failed(peer);
                 }
-                self.fail_job(round, pack, index);
             }
-            Told::Ended { round, failure } => self.ended(round, failure, now_ms),
             Told::Made(outcomes) => return self.made(outcomes),
             Told::Store(kind, source) => {
                 return Err(GatherError::Store { id: self.id, action: "keep a fragment", source, kind });
             }
         }
         Ok(())
-    }
-
-    /// A fragment is no longer fetched in a round.
-    fn end_job(&mut self, round: u64, pack: PackId, index: u8) {
-        if let Some(placed) = self.rounds.get_mut(&round) {
-            placed.jobs.remove(&(pack, index));
-        }
-        if let Some(work) = self.works.get_mut(&pack) {
-            if work.fetching.get(&index) == Some(&round) {
-                work.fetching.remove(&index);
-                work.late.remove(&index);
-            }
-        }
-    }
-
-    fn fail_job(&mut self, round: u64, pack: PackId, index: u8) {
-        let peer = self.rounds.get(&round).map(|placed| placed.peer);
-        self.end_job(round, pack, index);
-        if let (Some(work), Some(peer)) = (self.works.get_mut(&pack), peer) {
-            work.failed.insert((index, peer));
-        }
-    }
-
-    fn ended(&mut self, round: u64, failure: Option<String>, now_ms: u64) {
-        let Some(placed) = self.rounds.get(&round) else { return };
-        let (peer, came) = (placed.peer, placed.came);
-        self.lanes.measured(peer, came, placed.moved_ms.max(now_ms) - placed.begun_ms);
-        self.lanes.released(peer, placed.bytes.saturating_sub(came));
-        if let Some(reason) = failure {
-            tracing::debug!(peer = %peer.short(), reason, "a transfer broke off");
-            self.report.transfers_broken += 1;
-            self.lanes.failed(peer);
-        }
-        for (pack, index) in placed.jobs.clone() {
-            self.fail_job(round, pack, index);
-        }
-        self.rounds.remove(&round);
-    }
-
-    /// Has others' fragments fetched, too, where a round is slow or stands still.
-    fn doubt(&mut self) {
-        let now_ms = self.now_ms();
-        let mut late = Vec::new();
-        for placed in self.rounds.values() {
-            for (pack, index) in &placed.jobs {
-                let work = self.works.get(pack).filter(|work| !work.late.contains(index));
-                if work.is_some_and(|work| placed.is_late_for(work, &self.lanes, now_ms)) {
-                    late.push((*pack, *index));
-                }
-            }
-        }
-        for (pack, index) in late {
-            if let Some(work) = self.works.get_mut(&pack) {
-                work.late.insert(index);
-            }
-        }
     }
 }

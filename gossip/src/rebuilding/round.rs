@@ -8,6 +8,7 @@ use sustain_proto::{FragmentId, GroupList, NodeId, PackId, PackRef, Piece, Sheet
 use sustain_store::{FragmentError, PackBuilder};
 use tokio::sync::mpsc;
 
+use super::survey::SheetCheck;
 use crate::conduct::What;
 use crate::error::ErrorKind;
 use crate::gather::SharedProgress;
@@ -18,6 +19,7 @@ use crate::transfer::{Event, Target, Transfers, Wanted};
 /// A pack that is being made.
 pub(super) struct Making {
     pub(super) sheet: Sheet,
+    pub(super) check: SheetCheck,
     pub(super) builder: Arc<PackBuilder>,
 }
 

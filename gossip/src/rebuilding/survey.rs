@@ -12,20 +12,19 @@ use sustain_proto::{NodeId, PackId, PackRef, Sheet};
 use sustain_store::error_chain;
 use tokio::task::JoinSet;
 
+use super::lanes::Holders;
+use crate::canvass::{Canvass, Search};
 use crate::limits;
 use crate::member::Member;
 
 /// The first half of a sheet's hash.
 pub(super) type SheetCheck = [u8; 16];
 
-/// Who holds each fragment.
-pub(super) type Holders = BTreeMap<u8, BTreeSet<NodeId>>;
-
 /// What peers said of fragments.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     held: BTreeMap<PackId, BTreeMap<SheetCheck, Holders>>,
-    pub(super) answers: usize,
+    pub(super) answered: BTreeSet<NodeId>,
 }
 
 /// A sheet of a pack, and who holds what it names.
@@ -37,42 +36,28 @@ pub(super) struct Source {
 }
 
 impl Survey {
-    /// Asks all peers for their fragments of these packs.
-    pub(super) async fn take(member: &Arc<Member>, packs: &BTreeMap<PackId, PackRef>) -> Self {
+    /// Asks peers for their fragments of these packs, until those of a ring have replied.
+    pub(super) async fn take(
+        member: &Arc<Member>,
+        search: &mut Search,
+        packs: &BTreeMap<PackId, PackRef>,
+    ) -> Self {
         let ids: Vec<PackId> = packs.keys().copied().collect();
-        let requests: Vec<Request> =
-            ids.chunks(MESSAGE_PACKS_MAX).map(|ids| Request::HaveFragments { ids: ids.to_vec() }).collect();
-        let mut waiting: VecDeque<NodeId> = member.asking_order().into();
-        let (mut survey, mut asking) = (Self::default(), JoinSet::new());
-        loop {
-            while asking.len() < limits::PEERS_ASKED_AT_ONCE {
-                let Some(peer) = waiting.pop_front() else { break };
-                let (known, requests) = (member.clone(), requests.clone());
-                asking.spawn(async move {
-                    let mut all = Vec::new();
-                    for request in requests {
-                        match known.question(peer, &request).await {
-                            Ok(Response::Fragments { held }) => all.extend(held),
-                            Ok(_) => return None,
-                            Err(error) => {
-                                tracing::debug!(%error, "a peer could not be asked for fragments");
-                                return None;
-                            }
-                        }
-                    }
-                    Some((peer, all))
-                });
+        let mut survey = Self::default();
+        for ids in ids.chunks(MESSAGE_PACKS_MAX) {
+            let mut canvass = Canvass::of_all(member, Request::HaveFragments { ids: ids.to_vec() });
+            while let Some((peer, answer)) = canvass.next(search.ring).await {
+                if let Ok(Response::Fragments { held }) = answer {
+                    survey.note(peer, held, packs);
+                }
             }
-            match asking.join_next().await {
-                None => return survey,
-                Some(Ok(Some((peer, held)))) => survey.note(peer, held, packs),
-                Some(_) => {}
-            }
+            search.close(&canvass);
         }
+        survey
     }
 
     fn note(&mut self, peer: NodeId, held: Vec<HeldFragments>, packs: &BTreeMap<PackId, PackRef>) {
-        self.answers += 1;
+        self.answered.insert(peer);
         for HeldFragments { pack, sheet, indices } in held {
             if !packs.contains_key(&pack) {
                 continue;

@@ -1,14 +1,10 @@
-//! What is under way for packs that are rebuilt.
+//! Logic: what is under way for packs that are rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use sustain_proto::{NodeId, PackId};
-use tokio::task::AbortHandle;
+use sustain_proto::{Cut, NodeId, PackId, PackRef};
 
-use super::lanes::Lanes;
-use super::round::Making;
-use super::survey::{Holders, SheetCheck};
+use super::lanes::{Holders, Lanes};
 
 /// Another fragment is fetched, too, if that would take less than one part in so many of what a round still takes.
 const TIMES_QUICKER: f64 = 2.0;
@@ -19,9 +15,10 @@ const STALLED_MS: u64 = 600;
 
 /// A pack that is being made, and what is under way for it.
 pub(super) struct Work {
-    pub(super) making: Arc<Making>,
+    pub(super) pack_bytes: u64,
+    /// Bytes of each fragment.
+    pub(super) fragment_bytes: u64,
     pub(super) holders: Holders,
-    pub(super) check: SheetCheck,
     pub(super) needed: usize,
     /// Fragments that are here.
     pub(super) done: BTreeSet<u8>,
@@ -37,7 +34,6 @@ pub(super) struct Work {
 /// A round under way.
 pub(super) struct Placed {
     pub(super) peer: NodeId,
-    pub(super) task: AbortHandle,
     pub(super) jobs: BTreeSet<(PackId, u8)>,
     pub(super) bytes: u64,
     pub(super) came: u64,
@@ -46,12 +42,14 @@ pub(super) struct Placed {
 }
 
 impl Work {
-    pub(super) fn new(making: Making, holders: Holders, check: SheetCheck, done: BTreeSet<u8>) -> Self {
+    pub(super) fn new(pack: PackRef, cut: Cut, mut holders: Holders, done: BTreeSet<u8>) -> Self {
+        // A peer may say that it has anything.
+        holders.retain(|index, _| *index < cut.total);
         Self {
-            needed: usize::from(making.sheet.cut.needed),
-            making: Arc::new(making),
+            pack_bytes: pack.bytes,
+            fragment_bytes: cut.fragment_bytes(pack.bytes),
+            needed: usize::from(cut.needed),
             holders,
-            check,
             done,
             fetching: BTreeMap::new(),
             late: BTreeSet::new(),
@@ -60,9 +58,9 @@ impl Work {
         }
     }
 
-    /// Bytes of each fragment.
-    pub(super) fn fragment_bytes(&self) -> u64 {
-        self.making.sheet.cut.fragment_bytes(self.making.sheet.pack.bytes)
+    /// Whether the pack can be made of what is here.
+    pub(super) fn is_enough(&self) -> bool {
+        self.done.len() >= self.needed
     }
 
     /// How many fragments are neither here nor on their way in time.
@@ -75,7 +73,7 @@ impl Work {
     pub(super) fn others(&self, lanes: &Lanes, count: usize, but: Option<NodeId>) -> Vec<(u8, NodeId)> {
         let without = |index| self.done.contains(&index) || self.fetching.contains_key(&index);
         let failed = |index, peer: &NodeId| Some(*peer) == but || self.failed.contains(&(index, *peer));
-        lanes.choose(&self.holders, (count, self.fragment_bytes()), without, failed)
+        lanes.choose(&self.holders, (count, self.fragment_bytes), without, failed)
     }
 
     /// How many different fragments are here or can be had.
@@ -96,7 +94,22 @@ impl Placed {
         let took_ms = now_ms.saturating_sub(self.begun_ms) as f64;
         let left = self.bytes.saturating_sub(self.came) as f64;
         let takes_ms = if self.came == 0 { took_ms } else { left * took_ms / self.came as f64 };
-        let needs_ms = lanes.done_ms(other, work.fragment_bytes());
+        let needs_ms = lanes.done_ms(other, work.fragment_bytes);
         idle_ms >= STALLED_MS || takes_ms > TIMES_QUICKER * needs_ms + ASKING_MS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It was chosen, the store refused it, and that ended the gathering.
+    #[test]
+    fn a_fragment_that_the_code_does_not_have_is_asked_of_nobody() {
+        let peer = NodeId::from_bytes([1; 32]);
+        let holders = Holders::from([(3, [peer].into()), (4, [peer].into())]);
+        let pack = PackRef { id: PackId::from_bytes([0; 32]), bytes: 1_000 };
+        let work = Work::new(pack, Cut::in_groups(2, 4).unwrap(), holders, BTreeSet::new());
+        assert_eq!(work.others(&Lanes::default(), 2, None), [(3, peer)]);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_proto::{Cut, FragmentId, Manifest, PackId, Piece, SnapshotId};
-use sustain_store::{Pace, Progress, StoredSheet};
+use sustain_store::{Pace, Progress, Store, StoredSheet};
 
 use super::gathering::silent;
 use super::harness::{self, TestNode, service_name};
@@ -43,7 +43,11 @@ impl Cutting {
 
     /// Has a node hold one fragment of each pack.
     fn give(&self, node: &TestNode, index: u8) {
-        let fragments = node.store.fragments().unwrap();
+        self.give_to(&node.store, index);
+    }
+
+    fn give_to(&self, store: &Store, index: u8) {
+        let fragments = store.fragments().unwrap();
         fragments.keep_manifests(&self.manifests).unwrap();
         let put = |(sheet, all): &(StoredSheet, Vec<Vec<u8>>)| {
             fragments.put(sheet, index, &all[usize::from(index)]).unwrap()
@@ -104,6 +108,79 @@ async fn a_start_from_fragments_gathers_everything() {
     let started = nodes[4].cluster.gather_to_start(id, lazy).await.unwrap();
     assert!(started.remote.is_none());
     assert_eq!(nodes[4].restored(id), bytes);
+    harness::stop(&nodes).await;
+}
+
+/// Fragments were asked for only after every peer had said that it has no whole packs, and fetched only after every
+/// peer had named its own: the lost ones, too, which is when there is something to gather.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_nodes_are_not_waited_for_where_the_others_have_enough() {
+    let for_ever = Tuning {
+        dial_timeout_ms: 3_600_000,
+        request_timeout_ms: 3_600_000,
+        idle_timeout_ms: 3_600_000,
+        ..Tuning::default()
+    };
+    let mut configs = harness::configs(7, &for_ever);
+    let _never_answers = configs.pop();
+    let nodes = harness::start_with(configs).await;
+    let bytes = harness::noise(9, 500_000);
+    let id = nodes[0].push("mail", &bytes).snapshot;
+    let cutting = Cutting::of(&nodes[0], id);
+    (1..4).for_each(|node| cutting.give(&nodes[node], node as u8));
+    nodes[0].cluster.shutdown().await;
+    let both = async {
+        nodes[4].cluster.gather(id, silent()).await.unwrap();
+        nodes[4].cluster.shutdown().await;
+        let lazy = vec![sustain_proto::RegionName::new("ram").unwrap()];
+        nodes[5].cluster.gather_to_start(id, lazy).await.unwrap();
+    };
+    tokio::time::timeout(Duration::from_secs(60), both).await.expect("a lost node is waited for");
+    assert!(nodes[4].restored(id) == bytes && nodes[5].restored(id) == bytes);
+    harness::stop(&nodes).await;
+}
+
+/// The third of three fragments is at a node that answers only once the gathering has found the others to be too few.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_nodes_are_waited_for_where_the_others_have_too_little() {
+    /// Hears of each attempt.
+    struct Attempts(tokio::sync::Semaphore);
+    impl Progress for Attempts {
+        fn total(&self, _bytes: u64) {
+            self.0.add_permits(1);
+        }
+        fn advance(&self, _bytes: u64) {}
+    }
+    let patient = Tuning {
+        dial_timeout_ms: 60_000,
+        request_timeout_ms: 60_000,
+        idle_timeout_ms: 60_000,
+        ..Tuning::default()
+    };
+    let mut configs = harness::configs(4, &patient);
+    let (socket, config) = configs.pop().unwrap();
+    let nodes = harness::start_with(configs).await;
+    let bytes = harness::noise(10, 500_000);
+    // What is pushed and cut here is known to no node.
+    let apart = harness::start(1, &Tuning::default()).await;
+    let id = apart[0].push("mail", &bytes).snapshot;
+    let cutting = Cutting::of(&apart[0], id);
+    (0..2).for_each(|node| cutting.give(&nodes[node], node as u8));
+    let folder = tempfile::tempdir().unwrap();
+    let store = harness::store_in(&folder);
+    cutting.give_to(&store, 2);
+    let attempts = Arc::new(Attempts(tokio::sync::Semaphore::new(0)));
+    let returning = async {
+        attempts.0.acquire_many(2).await.unwrap().forget();
+        drop(socket);
+        harness::again(&config, &store, &apart[0].recorder).await
+    };
+    let gathering = async { nodes[2].cluster.gather(id, attempts.clone()).await.unwrap() };
+    let (report, returned) = tokio::join!(gathering, returning);
+    assert!(report.peers.contains_key(&config.key.node_id()), "{report:?}");
+    assert_eq!(nodes[2].restored(id), bytes);
+    returned.shutdown().await;
+    harness::stop(&apart).await;
     harness::stop(&nodes).await;
 }
 
