@@ -18,6 +18,7 @@ use crate::healths::Healths;
 use crate::invitations::Invitations;
 use crate::keeping::Keeping;
 use crate::lists::Lists;
+use crate::overlay::asking_rank;
 use crate::peers::Peers;
 use crate::prober::{ProbeEvent, Reach};
 use crate::registry::Registry;
@@ -80,7 +81,9 @@ impl Member {
     pub(crate) fn asking_order(&self) -> Vec<NodeId> {
         let neighbours = self.neighbours();
         let mut order: Vec<NodeId> = self.peers.ids().into_iter().collect();
-        order.sort_by_key(|peer| (!self.reach.reachable(peer), !neighbours.contains(peer), *peer));
+        order.sort_by_cached_key(|peer| {
+            (!self.reach.reachable(peer), asking_rank(&self.id, &neighbours, peer))
+        });
         order
     }
 

@@ -77,6 +77,17 @@ impl Overlay {
     }
 }
 
+/// By what a node orders its peers to ask them for data: its neighbours first, then the others in an order of its own, so
+/// that not all nodes turn to the same ones.
+pub(crate) fn asking_rank(
+    node: &NodeId,
+    neighbours: &BTreeSet<NodeId>,
+    peer: &NodeId,
+) -> (Option<u64>, NodeId) {
+    let end = |id: &NodeId| id.as_bytes().last_chunk().copied().map_or(0, u64::from_le_bytes);
+    ((!neighbours.contains(peer)).then(|| end(node) ^ end(peer)), *peer)
+}
+
 /// A node as it is put on rings: by its place in the list of all.
 #[derive(Debug, Clone, Copy)]
 struct Standing<'a> {

@@ -16,7 +16,7 @@ use sustain_proto::{Cut, NodeId};
 use crate::code::Code;
 use crate::copies_rule::Copies;
 use crate::fragments_rule::Fragments;
-use crate::overlay::{Members, Overlay};
+use crate::overlay::{Members, Overlay, asking_rank};
 use crate::rebuilding::simulated::{self, Holder};
 
 /// What is asked.
@@ -133,7 +133,7 @@ impl Question {
             })
         };
         let mut peers: Vec<Holder> = others.iter().filter_map(holder).collect();
-        peers.sort_by_key(|peer| (!overlay.near(gatherer).contains(&peer.id), peer.id));
+        peers.sort_by_key(|peer| asking_rank(gatherer, overlay.near(gatherer), &peer.id));
         simulated::gather_ms(&peers, self.degree, cut, bytes, lines.download_bytes_per_second)
     }
 

@@ -78,15 +78,15 @@ impl Lanes {
         self.peers.iter().filter(|(_, lane)| lane.lied).map(|(peer, _)| *peer).collect()
     }
 
+    /// Bytes a millisecond of the quickest peer that was measured.
+    pub(super) fn quickest(&self) -> Option<f64> {
+        self.peers.values().filter_map(|lane| lane.rate).reduce(f64::max)
+    }
+
     /// When a peer would be done with so many bytes more, in milliseconds.
     pub(super) fn done_ms(&self, peer: &NodeId, bytes: u64) -> f64 {
-        let known = self
-            .peers
-            .values()
-            .filter_map(|lane| lane.rate)
-            .fold(None, |best: Option<f64>, rate| Some(best.map_or(rate, |best| best.max(rate))));
         // Who was never asked may be as quick as the quickest.
-        let unknown = known.unwrap_or(RATE_UNKNOWN);
+        let unknown = self.quickest().unwrap_or(RATE_UNKNOWN);
         let lane = self.peers.get(peer);
         let owed = lane.map_or(0, |lane| lane.owed);
         (owed + bytes) as f64 / lane.and_then(|lane| lane.rate).unwrap_or(unknown).max(0.001)

@@ -37,6 +37,8 @@ pub(super) struct Schedule {
     pub(super) works: BTreeMap<PackId, Work>,
     rounds: BTreeMap<u64, Placed>,
     rounds_ever: u64,
+    /// Whether a fragment was fetched only to see whether another peer is quicker.
+    has_tried_another: bool,
 }
 
 impl Schedule {
@@ -166,13 +168,28 @@ impl Schedule {
         unneeded
     }
 
-    /// Has others' fragments fetched, too, where a round is slow or stands still.
+    /// Has others' fragments fetched, too, where a round is slow or stands still, and other peers have done better.
+    /// Where all are equally slow it may be this node's own line, on which more fragments would only be in the way:
+    /// one more is fetched, once, which tells.
     pub(super) fn doubt(&mut self, now_ms: u64) {
+        let mut peers: BTreeMap<NodeId, (f64, f64)> = BTreeMap::new();
         for placed in self.rounds.values() {
+            let (rate, rounds) = peers.entry(placed.peer).or_default();
+            *rate += placed.rate(now_ms);
+            *rounds += 1.0;
+        }
+        let quickest = peers.values().map(|(rate, _)| *rate).chain(self.lanes.quickest()).fold(0.0, f64::max);
+        // A peer's rounds share what it sends.
+        let share =
+            |placed: &Placed| peers.get(&placed.peer).map_or(quickest, |(_, rounds)| quickest / rounds);
+        for placed in self.rounds.values() {
+            let is_behind = placed.is_behind(share(placed), now_ms);
             for (pack, index) in &placed.jobs {
                 let Some(work) = self.works.get_mut(pack) else { continue };
-                if !work.late.contains(index) && placed.is_late_for(work, &self.lanes, now_ms) {
+                let may = is_behind || !self.has_tried_another;
+                if may && !work.late.contains(index) && placed.is_late_for(work, &self.lanes, now_ms) {
                     work.late.insert(*index);
+                    self.has_tried_another |= !is_behind;
                 }
             }
         }

@@ -214,6 +214,21 @@ mod tests {
         assert_eq!(took_ms(320) - took_ms(32), 9 * 2 * 40);
     }
 
+    /// Every holder seemed slow, so others were asked, too, which made all of them slower: in the end all 24 fragments came.
+    #[test]
+    fn a_node_whose_own_line_is_slow_fetches_little_for_nothing() {
+        let took_ms = gather_ms(&peers(32, 40), 8, CUT, 128 * MIB, 2 * MIB).unwrap();
+        assert!((64_000..68_000).contains(&took_ms), "{took_ms}");
+    }
+
+    #[test]
+    fn quicker_holders_are_found_where_all_that_were_asked_first_are_slow() {
+        let mut all = peers(13, 40);
+        all[..6].iter_mut().for_each(|holder| holder.upload_bytes_per_second /= 100);
+        let took_ms = gather_ms(&all, 8, CUT, 12 * MIB, u64::MAX).unwrap();
+        assert!(took_ms < 3_000, "the slow ones take 100 s, the others one: {took_ms} ms");
+    }
+
     #[test]
     fn a_slow_holder_costs_little() {
         let mut all = peers(9, 40);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{Cut, NodeId, PackId, PackRef};
 
 use super::lanes::{Holders, Lanes};
@@ -12,6 +13,8 @@ const TIMES_QUICKER: f64 = 2.0;
 const ASKING_MS: f64 = 100.0;
 /// Nothing came for so long: another fragment is fetched, too.
 const STALLED_MS: u64 = 600;
+/// What may have arrived in a round and is not told of yet.
+const UNTOLD_BYTES: u64 = crate::limits::GROUPS_AT_ONCE as u64 * GROUP_BYTES;
 
 /// A pack that is being made, and what is under way for it.
 pub(super) struct Work {
@@ -86,6 +89,20 @@ impl Work {
 }
 
 impl Placed {
+    /// Bytes a millisecond that have come.
+    pub(super) fn rate(&self, now_ms: u64) -> f64 {
+        self.came as f64 / now_ms.saturating_sub(self.begun_ms).max(1) as f64
+    }
+
+    /// Whether it is surely much slower than this, in bytes a millisecond: all along, or since it stands still.
+    pub(super) fn is_behind(&self, rate: f64, now_ms: u64) -> bool {
+        let untold = self.bytes.saturating_sub(self.came).min(UNTOLD_BYTES);
+        let is_little = |bytes: u64, ms: u64| TIMES_QUICKER * (bytes as f64) < rate * ms as f64;
+        let idle_ms = now_ms.saturating_sub(self.moved_ms);
+        is_little(self.came + untold, now_ms.saturating_sub(self.begun_ms))
+            || (idle_ms >= STALLED_MS && is_little(untold, idle_ms))
+    }
+
     /// Whether a fragment of a pack that this round fetches is to be fetched from others, too.
     pub(super) fn is_late_for(&self, work: &Work, lanes: &Lanes, now_ms: u64) -> bool {
         let others = work.others(lanes, 1, Some(self.peer));
