@@ -43,9 +43,11 @@ impl Table {
         Self { columns: columns.iter().map(|name| (*name).to_owned()).collect(), ..Self::default() }
     }
 
-    /// Adds a line before the head.
+    /// Adds a line before the head, unless it is there.
     pub fn note(&mut self, text: &str) {
-        self.notes.push(text.to_owned());
+        if self.notes().all(|note| note != text) {
+            self.notes.push(text.to_owned());
+        }
     }
 
     /// The lines before the head.
@@ -64,12 +66,13 @@ impl Table {
         Ok(())
     }
 
-    /// Adds the rows of another table with the same columns.
+    /// Adds the notes and rows of another table with the same columns.
     ///
     /// # Errors
     /// If they are not the same.
     pub fn append(&mut self, other: Self) -> anyhow::Result<()> {
         anyhow::ensure!(other.columns == self.columns, "tables with different columns: measure all anew");
+        other.notes().for_each(|note| self.note(note));
         self.rows.extend(other.rows);
         Ok(())
     }
@@ -77,6 +80,24 @@ impl Table {
     /// Its rows, in order.
     pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
         self.rows.iter().map(|fields| Row { columns: &self.columns, fields })
+    }
+
+    /// The different numbers in a column, the least first.
+    #[must_use]
+    pub fn values(&self, column: &str) -> Vec<f64> {
+        let mut values: Vec<f64> = self.rows().filter_map(|row| row.number(column)).collect();
+        values.sort_by(f64::total_cmp);
+        values.dedup();
+        values
+    }
+
+    /// Of how many runs its pictures are, in words.
+    #[must_use]
+    pub fn runs(&self) -> String {
+        match self.values("round").len() {
+            1 => "one run".to_owned(),
+            rounds => format!("medians of {rounds} runs, least to greatest"),
+        }
     }
 
     /// Writes it to a file, whole or not at all.
@@ -113,6 +134,20 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::Table;
+
+    /// A run that went on after an upgrade named only the later version.
+    #[test]
+    fn a_table_of_parts_names_all_that_they_were_measured_with() {
+        let mut all = Table::new(&["round"]);
+        for (round, version) in [(1, "version: a"), (1, "version: a"), (2, "version: b")] {
+            let mut part = Table::new(&["round"]);
+            part.note(version);
+            part.row(&[&round]).unwrap();
+            all.append(part).unwrap();
+        }
+        assert_eq!(all.notes().collect::<Vec<_>>(), ["version: a", "version: b"]);
+        assert!(all.runs().starts_with("medians of 2 runs"));
+    }
 
     #[test]
     fn what_is_saved_is_read_again() {

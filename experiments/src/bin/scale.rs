@@ -1,4 +1,4 @@
-//! What a node stores, and how long gathering takes, against the size of the cluster: real daemons, and the rules alone
+//! What a node stores, and how long gathering takes, against the size of the cluster: real daemons, and a simulation
 //! for clusters that no machine has room for.
 //!
 //! Writes `scale.csv`, and draws two pictures.
@@ -13,7 +13,8 @@ use sustain_experiments::{
     Axis, Chart, Cluster, Common, Part, Plan, Row, Series, Spread, Sustained, Table, bound, noise,
 };
 
-/// Stores files in clusters of several sizes, and gathers them at a node that has nothing.
+/// Stores files in clusters of several sizes, kills the node that has them whole, and gathers them at one
+/// that has nothing.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
@@ -22,24 +23,33 @@ struct Options {
     /// Nodes of clusters of daemons.
     #[arg(long, value_delimiter = ',', default_value = "5,9,15")]
     nodes: Vec<u8>,
-    /// Nodes of clusters of which only the rules are played through.
+    /// Nodes of clusters that are simulated.
     #[arg(long, value_delimiter = ',', default_value = "5,9,15,25,50,100,200,500,1000")]
     planned: Vec<u32>,
     /// MiB of the file.
     #[arg(long, default_value_t = 128)]
     mib: usize,
+    /// What each node can send where that is limited, in Mbit/s.
+    #[arg(long, default_value_t = 20)]
+    megabits: u32,
+    /// Round trip between simulated nodes that are far apart.
+    #[arg(long, default_value_t = 40)]
+    round_trip_ms: u32,
 }
 
 /// After this time the server takes what is durable for spread, and those that made the fragments let go of the rest.
 const SPREAD: Duration = Duration::from_secs(45);
 const PATIENCE: Duration = Duration::from_secs(300);
-const COLUMNS: [&str; 6] = ["way", "nodes", "round", "stored", "stored_most", "gather_s"];
+const COLUMNS: [&str; 8] =
+    ["way", "nodes", "round", "stored", "stored_most", "unlimited_s", "limited_s", "far_s"];
+/// A file for each gathering: what was gathered once is there.
+const SERVICES: [&str; 2] = ["unlimited", "limited"];
 
 /// What is measured at once.
 #[derive(Debug, Clone, Copy)]
 enum Case {
     Daemons { nodes: u8, round: u32 },
-    Rules { nodes: u32 },
+    Simulated { nodes: u32, round: u32 },
 }
 
 fn main() -> anyhow::Result<()> {
@@ -52,15 +62,17 @@ fn main() -> anyhow::Result<()> {
             what: Case::Daemons { nodes: *nodes, round },
         })
     };
-    let rules = options.planned.iter().map(|nodes| Part {
-        name: format!("rules-{nodes}"),
-        estimate: Duration::from_secs(u64::from(nodes / 20) + 1),
-        what: Case::Rules { nodes: *nodes },
-    });
-    let parts: Vec<_> = rounds.flat_map(daemons).chain(rules).collect();
+    let simulated = |round: u32| {
+        options.planned.iter().map(move |nodes| Part {
+            name: format!("simulated-{nodes}-{round}"),
+            estimate: Duration::from_secs(u64::from(nodes / 100) + 1),
+            what: Case::Simulated { nodes: *nodes, round },
+        })
+    };
+    let parts: Vec<_> = rounds.flat_map(|round| daemons(round).chain(simulated(round))).collect();
     let table = options.common.measure("scale", &COLUMNS, &parts, |case| match case {
         Case::Daemons { nodes, round } => measure(&options, *nodes, *round),
-        Case::Rules { nodes } => plan(&options, *nodes),
+        Case::Simulated { nodes, round } => simulate(&options, *nodes, *round),
     })?;
     draw(&table, &options)
 }
@@ -70,13 +82,17 @@ fn measure(options: &Options, nodes: u8, round: u32) -> anyhow::Result<Table> {
     let Common { snapctl, scratch, seed, .. } = &options.common;
     let last = usize::from(nodes) - 1;
     let (sustained, empty) = (Sustained::Files, Some(last));
-    let mut cluster = Cluster::start(&Plan { snapctl, scratch, nodes, is_apart: false, sustained, empty })?;
+    let mut cluster = Cluster::start(&Plan { snapctl, scratch, nodes, is_apart: true, sustained, empty })?;
     let scratch = scratch.canonicalize()?;
     let (file, to) = (scratch.join("file"), scratch.join("gathered"));
     let bytes = noise(options.mib, seed.wrapping_mul(1_000).wrapping_add(round.into()));
     fs::write(&file, &bytes)?;
-    let region = format!("file={}", file.display());
-    let pushed = cluster.order(0, &["push", "files", "--region", &region, "--wait", "durable"])?;
+    let (region, mut all) = (format!("file={}", file.display()), 0.0);
+    // Services have keys of their own, and so no packs in common.
+    for service in SERVICES {
+        let pushed = cluster.order(0, &["push", service, "--region", &region, "--wait", "durable"])?;
+        all += pushed["bytes_new"].as_f64().context("no bytes in what push says")?;
+    }
     std::thread::sleep(SPREAD);
     let has_all = |status: &Value| status["keeping"]["missing_parts"] == 0;
     let mut shares = Vec::new();
@@ -85,68 +101,87 @@ fn measure(options: &Options, nodes: u8, round: u32) -> anyhow::Result<Table> {
         let status = cluster
             .wait("a node's share", PATIENCE, |cluster| cluster.get(node, "status").ok().filter(has_all))?;
         let kept = |what: &str| status["keeping"][what].as_f64().context("no bytes in the status");
-        let all = pushed["bytes_new"].as_f64().context("no bytes in what push says")?;
         shares.push((kept("pack_bytes")? + kept("fragment_bytes")?) / all);
     }
-    let _ = fs::remove_dir_all(&to);
-    let began = Instant::now();
-    cluster.order(last, &["gather", "files@latest", "--to", &to.display().to_string()])?;
-    let gathered = began.elapsed();
-    anyhow::ensure!(fs::read(to.join("file"))? == bytes, "another file was gathered");
-    fs::remove_dir_all(&to)?;
-    let mean = shares.iter().sum::<f64>() / shares.len() as f64;
-    let most = shares.into_iter().fold(0.0, f64::max);
-    let seconds = format!("{:.3}", gathered.as_secs_f64());
+    // Otherwise all would come from there, and no fragment be used.
+    cluster.kill(0);
+    cluster.wait("word of the loss", PATIENCE, |cluster| {
+        let status = cluster.get(last, "status").ok()?;
+        status["peers"].as_array()?.iter().any(|peer| peer["reachable"] == false).then_some(())
+    })?;
+    let gather = |service: &str| {
+        let _ = fs::remove_dir_all(&to);
+        let began = Instant::now();
+        let told = cluster
+            .order(last, &["gather", &format!("{service}@latest"), "--to", &to.display().to_string()])?;
+        let seconds = began.elapsed().as_secs_f64();
+        anyhow::ensure!(fs::read(to.join("file"))? == bytes, "another file was gathered");
+        anyhow::ensure!(
+            told["bytes_fetched"].as_u64() >= Some(bytes.len() as u64),
+            "some was there before: {told}"
+        );
+        fs::remove_dir_all(&to)?;
+        Ok(format!("{seconds:.3}"))
+    };
+    let unlimited = gather(SERVICES[0])?;
+    cluster.slow(options.megabits);
+    let limited = gather(SERVICES[1])?;
+    let mean = format!("{:.4}", shares.iter().sum::<f64>() / shares.len() as f64);
+    let most = format!("{:.4}", shares.into_iter().fold(0.0, f64::max));
     let mut table = Table::new(&COLUMNS);
-    table.row(&[&"daemons", &nodes, &round, &format!("{mean:.4}"), &format!("{most:.4}"), &seconds])?;
+    table.row(&[&"daemons", &nodes, &round, &mean, &most, &unlimited, &limited, &""])?;
     Ok(table)
 }
 
-/// The same shares by the rules alone.
-fn plan(options: &Options, nodes: u32) -> anyhow::Result<Table> {
-    let output =
-        bound(&options.common.snapctl).args(["--json", "plan", "--nodes", &nodes.to_string()]).output()?;
-    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let plan: Value = serde_json::from_slice(&output.stdout)?;
-    let share = |what: &str| plan["coded"][what].as_f64().context("no share in the plan");
+/// The same by `snapctl plan`, which has no time of gathering where nodes hold whole copies.
+fn simulate(options: &Options, nodes: u32, round: u32) -> anyhow::Result<Table> {
+    let plan = |round_trip_ms: u32| {
+        let seed = options.common.seed.wrapping_mul(1_000).wrapping_add(round.into());
+        let (mib, upload) = (options.mib, u64::from(options.megabits) * 1_000_000 / 8);
+        let cluster = format!("--json plan --nodes {nodes} --seed {seed} --changes 1");
+        let lines = format!("--data {mib}MiB --upload {upload} --round-trip {round_trip_ms}");
+        let output =
+            bound(&options.common.snapctl).args(cluster.split(' ')).args(lines.split(' ')).output()?;
+        anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(serde_json::from_slice::<Value>(&output.stdout)?)
+    };
+    let (near, far) = (plan(0)?, plan(options.round_trip_ms)?);
+    let share = |what: &str| near["coded"][what].as_f64().context("no share in the plan");
     let (stored, most) = (format!("{:.4}", share("stored")?), format!("{:.4}", share("stored_most")?));
+    let seconds =
+        |plan: &Value| plan["gather_ms"].as_f64().map_or(String::new(), |ms| format!("{:.3}", ms / 1e3));
     let mut table = Table::new(&COLUMNS);
-    table.row(&[&"rules", &nodes, &1, &stored, &most, &""])?;
+    table.row(&[&"simulated", &nodes, &round, &stored, &most, &"", &seconds(&near), &seconds(&far)])?;
     Ok(table)
 }
 
 fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
-    let of = |way: &str, column: &str| {
-        let rows = || table.rows().filter(|row| row.text("way") == way);
-        let mut sizes: Vec<f64> = rows().filter_map(|row| row.number("nodes")).collect();
-        sizes.sort_by(f64::total_cmp);
-        sizes.dedup();
-        let at = |nodes: f64| {
-            let is_it = |row: &Row<'_>| row.number("nodes") == Some(nodes);
-            Some((nodes, Spread::of(rows().filter(is_it).filter_map(|row| row.number(column)))?))
+    let sizes = table.values("nodes");
+    let line = |way: &str, how: &str, column: &str| {
+        let at = |nodes: &f64| {
+            let is_it = |row: &Row<'_>| row.text("way") == way && row.number("nodes") == Some(*nodes);
+            Some((*nodes, Spread::of(table.rows().filter(is_it).filter_map(|row| row.number(column)))?))
         };
-        sizes.into_iter().filter_map(at).collect::<Vec<_>>()
+        let line = Series::of_spreads(&format!("{way}{how}"), sizes.iter().filter_map(at).collect());
+        Series { is_dashed: way == "simulated", ..line }
     };
-    let note =
-        format!("8 neighbours, one loss; medians of {} runs, least to greatest", options.common.rounds);
-    let stored = vec![
-        Series { is_dashed: true, ..Series::of_spreads("by the rules", of("rules", "stored")) },
-        Series::of_spreads("daemons", of("daemons", "stored")),
+    let save = |file: &str, title: &str, label: &str, series: Vec<Series>| {
+        let x = Axis::over("nodes", sizes.iter().copied(), true);
+        let y =
+            Axis::over(label, series.iter().flat_map(|one| &one.reach).map(|(_, reach)| reach.high), false);
+        let note = format!("8 neighbours, one loss; {}", table.runs());
+        Chart { title: title.to_owned(), x, y, series, note, ..Chart::default() }
+            .save_both(&options.common.picture(file))
+    };
+    let stored = vec![line("simulated", "", "stored"), line("daemons", "", "stored")];
+    save("scale-storage", "What each node stores", "share of all data that a node stores", stored)?;
+    let limited = format!(", {} Mbit/s", options.megabits);
+    let gathered = vec![
+        line("simulated", &limited, "limited_s"),
+        line("daemons", &limited, "limited_s"),
+        line("simulated", &format!("{limited}, {} ms", options.round_trip_ms), "far_s"),
+        line("daemons", ", no limit", "unlimited_s"),
     ];
-    let all = |series: &[Series]| {
-        series.iter().flat_map(|one| one.reach.iter().map(|(x, reach)| (*x, reach.high))).collect::<Vec<_>>()
-    };
-    let places = all(&stored);
-    let x = Axis::over("nodes", places.iter().map(|(x, _)| *x), true);
-    let y = Axis::over("share of all data that a node stores", places.iter().map(|(_, y)| *y), false);
-    let title = "What each node stores".to_owned();
-    Chart { title, x, y, series: stored, note: note.clone(), ..Chart::default() }
-        .save_both(&options.common.picture("scale-storage"))?;
-    let gathered = vec![Series::of_spreads("", of("daemons", "gather_s"))];
-    let places = all(&gathered);
-    let x = Axis::over("nodes", places.iter().map(|(x, _)| *x), false);
-    let y = Axis::over(&format!("s to gather {} MiB", options.mib), places.iter().map(|(_, y)| *y), false);
-    let title = "How long a node that has nothing takes to gather".to_owned();
-    Chart { title, x, y, series: gathered, note, ..Chart::default() }
-        .save_both(&options.common.picture("scale-gather"))
+    let title = "How long a node that has nothing takes to gather";
+    save("scale-gather", title, &format!("s to gather {} MiB", options.mib), gathered)
 }
