@@ -70,7 +70,7 @@ impl Common {
         name: &str,
         columns: &[&str],
         parts: &[Part<T>],
-        measure: impl FnMut(&T) -> anyhow::Result<Table>,
+        mut measure: impl FnMut(&T) -> anyhow::Result<Table>,
     ) -> anyhow::Result<Table> {
         let file = self.out.join(name).with_extension("csv");
         if self.redraw {
@@ -80,11 +80,18 @@ impl Common {
         for folder in [&self.out, &self.scratch, &folder] {
             std::fs::create_dir_all(folder)?;
         }
+        let mut setting = setting(&self.snapctl);
+        setting.push(format!("seed: {}", self.seed));
+        eprintln!("{name}\n{}\nruns: {}", setting.join("\n"), self.rounds);
+        // With each part: a run may go on with another version, or on another machine.
+        let measured = measure_parts(&folder, self.anew, parts, |what| {
+            let mut part = measure(what)?;
+            setting.iter().for_each(|line| part.note(line));
+            Ok(part)
+        })?;
         let mut table = Table::new(columns);
-        setting(&self.snapctl).iter().for_each(|line| table.note(line));
-        table.note(&format!("runs: {}, seed {}", self.rounds, self.seed));
-        let measured = measure_parts(&folder, self.anew, parts, measure)?;
         measured.into_iter().try_for_each(|part| table.append(part))?;
+        table.note(&format!("runs: {}", self.rounds));
         table.save(&file)?;
         Ok(table)
     }

@@ -34,10 +34,10 @@ const PATIENCE: Duration = Duration::from_secs(1_800);
 const PACE: Duration = Duration::from_millis(50);
 
 const PHASES: [(&str, &str); 4] = [
-    ("transfer_s", "until the other server has the state"),
-    ("export_s", "until it is told what is new"),
-    ("import_s", "until that is in the mailboxes"),
-    ("snapshot_s", "until a durable snapshot has it"),
+    ("transfer_s", "transfer"),
+    ("export_s", "+ export"),
+    ("import_s", "+ import"),
+    ("snapshot_s", "+ snapshot: the whole merge"),
 ];
 
 fn main() -> anyhow::Result<()> {
@@ -108,9 +108,7 @@ fn follow(cluster: &Cluster, second: usize, seen: u64, mails: u64) -> anyhow::Re
 }
 
 fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
-    let mut sizes: Vec<f64> = table.rows().filter_map(|row| row.number("mib")).collect();
-    sizes.sort_by(f64::total_cmp);
-    sizes.dedup();
+    let sizes = table.values("mib");
     // Each line stands on the one before: the last one is the whole merge.
     let up_to = |phases: usize| {
         let at = |mib: &f64| {
@@ -136,6 +134,6 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let y = Axis::over("s since the network is whole", highest, false);
     let x = Axis::over("MiB of mail that one side got alone", sizes.iter().copied(), false);
     let title = "Merging two mail servers (the paper's figure 10)".to_owned();
-    let note = format!("medians of {} runs, least to greatest", common.rounds);
+    let note = table.runs();
     Chart { title, x, y, series, note, ..Chart::default() }.save_both(&common.picture("merge"))
 }

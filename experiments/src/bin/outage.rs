@@ -115,6 +115,6 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
     let y = Axis::over("s until the first answer", highest, false);
     let x = Axis::over("MiB of memory, half of it in use", sizes.iter().copied(), false);
     let title = "How long a service is away when its server is lost".to_owned();
-    let note = format!("medians of {} runs, least to greatest", options.common.rounds);
+    let note = table.runs();
     Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.picture("outage"))
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use sustain_experiments::{
-    Axis, Chart, Common, Load, Part, Relay, Row, Series, Table, count, wait_for_banner,
+    Axis, Chart, Common, Load, Part, Relay, Series, Spread, Table, count, wait_for_banner,
 };
 
 /// Cuts a mail server's cluster in two, mends it, and draws what becomes of the mail.
@@ -37,6 +37,8 @@ const PATIENCE: Duration = Duration::from_secs(900);
 const SETTLING: Duration = Duration::from_secs(180);
 /// Between two looks into the mailboxes.
 const PACE: Duration = Duration::from_secs(1);
+/// Seconds between two bars that show how far the runs differ.
+const BARS_S: usize = 5;
 
 const COLUMNS: [&str; 7] =
     ["round", "seconds", "phase", "accepted_first", "accepted_second", "found_first", "found_second"];
@@ -159,14 +161,21 @@ fn measure(options: &Options, round: u32) -> anyhow::Result<Table> {
 }
 
 fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
-    let first = || table.rows().filter(|row| row.number("round") == Some(1.0));
+    let rounds = table.values("round");
+    let of_run = |round: f64| table.rows().filter(move |row| row.number("round") == Some(round));
+    let last_s = table.values("seconds").pop().unwrap_or_default().ceil() as u32;
     let line = |name: &str, columns: &[&str], colour: usize, is_dashed: bool| {
-        let point = |row: Row<'_>| {
-            let mails: Option<f64> = columns.iter().map(|column| row.number(column)).sum();
-            Some((row.number("seconds")?, mails?))
+        // What was seen last by then, in each run.
+        let at = |seconds: f64| {
+            let mails = |round: &f64| {
+                let row = of_run(*round).take_while(|row| row.number("seconds") <= Some(seconds)).last()?;
+                columns.iter().map(|column| row.number(column)).sum::<Option<f64>>()
+            };
+            Some((seconds, Spread::of(rounds.iter().filter_map(mails))?))
         };
-        let points = first().filter_map(point).collect();
-        Series { name: name.to_owned(), points, colour: Some(colour), is_dashed, ..Series::default() }
+        let all = Series::of_spreads(name, (0..=last_s).map(f64::from).filter_map(at).collect());
+        let reach = all.reach.iter().copied().step_by(BARS_S).collect();
+        Series { reach, colour: Some(colour), is_dashed, ..all }
     };
     let series = vec![
         line("accepted from the first side's clients", &["accepted_first"], 0, false),
@@ -175,7 +184,10 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
         line("all mail that the second side finds", &["found_second"], 1, true),
         line("accepted from both sides", &["accepted_first", "accepted_second"], 2, false),
     ];
-    let begins = |phase: &str| first().find(|row| row.text("phase") == phase)?.number("seconds");
+    let begins = |phase: &str| {
+        let in_run = |round: &f64| of_run(*round).find(|row| row.text("phase") == phase)?.number("seconds");
+        Some(Spread::of(rounds.iter().filter_map(in_run))?.median)
+    };
     let points = || series.iter().flat_map(|one| &one.points);
     let x = Axis {
         label: "seconds".to_owned(),
@@ -186,6 +198,6 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let y = Axis::over("mails", points().map(|point| point.1), false);
     let title = "A mail server's cluster is cut in two, and mended".to_owned();
     let marks = ["cut", "mended"].into_iter().filter_map(begins).collect();
-    let note = "one run; dashed upright: the cut, and its mending".to_owned();
+    let note = format!("{}; dashed upright: the cut, and its mending", table.runs());
     Chart { title, x, y, series, marks, note }.save_both(&common.picture("split"))
 }

@@ -91,9 +91,6 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
     let y = Axis::over("s until a change is durable", all, true);
     let x = Axis::over("Mbit/s that each node can send", megabits.iter().copied(), true);
     let title = "How soon a change is durable".to_owned();
-    let note = format!(
-        "{} nodes, medians of {} runs, least to greatest; dashed: what sending it once takes",
-        options.nodes, options.common.rounds
-    );
+    let note = format!("{} nodes, {}; dashed: what sending it once takes", options.nodes, table.runs());
     Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.picture("uplink"))
 }

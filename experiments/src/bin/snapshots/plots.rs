@@ -48,7 +48,7 @@ const OF_LOADS: [Measure; 4] = [
     },
 ];
 
-const OF_INTERVALS: [Measure; 3] = [
+const OF_INTERVALS: [Measure; 4] = [
     Measure {
         file: "pause-interval",
         title: "How long the guest stands still",
@@ -62,6 +62,13 @@ const OF_INTERVALS: [Measure; 3] = [
         label: "s",
         of: |row| Some(row.number("taken_ms")? / 1e3),
         is_logarithmic: true,
+    },
+    Measure {
+        file: "durable-interval",
+        title: "Time until a snapshot is on two other nodes",
+        label: "s",
+        of: |row| Some(row.number("durable_ms")? / 1e3),
+        is_logarithmic: false,
     },
     Measure {
         file: "size-interval",
@@ -88,23 +95,13 @@ struct Pictures<'a> {
 }
 
 pub(crate) fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
-    let of = |column: &str| {
-        let mut values: Vec<f64> = table.rows().filter_map(|row| row.number(column)).collect();
-        values.sort_by(f64::total_cmp);
-        values.dedup();
-        values
-    };
-    let (loads, rounds) = (of("load"), of("round").len());
+    let loads = table.values("load");
     let load = loads.last().copied().unwrap_or_default();
     // The one at which there are several loads, or any.
     let others = table.rows().filter(|row| row.number("load") != Some(load));
     let interval_s = others.chain(table.rows()).find_map(|row| row.number("interval_s")).unwrap_or_default();
-    let runs = if rounds == 1 {
-        "one run".to_owned()
-    } else {
-        format!("medians of {rounds} runs, least to greatest")
-    };
-    let note = format!("{runs}; {}", table.notes().nth(2).unwrap_or_default());
+    let guests = table.notes().find(|note| note.starts_with("guests")).unwrap_or_default();
+    let note = format!("{}; {guests}", table.runs());
     let pictures = Pictures { table, common, loads, load, interval_s, note };
     OF_LOADS.iter().try_for_each(|measure| pictures.against_number(measure))?;
     pictures.parts()?;
@@ -120,6 +117,30 @@ fn grouped(values: impl Iterator<Item = (f64, f64)>) -> Vec<(f64, Spread)> {
         groups.entry(x as u64).or_default().push(value);
     }
     groups.into_iter().filter_map(|(x, values)| Some((x as f64, Spread::of(values)?))).collect()
+}
+
+/// A line for each way that has such values.
+fn of_ways(values: impl Fn(Way) -> Vec<(f64, Spread)>) -> Vec<Series> {
+    let named = [(Way::Ours, "ours"), (Way::Paper, "the paper's way")];
+    let lines = named.map(|(way, name)| Series::of_spreads(name, values(way)));
+    lines.into_iter().filter(|line| !line.points.is_empty()).collect()
+}
+
+/// A line for each way and each part of the state, by its column.
+fn of_parts(values: impl Fn(Way, &str) -> Vec<(f64, Spread)>) -> Vec<Series> {
+    let mut series = Vec::new();
+    for (colour, (name, column)) in PARTS.iter().enumerate() {
+        for way in Way::ALL {
+            let is_dashed = way == Way::Paper;
+            let name = if is_dashed { format!("{name}, the paper's way") } else { (*name).to_owned() };
+            series.push(Series {
+                is_dashed,
+                colour: Some(colour),
+                ..Series::of_spreads(&name, values(way, column))
+            });
+        }
+    }
+    series
 }
 
 fn reaches(series: &[Series]) -> impl Iterator<Item = f64> {
@@ -194,34 +215,25 @@ impl Pictures<'_> {
 
     /// What differs, by what it is of, at the greatest load.
     fn parts(&self) -> anyhow::Result<()> {
-        let mut series = Vec::new();
-        for way in Way::ALL {
-            for (colour, (name, column)) in PARTS.iter().enumerate() {
-                let values = self.numbered(way, self.load, |row| Some(row.number(column)? / MIB));
-                let name =
-                    if way == Way::Ours { (*name).to_owned() } else { format!("{name}, the paper's way") };
-                let is_dashed = way == Way::Paper;
-                series.push(Series { is_dashed, colour: Some(colour), ..Series::of_spreads(&name, values) });
-            }
-        }
         let title = format!("Pages that are not the base's, at {} mails a minute", self.load);
-        self.save_numbered("pages-load", &title, "MiB", series, false)
+        let series =
+            of_parts(|way, column| self.numbered(way, self.load, |row| Some(row.number(column)? / MIB)));
+        self.save_numbered("pages-load", &title, "MiB", series, false)?;
+        let series = of_parts(|way, column| self.by_interval(way, |row| Some(row.number(column)? / MIB)));
+        self.save_against_interval("pages-interval", &title, "MiB", series, false)
     }
 
-    /// Against the interval, the medians of each run.
+    /// For each interval the medians of its runs.
+    fn by_interval(&self, way: Way, of: impl Fn(&Row<'_>) -> Option<f64>) -> Vec<(f64, Spread)> {
+        grouped(self.runs().into_iter().filter_map(|(interval_s, round)| {
+            let of_run =
+                self.rows(way, self.load, interval_s).filter(|row| row.number("round") == Some(round));
+            Some((interval_s, Spread::of(of_run.filter_map(|row| of(&row)))?.median))
+        }))
+    }
+
     fn against_interval(&self, measure: &Measure) -> anyhow::Result<()> {
-        let of = |way: Way| {
-            let medians = self.runs().into_iter().filter_map(move |(interval_s, round)| {
-                let rows = self.rows(way, self.load, interval_s);
-                let of_run = rows.filter(|row| row.number("round") == Some(round));
-                Some((interval_s, Spread::of(of_run.filter_map(|row| (measure.of)(&row)))?.median))
-            });
-            grouped(medians)
-        };
-        let series = vec![
-            Series::of_spreads("ours", of(Way::Ours)),
-            Series::of_spreads("the paper's way", of(Way::Paper)),
-        ];
+        let series = of_ways(|way| self.by_interval(way, measure.of));
         self.save_against_interval(measure.file, measure.title, measure.label, series, measure.is_logarithmic)
     }
 
@@ -279,11 +291,7 @@ impl Pictures<'_> {
             );
             grouped(lost)
         };
-        let series = vec![
-            Series::of_spreads("ours", of(Way::Ours)),
-            Series::of_spreads("the paper's way", of(Way::Paper)),
-        ];
-        let title = "What the mail server can take less than without snapshots";
-        self.save_against_interval("rate-interval", title, "%", series, false)
+        let title = "Share of its service rate that the mail server loses";
+        self.save_against_interval("rate-interval", title, "%", of_ways(of), false)
     }
 }
