@@ -97,8 +97,8 @@ impl Canvass {
         self.open.iter().any(|(peer, place)| ring.has(&self.member, peer, *place))
     }
 
-    /// The next reply, of whomever; none once nobody of this ring is left to wait for. No reply is lost if the future is
-    /// dropped.
+    /// The next reply, of whomever; none once nobody of this ring is left to wait for. No reply is lost if the future
+    /// is dropped.
     pub(crate) async fn next(&mut self, ring: Ring) -> Option<Reply> {
         while self.awaits(ring) {
             self.ask();

@@ -133,8 +133,8 @@ pub const PARTS_COMING_MAX: usize = 512;
 /// Peers asked at once what they hold.
 pub const PEERS_ASKED_AT_ONCE: usize = 32;
 
-/// Peers whose answers a gathering waits for at first, at a node with so many neighbours: all of these, and as many others
-/// as take no longer to ask.
+/// Peers whose answers a gathering waits for at first, at a node with so many neighbours: all of these, and as many
+/// others as take no longer to ask.
 #[must_use]
 pub fn near_peers(neighbours: usize) -> usize {
     neighbours.max(PEERS_ASKED_AT_ONCE)

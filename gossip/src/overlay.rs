@@ -77,8 +77,8 @@ impl Overlay {
     }
 }
 
-/// By what a node orders its peers to ask them for data: its neighbours first, then the others in an order of its own, so
-/// that not all nodes turn to the same ones.
+/// By what a node orders its peers to ask them for data: its neighbours first, then the others in an order of its own,
+/// so that not all nodes turn to the same ones.
 pub(crate) fn asking_rank(
     node: &NodeId,
     neighbours: &BTreeSet<NodeId>,

@@ -110,9 +110,9 @@ impl Question {
         }
     }
 
-    /// Milliseconds that a node which has nothing takes to gather so many bytes from fragments, when the server is lost.
-    /// None where nodes hold whole copies, or too few fragments are left. Playing it takes the longer, the slower the
-    /// lines are.
+    /// Milliseconds that a node which has nothing takes to gather so many bytes from fragments, when the server is
+    /// lost. None where nodes hold whole copies, or too few fragments are left. Playing it takes the longer, the slower
+    /// the lines are.
     #[must_use]
     pub fn gather_ms(&self, bytes: u64, lines: Lines) -> Option<u64> {
         let code = Code::for_cluster(self.nodes, self.degree, self.tolerance);

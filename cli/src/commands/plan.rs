@@ -54,7 +54,8 @@ pub(crate) struct PlanArgs {
     download: Option<u64>,
 
     /// Milliseconds from one node to another and back, on average
-    #[arg(long, value_name = "MS", default_value_t = 40, requires = "upload", value_parser = clap::value_parser!(u32).range(0..=ROUND_TRIP_MS_MAX))]
+    #[arg(long, value_name = "MS", default_value_t = 40, requires = "upload")]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=ROUND_TRIP_MS_MAX))]
     round_trip: u32,
 
     /// Nodes that leave, and others that join

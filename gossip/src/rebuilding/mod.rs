@@ -123,8 +123,8 @@ impl Rebuilding<'_> {
         Ok(())
     }
 
-    /// Waits for what still writes to unfinished packs: a fragment has one receiver at a time, and the next attempt would
-    /// take it for one that can't be had.
+    /// Waits for what still writes to unfinished packs: a fragment has one receiver at a time, and the next attempt
+    /// would take it for one that can't be had.
     async fn let_go(mut self) {
         self.inbox.close();
         self.tasks.shutdown().await;

@@ -1,4 +1,4 @@
-//! Logic: which packs are rebuilt at once, which fragments are asked of whom, and for which ones others are fetched, too.
+//! Logic: which packs are rebuilt at once, which fragments are asked of whom, and when spare ones are fetched.
 
 use std::collections::{BTreeMap, BTreeSet};
 

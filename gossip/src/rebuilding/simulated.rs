@@ -214,7 +214,8 @@ mod tests {
         assert_eq!(took_ms(320) - took_ms(32), 9 * 2 * 40);
     }
 
-    /// Every holder seemed slow, so others were asked, too, which made all of them slower: in the end all 24 fragments came.
+    /// Every holder seemed slow, so others were asked, too, which made all of them slower: in the end all 24 fragments
+    /// came.
     #[test]
     fn a_node_whose_own_line_is_slow_fetches_little_for_nothing() {
         let took_ms = gather_ms(&peers(32, 40), 8, CUT, 128 * MIB, 2 * MIB).unwrap();
