@@ -283,14 +283,14 @@ experiments: build-experiments ## Repeat the paper's experiments (root; by estim
 
 # Into the target folder: it shows that the programs work, and means nothing.
 .PHONY: experiments-quick
-experiments-quick: build-experiments ## The same in small, to see that the programs work (root; wants an idle machine)
-	cargo test $(CARGO_FLAGS) --manifest-path experiments/Cargo.toml --target-dir $(EXPERIMENTS)
+experiments-quick: build-experiments ## The same in small, to see that the programs work (root; under 10 minutes once all is built)
+	cargo test $(CARGO_FLAGS) --lib --manifest-path experiments/Cargo.toml --target-dir $(EXPERIMENTS)
 	export PATH=$$PATH:/usr/sbin; \
 	quick="$(EXPERIMENTS_USE) --parts $(EXPERIMENTS)/quick/parts --out $(EXPERIMENTS)/quick --rounds 1 --anew"; \
 	$(EXPERIMENTS)/debug/uplink $$quick --megabits 100 --sizes 1; \
-	$(EXPERIMENTS)/debug/scale $$quick --nodes 5 --planned 9,25 --mib 8; \
+	$(EXPERIMENTS)/debug/scale $$quick --nodes 5 --planned 9,25 --mib 8 --settle-seconds 3; \
 	$(EXPERIMENTS)/debug/outage $$quick --sizes 128; \
-	$(EXPERIMENTS)/debug/snapshots $$quick --intervals 5,2 --loads 800 --snapshots 3 --most-seconds 10; \
+	$(EXPERIMENTS)/debug/snapshots $$quick --intervals 2 --loads 800 --snapshots 3 --most-seconds 4; \
 	$(EXPERIMENTS)/debug/split $$quick --seconds 15; \
 	$(EXPERIMENTS)/debug/merge $$quick --sizes 1
 

@@ -35,10 +35,11 @@ struct Options {
     /// Round trip between simulated nodes that are far apart.
     #[arg(long, default_value_t = 40)]
     round_trip_ms: u32,
+    /// Seconds until shares are read: by then those that made the fragments have let go of the rest.
+    #[arg(long, default_value_t = 45)]
+    settle_seconds: u64,
 }
 
-/// After this time the server takes what is durable for spread, and those that made the fragments let go of the rest.
-const SPREAD: Duration = Duration::from_secs(45);
 const PATIENCE: Duration = Duration::from_secs(300);
 const COLUMNS: [&str; 8] =
     ["way", "nodes", "round", "stored", "stored_most", "unlimited_s", "limited_s", "far_s"];
@@ -93,7 +94,7 @@ fn measure(options: &Options, nodes: u8, round: u32) -> anyhow::Result<Table> {
         let pushed = cluster.order(0, &["push", service, "--region", &region, "--wait", "durable"])?;
         all += pushed["bytes_new"].as_f64().context("no bytes in what push says")?;
     }
-    std::thread::sleep(SPREAD);
+    std::thread::sleep(Duration::from_secs(options.settle_seconds));
     let has_all = |status: &Value| status["keeping"]["missing_parts"] == 0;
     let mut shares = Vec::new();
     // The first has everything, since it took the snapshot, and the last nothing.
