@@ -213,14 +213,16 @@ impl Pictures<'_> {
         self.save_numbered(measure.file, measure.title, measure.label, series, measure.is_logarithmic)
     }
 
-    /// What differs, by what it is of, at the greatest load.
+    /// What differs, by what it is of: at each load, and against the interval.
     fn parts(&self) -> anyhow::Result<()> {
-        let title = format!("Pages that are not the base's, at {} mails a minute", self.load);
-        let series =
-            of_parts(|way, column| self.numbered(way, self.load, |row| Some(row.number(column)? / MIB)));
-        self.save_numbered("pages-load", &title, "MiB", series, false)?;
+        let title = |load: f64| format!("Pages that are not the base's, at {load} mails a minute");
+        for &load in &self.loads {
+            let series =
+                of_parts(|way, column| self.numbered(way, load, |row| Some(row.number(column)? / MIB)));
+            self.save_numbered(&format!("pages-load-{load}"), &title(load), "MiB", series, false)?;
+        }
         let series = of_parts(|way, column| self.by_interval(way, |row| Some(row.number(column)? / MIB)));
-        self.save_against_interval("pages-interval", &title, "MiB", series, false)
+        self.save_against_interval("pages-interval", &title(self.load), "MiB", series, false)
     }
 
     /// For each interval the medians of its runs.
