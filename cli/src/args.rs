@@ -61,6 +61,7 @@ pub(crate) enum Command {
     Copy(commands::copy::CopyArgs),
     Shrink(commands::copy::ShrinkArgs),
     Drill(commands::drill::DrillArgs),
+    Resolve(commands::resolve::ResolveArgs),
     DeclareLost(commands::declare_lost::DeclareLostArgs),
     Service(Box<commands::service::ServiceArgs>),
     Demo(commands::demo::DemoArgs),

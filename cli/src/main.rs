@@ -73,6 +73,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Copy(args) => commands::copy::copy(args, &place, output),
         Command::Shrink(args) => commands::copy::shrink(args, &place, output),
         Command::Drill(args) => commands::drill::run(args, &place, output),
+        Command::Resolve(args) => commands::resolve::run(args, &place, output),
         Command::DeclareLost(args) => commands::declare_lost::run(args, &place, output),
         Command::Service(args) => commands::service::run(*args, &place, output),
         Command::Demo(args) => {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connection, RecvStream, SendStream};
+use serde::Serialize;
 use sustain_proto::NodeId;
-use sustain_proto::wire::{Lane, Message, Request, Response};
+use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Request, Response};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -162,8 +163,16 @@ async fn take_message(member: &Arc<Member>, peer: NodeId, connection: &Connectio
 }
 
 async fn answer(member: &Member, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
-    let Some(request) = take_request(member, peer, Lane::Control, &mut send, &mut receive).await else {
-        return;
+    let request = match take_any(member, peer, Lane::Control, &mut send, &mut receive).await {
+        Some(AnyRequest::Request(request)) => request,
+        Some(AnyRequest::Call(_, Call::Arbitrate(report))) if report.term.node != peer => {
+            return member.misbehaved(peer, What::Impostor);
+        }
+        Some(AnyRequest::Call(service, call)) => {
+            let reply = member.handler.call(service, call).await;
+            return respond(Lane::Control, &mut send, &reply).await;
+        }
+        _ => return,
     };
     let response = match request {
         Request::Claim { term, .. } | Request::Favour { term, .. } if term.node != peer => {
@@ -184,19 +193,39 @@ pub(crate) async fn take_request(
     send: &mut SendStream,
     receive: &mut RecvStream,
 ) -> Option<Request> {
-    let read = frames::read::<Request>(receive, lane.frame_bytes_max());
+    match take_any(member, peer, lane, send, receive).await? {
+        AnyRequest::Request(request) => Some(request),
+        _ => None,
+    }
+}
+
+/// As [`take_request`], on a lane that also carries calls.
+pub(crate) async fn take_any(
+    member: &Member,
+    peer: NodeId,
+    lane: Lane,
+    send: &mut SendStream,
+    receive: &mut RecvStream,
+) -> Option<AnyRequest> {
+    let bytes_max = lane.frame_bytes_max();
+    let read = async { Ok(AnyRequest::decode(&frames::read_body(receive, bytes_max).await?, bytes_max)?) };
     let refusal = match timeout(limits::FRAME_TIMEOUT, read).await {
         Ok(Ok(request)) if request.lane() != lane => {
             member.misbehaved(peer, What::Lane);
-            format!("{} does not belong on the {lane:?} lane", crate::exchange::name(&request))
+            let name = match &request {
+                AnyRequest::Request(request) => crate::exchange::name(request),
+                _ => "the call",
+            };
+            format!("{name} does not belong on the {lane:?} lane")
         }
-        Ok(Ok(request)) => match request.check() {
-            Ok(()) => return Some(request),
+        Ok(Ok(AnyRequest::Request(request))) => match request.check() {
+            Ok(()) => return Some(request.into()),
             Err(error) => {
                 member.misbehaved(peer, What::Limit);
                 error.to_string()
             }
         },
+        Ok(Ok(call)) => return Some(call),
         Ok(Err(error)) => {
             blame(member, peer, &error);
             error.to_string()
@@ -216,7 +245,7 @@ fn blame(member: &Member, peer: NodeId, error: &StreamError) {
 }
 
 /// Writes a response that nothing follows.
-pub(crate) async fn respond(lane: Lane, send: &mut SendStream, response: &Response) {
+pub(crate) async fn respond(lane: Lane, send: &mut SendStream, response: &(impl Serialize + Sync)) {
     let write = frames::write(send, response, lane.frame_bytes_max());
     match timeout(limits::FRAME_TIMEOUT, write).await {
         Ok(Ok(())) => {}

@@ -4,8 +4,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use quinn::{RecvStream, SendStream};
+use serde::de::DeserializeOwned;
 use sustain_proto::NodeId;
-use sustain_proto::wire::{Request, Response};
+use sustain_proto::wire::{AnyRequest, Request, Response};
 
 use crate::conduct::What;
 use crate::error::RequestError;
@@ -73,8 +74,18 @@ impl Exchange {
     ) -> Result<(SendStream, RecvStream), RequestError> {
         let unsendable = |source| RequestError::Unsendable { what: self.what, source };
         request.check().map_err(|error| unsendable(Box::new(error)))?;
-        let lane = request.lane();
-        let connection = member.links.get(self.to, lane).await?;
+        self.open_any(member, &request.clone().into()).await
+    }
+
+    /// Opens a stream and writes a call, or a request whose limits were checked.
+    pub(crate) async fn open_any(
+        self,
+        member: &Member,
+        request: &AnyRequest,
+    ) -> Result<(SendStream, RecvStream), RequestError> {
+        let unsendable = |source| RequestError::Unsendable { what: self.what, source };
+        let frame = request.encode().map_err(|error| unsendable(Box::new(error)))?;
+        let connection = member.links.get(self.to, request.lane()).await?;
         let version = spoken::version(&connection);
         if request.since() > version {
             return Err(RequestError::Unspoken { node: self.to, what: self.what, version });
@@ -82,11 +93,26 @@ impl Exchange {
         member.count_request();
         let (mut send, receive) =
             connection.open_bi().await.map_err(|error| self.broken(error.to_string()))?;
-        match frames::write(&mut send, request, lane.frame_bytes_max()).await {
+        match send.write_all(&frame).await {
             Ok(()) => Ok((send, receive)),
-            Err(StreamError::Frame(error)) => Err(unsendable(Box::new(error))),
-            Err(error) => Err(self.broken(sustain_store::error_chain(&error))),
+            Err(error) => Err(self.broken(sustain_store::error_chain(&StreamError::from(error)))),
         }
+    }
+
+    /// Reads one frame of the answer. A frame that does not decode is misconduct.
+    pub(crate) async fn read<T: DeserializeOwned>(
+        self,
+        member: &Member,
+        receive: &mut RecvStream,
+        frame_bytes_max: usize,
+    ) -> Result<T, RequestError> {
+        frames::read(receive, frame_bytes_max).await.map_err(|error| match error {
+            StreamError::Frame(error) => {
+                What::of_frame(&error).into_iter().for_each(|what| member.misbehaved(self.to, what));
+                self.improper(error.to_string())
+            }
+            error => self.broken(sustain_store::error_chain(&error)),
+        })
     }
 
     /// Reads the answer; a refusal is an error, and one that no node gives which keeps to the protocol is misconduct.
@@ -96,14 +122,7 @@ impl Exchange {
         receive: &mut RecvStream,
         frame_bytes_max: usize,
     ) -> Result<Response, RequestError> {
-        let response = match frames::read::<Response>(receive, frame_bytes_max).await {
-            Ok(response) => response,
-            Err(StreamError::Frame(error)) => {
-                What::of_frame(&error).into_iter().for_each(|what| member.misbehaved(self.to, what));
-                return Err(self.improper(error.to_string()));
-            }
-            Err(error) => return Err(self.broken(sustain_store::error_chain(&error))),
-        };
+        let response: Response = self.read(member, receive, frame_bytes_max).await?;
         response.check().map_err(|error| {
             member.misbehaved(self.to, What::Limit);
             self.improper(error.to_string())

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use sustain_proto::join::Offered;
-use sustain_proto::wire::{Message, Request, Response};
+use sustain_proto::wire::{Call, Message, Reply, Request, Response};
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
 
 use crate::config::Peer;
@@ -26,6 +26,12 @@ pub trait Handler: Send + Sync + 'static {
 
     /// A control request (`Poll`, `Claim`) came; the answer is sent back.
     fn control(&self, from: NodeId, request: Request) -> BoxFuture<Response>;
+
+    /// A peer's call about a service came on the control lane; the reply is sent back.
+    fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+        drop((service, call));
+        Box::pin(async { Reply::NoService })
+    }
 
     /// A peer forwards a client to this port of a service, by its number in the guest. [`IncomingForward::accept`] or
     /// [`IncomingForward::refuse`] it; the stream lives on after the future has ended, if it is kept,

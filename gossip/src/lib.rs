@@ -16,6 +16,7 @@ pub mod limits;
 
 mod auditing;
 mod backoff;
+mod calls;
 mod canvass;
 mod cluster;
 mod code;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
 use sustain_proto::join::Offered;
-use sustain_proto::wire::{Message, Request, Response};
+use sustain_proto::wire::{Call, Message, Reply, Request, Response};
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
 use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
@@ -117,6 +117,13 @@ impl Handler for NodeHandler {
                 _ => refused("this is no control request"),
             }
         })
+    }
+
+    fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+        match self.services.get(&service).cloned() {
+            Some(service) => Box::pin(async move { service.call(call).await }),
+            None => Box::pin(async { Reply::NoService }),
+        }
     }
 
     fn connect(

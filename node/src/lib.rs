@@ -45,5 +45,7 @@ pub use joined::{JoinedError, NewNode};
 pub use offered::{Adoptable, adopt};
 pub use plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedService};
 pub use scrub::ScrubStatus;
-pub use service::{DrillReport, Fate, Loss, Problem, ServiceStatus, Unmerged};
+pub use service::{
+    Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, Standby, Unmerged,
+};
 pub use woken::Woken;

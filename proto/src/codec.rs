@@ -18,7 +18,7 @@ pub struct Format {
 }
 
 /// Bytes of the envelope: magic and version.
-const ENVELOPE_BYTES: usize = 6;
+pub(crate) const ENVELOPE_BYTES: usize = 6;
 
 /// Why bytes can't be encoded or decoded.
 #[derive(Debug, thiserror::Error)]

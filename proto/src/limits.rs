@@ -75,6 +75,15 @@ pub const MESSAGE_PACKS_MAX: usize = 2 * MANIFEST_PACKS_MAX;
 /// Most terms, points and merges that are remembered of a service's lineage: all together fit a control frame.
 pub const FORKS_MAX: usize = 128;
 
+/// Most runs of a service on record. A record has at most 250 bytes, so all fit a control frame.
+pub const RUNS_MAX: usize = 192;
+
+/// Most branches that a node lists in its view of a service: as many as the cluster replicates.
+pub const TIPS_MAX: usize = 16;
+
+/// Most settings by which nodes compare their definitions of a service.
+pub const DEFINITION_SETTINGS_MAX: usize = 32;
+
 /// Most snapshots in a ballot: a summary has under 200 bytes, so all of them fit a control frame.
 pub const CONTROL_SNAPSHOTS_MAX: usize = 256;
 

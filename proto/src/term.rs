@@ -9,8 +9,8 @@ use crate::NodeId;
 /// The reign of one server over one service.
 ///
 /// The counter is one more than that of the term taken over; node and nonce tell apart two servers that
-/// took over at the same time on two sides of a partition. The order is total, so that two servers that
-/// meet agree on which one yields, but it says nothing about ancestry: that is [`Lineage`](crate::Lineage)'s.
+/// took over at the same time on two sides of a partition. The order is total, but it says nothing about
+/// ancestry: that is [`Lineage`](crate::Lineage)'s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Term {
     /// One more than the counter of the term that was taken over; the first term has 1.
@@ -19,6 +19,15 @@ pub struct Term {
     pub node: NodeId,
     /// Random: one node may take over twice from the same term (crash, partition).
     pub nonce: u64,
+}
+
+impl Term {
+    /// Identifies the run of the VM, from its boot or restore to its end. A primary that takes a greater term
+    /// without restarting the VM keeps its nonce, so both terms belong to one run.
+    #[must_use]
+    pub const fn run(&self) -> (NodeId, u64) {
+        (self.node, self.nonce)
+    }
 }
 
 impl fmt::Display for Term {

@@ -8,6 +8,9 @@
 //! Decoding already refuses a list that is over its limit. [`Request::check`] and [`Response::check`] check
 //! all limits: senders call them before, receivers after.
 
+mod branches;
+mod call;
+mod error;
 mod message;
 mod parts;
 mod pieces;
@@ -23,6 +26,10 @@ use crate::{
     limits,
 };
 
+pub use branches::{BranchReport, Cursor, Readiness, Resolution, RunRecord, View};
+pub use call::{AnyRequest, Call, Reply};
+pub use error::WireError;
+use error::at_most;
 pub use message::Message;
 pub use parts::{Ask, ByteRange, Denial, Granted};
 pub use pieces::HeldFragments;
@@ -371,22 +378,6 @@ impl Response {
             | Self::Renamed(..) => Ok(()),
         }
     }
-}
-
-/// A message over one of its limits.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a message with {found} {what}, where at most {max} are allowed")]
-pub struct WireError {
-    /// Of what there are too many.
-    pub what: &'static str,
-    /// The limit.
-    pub max: u64,
-    /// What was found.
-    pub found: u64,
-}
-
-fn at_most(what: &'static str, found: u64, max: u64) -> Result<(), WireError> {
-    if found > max { Err(WireError { what, max, found }) } else { Ok(()) }
 }
 
 fn check_packs(packs: &[PackId]) -> Result<(), WireError> {

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use serde::Deserialize;
+use serde_json::Value;
 use sustain_gossip::membership::Health;
 use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
-use sustain_node::admin::{NodeStatus, PeerView, RemovedView, ShutOutView};
+use sustain_node::admin::{NodeHealth, NodeStatus, PeerView, RemovedView, ShutOutView};
 use sustain_node::operations::Failure;
 use sustain_node::{Problem, ScrubStatus, ServiceStatus, Unmerged};
 use sustain_proto::human::counted;
@@ -17,12 +19,32 @@ use crate::whereabouts::Choice;
 
 /// Show the node, its peers, its services and what clients may rely on
 #[derive(Debug, Args)]
-pub(crate) struct StatusArgs {}
+pub(crate) struct StatusArgs {
+    /// Exit with code 1 if there is any problem, such as a conflict, an unreachable node, or a standby that could not
+    /// take over
+    #[arg(long)]
+    check: bool,
+}
 
-pub(crate) fn run(_args: StatusArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let status: NodeStatus = choice.client()?.get("/v1/status")?;
-    output.result(&status, words)?;
-    Ok(0)
+pub(crate) fn run(args: StatusArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+    let json: Value = choice.client()?.get("/v1/status")?;
+    let (status, health) = parse(&json)?;
+    let notes: String = health.services.iter().map(super::status_health::words).collect();
+    output.result(&json, |_| words(&status) + &notes)?;
+    if !args.check {
+        return Ok(0);
+    }
+    let outdated =
+        || Failure::new(1, "the daemon is too old for --check").with_hint("restart it with this version");
+    let problems = health.problems.ok_or_else(outdated)?;
+    problems.iter().for_each(|problem| output.message(&format!("problem: {problem}")));
+    Ok(u8::from(!problems.is_empty()))
+}
+
+/// Reads the answer to `/v1/status`.
+pub(super) fn parse(json: &Value) -> Result<(NodeStatus, NodeHealth), Failure> {
+    let both = NodeStatus::deserialize(json).and_then(|status| Ok((status, NodeHealth::deserialize(json)?)));
+    both.map_err(|error| Failure::new(1, format!("cannot read the daemon's status: {error}")))
 }
 
 fn words(status: &NodeStatus) -> String {

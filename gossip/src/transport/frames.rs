@@ -24,12 +24,17 @@ pub(crate) async fn read<T: DeserializeOwned>(
     stream: &mut RecvStream,
     bytes_max: usize,
 ) -> Result<T, StreamError> {
+    Ok(decode_frame(&read_body(stream, bytes_max).await?, bytes_max)?)
+}
+
+/// Reads one frame without decoding its body.
+pub(crate) async fn read_body(stream: &mut RecvStream, bytes_max: usize) -> Result<Vec<u8>, StreamError> {
     let mut header = [0_u8; FRAME_HEADER_BYTES];
     stream.read_exact(&mut header).await?;
     let header = FrameHeader::decode(&header, bytes_max)?;
     let mut body = vec![0_u8; header.body_bytes];
     stream.read_exact(&mut body).await?;
-    Ok(decode_frame(&body, bytes_max)?)
+    Ok(body)
 }
 
 /// Writes one frame.

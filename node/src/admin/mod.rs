@@ -2,7 +2,7 @@
 //!
 //! | route | answer |
 //! |---|---|
-//! | `GET /v1/status` | [`NodeStatus`] |
+//! | `GET /v1/status` | [`NodeStatus`] and [`NodeHealth`] in one object |
 //! | `GET /v1/events?after=N&wait_ms=T` | the events after number N, at once or when there is one |
 //! | `POST /v1/push` [`PushCall`] | what was stored; it is kept by all from then on |
 //! | `POST /v1/gather` [`GatherCall`] | fetched if need be, and written to a folder, unless the caller goes away |
@@ -16,6 +16,7 @@
 //! | `POST /v1/invite` [`InviteCall`] | a token with which one node may join |
 //! | `POST /v1/remove` [`RemoveCall`] | the node that was removed for ever |
 //! | `POST /v1/move` [`MoveCall`] | from where to where a service is on its way |
+//! | `POST /v1/resolve` [`ResolveCall`] | [`Resolved`]: the branch that continues, and the pins of the others |
 //! | `POST /v1/drill` [`ServiceCall`] | a [`DrillReport`](crate::DrillReport): whether the service would go on |
 //! | `POST /v1/declare-lost` [`DeclareLostCall`] | the [`Loss`](crate::Loss) that was recorded |
 //! | `POST /v1/verify` [`VerifyCall`](crate::verify::VerifyCall) | what was read, and what is damaged |
@@ -27,9 +28,11 @@ mod catch_up;
 mod copying;
 mod drill;
 mod gather;
+mod health;
 mod losses;
 mod membership;
 mod moving;
+mod resolving;
 mod routes;
 mod server;
 mod upkeep;
@@ -40,5 +43,8 @@ pub use api::{
     ShutOutView,
 };
 pub(crate) use gather::Gathers;
-pub(crate) use routes::{AdminState, node_status};
+pub use health::NodeHealth;
+pub(crate) use health::node_health;
+pub use resolving::{PinnedBranch, ResolveCall, Resolved};
+pub(crate) use routes::AdminState;
 pub(crate) use server::{bind, serve};

@@ -21,7 +21,7 @@ use super::api::{
 };
 use super::catch_up::before_push;
 use super::gather::{self, Gathers};
-use super::{copying, drill, losses, membership, moving, upkeep};
+use super::{copying, drill, health, losses, membership, moving, resolving, upkeep};
 use crate::config::Config;
 use crate::events::{EventLog, NodeEvent};
 use crate::limits;
@@ -29,7 +29,7 @@ use crate::log::{self, Listed};
 use crate::operations::{self, Failure, PushFiles, PushOutput};
 use crate::retain::retain_files;
 use crate::scrub::ScrubWatch;
-use crate::service::ServiceHandle;
+use crate::service::{ServiceHandle, ServiceStatus};
 use crate::verify::{self, VerifyCall};
 
 /// What the routes work on.
@@ -51,7 +51,7 @@ pub(super) type Answer<T> = Result<Json<T>, Failure>;
 /// All routes.
 pub(super) fn router(state: Arc<AdminState>) -> Router {
     Router::new()
-        .route("/v1/status", get(status))
+        .route("/v1/status", get(health::status))
         .route("/v1/events", get(events))
         .route("/v1/push", post(push))
         .route("/v1/gather", post(gather::gather).get(gather::progress))
@@ -65,6 +65,7 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
         .route("/v1/remove", post(membership::remove))
         .route("/v1/move", post(moving::move_service))
         .route("/v1/copy", post(copying::copy))
+        .route("/v1/resolve", post(resolving::resolve))
         .route("/v1/drill", post(drill::drill))
         .route("/v1/declare-lost", post(losses::declare))
         .route("/v1/log", get(log))
@@ -131,16 +132,8 @@ pub(super) fn patiently<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Resu
     }
 }
 
-async fn status(State(state): Shared) -> Answer<NodeStatus> {
-    Ok(Json(node_status(&state).await))
-}
-
-/// All that a node says of itself.
-pub(crate) async fn node_status(state: &AdminState) -> NodeStatus {
-    let mut services = Vec::new();
-    for service in &state.services {
-        services.extend(service.status().await);
-    }
+/// The node's status, given those of its services.
+pub(super) async fn node_status(state: &AdminState, services: Vec<ServiceStatus>) -> NodeStatus {
     let view = |peer: sustain_gossip::PeerStatus| PeerView {
         name: peer.peer.name,
         id: peer.peer.id,

@@ -60,7 +60,7 @@ pub(super) async fn mark(
         Some(server) => ask(&state, server, handle.name().clone()).await,
     };
     let mark = marked.map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")))?;
-    if after.is_some_and(|after| after.term != mark.term) {
+    if after.is_some_and(|after| after.term.run() != mark.term.run()) {
         let what = "another server has taken over since that mark: do it again\n".to_owned();
         return Err((StatusCode::CONFLICT, what));
     }

@@ -7,15 +7,16 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
+use sustain_proto::ServiceName;
 
-use crate::admin::{AdminState, NodeStatus, node_status};
+use crate::admin::{AdminState, NodeHealth, NodeStatus, node_health};
 use crate::clock;
 use crate::logic::Role;
-use crate::service::ServiceStatus;
+use crate::service::{ServiceHealth, ServiceStatus};
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> impl IntoResponse {
-    let status = node_status(&state).await;
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text(&status, clock::wall_ms()))
+    let (status, health) = node_health(&state).await;
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text(&status, &health, clock::wall_ms()))
 }
 
 /// A number of a node, or of a service.
@@ -107,23 +108,56 @@ const OF_SERVICE: [Metric<ServiceStatus>; 9] = [
     },
 ];
 
-/// Writing to a text never fails.
-fn text(status: &NodeStatus, now_ms: u64) -> String {
-    let mut text = String::new();
-    let head = |text: &mut String, name: &str, help: &str| {
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+const OF_NODE_HEALTH: [Metric<NodeHealth>; 1] = [Metric {
+    name: "sustain_problems",
+    help: "Problems that make snapctl status --check fail.",
+    value: |node, _| Some(node.problems.as_ref()?.len() as f64),
+}];
+
+const OF_SERVICE_HEALTH: [Metric<ServiceHealth>; 2] = [
+    Metric {
+        name: "sustain_service_conflicts",
+        help: "Conflicts and rollbacks that wait for snapctl resolve.",
+        value: |service, _| Some(service.conflicts.len() as f64),
+    },
+    Metric {
+        name: "sustain_service_standbys_ready",
+        help: "Standbys that could take over now.",
+        value: |service, _| Some(service.standbys.iter().filter(|one| one.obstacle.is_none()).count() as f64),
+    },
+];
+
+fn text(status: &NodeStatus, health: &NodeHealth, now_ms: u64) -> String {
+    of_node(&OF_NODE, status, now_ms)
+        + &of_node(&OF_NODE_HEALTH, health, now_ms)
+        + &of_services(&OF_SERVICE, &status.services, |one| &one.service, now_ms)
+        + &of_services(&OF_SERVICE_HEALTH, &health.services, |one| &one.service, now_ms)
+}
+
+fn head(name: &str, help: &str) -> String {
+    format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
+}
+
+fn of_node<T>(metrics: &[Metric<T>], node: &T, now_ms: u64) -> String {
+    let text = |Metric { name, help, value }: &Metric<T>| {
+        Some(format!("{}{name} {}\n", head(name, help), value(node, now_ms)?))
     };
-    for Metric { name, help, value } in OF_NODE {
-        if let Some(value) = value(status, now_ms) {
-            head(&mut text, name, help);
-            let _ = writeln!(text, "{name} {value}");
-        }
-    }
-    for Metric { name, help, value } in OF_SERVICE {
-        head(&mut text, name, help);
-        for service in &status.services {
+    metrics.iter().filter_map(text).collect()
+}
+
+fn of_services<T>(
+    metrics: &[Metric<T>],
+    services: &[T],
+    label: fn(&T) -> &ServiceName,
+    now_ms: u64,
+) -> String {
+    let mut text = String::new();
+    for Metric { name, help, value } in metrics {
+        text.push_str(&head(name, help));
+        for service in services {
             if let Some(value) = value(service, now_ms) {
-                let _ = writeln!(text, "{name}{{service=\"{}\"}} {value}", service.service);
+                // Writing to a string never fails.
+                let _ = writeln!(text, "{name}{{service=\"{}\"}} {value}", label(service));
             }
         }
     }

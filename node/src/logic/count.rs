@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rand::RngCore;
-use sustain_proto::wire::{Ballot, SnapshotSummary};
+use sustain_proto::wire::{Ballot, RunRecord, SnapshotSummary};
 use sustain_proto::{NodeId, Term, TermOrigin};
 
 use super::machine::Machine;
@@ -15,6 +15,11 @@ use super::{Action, Stand, State};
 impl Machine {
     /// Asks everyone. Allowed from any state but yielding.
     pub(super) fn elect(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
+        self.enter_election(now_ms, lost, why);
+        self.actions.push(Action::Poll { round: self.round, lost });
+    }
+
+    pub(super) fn enter_election(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
         self.round += 1;
         let mut awaited = self.reachable.clone();
         // One that says itself that it serves no more can answer, and may be the one to go on.
@@ -29,7 +34,6 @@ impl Machine {
             deadline_ms: now_ms + self.config.timing.poll_ms,
         };
         self.enter(state, lost, why);
-        self.actions.push(Action::Poll { round: self.round, lost });
     }
 
     pub(super) fn ballot_arrived(
@@ -78,15 +82,23 @@ impl Machine {
             self.back_off(now_ms, "too few nodes answer to know the newest state");
             return;
         }
+        self.defer_to_holder(now_ms, &ballots);
         let known = self.all_known(&ballots);
         let Some(choice) = self.choose(now_ms, &known, lost, &ballots) else {
             self.start_first(now_ms, &known, &ballots, random);
             return;
         };
+        if let Some(why) = self.reason_to_wait(now_ms, lost, &choice.snapshot, &ballots) {
+            let patient_until_ms = now_ms + self.config.timing.fresh_ms / 2;
+            return self.enter(State::Candidate { patient_until_ms }, lost, why);
+        }
         match self.rule.pick(&choice.stands) {
             Some(node) if node == self.config.node => {
                 let instead = choice.snapshot;
                 for passed in choice.passed_over {
+                    self.branches
+                        .ledger
+                        .add(RunRecord { failed_seq: passed.seq, ..RunRecord::new(passed.term) });
                     self.actions.push(Action::PassedOver { passed, instead });
                 }
                 self.claim(now_ms, Some(instead), &ballots, random);
@@ -128,7 +140,7 @@ impl Machine {
             });
         }
         let unheard = self.reachable.iter().any(|peer| !ballots.contains_key(peer));
-        let lineage = &self.lineage;
+        let (lineage, lost) = (&self.lineage, self.branch_to_restore(known, lost));
         let mut choice = Field { known, lineage, lost, candidates: &candidates, unheard }.choose()?;
         for stand in &mut choice.stands {
             let held = ballots.get(&stand.node).map_or(&self.known, |ballot| &ballot.snapshots);
@@ -147,6 +159,8 @@ impl Machine {
     /// Whether a voter hears the missed server, or a later one; after a restart, the greatest one known. A
     /// voter that hears this very node is mistaken: it no longer serves, or it would not ask.
     fn objected(&self, lost: Option<Term>, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
+        // With arbitration any live primary counts, whatever its term.
+        let lost = lost.filter(|_| !self.arbitrates());
         ballots
             .values()
             .filter_map(|ballot| ballot.hears)
@@ -165,7 +179,7 @@ impl Machine {
     fn all_known(&self, ballots: &BTreeMap<NodeId, Ballot>) -> Vec<SnapshotSummary> {
         let voted = ballots.values().flat_map(|ballot| ballot.snapshots.iter());
         let all = self.known.iter().chain(voted);
-        all.filter(|summary| !self.unrestorable.contains(&summary.id)).copied().collect()
+        all.filter(|summary| !self.is_unrestorable(&summary.id)).copied().collect()
     }
 
     /// Nothing can be restored: the first server boots the service, unless states exist somewhere that
@@ -177,7 +191,7 @@ impl Machine {
         ballots: &BTreeMap<NodeId, Ballot>,
         random: &mut dyn RngCore,
     ) {
-        let untouched = known.is_empty() && self.unrestorable.is_empty();
+        let untouched = known.is_empty() && self.fetch_failures.is_empty();
         if self.config.first && untouched && self.eligible(now_ms) {
             self.claim(now_ms, None, ballots, random);
         } else {
@@ -191,13 +205,13 @@ impl Machine {
         self.enter(State::Candidate { patient_until_ms }, self.greatest, why);
     }
 
-    fn claim(
+    pub(super) fn claim(
         &mut self,
         now_ms: u64,
         from: Option<SnapshotSummary>,
         ballots: &BTreeMap<NodeId, Ballot>,
         random: &mut dyn RngCore,
-    ) {
+    ) -> Term {
         let counter = self.greatest.map_or(0, |greatest| greatest.counter).saturating_add(1);
         let term = Term { counter, node: self.config.node, nonce: random.next_u64() };
         let origin = from.map(|summary| TermOrigin { parent: summary.term, seq: summary.seq });
@@ -220,6 +234,8 @@ impl Machine {
             }
         }
         self.actions.push(Action::Follow { term: None });
+        self.note_observed(reign.begun_seq());
         self.beat(now_ms, &reign);
+        term
     }
 }

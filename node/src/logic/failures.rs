@@ -14,6 +14,9 @@ use crate::limits::EARLY_EXIT;
 /// retried by memory but by chance of what the peers then say.
 const UNRESTORABLE_MAX: usize = 1_024;
 
+/// Attempts to gather a snapshot that a voter has, before an older one is restored: one failure may be the network's.
+const FETCH_TRIES: u32 = 3;
+
 /// How often which snapshot failed here, since the service last lived.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
@@ -63,13 +66,18 @@ impl Failures {
 }
 
 impl Machine {
+    /// Whether elections skip a snapshot because gathering it keeps failing.
+    pub(super) fn is_unrestorable(&self, snapshot: &SnapshotId) -> bool {
+        self.fetch_failures.get(snapshot).is_some_and(|failures| *failures >= FETCH_TRIES)
+    }
+
     pub(super) fn gather_failed(&mut self, now_ms: u64, term: Term, snapshot: SnapshotId) {
         let State::Gathering(reign) = self.state else { return };
         if reign.term != term {
             return;
         }
-        if self.unrestorable.len() < UNRESTORABLE_MAX {
-            self.unrestorable.insert(snapshot);
+        if self.fetch_failures.len() < UNRESTORABLE_MAX {
+            *self.fetch_failures.entry(snapshot).or_default() += 1;
         }
         self.elect(now_ms, Some(term), "the snapshot can't be had");
     }

@@ -10,6 +10,9 @@
 /// what service managers wait for a program to end (90 s by systemd).
 const SPREAD_MS: u64 = 40_000;
 
+/// The same for an urgent handover, during all of which clients wait.
+const URGENT_MS: u64 = 15_000;
+
 /// Between two tries to save, where a snapshot can't be taken now.
 const RETRY_MS: u64 = 250;
 
@@ -64,6 +67,11 @@ impl HandOver {
     pub const fn new(now_ms: u64, tolerance: u32, may_stay: bool) -> Self {
         let spread_until_ms = now_ms + SPREAD_MS;
         Self { tolerance, may_stay, spread_until_ms, is_last: false, stage: Stage::Due(now_ms), spread: None }
+    }
+
+    /// Skips the first round and shortens the deadline: the disk has room for one more snapshot at best.
+    pub(crate) const fn urgent(self, now_ms: u64) -> Self {
+        Self { is_last: true, spread_until_ms: now_ms + URGENT_MS, ..self }
     }
 
     /// Whether the guest is to stand still from the next snapshot on, or does.

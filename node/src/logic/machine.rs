@@ -10,22 +10,23 @@
 //!      │   or a server is heard        │  │  │ can't be had     └───────────┘ └───────────┘
 //!      │ stopped                       │  │  └──────────────────────┘ │  failed   │ │ runs
 //!   ┌──────────┐                       │  └───────────────────────────┼───────────┘ ▼
-//!   │ yielding │ ◀── greater term ─────┼──────────────────────────────┘       ┌────────┐
-//!   └──────────┘ ◀── greater term ─────┼───────────────────────────────────── │ server │
+//!   │ yielding │ ◀── another wins ─────┼──────────────────────────────┘       ┌────────┐
+//!   └──────────┘ ◀── another wins ─────┼───────────────────────────────────── │ server │
 //!                                      └────────────── VM exits ───────────── └────────┘
 //! ```
 //!
-//! A server that meets a greater term stops its VM; the snapshots that it took stay in the stores as a head of their
-//! own. Where the service can be merged it is *merging* before that: its VM stands still after a last snapshot, until
-//! the others have that, or the other server is lost itself. Time comes as an argument, in milliseconds of any
+//! When two primaries meet, `branches` decides which one continues. The other stops its VM, and its snapshots stay in
+//! the stores as a branch. If the service has state, it is *merging* before that: the VM is paused after a last snapshot
+//! until the other nodes have that, or the winner is lost. Time comes as an argument, in milliseconds of any
 //! monotonic clock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngCore;
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
+use super::branches::Branches;
 use super::failures::Failures;
 use super::gaps::Gaps;
 use super::state::{Reign, is_legal};
@@ -73,14 +74,17 @@ pub struct Machine {
     pub(super) acknowledged: BTreeSet<NodeId>,
     pub(super) heard: Option<Heard>,
     /// How irregularly that one is heard.
-    gaps: Gaps,
+    pub(super) gaps: Gaps,
     /// The last term whose server has said itself that it serves no more.
     pub(super) over: Option<Term>,
     pub(super) greatest: Option<Term>,
     pub(super) lineage: Lineage,
     pub(super) known: Vec<SnapshotSummary>,
-    /// Snapshots that could not be gathered, passed over until a restore succeeds (P14).
-    pub(super) unrestorable: BTreeSet<SnapshotId>,
+    /// How often each snapshot could not be gathered since the last successful restore (P14).
+    pub(super) fetch_failures: BTreeMap<SnapshotId, u32>,
+    pub(super) branches: Branches,
+    /// When this node last heard or was a primary, or else when it started.
+    pub(super) primary_seen_ms: u64,
     pub(super) failures: Failures,
     pub(super) penalty_until_ms: u64,
     /// The newest snapshot here can be opened here.
@@ -95,7 +99,7 @@ pub struct Machine {
     pub(super) watermark: Option<Heartbeat>,
     pub(super) obstacle: Option<Obstacle>,
     pub(super) starting: bool,
-    ticked_ms: u64,
+    pub(super) ticked_ms: u64,
     heartbeat_due_ms: u64,
 }
 
@@ -116,7 +120,9 @@ impl Machine {
             greatest: None,
             lineage: Lineage::default(),
             known: Vec::new(),
-            unrestorable: BTreeSet::new(),
+            fetch_failures: BTreeMap::new(),
+            branches: Branches::default(),
+            primary_seen_ms: now_ms,
             failures: Failures::default(),
             penalty_until_ms: 0,
             readable: true,
@@ -171,7 +177,7 @@ impl Machine {
 
     /// Whether this node may and can run the service at all.
     pub(super) fn able(&self) -> bool {
-        self.config.eligible && self.readable && !self.leaving
+        self.config.eligible && self.readable && !self.leaving && !self.branches.conditions.is_disqualified
     }
 
     pub(super) fn eligible(&self, now_ms: u64) -> bool {
@@ -189,19 +195,22 @@ impl Machine {
 
     pub(super) fn learn_term(&mut self, term: Term, origin: Option<TermOrigin>) {
         self.lineage.learn_term(term, origin);
+        self.branches.ledger.note_term(term, origin);
         self.greatest = self.greatest.max(Some(term));
     }
 
     fn tick(&mut self, now_ms: u64, random: &mut dyn RngCore) {
         let timing = self.config.timing;
-        let stalled = now_ms.saturating_sub(self.ticked_ms) > timing.stall_ms;
+        let gap_ms = now_ms.saturating_sub(self.ticked_ms);
         self.ticked_ms = now_ms;
-        if stalled {
+        if gap_ms > timing.stall_ms {
             // Heartbeats may wait unread in a queue: whoever was stalled itself accuses nobody.
             if let Some(heard) = &mut self.heard {
                 heard.at_ms = now_ms;
             }
+            self.primary_seen_ms += gap_ms;
         }
+        self.tick_branches(now_ms, gap_ms);
         match &self.state {
             // It would ask every few seconds for as long as the others are away.
             State::Candidate { .. } if !self.reaches_enough() => {}
@@ -227,6 +236,7 @@ impl Machine {
 
     pub(super) fn beat(&mut self, now_ms: u64, reign: &Reign) {
         self.heartbeat_due_ms = now_ms + self.config.timing.heartbeat_ms;
+        self.primary_seen_ms = now_ms;
         let before = self.watermark.take().filter(|heartbeat| heartbeat.term == reign.term);
         let heartbeat = before.unwrap_or_else(|| Heartbeat {
             service: self.config.service.clone(),
@@ -244,87 +254,12 @@ impl Machine {
         self.ask_for_greater(reign);
     }
 
-    fn heartbeat(&mut self, now_ms: u64, heartbeat: Heartbeat) {
-        let newest = self.greatest.is_none_or(|greatest| heartbeat.term >= greatest);
-        self.met(now_ms, heartbeat.term, heartbeat.origin);
-        if newest && self.state.reign().is_none() {
-            self.failures.see(now_ms, heartbeat.term);
-            self.failures.forget_if_alive(now_ms, &heartbeat);
-            self.watermark = Some(heartbeat);
-        }
-    }
-
-    /// Another node shows itself as the server of `term`.
-    fn met(&mut self, now_ms: u64, term: Term, origin: Option<TermOrigin>) {
-        if term.node == self.config.node {
-            // An echo of a claim of one's own. Only its counter matters, and only after a restart.
-            self.greatest = self.greatest.max(Some(term));
-            return;
-        }
-        self.learn_term(term, origin);
-        if let Some(reign) = self.state.reign() {
-            if term > reign.term {
-                let reign = *reign;
-                self.heard = Some(Heard { term, at_ms: now_ms });
-                self.step_down(reign, term);
-                self.actions.push(Action::Follow { term: Some(term) });
-            }
-            return;
-        }
-        // A lesser server is one that has not yet learnt that it was replaced, or that came back with an old
-        // state while nobody could tell it better. It will yield to the next term.
-        if self.greatest > Some(term) {
-            return;
-        }
-        // Heartbeats may come after the word that they were the last.
-        if self.over == Some(term) {
-            return;
-        }
-        let before = self.heard.replace(Heard { term, at_ms: now_ms });
-        self.starting = false;
-        self.obstacle = None;
-        match before.filter(|heard| heard.term == term) {
-            Some(heard) => self.gaps.add(now_ms.saturating_sub(heard.at_ms)),
-            None => {
-                self.gaps.forget();
-                self.actions.push(Action::Follow { term: Some(term) });
-            }
-        }
-        match &mut self.state {
-            State::Electing { .. } => {
-                self.enter(State::Candidate { patient_until_ms: now_ms }, Some(term), "a server is heard");
-            }
-            // Whatever it waited for, from now on the server's silence tells.
-            State::Candidate { patient_until_ms } => *patient_until_ms = now_ms.min(*patient_until_ms),
-            _ => {}
-        }
-    }
-
-    fn polled(&mut self, now_ms: u64, from: NodeId, lost: Option<Term>) {
-        let old_ms = self.patience_ms(self.config.timing.suspect_ms) + 1;
-        let (Some(lost), Some(heard)) = (lost, &mut self.heard) else { return };
-        if heard.term != lost {
-            return;
-        }
-        if from == lost.node {
-            // Its last heartbeats are no reason to object.
-            heard.at_ms = heard.at_ms.min(now_ms.saturating_sub(old_ms));
-            self.over = Some(lost);
-        }
-        let heard = *heard;
-        let State::Candidate { patient_until_ms } = self.state else { return };
-        // The server itself says that it no longer serves, or the peer is merely the first to notice.
-        let stale = now_ms.saturating_sub(heard.at_ms) > self.patience_ms(self.config.timing.fresh_ms);
-        if from == lost.node || (stale && now_ms >= patient_until_ms) {
-            self.elect(now_ms, Some(lost), "another node misses the server too");
-        }
-    }
-
     fn learn(&mut self, known: Vec<SnapshotSummary>) {
         for summary in &known {
             self.learn_term(summary.term, summary.origin);
         }
         self.known = known;
+        self.note_stored();
     }
 
     fn gathered(&mut self, term: Term) {
@@ -337,7 +272,7 @@ impl Machine {
     fn prepared(&mut self, now_ms: u64, term: Term) {
         let State::Restoring(reign) = self.state else { return };
         let Some(parent) = reign.parent.filter(|_| reign.term == term) else { return };
-        if self.greatest > Some(term) {
+        if self.greatest > Some(term) && !self.arbitrates() {
             // Somebody else's claim came in between; its heartbeats will tell who it is.
             self.enter(State::Yielding, self.greatest, "a greater term is known");
             self.actions.push(Action::Stop);
@@ -350,7 +285,7 @@ impl Machine {
     fn running(&mut self, now_ms: u64, term: Term) {
         let State::Restoring(reign) = self.state else { return };
         if reign.term == term {
-            self.unrestorable.clear();
+            self.fetch_failures.clear();
             self.failures.see(now_ms, term);
             self.enter(State::Server(reign), Some(term), "the VM runs");
             self.actions.push(Action::Follow { term: Some(term) });
@@ -365,6 +300,7 @@ impl Machine {
     }
 
     fn taken(&mut self, seq: u64) {
+        self.note_observed(seq);
         if let (Some(_), Some(watermark)) = (self.state.reign(), &mut self.watermark) {
             watermark.running_seq = watermark.running_seq.max(seq);
         }
@@ -375,6 +311,7 @@ impl Machine {
         if watermark.durable.is_none_or(|(_, before)| seq >= before) {
             watermark.durable = Some((snapshot, seq));
             watermark.level = level;
+            self.branches.ledger.note_durable(watermark.term, seq);
         }
     }
 }

@@ -97,6 +97,11 @@ impl Merges {
         self.is_unsure = is_unsure;
     }
 
+    /// Whether no merge is in progress.
+    pub(crate) const fn is_idle(&self) -> bool {
+        matches!(self.stage, Stage::Idle)
+    }
+
     /// All heads whose work is in a durable snapshot of this server's.
     #[must_use]
     pub const fn merged(&self) -> &BTreeSet<Held> {

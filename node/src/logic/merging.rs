@@ -1,23 +1,25 @@
-//! What a server does that has met a greater term (P24): its VM stands still until the others have what it did. The
-//! greater server merges that, or it stays in the stores.
+//! A primary that has lost to another one (P24) pauses its VM until the other nodes have its last snapshot. The winner
+//! merges that, or it stays in the stores.
 
 use sustain_proto::Term;
 
-use super::machine::Machine;
-use super::state::Reign;
+use super::machine::{Heard, Machine};
 use super::{Action, State};
 
 impl Machine {
-    /// This node's reign is over, as there is one of a greater term.
-    pub(super) fn step_down(&mut self, reign: Reign, greater: Term) {
-        let why = "a greater term was met";
+    /// Ends this node's term and follows the winner.
+    pub(super) fn step_down(&mut self, now_ms: u64, winner: Term, why: &'static str) {
+        let Some(reign) = self.state.reign().copied() else { return };
+        self.branches.ledger.note_defeat(reign.term, winner);
+        self.heard = Some(Heard { term: winner, at_ms: now_ms });
         if self.config.changes && matches!(self.state, State::Server(_)) {
-            self.enter(State::Merging(reign), Some(greater), why);
+            self.enter(State::Merging(reign), Some(winner), why);
             self.actions.push(Action::StandStill);
         } else {
-            self.enter(State::Yielding, Some(greater), why);
+            self.enter(State::Yielding, Some(winner), why);
             self.actions.push(Action::Stop);
         }
+        self.actions.push(Action::Follow { term: Some(winner) });
     }
 
     /// Waits for as long as the other server is heard. If it is lost, whoever is elected next merges what is in the
@@ -31,7 +33,7 @@ impl Machine {
 
     /// The VM of a reign that is over has stood still for long enough.
     pub(super) fn end_merging(&mut self, term: Term, why: &'static str) {
-        if matches!(self.state, State::Merging(reign) if reign.term == term) {
+        if matches!(self.state, State::Merging(reign) if reign.term.run() == term.run()) {
             self.enter(State::Yielding, Some(term), why);
             self.actions.push(Action::Stop);
         }

@@ -4,6 +4,7 @@
 //! process from a seed. The daemon turns actions into I/O and I/O into events.
 
 mod action;
+pub(crate) mod branches;
 mod channel;
 mod company;
 mod count;
@@ -11,6 +12,7 @@ mod durable;
 mod election;
 mod event;
 mod failures;
+mod following;
 mod gaps;
 mod hand_over;
 mod health;
@@ -35,6 +37,8 @@ mod cluster_tests;
 mod hand_over_tests;
 #[cfg(test)]
 mod merging_tests;
+#[cfg(test)]
+mod simulated_clients;
 #[cfg(test)]
 mod simulated_cluster;
 #[cfg(test)]

@@ -18,8 +18,12 @@ impl Machine {
 
     /// With what this node stands in the election of now. It ends with the next term.
     pub(super) fn priority(&self) -> u32 {
-        let is_favoured = self.favoured.is_some() && self.favoured == self.greatest;
-        if is_favoured { PRIORITY_FAVOURED } else { self.config.priority }
+        let is_favoured = self.favoured.is_some() && self.favoured == self.heard.map(|heard| heard.term);
+        match (is_favoured, self.branches.conditions.is_last_resort) {
+            (true, _) => PRIORITY_FAVOURED,
+            (false, true) => 0,
+            (false, false) => self.config.priority,
+        }
     }
 
     /// Whether the service of this term is to come to this node.

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
-use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::wire::{Ballot, BranchReport, Cursor, RunRecord, SnapshotSummary};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
+use super::branches::{BranchSettings, Input};
+use super::simulated_clients::History;
 use super::simulated_merges::World;
 use super::stores_tests::Place;
 use super::*;
@@ -20,7 +22,13 @@ const NOTICED_MS: u64 = 2 * FOUND_MS;
 
 pub(super) enum Delivery {
     Event(Event),
-    Poll { from: usize, round: u64, lost: Option<Term> },
+    Poll { from: usize, round: u64, lost: Option<Term>, cursor: Cursor },
+    Ballot { from: usize, round: u64, ballot: Ballot, view: Input },
+    Input(Input),
+    AskView { from: usize, cursor: Cursor },
+    Report { from: usize, report: BranchReport },
+    Renew(Term),
+    Pause,
     Claim { from: usize, term: Term, origin: Option<TermOrigin> },
     Snapshot(Term),
     PowerOff(Term),
@@ -28,6 +36,7 @@ pub(super) enum Delivery {
     Joined { term: Term, head: Head, since_ms: u64 },
 }
 
+#[derive(Default)]
 pub(super) struct Node {
     pub(super) machine: Option<Machine>,
     /// Survives a kill, like a disk.
@@ -35,6 +44,17 @@ pub(super) struct Node {
     pub(super) vm: Option<(Term, Option<TermOrigin>, u64)>,
     /// Messages for an earlier life don't arrive.
     life: u64,
+    /// The run records on its disk.
+    runs: Vec<RunRecord>,
+    frozen_until_ms: u64,
+    /// It can send, but receives nothing.
+    pub(super) is_deaf: bool,
+    /// It stores no snapshots of other nodes.
+    pub(super) is_full: bool,
+    /// It has found that out, by a takeover that failed.
+    pub(super) knows_full: bool,
+    /// It speaks wire version 4.
+    pub(super) is_outdated: bool,
 }
 
 pub(super) struct Cluster {
@@ -57,6 +77,11 @@ pub(super) struct Cluster {
     quorum: bool,
     /// What the service holds, where it can be merged.
     pub(super) world: Option<World>,
+    /// The number of members; the other nodes never start.
+    pub(super) size: usize,
+    pub(super) history: History,
+    /// After so many further messages of an arbitration, this node is killed.
+    pub(super) crash: Option<(usize, usize)>,
 }
 
 pub(super) fn id(node: usize) -> NodeId {
@@ -65,28 +90,31 @@ pub(super) fn id(node: usize) -> NodeId {
 
 impl Cluster {
     pub(super) fn new(seed: u64) -> Self {
-        Self::with(seed, None, false)
+        Self::of_size(seed, NODES)
+    }
+
+    pub(super) fn of_size(seed: u64, size: usize) -> Self {
+        Self::with(seed, None, false, size)
     }
 
     /// One whose service is merged.
     pub(super) fn merging(seed: u64) -> Self {
-        Self::with(seed, Some(World::default()), false)
+        Self::with(seed, Some(World::default()), false, NODES)
     }
 
     /// The same, with a real store on each node.
     pub(super) fn storing(seed: u64) -> Self {
-        Self::with(seed, Some(World::storing()), false)
+        Self::with(seed, Some(World::storing()), false, NODES)
     }
 
     /// One whose service must not have two servers.
     pub(super) fn with_one_server(seed: u64) -> Self {
-        Self::with(seed, None, true)
+        Self::with(seed, None, true, NODES)
     }
 
-    fn with(seed: u64, world: Option<World>, quorum: bool) -> Self {
-        let node = || Node { machine: None, store: Vec::new(), vm: None, life: 0 };
+    fn with(seed: u64, world: Option<World>, quorum: bool, size: usize) -> Self {
         let mut cluster = Self {
-            nodes: (0..NODES).map(|_| node()).collect(),
+            nodes: (0..NODES).map(|_| Node::default()).collect(),
             queue: BTreeMap::new(),
             sent: 0,
             now_ms: 0,
@@ -101,8 +129,11 @@ impl Cluster {
             passed_over: Vec::new(),
             quorum,
             world,
+            size,
+            history: History::default(),
+            crash: None,
         };
-        for node in 0..NODES {
+        for node in 0..size {
             cluster.start(node);
         }
         cluster
@@ -113,11 +144,11 @@ impl Cluster {
         let config = MachineConfig {
             service: ServiceName::new("counter").unwrap(),
             node: id(node),
-            peers: (0..NODES).filter(|other| *other != node).map(id).collect(),
+            peers: (0..self.size).filter(|other| *other != node).map(id).collect(),
             priority: 100 - u32::try_from(node).unwrap(),
             eligible: true,
             first: node == 0,
-            changes: self.world.is_some(),
+            changes: true,
             quorum: self.quorum,
             timing: if self.quorum { timing.for_one_server(NOTICED_MS) } else { timing },
         };
@@ -125,6 +156,14 @@ impl Cluster {
             stores.open(node);
         }
         let mut machine = Machine::new(config, Box::new(StaticPriority), self.now_ms);
+        let settings = BranchSettings {
+            has_helper: self.world.is_some(),
+            sees_all_output: true,
+            incarnation: self.nodes[node].life,
+        };
+        if !self.nodes[node].is_outdated && std::env::var_os("OLD").is_none() {
+            machine.track_branches(settings, self.nodes[node].runs.clone());
+        }
         let known = Event::Known(self.nodes[node].store.clone());
         assert!(machine.handle(self.now_ms, known, &mut self.random).is_empty());
         self.nodes[node].machine = Some(machine);
@@ -137,7 +176,9 @@ impl Cluster {
     }
 
     pub(super) fn kill(&mut self, node: usize) {
-        self.nodes[node].machine = None;
+        if let Some(machine) = self.nodes[node].machine.take() {
+            self.nodes[node].runs = machine.runs();
+        }
         self.nodes[node].vm = None;
         self.nodes[node].life += 1;
         if let Some(world) = &mut self.world {
@@ -151,11 +192,24 @@ impl Cluster {
         self.tell_reachable();
     }
 
+    pub(super) fn freeze(&mut self, node: usize, duration_ms: u64) {
+        self.nodes[node].frozen_until_ms = self.now_ms + duration_ms;
+        self.tell_reachable();
+    }
+
+    /// Whether two nodes run and can exchange messages.
+    pub(super) fn reaches(&self, node: usize, other: usize) -> bool {
+        let works = |one: &Node| {
+            one.machine.is_some() && self.now_ms >= one.frozen_until_ms && (node == other || !one.is_deaf)
+        };
+        works(&self.nodes[node]) && works(&self.nodes[other]) && self.side[node] == self.side[other]
+    }
+
     /// What probes would find, a while later.
     fn tell_reachable(&mut self) {
         for node in 0..NODES {
             for other in (0..NODES).filter(|other| *other != node) {
-                let reachable = self.nodes[other].machine.is_some() && self.side[node] == self.side[other];
+                let reachable = self.reaches(node, other);
                 self.send(node, FOUND_MS, Delivery::Event(Event::Peer { node: id(other), reachable }));
             }
         }
@@ -167,9 +221,10 @@ impl Cluster {
     }
 
     /// Over the network: delayed, and lost at times.
-    fn transmit(&mut self, from: usize, to: usize, delivery: Delivery) {
+    pub(super) fn transmit(&mut self, from: usize, to: usize, delivery: Delivery) {
         let delay_ms = self.random.random_range(1..20);
-        if self.side[from] == self.side[to] && !self.random.random_bool(self.loss) {
+        if self.side[from] == self.side[to] && !self.nodes[to].is_deaf && !self.random.random_bool(self.loss)
+        {
             self.send(to, delay_ms, delivery);
         }
     }
@@ -182,12 +237,31 @@ impl Cluster {
             }
             self.now_ms = entry.key().0;
             let (node, life, delivery) = entry.remove();
-            if self.nodes[node].life == life && self.nodes[node].machine.is_some() {
+            self.count_down_to_crash(&delivery);
+            let frozen_ms = self.nodes[node].frozen_until_ms.saturating_sub(self.now_ms);
+            if self.nodes[node].life == life && frozen_ms > 0 {
+                self.send(node, frozen_ms, delivery);
+            } else if self.nodes[node].life == life && self.nodes[node].machine.is_some() {
                 self.deliver(node, delivery);
                 assert!(!self.quorum || self.serving().len() < 2, "two serve at {} ms", self.now_ms);
             }
         }
         self.now_ms = until_ms;
+    }
+
+    fn count_down_to_crash(&mut self, delivery: &Delivery) {
+        let counts = matches!(
+            delivery,
+            Delivery::Report { .. }
+                | Delivery::Input(Input::Verdict { .. })
+                | Delivery::Renew(_)
+                | Delivery::Event(Event::Kept { .. })
+        );
+        match self.crash.take_if(|_| counts) {
+            Some((0, node)) => self.kill(node),
+            Some((left, node)) => self.crash = Some((left - 1, node)),
+            None => {}
+        }
     }
 
     fn deliver(&mut self, node: usize, delivery: Delivery) {
@@ -198,9 +272,20 @@ impl Cluster {
                 }
                 self.handle(node, event);
             }
-            Delivery::Poll { from, round, lost } => {
-                let ballot = Some(self.machine(node).ballot(self.now_ms));
-                self.transmit(node, from, Delivery::Event(Event::Ballot { from: id(node), round, ballot }));
+            Delivery::Input(input) => self.input(node, input),
+            Delivery::AskView { from, cursor } => {
+                self.transmit(node, from, Delivery::Input(self.answer(node, cursor)))
+            }
+            Delivery::Report { from, report } => self.decide(node, from, report),
+            Delivery::Renew(term) => self.renew(node, term),
+            Delivery::Pause => self.pause(node),
+            Delivery::Ballot { from, round, ballot, view } => {
+                self.input(node, view);
+                self.handle(node, Event::Ballot { from: id(from), round, ballot: Some(ballot) });
+            }
+            Delivery::Poll { from, round, lost, cursor } => {
+                let (ballot, view) = (self.machine(node).ballot(self.now_ms), self.answer(node, cursor));
+                self.transmit(node, from, Delivery::Ballot { from: node, round, ballot, view });
                 self.handle(node, Event::Polled { from: id(from), lost });
             }
             Delivery::Claim { from, term, origin } => {
@@ -241,15 +326,21 @@ impl Cluster {
     }
 
     pub(super) fn handle(&mut self, node: usize, event: Event) {
-        let now_ms = self.now_ms;
-        let machine = self.nodes[node].machine.as_mut().unwrap();
-        for action in machine.handle(now_ms, event, &mut self.random) {
-            self.act(node, action);
-        }
+        self.input(node, Input::Event(event));
     }
 
-    fn act(&mut self, node: usize, action: Action) {
-        let others: Vec<usize> = (0..NODES).filter(|other| *other != node).collect();
+    pub(super) fn input(&mut self, node: usize, input: Input) {
+        let conditions = self.conditions(node);
+        let machine = self.nodes[node].machine.as_mut().unwrap();
+        machine.set_conditions(conditions);
+        let (actions, effects) =
+            (machine.input(self.now_ms, input, &mut self.random), machine.take_effects());
+        actions.into_iter().for_each(|action| self.act(node, action));
+        effects.into_iter().for_each(|effect| self.effect(node, effect));
+    }
+
+    pub(super) fn act(&mut self, node: usize, action: Action) {
+        let others: Vec<usize> = (0..self.size).filter(|other| *other != node).collect();
         match action {
             Action::Heartbeat(heartbeat) => {
                 for other in others {
@@ -258,7 +349,16 @@ impl Cluster {
             }
             Action::Poll { round, lost } => {
                 for other in others {
-                    self.transmit(node, other, Delivery::Poll { from: node, round, lost });
+                    self.transmit(
+                        node,
+                        other,
+                        Delivery::Poll {
+                            from: node,
+                            round,
+                            lost,
+                            cursor: self.machine(node).cursor(&id(other)),
+                        },
+                    );
                 }
             }
             Action::Claim { term, origin } => {
@@ -293,6 +393,9 @@ impl Cluster {
                 self.send(node, 30, Delivery::Event(Event::Stopped));
             }
             Action::StandStill => self.stand_still(node),
+            Action::Changed { from, to, why, .. } if std::env::var_os("SUSTAIN_SEED").is_some() => {
+                println!("{} ms: node {node}: {from:?} to {to:?}: {why}", self.now_ms);
+            }
             Action::Follow { .. } | Action::Changed { .. } => {}
         }
     }
@@ -303,26 +406,31 @@ impl Cluster {
             world.begin(node, parent);
         }
         let seq = origin.map_or(0, |origin| origin.seq);
+        self.history.in_vm[node] =
+            parent.and_then(|id| self.history.in_snapshot.get(&id).cloned()).unwrap_or_default();
         self.nodes[node].vm = Some((term, origin, seq));
         self.send(node, 50, Delivery::Event(Event::Running { term }));
         self.send(node, 1_000, Delivery::Snapshot(term));
     }
 
     fn gather(&mut self, node: usize, term: Term, snapshot: SnapshotId) {
-        let holders = (0..NODES).filter(|other| {
-            let node_is_up = self.nodes[*other].machine.is_some() && self.side[*other] == self.side[node];
-            node_is_up && self.nodes[*other].store.iter().any(|summary| summary.id == snapshot)
-        });
-        let event = match holders.max() {
-            Some(holder) => {
-                let store = &self.nodes[holder].store;
-                let summary = *store.iter().find(|summary| summary.id == snapshot).unwrap();
-                self.keep(node, holder, summary);
-                Event::Gathered { term }
-            }
-            None => Event::GatherFailed { term, snapshot },
+        self.nodes[node].knows_full = self.nodes[node].is_full;
+        let input = if self.nodes[node].is_full {
+            Input::NodeFailed { term }
+        } else if self.fetch_snapshot(node, snapshot) {
+            Input::Event(Event::Gathered { term })
+        } else {
+            Input::Event(Event::GatherFailed { term, snapshot })
         };
-        self.send(node, 150, Delivery::Event(event));
+        self.send(node, 150, Delivery::Input(input));
+    }
+
+    /// Copies a snapshot from a reachable node; false if none has it.
+    pub(super) fn fetch_snapshot(&mut self, node: usize, snapshot: SnapshotId) -> bool {
+        let held =
+            |other: usize| Some((other, *self.nodes[other].store.iter().find(|one| one.id == snapshot)?));
+        let found = (0..NODES).rev().filter(|other| self.reaches(node, *other)).find_map(held);
+        found.map(|(holder, summary)| self.keep(node, holder, summary)).is_some()
     }
 
     pub(super) fn take_snapshot(&mut self, node: usize, term: Term) {
@@ -342,16 +450,19 @@ impl Cluster {
         }
         let Place { term, origin, seq } = place;
         let summary = SnapshotSummary { id, term, origin, seq, durable: false, whole: true };
+        self.history.in_snapshot.insert(id, self.history.in_vm[node].clone());
         self.keep(node, node, summary);
         self.handle(node, Event::Taken { seq: summary.seq });
         let mut copies = 0;
         for other in (0..NODES).filter(|other| *other != node) {
-            if self.side[other] == self.side[node] && self.nodes[other].machine.is_some() {
+            if self.reaches(node, other) && !self.nodes[other].is_full {
                 copies += 1;
                 self.keep(other, node, summary);
             }
         }
-        if copies >= 2 {
+        let replicas = (self.size - 1).min(2);
+        if copies >= replicas && self.machine(node).may_report_durable(self.now_ms, replicas) {
+            self.history.durable.extend(&self.history.in_vm[node]);
             self.durable_seq = summary.seq;
             let durable = Event::Durable { snapshot: summary.id, seq: summary.seq, level: 1 };
             self.handle(node, durable);

@@ -186,6 +186,9 @@ impl Cluster {
     pub(super) fn stand_still(&mut self, node: usize) {
         let Some((term, ..)) = self.nodes[node].vm else { return };
         self.take_snapshot(node, term);
+        if self.world.is_none() {
+            self.send(node, 500, Delivery::Event(Event::Kept { term }));
+        }
         let seq = self.nodes[node].vm.map_or(0, |(_, _, seq)| seq);
         let Some(vm) = self.world.as_mut().and_then(|world| world.vms.get_mut(&node)) else { return };
         vm.last = Some(Held { term, seq });
@@ -359,9 +362,5 @@ impl Cluster {
         merges.joined(head, seq + 1);
         head.note_merge(Held { term, seq: seq + 1 }, &mut merger.forks);
         self.take_snapshot(node, term);
-    }
-
-    fn reaches(&self, node: usize, other: usize) -> bool {
-        self.nodes[other].machine.is_some() && self.side[node] == self.side[other]
     }
 }

@@ -205,7 +205,7 @@ impl Stores {
     }
 }
 
-fn seeds(usual: u64) -> std::ops::Range<u64> {
+pub(super) fn seeds(usual: u64) -> std::ops::Range<u64> {
     let set = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match set("SUSTAIN_SEED") {
         Some(seed) => seed..seed + 1,

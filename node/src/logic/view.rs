@@ -1,7 +1,7 @@
 //! What others may know of a state machine: its answers to polls, and what status and clients are told.
 
 use sustain_proto::wire::{Ballot, Heartbeat};
-use sustain_proto::{Lineage, Term, TermOrigin, limits};
+use sustain_proto::{Lineage, NodeId, Term, TermOrigin, limits};
 
 use super::machine::{Heard, Machine};
 use super::{Role, State};
@@ -9,7 +9,7 @@ use super::{Role, State};
 /// Why there is no server and this node makes none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// A node that has just started awaits a majority, since the newest state may be elsewhere.
+    /// Too few nodes answer: the newest state, or a healthy primary, may be elsewhere.
     TooFewAnswer {
         /// Nodes that answered, this one too.
         answered: usize,
@@ -74,6 +74,10 @@ impl Machine {
     #[must_use]
     pub fn reachable(&self) -> usize {
         self.reachable.len()
+    }
+
+    pub(crate) fn reaches(&self, node: &NodeId) -> bool {
+        self.reachable.contains(node)
     }
 
     /// The role, for status.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use sustain_gossip::{ErrorKind, Started};
+use sustain_gossip::{ErrorKind, GatherError, Started};
 use sustain_proto::wire::{Heartbeat, Message, Request, Response, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
@@ -14,6 +14,13 @@ use super::vm_messages::VmCommand;
 use crate::events::Happening;
 use crate::logic::{Action, Event};
 use sustain_store::error_chain;
+
+/// Whether gathering failed because this node's store cannot be written.
+fn is_store_failure(error: &GatherError) -> bool {
+    let is_about_snapshot =
+        matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound | ErrorKind::Refused);
+    matches!(error, GatherError::Store { .. }) && !is_about_snapshot
+}
 
 impl Driver {
     pub(super) fn act(&mut self, action: Action) {
@@ -43,6 +50,7 @@ impl Driver {
                 }
             }
             Action::Follow { term } => {
+                self.door.awaits_branch = self.machine.awaits_better_branch(self.clock.now_ms());
                 if term.is_some() {
                     self.troubles.end(&[Trouble::Lost, Trouble::Gather]);
                 }
@@ -69,7 +77,12 @@ impl Driver {
 
     /// Clients are led to the server of this term.
     pub(super) fn lead_clients(&self, term: Option<Term>) {
-        let followed = term.map(|term| Followed { term, origin: self.machine.origin(&term) });
+        // Connections outlive a renewed term, because the VM does.
+        let before = self.target.borrow().followed();
+        let followed = term.map(|term| {
+            let same_run = before.filter(|before| before.term.run() == term.run());
+            same_run.unwrap_or(Followed { term, origin: self.machine.origin(&term) })
+        });
         let me = self.cluster.node_id();
         let is_own = term.is_some_and(|term| term.node == me);
         let copy = self.copier.copies.target(me, term.is_some(), Instant::now()).filter(|_| !is_own);
@@ -83,6 +96,7 @@ impl Driver {
         };
         let target = match target {
             _ if self.door.refuses() => Target::Refusing,
+            _ if self.door.awaits_branch => Target::Nowhere,
             open if self.door.is_open() => open,
             _ => Target::Nowhere,
         };
@@ -102,8 +116,10 @@ impl Driver {
         for peer in self.peers.iter().copied() {
             let (cluster, own) = (self.cluster.clone(), self.own.clone());
             let request = Request::Poll { service: self.service.clone(), lost };
+            // The count needs the voter's run records as well.
+            let view = self.ask_view(peer, self.machine.cursor(&peer), self.timing.poll_ms);
             self.tasks.spawn(async move {
-                let ballot = match cluster.request(peer, request, timeout).await {
+                let ballot = match tokio::join!(view, cluster.request(peer, request, timeout)).1 {
                     Ok(Response::Ballot(ballot)) => Some(ballot),
                     Err(error) if error.kind() == ErrorKind::Refused => {
                         let _ = own.send(Command::Refused(peer)).await;
@@ -137,7 +153,7 @@ impl Driver {
     fn gather(&mut self, term: Term, snapshot: SnapshotId) {
         let (cluster, own) = (self.cluster.clone(), self.own.clone());
         let (events, service) = (self.events.clone(), self.service.clone());
-        let lazy = self.lazy_regions.clone();
+        let (lazy, pause) = (self.lazy_regions.clone(), Duration::from_millis(self.timing.poll_ms));
         let task = self.tasks.spawn(async move {
             let command = match cluster.gather_to_start(snapshot, lazy).await {
                 Ok(Started { report, remote: None }) => {
@@ -153,8 +169,13 @@ impl Driver {
                 Err(error) => {
                     let what = error_chain(&error);
                     let _ = own.send(Command::Trouble(Trouble::Gather, what.clone())).await;
-                    events.add(Happening::Problem { service: Some(service), what });
-                    Command::Event(Event::GatherFailed { term, snapshot })
+                    events.add(Happening::Problem { service: Some(service), what: what.clone() });
+                    if is_store_failure(&error) {
+                        Command::NodeFailed(term, what)
+                    } else {
+                        tokio::time::sleep(pause).await;
+                        Command::Event(Event::GatherFailed { term, snapshot })
+                    }
                 }
             };
             let _ = own.send(command).await;

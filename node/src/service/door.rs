@@ -23,6 +23,8 @@ pub(super) enum Shut {
 pub(super) struct Door {
     kind: ServiceType,
     shut: Option<Shut>,
+    /// Clients wait because the primary is about to adopt a branch with durable writes.
+    pub(super) awaits_branch: bool,
     stands: bool,
     /// When the service is told again to stand still, if it does not yet.
     due_ms: u64,
@@ -30,7 +32,7 @@ pub(super) struct Door {
 
 impl Door {
     pub(super) const fn new(kind: ServiceType) -> Self {
-        Self { kind, shut: None, stands: false, due_ms: 0 }
+        Self { kind, shut: None, awaits_branch: false, stands: false, due_ms: 0 }
     }
 
     /// Whether serving changes the service's state.
@@ -65,8 +67,9 @@ impl Driver {
         } else {
             (self.door.kind == ServiceType::Whole && lacks).then_some(Shut::Unmerged)
         };
-        if shut != self.door.shut {
-            self.door.shut = shut;
+        let awaits_branch = self.machine.awaits_better_branch(self.clock.now_ms());
+        if (shut, awaits_branch) != (self.door.shut, self.door.awaits_branch) {
+            (self.door.shut, self.door.awaits_branch) = (shut, awaits_branch);
             self.tell_of_door();
             // Who hands over has sent the clients away itself.
             if self.leaving.is_none() {

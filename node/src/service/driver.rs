@@ -11,15 +11,18 @@ use rand::rngs::StdRng;
 use sustain_gossip::{Cluster, RemoteSnapshot};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId, Term};
-use sustain_store::{ReadError, Store};
+use sustain_store::Store;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::branching::Branching;
 use super::client::Newest;
+use super::conflicts::Conflicts;
 use super::copies::Copies;
 use super::copying::Copier;
+use super::definition::Definition;
 use super::door::Door;
 use super::drilling::{DrillSettings, Driller};
 use super::durable::Durable;
@@ -31,18 +34,23 @@ use super::leaving::Leaving;
 use super::losses::Losses;
 use super::merger::Merger;
 use super::probing::Probing;
+use super::readiness::Host;
+use super::resolving::Resolving;
 use super::standing::Standing;
 use super::trouble::{Trouble, Troubles};
 use super::vm_messages::VmNote;
 use super::vm_thread::{VmSettings, VmThread};
+use super::waiting::WaitingClients;
 use crate::clock::Monotonic;
 use crate::config::ServiceType;
 use crate::events::EventLog;
 use crate::limits;
+use crate::logic::branches::{BranchSettings, Input};
 use crate::logic::{ElectionRule, Event, Machine, MachineConfig, Timing};
 use crate::names::Names;
-use crate::retain::stored;
-use sustain_store::error_chain;
+
+/// Between two updates of the conflicts and of the standbys' readiness.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a service's task is made of.
 pub(crate) struct ServiceParts {
@@ -53,6 +61,7 @@ pub(crate) struct ServiceParts {
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) tolerance: u32,
     pub(crate) kind: ServiceType,
+    pub(crate) definition: Definition,
     /// Candidates besides this node: they are to hold everything.
     pub(crate) warm: Vec<NodeId>,
     pub(crate) cluster: Cluster,
@@ -88,6 +97,7 @@ pub(crate) struct Commands {
     target: watch::Sender<Target>,
     newest: watch::Sender<Option<Newest>>,
     copies: Arc<Copies>,
+    waiting: WaitingClients,
 }
 
 impl ServiceHandle {
@@ -98,8 +108,16 @@ impl ServiceHandle {
         let (newest_sender, newest) = watch::channel(None);
         let copies = Arc::<Copies>::default();
         let (own, known) = (commands.clone(), copies.clone());
-        let ends = Commands { inbox, own, target: sender, newest: newest_sender, copies: known };
-        (Self { name, commands, target, newest, copies }, ends)
+        let waiting = WaitingClients::default();
+        let ends = Commands {
+            inbox,
+            own,
+            target: sender,
+            newest: newest_sender,
+            copies: known,
+            waiting: waiting.clone(),
+        };
+        (Self { name, commands, target, newest, copies, waiting }, ends)
     }
 }
 
@@ -153,6 +171,13 @@ pub(super) struct Driver {
     pub(super) merger: Merger,
     pub(super) losses: Losses,
     pub(super) door: Door,
+    pub(super) branching: Branching,
+    pub(super) conflicts: Conflicts,
+    pub(super) resolving: Resolving,
+    pub(super) host: Host,
+    pub(super) waiting: WaitingClients,
+    /// A snapshot with enough replicas, its number and its level, until enough peers back this primary.
+    pub(super) deferred_level: Option<(u64, SnapshotId, u32)>,
     pub(super) probing: Option<Probing>,
     pub(super) driller: Driller,
     pub(super) copier: Copier,
@@ -165,16 +190,21 @@ pub(super) struct Driver {
 }
 
 impl Driver {
+    #[expect(clippy::too_many_lines, reason = "one line for each field")]
     fn new(parts: ServiceParts, commands: Commands) -> std::io::Result<Self> {
         let clock = Monotonic::start();
         let (store, interval) = (parts.vm.store.clone(), parts.vm.interval);
         let lazy_regions = parts.vm.driver.lazy_regions(&parts.vm.spec);
+        let (has_helper, sees_all_output) = (parts.helper.is_some(), !parts.vm.spec.outbound);
+        let (branching, runs) = Branching::load(&parts.vm.run);
+        let mut machine = Machine::new(parts.machine.clone(), parts.rule, clock.now_ms());
+        machine.track_branches(BranchSettings { has_helper, sees_all_output, incarnation: parts.seed }, runs);
         let merger = Merger::new(parts.helper, &parts.vm);
         let losses = Losses::new(&parts.vm.run, parts.lost_after);
         let mut random = StdRng::seed_from_u64(parts.seed);
         let driller = Driller::new(parts.drill, &parts.vm, clock.now_ms(), &mut random);
         let copier = Copier::new(parts.kind, &parts.vm, commands.copies);
-        let (vm, notes) = VmThread::start(parts.vm)?;
+        let (vm, notes) = VmThread::start(parts.vm.clone())?;
         let mut troubles = Troubles::default();
         if let Some(problem) = parts.problem {
             troubles.begin(Trouble::Host, problem, clock.now_ms());
@@ -184,7 +214,13 @@ impl Driver {
             timing: parts.machine.timing,
             interval,
             peers: parts.machine.peers.iter().copied().collect(),
-            machine: Machine::new(parts.machine, parts.rule, clock.now_ms()),
+            machine,
+            branching,
+            conflicts: Conflicts::default(),
+            resolving: Resolving::load(&parts.vm.run),
+            host: Host::watch(parts.definition, &parts.vm, &parts.tasks),
+            waiting: commands.waiting,
+            deferred_level: None,
             clock,
             random,
             cluster: parts.cluster,
@@ -236,6 +272,8 @@ impl Driver {
         self.refresh();
         let mut ticks = tokio::time::interval(Duration::from_millis((self.timing.heartbeat_ms / 4).max(1)));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut health = tokio::time::interval(HEALTH_INTERVAL);
+        health.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = self.cancel.cancelled() => break,
@@ -245,6 +283,9 @@ impl Driver {
                     self.note_lag();
                     self.go_on_leaving();
                     self.go_on_standing();
+                    self.manage_reserve();
+                    self.retry_level();
+                    self.resolve_next();
                     self.merge_next();
                     self.look_for_losses();
                     self.mind_the_door();
@@ -252,10 +293,15 @@ impl Driver {
                     self.drill_next();
                     self.copy_next();
                 }
+                _ = health.tick() => {
+                    self.note_conflicts();
+                    self.note_readiness();
+                }
                 Some(command) = self.inbox.recv() => self.obey(command),
                 Some(note) = self.notes.recv() => self.noted(note),
             }
         }
+        self.save_runs(true);
         if let Some(gather) = self.gather.take() {
             gather.abort();
         }
@@ -269,118 +315,6 @@ impl Driver {
     }
 
     pub(super) fn handle(&mut self, event: Event) {
-        let actions = self.machine.handle(self.clock.now_ms(), event, &mut self.random);
-        for action in actions {
-            self.act(action);
-        }
-        self.note_obstacle();
-        let mark = self.machine.watermark();
-        let newest = mark.map(|mark| Newest { term: mark.term, seq: mark.running_seq });
-        self.newest.send_if_modified(|before| std::mem::replace(before, newest) != newest);
-    }
-
-    /// An event from outside.
-    fn take(&mut self, event: Event) {
-        match &event {
-            Event::Ballot { from, ballot: Some(_), .. } => {
-                self.refusing.remove(from);
-            }
-            Event::Members(peers) => {
-                self.peers = peers.iter().copied().collect();
-                self.refusing.retain(|peer| peers.contains(peer));
-            }
-            _ => {}
-        }
-        let heartbeat = match &event {
-            Event::Heartbeat(heartbeat) => Some(heartbeat.clone()),
-            _ => None,
-        };
-        self.handle(event);
-        if let Some(heartbeat) = heartbeat {
-            self.heard_durable(&heartbeat);
-        }
-    }
-
-    fn obey(&mut self, command: Command) {
-        match command {
-            Command::Event(event) => self.take(event),
-            Command::Startable { term, remote } => {
-                self.startable = Some((term, remote));
-                self.handle(Event::Gathered { term });
-            }
-            Command::Poll { from, lost, answer } => {
-                let _ = answer.send(self.machine.ballot(self.clock.now_ms()));
-                self.handle(Event::Polled { from, lost });
-            }
-            Command::Claim { term, origin, answer } => {
-                self.handle(Event::Claimed { term, origin });
-                let _ = answer.send(self.machine.greatest());
-            }
-            Command::Status { answer } => {
-                let _ = answer.send(self.status());
-            }
-            Command::Level { snapshot, level } => {
-                self.level(snapshot, level);
-                self.spread(snapshot, level);
-            }
-            Command::Trouble(trouble, what) => self.troubles.begin(trouble, what, self.clock.now_ms()),
-            Command::Leave { done } => self.leave(done),
-            Command::Favour { term, answer } => {
-                self.handle(Event::Favoured { term });
-                let _ = answer.send(self.machine.is_favoured(term));
-            }
-            Command::Move { to, answer } => self.move_to(to, answer),
-            Command::HandOver(term) => self.hand_over(term),
-            Command::Forks(forks) => self.learn_forks(&forks),
-            Command::TellForks { answer } => {
-                let _ = answer.send(self.merger.forks.clone());
-            }
-            Command::Joined { term, head, outcome } => self.joined(term, head, outcome),
-            Command::GiveUp { head, why, answer } => self.declare_lost(head, why, answer),
-            Command::GivenUp(giving_up, seq) => self.given_up(*giving_up, seq),
-            Command::Missing(missing) => self.mind_missing(missing),
-            Command::Mark { answer } => drop(answer.send(self.mark())),
-            Command::Fate { mark, answer } => drop(answer.send(self.fate(mark))),
-            Command::Probed { term, outcome } => self.probed(term, outcome),
-            Command::Drill { answer } => self.drill(Some(answer)),
-            Command::Drilled(report) => self.drilled(report),
-            Command::Copy { is_wanted, answer } => _ = answer.send(self.copy(is_wanted)),
-            Command::Copied(note) => self.copied(note),
-            // Whoever asks hears that it was dropped.
-            Command::ForVm(command) => drop(self.vm.tell(command)),
-            Command::Refused(peer) => drop(self.refusing.insert(peer)),
-            Command::Refresh => self.refresh(),
-            Command::Known { stored, merged, lacking } => {
-                self.look_for_heads(&stored, &merged);
-                let known: Vec<SnapshotSummary> = stored.into_iter().map(|one| one.summary).collect();
-                self.held = known.clone();
-                self.note_key(lacking);
-                self.handle(Event::Readable(lacking.is_none()));
-                self.handle(Event::Known(known));
-                self.mark_durable();
-            }
-        }
-    }
-
-    /// Reads the service's snapshots from the store, off the task's thread.
-    pub(super) fn refresh(&self) {
-        let (store, service, own) = (self.store.clone(), self.service.clone(), self.own.clone());
-        let cluster = self.cluster.clone();
-        self.tasks.spawn(async move {
-            let lines = cluster.lines(&service).await;
-            let asked = service.clone();
-            let look = move || Ok::<_, ReadError>((store.snapshots(Some(&asked))?, store.lacks_key(&asked)));
-            match tokio::task::spawn_blocking(look).await {
-                Ok(Ok((list, lacking))) => {
-                    let stored = list.into_iter().map(stored).collect();
-                    let merged = lines.into_iter().flat_map(|line| line.merged).collect();
-                    let _ = own.send(Command::Known { stored, merged, lacking }).await;
-                }
-                Ok(Err(error)) => {
-                    tracing::warn!(%service, error = %error_chain(&error), "can't list the store's snapshots")
-                }
-                Err(error) => tracing::error!(%error, "listing the store's snapshots failed"),
-            }
-        });
+        self.input(Input::Event(event));
     }
 }

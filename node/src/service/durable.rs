@@ -58,6 +58,7 @@ impl Driver {
         let seq = manifest.seq;
         let is_newest = self.machine.watermark().and_then(|mark| mark.durable) == Some((snapshot, seq));
         let survives = level.unwrap_or(0);
+        self.deferred_level.take_if(|(_, deferred, _)| *deferred == snapshot);
         if level < Some(self.tolerance) {
             // What was promised stays promised, and is less safe than it was.
             if is_newest {
@@ -66,10 +67,14 @@ impl Driver {
             return;
         }
         // A snapshot of an earlier life of this node says nothing about the reign of now.
-        if reign.term != manifest.term {
+        if reign.term.run() != manifest.term.run() {
             if is_newest {
                 self.handle(Event::Durable { snapshot, seq, level: survives });
             }
+            return;
+        }
+        if !is_newest && !self.may_report_durable() {
+            self.deferred_level = self.deferred_level.max(Some((seq, snapshot, survives)));
             return;
         }
         if self.said.len() > SAID_MAX {
@@ -81,11 +86,24 @@ impl Driver {
         }
         self.handle(Event::Durable { snapshot, seq, level: survives });
         self.guest_durable(manifest.term, seq);
-        self.merged_by(manifest.term, seq);
+        self.merged_by(reign.term, seq);
         let is_behind = self.durable.is_some_and(|known| known.line == manifest.term && known.seq > seq);
         if !is_behind {
             self.durable = Some(Durable { line: manifest.term, snapshot, seq, level: survives });
             self.mark_durable();
+        }
+    }
+
+    fn may_report_durable(&self) -> bool {
+        self.machine.may_report_durable(self.clock.now_ms(), self.tolerance as usize + 1)
+    }
+
+    /// Reports the deferred snapshot as durable, once enough peers back this primary.
+    pub(super) fn retry_level(&mut self) {
+        let is_due = self.deferred_level.is_some()
+            && (self.machine.state().reign().is_none() || self.may_report_durable());
+        if let Some((_, snapshot, level)) = self.deferred_level.take_if(|_| is_due) {
+            self.level(snapshot, Some(level));
         }
     }
 

@@ -31,15 +31,23 @@ impl Driver {
     /// What became of a snapshot, by what the server that is followed has said last.
     pub(super) fn fate(&self, mark: Held) -> Fate {
         let lineage = self.merger.forks.lineage(self.machine.lineage());
-        let has = |of, up_to| lineage.contains(&of, up_to, &mark.term, mark.seq);
+        let has = |term, seq| {
+            lineage.contains(&term, seq, &mark.term, mark.seq)
+                || self.machine.includes(Held { term, seq }, mark)
+        };
         // Of a newer server than the one that is known here it can't be said yet.
         let Some(server) = self.machine.following().filter(|server| *server >= mark.term) else {
             return Fate::Pending;
         };
+        let now_ms = self.clock.now_ms();
         let said = self.machine.watermark().filter(|said| said.term == server);
         match said.and_then(|said| Some((said.durable?.1, said.level))) {
             Some((seq, survives)) if has(server, seq) => Fate::Durable { survives },
             _ if has(server, u64::MAX) => Fate::Pending,
+            // The mark may belong to the branch that is about to win.
+            _ if self.machine.rival(now_ms).is_some() || self.machine.awaits_better_branch(now_ms) => {
+                Fate::Pending
+            }
             _ => Fate::Parted,
         }
     }

@@ -27,7 +27,8 @@ use tokio_util::task::TaskTracker;
 
 use super::client::{Client, Newest};
 use super::copies::Copies;
-use super::handle::Target;
+use super::handle::{Ports, Target};
+use super::waiting::WaitingClients;
 use crate::limits;
 
 /// A port of a service, as its clients know it.
@@ -42,6 +43,7 @@ pub(crate) struct ClientPort {
     pub(crate) copies: Arc<Copies>,
     /// Room for the clients of all ports of the service.
     pub(crate) places: Arc<Semaphore>,
+    pub(crate) waiting: WaitingClients,
     /// How long a client waits for a server.
     pub(crate) hold: Duration,
     /// What clients are told that are turned away; without it the port is closed then.
@@ -154,6 +156,11 @@ pub(super) trait Way: Sync {
     fn is_merged(&self) -> bool {
         false
     }
+
+    /// Counts the clients that wait for a primary.
+    fn waiting(&self) -> WaitingClients {
+        WaitingClients::default()
+    }
 }
 
 impl Way for ClientPort {
@@ -165,7 +172,7 @@ impl Way for ClientPort {
             Target::Here(_, ports) => {
                 let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
                 let address = ports.address(self.guest_port).ok_or_else(missing)?;
-                Ok(Box::new(connect(address).await?))
+                Ok(gated(ports, connect(address).await?))
             }
             Target::Node(followed) => {
                 let connect = |node| self.cluster.forward(node, self.service.clone(), self.guest_port);
@@ -181,6 +188,10 @@ impl Way for ClientPort {
 
     fn is_merged(&self) -> bool {
         self.is_merged
+    }
+
+    fn waiting(&self) -> WaitingClients {
+        self.waiting.clone()
     }
 }
 
@@ -212,6 +223,7 @@ pub(super) async fn serve_client(
     let mut client = Client::new(client, newest, way.is_merged());
     let mut deadline = Instant::now() + hold;
     loop {
+        let waiting = way.waiting().enter();
         let chosen = some_server(&mut target, deadline).await?;
         if chosen == Target::Refusing {
             client.write_all(way.refusal()).await?;
@@ -222,6 +234,7 @@ pub(super) async fn serve_client(
             return Err(lost());
         }
         let Some(mut server) = reach(&mut target, &chosen, deadline, way).await? else { continue };
+        drop(waiting);
         tokio::select! {
             changed = changed(&mut target, &chosen) => changed?,
             result = copy_bidirectional(&mut client, &mut server) => match result {
@@ -286,9 +299,10 @@ pub(crate) async fn serve_forwarded(
         held = some_server(&mut target, Instant::now() + limits::CLIENT_HOLD) => held,
     };
     let address = match &held {
-        Ok(Target::Here(_, ports)) => {
-            ports.address(guest_port).ok_or("the service has no such port on this node")
-        }
+        Ok(Target::Here(_, ports)) => ports
+            .address(guest_port)
+            .map(|at| (ports.clone(), at))
+            .ok_or("the service has no such port on this node"),
         Ok(Target::Refusing) => Err("the service is not served now"),
         Ok(_) => Err("the service does not run on this node"),
         Err(_) => Err("there is no server"),
@@ -307,9 +321,13 @@ pub(crate) async fn serve_forwarded(
     }
 }
 
-async fn accept_forwarded(incoming: IncomingForward, address: SocketAddr) -> io::Result<()> {
+async fn accept_forwarded(
+    incoming: IncomingForward,
+    (ports, address): (Ports, SocketAddr),
+) -> io::Result<()> {
     match connect(address).await {
-        Ok(mut guest) => {
+        Ok(guest) => {
+            let mut guest = gated(&ports, guest);
             let mut peer = incoming.accept().await.map_err(io::Error::other)?;
             copy_bidirectional(&mut peer, &mut guest).await.map(drop)
         }
@@ -317,5 +335,12 @@ async fn accept_forwarded(incoming: IncomingForward, address: SocketAddr) -> io:
             incoming.refuse("the service's VM takes no connections").await;
             Err(error)
         }
+    }
+}
+
+fn gated(ports: &Ports, guest: impl Stream + 'static) -> Box<dyn Stream> {
+    match ports.gate() {
+        Some(gate) => Box::new(gate.wrap(guest)),
+        None => Box::new(guest),
     }
 }

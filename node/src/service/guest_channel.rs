@@ -53,7 +53,9 @@ impl Driver {
     /// The guest says something.
     pub(super) fn guest_asked(&mut self, term: Term, input: ChannelInput) {
         let (now_ms, view) = (self.clock.now_ms(), self.channel_view());
-        let Some(channel) = self.channel.as_mut().filter(|channel| channel.term == term) else { return };
+        let Some(channel) = self.channel.as_mut().filter(|channel| channel.term.run() == term.run()) else {
+            return;
+        };
         let outputs = match input {
             ChannelInput::Line(line) => channel.logic.line(now_ms, &line, &view),
             ChannelInput::TooLong => vec![Channel::line_too_long()],
@@ -76,7 +78,9 @@ impl Driver {
 
     /// A snapshot of this reign is durable, and all before it.
     pub(super) fn guest_durable(&mut self, term: Term, seq: u64) {
-        let Some(channel) = self.channel.as_mut().filter(|channel| channel.term == term) else { return };
+        let Some(channel) = self.channel.as_mut().filter(|channel| channel.term.run() == term.run()) else {
+            return;
+        };
         let outputs = channel.logic.durable(seq);
         self.tell_guest(outputs);
     }

@@ -6,12 +6,11 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::wire::Ballot;
+use sustain_proto::wire::{Ballot, Call, Reply};
 use sustain_proto::{Forks, Held, KeyId, NodeId, ServiceName, SnapshotId, Stored, Term, TermOrigin};
 use sustain_vmdriver::PortForward;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::ServiceStatus;
 use super::client::{Followed, Newest};
 use super::copies::Copies;
 use super::copying::CopyNote;
@@ -19,8 +18,12 @@ use super::drilling::{DrillAnswer, DrillReport};
 use super::exporting::MergeError;
 use super::fate::Fate;
 use super::losses::{GivingUp, Loss, LossAnswer};
+use super::output_gate::OutputGate;
 use super::trouble::Trouble;
 use super::vm_messages::VmCommand;
+use super::waiting::WaitingClients;
+use super::{ServiceHealth, ServiceStatus};
+use crate::logic::branches::Input;
 use crate::logic::{Event, Head};
 
 /// Where clients are sent.
@@ -48,12 +51,21 @@ impl Target {
 
 /// The ports of a VM that runs on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ports(Arc<[PortForward]>);
+pub(crate) struct Ports(Arc<[PortForward]>, Option<OutputGate>);
 
 impl Ports {
     /// As the VM's driver says.
     pub(crate) fn new(forwards: &[PortForward]) -> Self {
-        Self(forwards.into())
+        Self(forwards.into(), None)
+    }
+
+    /// The same ports behind a new output gate, for the primary's VM.
+    pub(super) fn gated(self) -> Self {
+        Self(self.0, Some(OutputGate::default()))
+    }
+
+    pub(super) const fn gate(&self) -> Option<&OutputGate> {
+        self.1.as_ref()
     }
 
     /// Where the port with this number inside the guest is reached on this machine.
@@ -66,6 +78,18 @@ impl Ports {
 /// What the service's task is asked or told.
 pub(super) enum Command {
     Event(Event),
+    Input(Input),
+    Call(Call, oneshot::Sender<Reply>),
+    /// The takeover in this term failed for a reason that lies in this node.
+    NodeFailed(Term, String),
+    /// The outcome of pinning a branch that a resolution has left behind.
+    Pinned(Result<Held, String>),
+    /// The snapshots from number `seq` on have this head as an ancestor, so the stores may prune it.
+    Pruned {
+        term: Term,
+        head: Head,
+        seq: Option<u64>,
+    },
     /// What restoring a snapshot takes is here, and the rest elsewhere.
     Startable {
         term: Term,
@@ -82,7 +106,7 @@ pub(super) enum Command {
         answer: oneshot::Sender<Option<Term>>,
     },
     Status {
-        answer: oneshot::Sender<ServiceStatus>,
+        answer: oneshot::Sender<(ServiceStatus, ServiceHealth)>,
     },
     /// A snapshot survives so many losses now.
     Level {
@@ -182,6 +206,7 @@ pub(crate) struct ServiceHandle {
     pub(super) target: watch::Receiver<Target>,
     pub(super) newest: watch::Receiver<Option<Newest>>,
     pub(super) copies: Arc<Copies>,
+    pub(super) waiting: WaitingClients,
 }
 
 impl ServiceHandle {
@@ -308,6 +333,22 @@ impl ServiceHandle {
 
     /// The service's status; none when the task is gone.
     pub(crate) async fn status(&self) -> Option<ServiceStatus> {
+        Some(self.report().await?.0)
+    }
+
+    /// Answers a call about this service.
+    pub(crate) async fn call(&self, call: Call) -> Reply {
+        let (answer, answered) = oneshot::channel();
+        let _ = self.commands.send(Command::Call(call, answer)).await;
+        answered.await.unwrap_or_else(|_| Reply::Refused("the node is stopping".to_owned()))
+    }
+
+    pub(crate) fn waiting(&self) -> WaitingClients {
+        self.waiting.clone()
+    }
+
+    /// The service's status and health at one instant; none when the task is gone.
+    pub(crate) async fn report(&self) -> Option<(ServiceStatus, ServiceHealth)> {
         let (answer, answered) = oneshot::channel();
         self.commands.send(Command::Status { answer }).await.ok()?;
         answered.await.ok()

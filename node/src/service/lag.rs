@@ -55,10 +55,7 @@ impl Driver {
         } else {
             "its server has nothing durable: if that node is lost now, so is the service".to_owned()
         };
-        if !self.troubles.has(Trouble::Lag) {
-            self.problem(what.clone());
-        }
-        self.troubles.begin(Trouble::Lag, what, now_ms);
+        self.report_trouble(Trouble::Lag, Some(what));
     }
 
     /// Looks whether what is durable still survives what it is to: nodes may have been lost or removed since. A short
@@ -79,10 +76,7 @@ impl Driver {
             self.tolerance
         );
         what.push_str(&self.causes());
-        if !self.troubles.has(Trouble::Level) {
-            self.problem(what.clone());
-        }
-        self.troubles.begin(Trouble::Level, what, now_ms);
+        self.report_trouble(Trouble::Level, Some(what));
     }
 
     fn lag(&self, seconds: u64) -> String {

@@ -13,6 +13,7 @@ use super::trouble::Trouble;
 use super::vm_messages::VmCommand;
 use crate::events::Happening;
 use crate::limits;
+use crate::logic::branches::Input;
 use crate::logic::{Event, HandOver, HandOverStep, Role};
 
 /// A hand-over, and who is told when it is done.
@@ -39,8 +40,12 @@ impl Driver {
         let reign = self.machine.state().reign().filter(|_| self.machine.role() == Role::Server);
         let refusal = match reign {
             None => "this node is not its server",
-            Some(_) if self.leaving.is_some() => "it is being handed over already",
-            Some(_) if self.troubles.has(Trouble::Snapshot) => "no snapshot can be taken of it now",
+            Some(_) if self.leaving.is_some() || self.machine.is_switching() => {
+                "it is being handed over already"
+            }
+            Some(_) if self.troubles.has(Trouble::Snapshot) && !self.is_disk_full() => {
+                "no snapshot can be taken of it now"
+            }
             Some(_) if self.rest.is_some() => {
                 "a part of its state is still on other nodes, and is being fetched"
             }
@@ -74,9 +79,10 @@ impl Driver {
         }
     }
 
-    fn begin_leaving(&mut self, done: Option<oneshot::Sender<()>>) {
+    pub(super) fn begin_leaving(&mut self, done: Option<oneshot::Sender<()>>) {
         let now_ms = self.clock.now_ms();
         let hand_over = HandOver::new(now_ms, self.tolerance, done.is_none());
+        let hand_over = if self.is_disk_full() { hand_over.urgent(now_ms) } else { hand_over };
         let merge_until_ms = now_ms + limits::MERGE_LEAVE_MS;
         self.leaving = Some(Leaving { hand_over, done, merge_until_ms });
         self.go_on_leaving();
@@ -106,7 +112,9 @@ impl Driver {
         }
         let own = self.cluster.node_id();
         let is_succeeded = self.machine.following().is_some_and(|term| term.node != own);
-        let others = self.machine.reachable();
+        // A peer with a full disk will not store the last snapshot, however long the clients wait.
+        let full = self.machine.views(self.clock.now_ms()).filter(|(_, view)| view.readiness.is_full).count();
+        let others = self.machine.reachable().saturating_sub(full);
         let Some(step) = leaving.hand_over.next(self.clock.now_ms(), others, is_succeeded) else { return };
         match step {
             HandOverStep::Save => self.save(false),
@@ -126,7 +134,7 @@ impl Driver {
         }
     }
 
-    fn save(&mut self, last: bool) {
+    pub(super) fn save(&mut self, last: bool) {
         if !self.vm.tell(VmCommand::Save { last }) {
             self.saved(None);
         }
@@ -134,6 +142,7 @@ impl Driver {
 
     /// A snapshot for the hand-over, or the last one before a merge, was taken, or could not be.
     pub(super) fn saved(&mut self, seq: Option<u64>) {
+        self.input(Input::Paused(seq));
         self.stood_still(seq.is_some());
         if let Some(leaving) = &mut self.leaving {
             leaving.hand_over.saved(self.clock.now_ms(), seq);

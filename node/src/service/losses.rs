@@ -118,8 +118,11 @@ pub(super) struct GivingUp {
 
 impl Driver {
     /// The term of this server, if it could merge something now.
-    fn merging_term(&self) -> Option<Term> {
-        let may = self.machine.serves() && self.rest.is_none() && self.leaving.is_none();
+    pub(super) fn merging_term(&self) -> Option<Term> {
+        let may = self.machine.serves()
+            && self.rest.is_none()
+            && self.leaving.is_none()
+            && !self.machine.is_switching();
         self.machine.state().reign().filter(|_| may).map(|reign| reign.term)
     }
 
@@ -195,7 +198,7 @@ impl Driver {
         });
     }
 
-    fn may_give_up(&mut self, head: &Head) -> Result<Term, &'static str> {
+    pub(super) fn may_give_up(&mut self, head: &Head) -> Result<Term, &'static str> {
         let term = self.merging_term().ok_or("this node does not serve it now")?;
         let lineage = self.merger.forks.lineage(self.machine.lineage());
         self.merger.of(term).give_up(term, &lineage, head)?;
@@ -216,6 +219,7 @@ impl Driver {
             return tell(answer, over());
         };
         merges.joined(head, seq);
+        self.machine.settle(head.held);
         self.troubles.end(&[Trouble::Merge]);
         let (service, node, why) = (self.service.clone(), loss.node.clone(), loss.why.clone());
         tracing::warn!(%service, node, snapshot = %loss.snapshot.short(), seq = loss.seq, why, "given up");

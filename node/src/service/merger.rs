@@ -180,7 +180,7 @@ impl Driver {
     /// A snapshot of this reign is durable: nobody needs to keep any more what was joined before it.
     pub(super) fn merged_by(&mut self, term: Term, seq: u64) {
         let Some(head) = self.merger.of(term).durable(seq) else { return };
-        if !self.losses.has(&head) {
+        if !self.losses.has(&head) && self.resolving.pruned != Some(head.held) {
             let (service, node) = (self.service.clone(), self.names.of(&head.held.term.node));
             self.events.add(Happening::Merged { service, node, from_seq: head.held.seq, seq });
         }

@@ -6,6 +6,7 @@ use super::vm_messages::{OpenChannel, SnapshotNote, VmNote};
 use crate::clock;
 use crate::events::Happening;
 use crate::logic::Event;
+use crate::logic::branches::Input;
 
 /// Pauses kept for the median: the last quarter of an hour at a snapshot a second.
 const PAUSES_KEPT: usize = 900;
@@ -13,16 +14,9 @@ const PAUSES_KEPT: usize = 900;
 impl Driver {
     pub(super) fn noted(&mut self, note: VmNote) {
         match note {
-            VmNote::Event(event) => {
-                if matches!(event, Event::Exited { .. } | Event::StartFailed { .. } | Event::Stopped) {
-                    self.vm_gone();
-                    self.close_channel();
-                }
-                self.troubles.end(over_with(&event));
-                self.handle(event);
-            }
+            VmNote::Event(event) => self.vm_event(event),
             VmNote::Running { ports, pid, channel, rest } => {
-                self.ports = Some(ports);
+                self.ports = Some(ports.gated());
                 self.vm_pid = Some(pid);
                 // A VM that takes no first snapshot is late too.
                 self.taken_at_ms = Some(self.clock.now_ms());
@@ -35,6 +29,13 @@ impl Driver {
                     self.retain();
                 }
             }
+            VmNote::Renewed { term, origin } => {
+                tracing::info!(service = %self.service, %term, "the primary continues in a greater term");
+                self.input(Input::Renewed { term, origin });
+                self.retain();
+            }
+            VmNote::NodeFailed(term, what) => self.node_failed(term, what),
+            VmNote::OutOfSpace => self.host.is_out_of_space = true,
             VmNote::Asked { term, input } => self.guest_asked(term, input),
             VmNote::Stalled(stalled) => {
                 self.stalled = stalled;
@@ -82,15 +83,38 @@ impl Driver {
         }
     }
 
+    fn vm_event(&mut self, event: Event) {
+        let is_gone = matches!(event, Event::Exited { .. } | Event::StartFailed { .. } | Event::Stopped);
+        self.troubles.end(over_with(&event));
+        if is_gone {
+            self.vm_gone();
+            self.close_channel();
+        }
+        match (event, self.host.doubt()) {
+            (Event::StartFailed { term }, Some(what)) => self.node_failed(term, what),
+            (event, _) => self.handle(event),
+        }
+    }
+
     pub(super) fn vm_gone(&mut self) {
         self.ports = None;
         self.vm_pid = None;
         self.stalled = false;
+        self.host.is_out_of_space = false;
         self.rest = None;
     }
 
     pub(super) fn problem(&self, what: String) {
         self.events.add(Happening::Problem { service: Some(self.service.clone()), what });
+    }
+
+    /// Begins, updates or ends a trouble. Its beginning is logged as a warning.
+    pub(super) fn report_trouble(&mut self, trouble: Trouble, what: Option<String>) {
+        let Some(what) = what else { return self.troubles.end(&[trouble]) };
+        if !self.troubles.has(trouble) {
+            self.problem(what.clone());
+        }
+        self.troubles.begin(trouble, what, self.clock.now_ms());
     }
 
     fn snapshot_taken(&mut self, note: SnapshotNote) {
@@ -104,6 +128,7 @@ impl Driver {
         let taken_unix_ms = clock::wall_ms().saturating_sub(clock::since_ms(note.resumed_at));
         self.last_times.taken = Some((taken_unix_ms, note.resumed_at));
         let report = note.report;
+        self.host.snapshot_stored(report.bytes_new);
         self.retain_taken(report.snapshot);
         self.events.add(Happening::Snapshot {
             service: self.service.clone(),

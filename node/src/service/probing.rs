@@ -54,7 +54,7 @@ impl Probing {
 
     /// The reign of this term is probed, which may have just begun.
     fn look_at(&mut self, now_ms: u64, term: Term, is_restored: bool) {
-        if self.health.is_some_and(|(of, _)| of == term) {
+        if self.health.is_some_and(|(of, _)| of.run() == term.run()) {
             return;
         }
         // What is restored worked a moment ago.
@@ -70,7 +70,8 @@ impl Driver {
     pub(super) fn probe_next(&mut self) {
         let now_ms = self.clock.now_ms();
         let reign = self.machine.state().reign().copied().filter(|_| self.machine.role() == Role::Server);
-        let is_served = self.door.is_open() && self.leaving.is_none() && !self.stalled;
+        let is_served =
+            self.door.is_open() && self.leaving.is_none() && !self.stalled && !self.machine.is_switching();
         let Some(probing) = &mut self.probing else { return };
         if probing.is_asking || now_ms < probing.due_ms || !is_served {
             return;
@@ -100,7 +101,9 @@ impl Driver {
         probing.is_asking = false;
         probing.due_ms = now_ms + u64::try_from(probing.interval.as_millis()).unwrap_or(u64::MAX);
         let Some(term) = term else { return self.heard_as_client(outcome) };
-        let Some((_, health)) = probing.health.as_mut().filter(|(of, _)| *of == term) else { return };
+        let Some((_, health)) = probing.health.as_mut().filter(|(of, _)| of.run() == term.run()) else {
+            return;
+        };
         let verdict = health.probed(now_ms, outcome.is_ok());
         if !health.has_answered() {
             probing.due_ms = probing.due_ms.min(now_ms + limits::PROBE_FIRST_MS);

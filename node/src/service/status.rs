@@ -4,13 +4,15 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{KeyId, NodeId, ServiceName, SnapshotId, Term};
+use sustain_proto::{Held, KeyId, NodeId, ServiceName, SnapshotId, Term};
 
+use super::conflicts::Conflict;
 use super::drilling::DrillReport;
 use super::driver::Driver;
 use super::handle::Target;
 use super::losses::Loss;
 use super::merger::Unmerged;
+use super::readiness::Standby;
 use super::trouble::{Problem, Trouble};
 use crate::limits;
 use crate::logic::{Obstacle, Role};
@@ -75,6 +77,25 @@ pub struct ServiceStatus {
     pub losses: Vec<Loss>,
 }
 
+/// Further fields of a service's status. They are part of the same JSON object as [`ServiceStatus`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ServiceHealth {
+    /// The service.
+    pub service: ServiceName,
+    /// The conflicts and rollbacks that wait for `snapctl resolve`, oldest first.
+    #[serde(default)]
+    pub conflicts: Vec<Conflict>,
+    /// The newest snapshot of the running branch in this node's store.
+    pub running_snapshot: Option<SnapshotId>,
+    /// The standbys, and why each could not take over.
+    #[serde(default)]
+    pub standbys: Vec<Standby>,
+    /// Limitations that do not count as problems.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
 /// Whether people should know how old the newest snapshot is.
 fn is_late(age_ms: u64, interval: Duration) -> bool {
     let late = (interval * limits::SNAPSHOT_LATE_INTERVALS).max(limits::SNAPSHOT_LATE_MIN);
@@ -116,6 +137,26 @@ impl Driver {
         }
     }
 
+    pub(super) fn health(&self) -> ServiceHealth {
+        let running = self.machine.following().map(|term| Held { term, seq: u64::MAX });
+        let on_branch = self.held.iter().filter(|one| {
+            running.is_some_and(|tip| self.machine.includes(tip, Held { term: one.term, seq: one.seq }))
+        });
+        let outdated = self.machine.outdated_peers().map(|peer| {
+            format!(
+                "{} runs an older version, so the greater term wins after a partition",
+                self.names.of(peer)
+            )
+        });
+        ServiceHealth {
+            service: self.service.clone(),
+            conflicts: self.conflicts.list.clone(),
+            running_snapshot: on_branch.max_by_key(|one| one.seq).map(|one| one.id),
+            standbys: self.standbys(),
+            warnings: outdated.collect(),
+        }
+    }
+
     fn copies(&self) -> Vec<NodeId> {
         let own = matches!(*self.target.borrow(), Target::Here(followed, _) if followed.is_copy());
         let own = own.then(|| self.cluster.node_id());
@@ -130,10 +171,7 @@ impl Driver {
              Copy the file with its secrets from a node whose `snapctl key list` has that key, and restart this node. \
              Until then it keeps and serves what comes, and can't run the service"
         );
-        if !self.troubles.has(Trouble::Key) {
-            self.problem(what.clone());
-        }
-        self.troubles.begin(Trouble::Key, what, self.clock.now_ms());
+        self.report_trouble(Trouble::Key, Some(what));
     }
 
     /// That there is no server is a problem for as long as the machine makes none.
@@ -143,6 +181,11 @@ impl Driver {
             Obstacle::TooFewAnswer { answered, nodes, for_ever: true } => format!(
                 "no server: {answered} of {nodes} nodes can be asked, and the service's type wants more than half; \
                  `snapctl remove` takes out those that are gone for good"
+            ),
+            Obstacle::TooFewAnswer { answered, nodes, .. } if self.machine.following().is_some() => format!(
+                "no server: {answered} of {nodes} nodes can be asked; this minority takes over when a client waits, \
+                 or {} s after the last heartbeat",
+                self.timing.lonely_ms / 1_000
             ),
             Obstacle::TooFewAnswer { answered, nodes, for_ever: false } => {
                 let seconds = self.timing.lonely_ms / 1_000;

@@ -18,6 +18,8 @@ pub struct Problem {
 /// What can be wrong, the most telling last: of several, that one is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Trouble {
+    /// A standby could not take over.
+    Standby,
     /// The service would not go on from its newest durable snapshot.
     Drill,
     /// The copy of the service that is to run here does not.
@@ -32,6 +34,8 @@ pub(super) enum Trouble {
     Level,
     /// Nothing new becomes durable.
     Lag,
+    /// The primary, which is another node, has a problem.
+    Primary,
     /// No client is served, for the service's type forbids it now.
     Shut,
     /// It gives no good answer.
@@ -48,6 +52,10 @@ pub(super) enum Trouble {
     Key,
     /// This machine can't run the service.
     Host,
+    /// Two primaries cannot reach each other.
+    Rival,
+    /// A conflict or rollback waits for the operator.
+    Conflict,
 }
 
 /// What is over when the VM's thread says this.
@@ -77,6 +85,11 @@ impl Troubles {
     /// Whether it is known to be wrong.
     pub(super) fn has(&self, trouble: Trouble) -> bool {
         self.0.contains_key(&trouble)
+    }
+
+    /// The description of the first of these that is in force.
+    pub(super) fn first_of(&self, troubles: &[Trouble]) -> Option<&str> {
+        troubles.iter().find_map(|trouble| self.0.get(trouble)).map(|(what, _)| what.as_str())
     }
 
     /// It is over, or was not there.

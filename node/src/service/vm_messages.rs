@@ -28,6 +28,10 @@ pub(super) enum VmCommand {
         origin: Option<TermOrigin>,
         parent: SnapshotId,
     },
+    /// Take the next snapshots in this term, if it belongs to the running VM.
+    Renew {
+        term: Term,
+    },
     /// The guest asks for a snapshot: one that is begun from now on.
     Snapshot {
         token: SnapshotToken,
@@ -54,6 +58,14 @@ pub(super) enum VmCommand {
 /// What the thread says.
 pub(super) enum VmNote {
     Event(Event),
+    Renewed {
+        term: Term,
+        origin: Option<TermOrigin>,
+    },
+    /// The VM could not be restored, for a reason that lies in this node.
+    NodeFailed(Term, String),
+    /// A snapshot failed because the disk is full.
+    OutOfSpace,
     Running {
         ports: Ports,
         pid: u32,

@@ -19,6 +19,7 @@ use super::ingest::Ingest;
 use super::next_seq::NextSeq;
 use super::rebasing::Rebasing;
 use super::rest::Rest;
+use super::snapshot_errors::{is_generation_full, is_out_of_space};
 use super::trouble::Trouble;
 use super::vm_messages::{SnapshotNote, VmNote};
 use crate::clock;
@@ -127,6 +128,19 @@ impl Running {
         self.term
     }
 
+    /// Continues in a greater term of the same run, with a snapshot at once.
+    pub(super) fn renew(&mut self, term: Term) -> Option<VmNote> {
+        if term.run() != self.term.run() || term <= self.term {
+            return None;
+        }
+        // A term without a snapshot is unknown to the stores, so it cannot be an origin.
+        if self.seq > self.origin.map_or(0, |origin| origin.seq) {
+            self.origin = Some(TermOrigin { parent: self.term, seq: self.seq });
+        }
+        (self.term, self.due) = (term, Instant::now());
+        Some(VmNote::Renewed { term, origin: self.origin })
+    }
+
     /// Time left until the next snapshot; zero when it is due.
     pub(super) fn due_in(&self) -> Duration {
         if self.stays || self.saving.awaits_answer {
@@ -211,12 +225,16 @@ impl Running {
                 let seq = note.report.seq;
                 notes.push(VmNote::Snapshot(Box::new(note)));
                 notes.push(VmNote::Event(Event::Taken { seq }));
-                self.rebase_if_due(notes);
+                // After a last snapshot a rebase would only take up space.
+                if !self.stays {
+                    self.rebase_if_due(notes);
+                }
                 Ok(seq)
             }
             Err(error) => {
                 let why = error_chain(&*error);
-                if is_full(&*error) {
+                notes.extend(is_out_of_space(&*error).then_some(VmNote::OutOfSpace));
+                if is_generation_full(&*error) {
                     self.generation.refused();
                     self.rebase_if_due(notes);
                 }
@@ -336,23 +354,6 @@ impl Running {
         let list = self.saving.store.snapshots(Some(&self.saving.service))?;
         Ok(to_promote(&list, &self.term, self.origin))
     }
-}
-
-/// Whether the store takes no more deltas of this generation.
-fn is_full(error: &(dyn Error + Send + Sync + 'static)) -> bool {
-    matches!(find_push_error(error), Some(PushError::TooManyPacks { .. }))
-}
-
-/// The push's error, also where it comes by way of the VM's driver, to which it was a sink's.
-fn find_push_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a PushError> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(found) = error.downcast_ref::<PushError>() {
-            return Some(found);
-        }
-        next = error.source();
-    }
-    None
 }
 
 /// When the next snapshot is due after one that was begun at `begun` and is done `now`. One that the guest asked for

@@ -23,6 +23,7 @@ use super::fill::{Filled, Filler};
 use super::handle::Ports;
 use super::next_seq::NextSeq;
 use super::rest::Rest;
+use super::snapshot_errors::is_node_failure;
 use super::trouble::Trouble;
 use super::vm_messages::{OpenChannel, VmCommand, VmNote};
 use super::vm_running::{Running, Saving};
@@ -157,6 +158,10 @@ impl Owner {
             VmCommand::Boot { term } => self.boot(term),
             VmCommand::Prepare { term, snapshot, remote } => self.prepare(term, snapshot, remote),
             VmCommand::Resume { term, origin, parent } => self.resume(term, origin, parent),
+            VmCommand::Renew { term } => {
+                let Held::Running(running) = &mut self.vm else { return };
+                running.renew(term).into_iter().for_each(|note| self.say(note));
+            }
             VmCommand::Snapshot { token } => {
                 let outcome = self.take_snapshot();
                 self.say(VmNote::SnapshotDone { token, outcome });
@@ -205,8 +210,13 @@ impl Owner {
     }
 
     fn failed(&self, term: Term, doing: &str, error: &(dyn std::error::Error + 'static)) {
-        self.say(VmNote::Trouble(Trouble::Start, format!("{doing}: {}", error_chain(error))));
-        self.say(VmNote::Event(Event::StartFailed { term }));
+        let what = format!("{doing}: {}", error_chain(error));
+        self.say(VmNote::Trouble(Trouble::Start, what.clone()));
+        self.say(if is_node_failure(error) {
+            VmNote::NodeFailed(term, what)
+        } else {
+            VmNote::Event(Event::StartFailed { term })
+        });
     }
 
     fn boot(&mut self, term: Term) {

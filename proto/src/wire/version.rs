@@ -7,10 +7,10 @@
 use super::{Lane, Message, Request};
 
 /// The newest version of the wire that this build speaks. `CONTRIBUTING.md` says when it is raised.
-pub const WIRE_VERSION: u16 = 4;
+pub const WIRE_VERSION: u16 = 5;
 
 /// The oldest version that this build speaks: the first one that was released, or the one before [`WIRE_VERSION`].
-pub const WIRE_VERSION_MIN: u16 = 3;
+pub const WIRE_VERSION_MIN: u16 = 4;
 
 /// The first version that was released: what has been there from the beginning is in every version.
 const FIRST: u16 = 3;

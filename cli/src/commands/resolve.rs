@@ -1,0 +1,84 @@
+//! `snapctl resolve`: chooses the branch from which a service continues.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use sustain_node::admin::{NodeHealth, NodeStatus, ResolveCall, Resolved};
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+
+use crate::args::EXIT_CODES;
+use crate::output::Output;
+use crate::whereabouts::Choice;
+
+/// Between two requests for the node's status.
+const POLL: Duration = Duration::from_millis(100);
+
+/// Settle a conflict or rollback by choosing the branch that continues
+///
+/// If the snapshot belongs to the running branch, the service keeps running. Otherwise it is restored from the newest
+/// snapshot of the chosen branch, and open connections end. Nothing is deleted: every node pins the other branches, and
+/// resolving to a pinned snapshot switches back. Run it at any node; `snapctl status` names the snapshots.
+///
+/// Example: snapctl resolve shop --keep 9e1976efc0ce
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct ResolveArgs {
+    /// The service
+    service: ServiceName,
+
+    /// The id of a snapshot of the branch to continue, or a prefix of it
+    #[arg(long, value_name = "SNAPSHOT")]
+    keep: String,
+
+    /// Proceed without a majority of the nodes, and without snapshots that are unavailable
+    #[arg(long)]
+    force: bool,
+
+    /// How long to wait for the restored service
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    timeout: u64,
+}
+
+pub(crate) fn run(args: ResolveArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+    let client = choice.client()?;
+    let resolved: Resolved =
+        client.post("/v1/resolve", &ResolveCall::new(args.service, args.keep, args.force))?;
+    let started = Instant::now();
+    while !is_in_effect(&super::status::parse(&client.get("/v1/status")?)?, &resolved) {
+        if started.elapsed() >= Duration::from_secs(args.timeout) {
+            let message =
+                format!("the branch is chosen, but {} is not running from it yet", resolved.service);
+            return Err(Failure::new(3, message).with_hint("`snapctl status` shows the progress"));
+        }
+        std::thread::sleep(POLL);
+    }
+    output.result(&resolved, words)?;
+    Ok(0)
+}
+
+/// Whether this node reports no conflict, and the restored VM has taken a snapshot.
+fn is_in_effect((status, health): &(NodeStatus, NodeHealth), resolved: &Resolved) -> bool {
+    status.services.iter().zip(&health.services).any(|(status, health)| {
+        let has_saved = |seq: u64| status.term >= Some(resolved.term) && status.running_seq > Some(seq);
+        status.service == resolved.service
+            && health.conflicts.is_empty()
+            && resolved.restored_seq.is_none_or(has_saved)
+    })
+}
+
+fn words(resolved: &Resolved) -> String {
+    let Resolved { service, kept, .. } = resolved;
+    let mut text = match resolved.restored_seq {
+        Some(seq) => format!("{service} continues from snapshot {seq} ({})\n", kept.short()),
+        None => format!("{service} keeps running: {} belongs to the running branch\n", kept.short()),
+    };
+    for pin in &resolved.pinned {
+        text.push_str(&format!(
+            "another branch is pinned as {} (snapshot {})\n",
+            pin.name,
+            pin.snapshot.short()
+        ));
+    }
+    text
+}

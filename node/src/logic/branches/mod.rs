@@ -1,0 +1,235 @@
+//! Decides which branch of a service continues after a partition or a failure (docs/failover.md).
+//!
+//! | file | job |
+//! |---|---|
+//! | `ledger` | the replicated record of each run: origin, traffic, durability, verdicts |
+//! | `ancestry` | forks, and what a branch has served since its fork |
+//! | `views` | polls the peers for their records and for the primary that they back |
+//! | `takeover` | whether an election may restore a snapshot, and from which branch |
+//! | `arbitration` | the protocol between two live primaries |
+//! | `switching` | a primary moves to a stored branch, by itself or at the operator's command |
+//! | `conflicts` | branches with writes that the running service lacks |
+//!
+//! [`Event`] and [`Action`] are released and cannot grow, so this part of the machine has [`Input`] and [`Effect`].
+
+mod ancestry;
+mod arbitration;
+mod conflicts;
+mod ledger;
+mod switching;
+mod takeover;
+#[cfg(test)]
+mod tests;
+mod views;
+
+use rand::RngCore;
+use sustain_proto::wire::{BranchReport, Cursor, RunRecord, SnapshotSummary};
+use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
+
+pub(crate) use conflicts::Divergence;
+pub(crate) use switching::Refusal;
+pub(crate) use views::PeerAnswer;
+
+use super::{Action, Event, Machine};
+
+/// What the machine needs to know about a service in order to compare its branches.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BranchSettings {
+    /// A merge helper joins other branches into the running one.
+    pub(crate) has_helper: bool,
+    /// All output passes through the node, so a branch can be known to have had no traffic.
+    pub(crate) sees_all_output: bool,
+    /// Distinguishes this start of the node from earlier ones.
+    pub(crate) incarnation: u64,
+}
+
+/// The state of this node that the driver samples before each input.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Conditions {
+    pub(crate) has_waiting_client: bool,
+    /// The node cannot run the service now.
+    pub(crate) is_disqualified: bool,
+    /// A restore here would probably fail, so all other nodes are tried first.
+    pub(crate) is_last_resort: bool,
+    /// A handover or a merge is in progress, which a new term or a switch would interrupt.
+    pub(crate) is_busy: bool,
+}
+
+/// Everything that the machine can be told.
+#[derive(Debug, Clone)]
+pub(crate) enum Input {
+    Event(Event),
+    /// A peer answered [`Effect::AskView`].
+    Answer {
+        from: NodeId,
+        answer: PeerAnswer,
+    },
+    /// A rival primary answered [`Effect::Report`].
+    Verdict {
+        attempt: u64,
+        winner: Option<Term>,
+    },
+    /// The VM takes its snapshots in this term from now on.
+    Renewed {
+        term: Term,
+        origin: Option<TermOrigin>,
+    },
+    /// The outcome of [`Effect::Pause`]: the number of the last snapshot, or none if it failed.
+    Paused(Option<u64>),
+    /// The takeover in this term failed for a reason that lies in this node, not in the snapshot.
+    NodeFailed {
+        term: Term,
+    },
+}
+
+/// What the driver is to do besides [`Action`]s.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Effect {
+    AskView {
+        peer: NodeId,
+        cursor: Cursor,
+    },
+    /// Send a report to a rival primary.
+    Report {
+        to: NodeId,
+        report: BranchReport,
+    },
+    /// Have the running VM continue in this term.
+    Renew(Term),
+    /// Copy a snapshot into this node's store.
+    Fetch(SnapshotId),
+    /// Take a last snapshot and leave the VM paused.
+    Pause,
+    /// Undo [`Effect::Pause`].
+    Resume,
+}
+
+/// The machine's state for this module.
+#[derive(Debug, Default)]
+pub(super) struct Branches {
+    /// None for a machine that is driven by events alone: the greater term wins there.
+    settings: Option<BranchSettings>,
+    pub(super) conditions: Conditions,
+    pub(super) ledger: ledger::Ledger,
+    /// The newest snapshot of each branch in this node's store.
+    tips: Vec<SnapshotSummary>,
+    views: views::Views,
+    arbitration: arbitration::Arbitration,
+    switching: switching::Switching,
+    effects: Vec<Effect>,
+}
+
+impl Machine {
+    /// Enables this module, with the records that the node has persisted.
+    pub(crate) fn track_branches(&mut self, settings: BranchSettings, records: Vec<RunRecord>) {
+        self.branches.settings = Some(settings);
+        self.learn_runs(records);
+    }
+
+    /// As [`Machine::handle`], for any input. [`Machine::take_effects`] returns the rest of the outcome.
+    pub(crate) fn input(&mut self, now_ms: u64, input: Input, random: &mut dyn RngCore) -> Vec<Action> {
+        match input {
+            Input::Event(event) => return self.handle(now_ms, event, random),
+            Input::Answer { from, answer } => self.answered(now_ms, from, answer),
+            Input::Verdict { attempt, winner } => self.verdict(now_ms, attempt, winner),
+            Input::Renewed { term, origin } => self.renewed(now_ms, term, origin),
+            Input::Paused(seq) => self.paused(now_ms, seq, random),
+            Input::NodeFailed { term } => self.node_failed(now_ms, term),
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    pub(crate) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.branches.effects)
+    }
+
+    pub(crate) const fn set_conditions(&mut self, conditions: Conditions) {
+        self.branches.conditions = conditions;
+    }
+
+    /// The VM has released output that snapshot `seq`, and at the earliest the next one, will cover.
+    pub(crate) fn note_traffic(&mut self, seq: u64) {
+        let Some(reign) = self.state.reign() else { return };
+        let next_seq = self.watermark.as_ref().map_or(0, |mark| mark.running_seq).saturating_add(1);
+        self.branches.ledger.add(RunRecord { traffic_seq: seq.max(next_seq), ..RunRecord::new(reign.term) });
+    }
+
+    /// All traffic of this node's run up to snapshot `seq` is on record.
+    pub(super) fn note_observed(&mut self, seq: u64) {
+        let sees_all = self.branches.settings.is_some_and(|settings| settings.sees_all_output);
+        if let Some(reign) = self.state.kept_reign().filter(|_| sees_all) {
+            self.branches.ledger.add(RunRecord { observed_seq: Some(seq), ..RunRecord::new(reign.term) });
+        }
+    }
+
+    /// The snapshots in this node's store have changed.
+    pub(super) fn note_stored(&mut self) {
+        for summary in self.known.iter().filter(|summary| summary.durable) {
+            self.branches.ledger.note_durable(summary.term, summary.seq);
+        }
+        let tips = self.branches.ledger.tips(&self.known);
+        // The traffic in a snapshot is unknown until its primary has been asked.
+        for tip in tips.iter().filter(|tip| !self.branches.tips.iter().any(|old| old.id == tip.id)) {
+            self.branches.views.ask_soon(tip.term.node);
+        }
+        self.branches.tips = tips;
+    }
+
+    fn learn_runs(&mut self, records: Vec<RunRecord>) {
+        for record in records {
+            // Where the greater term wins, a term that left no snapshot must not unseat a primary.
+            if self.arbitrates() {
+                self.greatest = self.greatest.max(Some(record.term));
+            }
+            self.branches.ledger.add(record);
+        }
+    }
+
+    /// The records to persist.
+    pub(crate) fn runs(&self) -> Vec<RunRecord> {
+        self.branches.ledger.since(0)
+    }
+
+    /// Counts all changes to the records, and those that record a decision.
+    pub(crate) const fn run_changes(&self) -> (u64, u64) {
+        (self.branches.ledger.changes, self.branches.ledger.decisions)
+    }
+
+    /// Whether traffic decides between two primaries. Otherwise the greater term wins: a quorum has elected it, or a
+    /// member speaks wire version 4.
+    pub(super) fn arbitrates(&self) -> bool {
+        self.branches.settings.is_some() && !self.config.quorum && self.outdated_peers().next().is_none()
+    }
+
+    /// The term that this node has claimed, or that of the primary whose heartbeats arrive.
+    pub(crate) fn live_primary(&self, now_ms: u64) -> Option<Term> {
+        let timeout_ms = self.patience_ms(self.config.timing.suspect_ms);
+        let heard = self.heard.filter(|heard| now_ms.saturating_sub(heard.at_ms) <= timeout_ms);
+        let heard = heard.map(|heard| heard.term).filter(|term| !self.branches.ledger.has_ended(*term));
+        self.state.reign().map(|reign| reign.term).or(heard)
+    }
+
+    /// Runs at every tick; the previous one was `gap_ms` ago.
+    pub(super) fn tick_branches(&mut self, now_ms: u64, gap_ms: u64) {
+        if self.branches.settings.is_none() {
+            return;
+        }
+        if gap_ms > self.config.timing.suspect_ms && !self.config.peers.is_empty() {
+            self.branches.views.expire();
+            self.hold_after_stall(now_ms);
+        }
+        self.ask_views(now_ms);
+        self.arbitrate(now_ms);
+        self.consider_switch(now_ms);
+        self.note_retained(now_ms);
+    }
+
+    /// Whether the VM's output may reach clients now.
+    pub(crate) fn releases_output(&self, now_ms: u64) -> bool {
+        self.state.reign().is_some()
+            && now_ms.saturating_sub(self.ticked_ms) <= self.config.timing.suspect_ms
+            && !self.branches.arbitration.holds_output(now_ms)
+            && !self.is_switching()
+            && !self.awaits_better_branch(now_ms)
+    }
+}

@@ -1,0 +1,134 @@
+//! Dispatches the commands that a service's task receives.
+
+use std::collections::BTreeSet;
+
+use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{Held, KeyId, Stored};
+use sustain_store::{ReadError, error_chain};
+
+use super::driver::Driver;
+use super::handle::Command;
+use crate::logic::Event;
+use crate::retain::stored;
+
+impl Driver {
+    /// An event from outside.
+    fn take(&mut self, event: Event) {
+        match &event {
+            Event::Ballot { from, ballot: Some(_), .. } => {
+                self.refusing.remove(from);
+            }
+            Event::Members(peers) => {
+                self.peers = peers.iter().copied().collect();
+                self.refusing.retain(|peer| peers.contains(peer));
+            }
+            _ => {}
+        }
+        let heartbeat = match &event {
+            Event::Heartbeat(heartbeat) => Some(heartbeat.clone()),
+            _ => None,
+        };
+        self.handle(event);
+        if let Some(heartbeat) = heartbeat {
+            self.heard_durable(&heartbeat);
+        }
+    }
+
+    pub(super) fn obey(&mut self, command: Command) {
+        match command {
+            Command::Event(event) => self.take(event),
+            Command::Input(input) => {
+                self.input(input);
+                self.retry_level();
+            }
+            Command::Call(call, answer) => self.called(call, answer),
+            Command::NodeFailed(term, what) => self.node_failed(term, what),
+            Command::Pinned(outcome) => self.pinned(outcome),
+            Command::Pruned { term, head, seq } => self.pruned(term, head, seq),
+            Command::Startable { term, remote } => {
+                self.startable = Some((term, remote));
+                self.handle(Event::Gathered { term });
+            }
+            Command::Poll { from, lost, answer } => {
+                let _ = answer.send(self.machine.ballot(self.clock.now_ms()));
+                self.handle(Event::Polled { from, lost });
+            }
+            Command::Claim { term, origin, answer } => {
+                self.handle(Event::Claimed { term, origin });
+                let _ = answer.send(self.machine.greatest());
+            }
+            Command::Status { answer } => {
+                self.note_conflicts();
+                let _ = answer.send((self.status(), self.health()));
+            }
+            Command::Level { snapshot, level } => {
+                self.level(snapshot, level);
+                self.spread(snapshot, level);
+            }
+            Command::Trouble(trouble, what) => self.troubles.begin(trouble, what, self.clock.now_ms()),
+            Command::Leave { done } => self.leave(done),
+            Command::Favour { term, answer } => {
+                self.handle(Event::Favoured { term });
+                let _ = answer.send(self.machine.is_favoured(term));
+            }
+            Command::Move { to, answer } => self.move_to(to, answer),
+            Command::HandOver(term) => self.hand_over(term),
+            Command::Forks(forks) => self.learn_forks(&forks),
+            Command::TellForks { answer } => {
+                let _ = answer.send(self.merger.forks.clone());
+            }
+            Command::Joined { term, head, outcome } => self.joined(term, head, outcome),
+            Command::GiveUp { head, why, answer } => self.declare_lost(head, why, answer),
+            Command::GivenUp(giving_up, seq) => self.given_up(*giving_up, seq),
+            Command::Missing(missing) => self.mind_missing(missing),
+            Command::Mark { answer } => drop(answer.send(self.mark())),
+            Command::Fate { mark, answer } => drop(answer.send(self.fate(mark))),
+            Command::Probed { term, outcome } => self.probed(term, outcome),
+            Command::Drill { answer } => self.drill(Some(answer)),
+            Command::Drilled(report) => self.drilled(report),
+            Command::Copy { is_wanted, answer } => _ = answer.send(self.copy(is_wanted)),
+            Command::Copied(note) => self.copied(note),
+            // Whoever asks hears that it was dropped.
+            Command::ForVm(command) => drop(self.vm.tell(command)),
+            Command::Refused(peer) => drop(self.refusing.insert(peer)),
+            Command::Refresh => self.refresh(),
+            Command::Known { stored, merged, lacking } => self.listed(stored, &merged, lacking),
+        }
+    }
+
+    /// The store's snapshots were listed.
+    fn listed(&mut self, stored: Vec<Stored>, merged: &BTreeSet<Held>, lacking: Option<KeyId>) {
+        self.resolving.heads.clear();
+        self.look_for_heads(&stored, merged);
+        let known: Vec<SnapshotSummary> = stored.into_iter().map(|one| one.summary).collect();
+        self.held = known.clone();
+        self.note_key(lacking);
+        self.handle(Event::Readable(lacking.is_none()));
+        self.handle(Event::Known(known));
+        merged.iter().for_each(|tip| self.machine.settle(*tip));
+        self.resolve_next();
+        self.mark_durable();
+    }
+
+    /// Reads the service's snapshots from the store, off the task's thread.
+    pub(super) fn refresh(&self) {
+        let (store, service, own) = (self.store.clone(), self.service.clone(), self.own.clone());
+        let cluster = self.cluster.clone();
+        self.tasks.spawn(async move {
+            let lines = cluster.lines(&service).await;
+            let asked = service.clone();
+            let look = move || Ok::<_, ReadError>((store.snapshots(Some(&asked))?, store.lacks_key(&asked)));
+            match tokio::task::spawn_blocking(look).await {
+                Ok(Ok((list, lacking))) => {
+                    let stored = list.into_iter().map(stored).collect();
+                    let merged = lines.into_iter().flat_map(|line| line.merged).collect();
+                    let _ = own.send(Command::Known { stored, merged, lacking }).await;
+                }
+                Ok(Err(error)) => {
+                    tracing::warn!(%service, error = %error_chain(&error), "can't list the store's snapshots")
+                }
+                Err(error) => tracing::error!(%error, "listing the store's snapshots failed"),
+            }
+        });
+    }
+}

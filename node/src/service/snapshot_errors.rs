@@ -1,0 +1,41 @@
+//! Classifies the errors of taking and restoring snapshots.
+
+use std::error::Error;
+use std::io;
+
+use sustain_store::PushError;
+use sustain_vmdriver::{ErrorKind, StartError};
+
+/// The error or the first of its causes that has this type.
+fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
+    std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
+}
+
+/// Whether the store accepts no more deltas of this generation.
+pub(super) fn is_generation_full(error: &(dyn Error + 'static)) -> bool {
+    matches!(cause(error), Some(PushError::TooManyPacks { .. }))
+}
+
+pub(super) fn is_out_of_space(error: &(dyn Error + 'static)) -> bool {
+    cause::<PushError>(error).is_some_and(|error| error.kind() == sustain_store::ErrorKind::NoSpace)
+        || matches!(
+            cause(error).map(io::Error::kind),
+            Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        )
+}
+
+/// Whether a restore failed because of this node's resources or configuration, so that an older snapshot would not help.
+pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
+    use StartError::{Check, Incompatible, RegionSize, RunDir, Spawn};
+    use io::ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem};
+    let is_local = |error: &StartError| {
+        matches!(error, Check(_) | Incompatible { .. } | RegionSize { .. } | RunDir { .. } | Spawn { .. })
+            || matches!(error.kind(), ErrorKind::Missing | ErrorKind::NoMemory)
+    };
+    cause(error).is_some_and(is_local)
+        || is_out_of_space(error)
+        || matches!(
+            cause(error).map(io::Error::kind),
+            Some(OutOfMemory | PermissionDenied | ReadOnlyFilesystem)
+        )
+}

@@ -1,0 +1,113 @@
+//! Requests and answers added in wire version 5. [`Request`] and `Response` are exhaustive and cannot grow.
+
+use std::num::NonZeroU16;
+
+use serde::{Deserialize, Serialize};
+
+use super::{BranchReport, Cursor, Lane, Request, Resolution, View};
+use crate::codec::ENVELOPE_BYTES;
+use crate::{FrameError, Held, ServiceName, Term, decode_frame, encode_frame};
+
+/// The first byte of a call, in the place of a [`Request`]'s variant number.
+const CALL_TAG: u8 = 127;
+
+/// A request about one service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Call {
+    /// Asks for the node's view, with the records that changed since the cursor.
+    View(Cursor),
+    /// Asks a primary to decide between its branch and the sender's.
+    Arbitrate(BranchReport),
+    /// Asks the primary to continue from the branch of a snapshot, and to pin the other branches.
+    Resolve {
+        /// The snapshot.
+        keep: Held,
+        /// Proceed without a majority, and without snapshots that are unavailable.
+        force: bool,
+    },
+    /// As [`Request::Connect`], and answered like it, for a health probe: its bytes are not client traffic.
+    Probe {
+        /// The port inside the guest.
+        guest_port: NonZeroU16,
+    },
+}
+
+/// The answer to a [`Call`] on the control lane.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Reply {
+    /// The node's configuration has no such service.
+    NoService,
+    /// The call is refused, for this reason.
+    Refused(String),
+    /// The call may succeed later; this is what it waits for.
+    Busy(String),
+    /// To `View`.
+    View(Box<View>),
+    /// To `Arbitrate`: the term whose branch continues; none if the node cannot decide now.
+    Verdict(Option<Term>),
+    /// To `Resolve`.
+    Resolved(Box<Resolution>),
+}
+
+/// The first frame of a bidirectional stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AnyRequest {
+    /// A request of wire version 4 or earlier.
+    Request(Request),
+    /// A call.
+    Call(ServiceName, Call),
+}
+
+impl From<Request> for AnyRequest {
+    fn from(request: Request) -> Self {
+        Self::Request(request)
+    }
+}
+
+impl AnyRequest {
+    /// The lane that it belongs on.
+    #[must_use]
+    pub const fn lane(&self) -> Lane {
+        match self {
+            Self::Request(request) => request.lane(),
+            Self::Call(_, Call::Probe { .. }) => Lane::Forward,
+            Self::Call(..) => Lane::Control,
+        }
+    }
+
+    /// The first wire version that has it.
+    #[must_use]
+    pub const fn since(&self) -> u16 {
+        match self {
+            Self::Request(request) => request.since(),
+            Self::Call(..) => 5,
+        }
+    }
+
+    /// Encodes it as a frame.
+    ///
+    /// # Errors
+    /// If it exceeds the frame size of its lane.
+    pub fn encode(&self) -> Result<Vec<u8>, FrameError> {
+        let bytes_max = self.lane().frame_bytes_max();
+        match self {
+            Self::Request(request) => encode_frame(request, bytes_max),
+            Self::Call(service, call) => encode_frame(&(CALL_TAG, service, call), bytes_max),
+        }
+    }
+
+    /// Decodes the body of a frame.
+    ///
+    /// # Errors
+    /// If it is not exactly one request or call.
+    pub fn decode(body: &[u8], bytes_max: usize) -> Result<Self, FrameError> {
+        if body.get(ENVELOPE_BYTES) != Some(&CALL_TAG) {
+            return decode_frame(body, bytes_max).map(Self::Request);
+        }
+        let (_, service, call): (u8, ServiceName, Call) = decode_frame(body, bytes_max)?;
+        Ok(Self::Call(service, call))
+    }
+}
