@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sustain_gossip::membership::{Swim, SwimConfig};
 use sustain_proto::join::{JoinAnswer, JoinRequest, Token};
-use sustain_proto::wire::{Lane, Message, Request, Response};
+use sustain_proto::wire::{AnyRequest, Lane, Message, Reply, Request, Response};
 use sustain_proto::{
     FRAME_HEADER_BYTES, FrameHeader, Manifest, NodeId, Sheet, SnapshotIndex, decode_frame, encode_frame,
 };
@@ -122,6 +122,12 @@ fn frame(bytes: &[u8]) {
             if request.check().is_ok() {
                 assert!(encode_frame(&request, most).is_ok());
             }
+        }
+        if let Ok(call @ AnyRequest::Call(..)) = AnyRequest::decode(body, most) {
+            assert!(call.lane() != lane || call.encode().is_ok());
+        }
+        if let Ok(reply) = decode_frame::<Reply>(body, most) {
+            assert!(encode_frame(&reply, most).is_ok());
         }
         if let Ok(response) = decode_frame::<Response>(body, most) {
             if response.check().is_ok() {

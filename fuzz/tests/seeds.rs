@@ -14,7 +14,8 @@ use sustain_gossip::keeper::{codec, fuzzing as fuzzing_keeper};
 use sustain_gossip::membership::{Swim, SwimAction, SwimConfig};
 use sustain_proto::join::{JoinAnswer, JoinRefusal, JoinRequest, Offered, Token, Welcome};
 use sustain_proto::wire::{
-    Ask, Ballot, Denial, Granted, Heartbeat, HeldFragments, Lane, Message, Request, Response, SnapshotSummary,
+    AnyRequest, Ask, Ballot, BranchReport, Call, Cursor, Denial, Granted, Heartbeat, HeldFragments, Lane,
+    Message, Reply, Request, Response, RunRecord, SnapshotSummary, View,
 };
 use sustain_proto::{
     ChunkId, Cut, Details, Fact, Forks, FragmentId, Lineage, NodeId, PackRef, Piece, PieceRange, PinName,
@@ -169,6 +170,18 @@ fn of_messages(seeds: &mut Seeds) {
     ] {
         frames.push(encode_frame(&response, most).unwrap());
     }
+    frames.extend(calls(summary));
+}
+
+fn calls(tip: SnapshotSummary) -> [Vec<u8>; 3] {
+    let runs = vec![RunRecord { origin: tip.origin, defeat: Some((9, term())), ..RunRecord::new(term()) }; 2];
+    let view = View { runs: runs.clone(), primary: Some(term()), tips: vec![tip], ..View::default() };
+    let report = BranchReport { term: term(), attempt: 1, has_majority: true, priority: 7, runs };
+    [
+        AnyRequest::Call(service(), Call::View(Cursor::default())).encode().unwrap(),
+        AnyRequest::Call(service(), Call::Arbitrate(report)).encode().unwrap(),
+        encode_frame(&Reply::View(view.into()), Lane::Control.frame_bytes_max()).unwrap(),
+    ]
 }
 
 /// A sheet, and segments with a fragment of one group and one of two.

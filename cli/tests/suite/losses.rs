@@ -29,6 +29,8 @@ fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
     count_durably(&cluster, first);
     lose_after_work_alone(&mut cluster, first);
     let second = cluster.server(Some(first));
+    // Without traffic of its own the second primary would adopt the branch of the first.
+    cluster.wait("a count", || cluster.ask(second as u8, "/count"));
     cluster.spawn(first as u8);
     // The last snapshot of the first server, once the second one has gone on from an older one and has heard of it.
     let lost = cluster.wait("what the first server did alone", || {

@@ -261,7 +261,7 @@ fn a_successor_promises_what_was_durable_and_not_what_it_restores() {
         cluster.run(4_000);
         let durable_seq = cluster.durable_seq;
         cluster.kill(0);
-        cluster.run(6_000);
+        cluster.serve(&[1], 6_000);
         assert_eq!(cluster.only_server(), 1, "seed {seed}");
         assert!(cluster.restored[0].1 > durable_seq, "seed {seed}");
         let mark = cluster.machine(1).watermark().unwrap();

@@ -255,7 +255,7 @@ impl Machine {
     }
 
     fn learn(&mut self, known: Vec<SnapshotSummary>) {
-        for summary in &known {
+        for summary in known.chunk_by(|one, next| one.term == next.term).filter_map(<[_]>::first) {
             self.learn_term(summary.term, summary.origin);
         }
         self.known = known;

@@ -161,7 +161,7 @@ impl Cluster {
             sees_all_output: true,
             incarnation: self.nodes[node].life,
         };
-        if !self.nodes[node].is_outdated && std::env::var_os("OLD").is_none() {
+        if !self.nodes[node].is_outdated {
             machine.track_branches(settings, self.nodes[node].runs.clone());
         }
         let known = Event::Known(self.nodes[node].store.clone());

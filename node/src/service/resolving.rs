@@ -13,11 +13,17 @@ use super::handle::Command;
 use super::merger::ask;
 use super::note_file::NoteFile;
 use super::vm_messages::VmCommand;
+use crate::clock;
 use crate::logic::Head;
 use crate::logic::branches::Refusal;
 
 /// The wait after a pin has failed, as it does on a full disk.
 const PIN_RETRY_MS: u64 = 5_000;
+
+/// A branch without traffic may still have work that no client was told of. The newest few are kept for a day, during
+/// which `snapctl resolve` can return to them.
+const IDLE_BRANCHES_KEPT: usize = 2;
+const IDLE_BRANCH_KEPT_MS: u64 = 24 * 60 * 60 * 1_000;
 
 pub(super) struct Resolving {
     /// The snapshots that were pinned here once, so that `snapctl unpin` lasts.
@@ -167,7 +173,11 @@ impl Driver {
         let pinned = self.resolving.heads.iter().filter(|head| self.resolving.pinned.contains(&head.held));
         let is_idle =
             |head: &&Head| self.merger.helper.is_none() && self.machine.is_idle_branch(head.held, term);
-        let heads: Vec<Head> = pinned.chain(self.merger.heads.iter().filter(is_idle)).copied().collect();
+        let mut idle: Vec<&Head> = self.merger.heads.iter().filter(is_idle).collect();
+        idle.sort_by_key(|head| std::cmp::Reverse(head.time_ms));
+        let is_recent = |head: &&&Head| clock::wall_ms().saturating_sub(head.time_ms) < IDLE_BRANCH_KEPT_MS;
+        let kept = idle.iter().take(IDLE_BRANCHES_KEPT).filter(is_recent).count();
+        let heads: Vec<Head> = pinned.chain(idle.into_iter().skip(kept)).copied().collect();
         if heads.is_empty() || !self.merger.of(term).is_idle() {
             return;
         }

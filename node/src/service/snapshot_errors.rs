@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::io;
 
-use sustain_store::PushError;
+use sustain_store::{PushError, RestoreError};
 use sustain_vmdriver::{ErrorKind, StartError};
 
 /// The error or the first of its causes that has this type.
@@ -33,6 +33,7 @@ pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
             || matches!(error.kind(), ErrorKind::Missing | ErrorKind::NoMemory)
     };
     cause(error).is_some_and(is_local)
+        || matches!(cause(error), Some(RestoreError::Target { .. } | RestoreError::Finish { .. }))
         || is_out_of_space(error)
         || matches!(
             cause(error).map(io::Error::kind),

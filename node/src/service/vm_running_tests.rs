@@ -60,8 +60,8 @@ fn too_many_packs_are_seen_through_the_driver_s_own_error() {
     let service = ServiceName::new("counter").unwrap();
     let source = Box::new(PushError::TooManyPacks { service });
     let region = RegionName::new("ram").unwrap();
-    assert!(is_full(&SnapshotError::Sink { region, source }));
-    assert!(!is_full(&SnapshotError::Busy));
+    assert!(is_generation_full(&SnapshotError::Sink { region, source }));
+    assert!(!is_generation_full(&SnapshotError::Busy));
 }
 
 /// With too few nodes left, a rebase promoted a snapshot that nobody else had, and dropped the last

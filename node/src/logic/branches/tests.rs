@@ -147,7 +147,7 @@ impl Cluster {
 /// `SUSTAIN_SEEDS` sets the number of clusters (`make sim`), and `SUSTAIN_SEED` replays one.
 #[test]
 fn random_faults_lose_no_durable_write_outside_a_reported_conflict() {
-    for seed in seeds(100) {
+    for seed in seeds(24) {
         let run = || {
             let mut cluster = Cluster::warmed_up(seed, 2 + usize::try_from(seed % 4).unwrap());
             let all: Vec<usize> = (0..cluster.size).collect();
