@@ -26,8 +26,9 @@ build: ## Build everything
 	cargo build --workspace $(CARGO_FLAGS)
 
 .PHONY: lint
-lint: ## Check formatting, lints and the documentation's links
+lint: ## Check formatting, lints, shell scripts and the documentation's links
 	cargo fmt --all --check
+	scripts/lint-shell
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 
@@ -193,6 +194,25 @@ demo-mail: guest-mail ## Cut the network of a mail server in two, have both side
 	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
 		guest_mail::guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it $(WITHOUT_HARNESS)
 
+.PHONY: guest-db
+guest-db: setup-mail ## Build the database guest: a self-booting Debian disk with PostgreSQL and nginx
+	scripts/setup-packages fdisk:sfdisk
+	testdata/guest-db/build
+
+# Runs one test of the fault checker and prints its JSON summary last, also after a failure.
+CHECK_FAULTS = PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
+	faults::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
+
+.PHONY: test-faults
+test-faults: guest-db ## Inject 44 faults under PostgreSQL and check what its clients wrote (root; docs/fault-testing.md)
+	scripts/setup-packages postgresql-client:psql
+	$(call CHECK_FAULTS,guest_db)
+
+.PHONY: soak-faults
+soak-faults: ## Inject the same faults under a service without a VM (root; docs/fault-testing.md)
+	scripts/setup-packages iproute2:ip nftables:nft
+	$(call CHECK_FAULTS,list)
+
 .PHONY: bench-data
 bench-data: guest-mail ## Make the states that the store is measured with: the mail guest's, under load (about 4 minutes)
 	command -v postal > /dev/null || { echo "postal is missing: apt-get install postal" >&2; exit 1; }
@@ -296,4 +316,4 @@ experiments-quick: build-experiments ## The same in small, to see that the progr
 
 .PHONY: clean-guest
 clean-guest: ## Remove the built guests, so that they are built anew
-	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail
+	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db

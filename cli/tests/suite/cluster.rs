@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -140,10 +140,16 @@ impl Cluster {
         let config = self.config(node.into());
         let log = std::fs::File::create(config.with_file_name("log")).unwrap();
         let program = self.program(node.into());
-        let mut command = match &self.network {
+        let command = match &self.network {
             Some(network) => network.command(node, program.as_ref()),
             None => run_of(program),
         };
+        self.spawn_with(node, command, log);
+    }
+
+    /// Starts a node with a given log file. The command must run `snapctl` with the arguments appended to it.
+    pub(crate) fn spawn_with(&mut self, node: u8, mut command: Command, log: std::fs::File) {
+        let config = self.config(node.into());
         set_environment(&mut command);
         command.args(["node", "--stop-with-stdin", "--config"]).arg(&config);
         let process = command.stdin(Stdio::piped()).stderr(log).env("SUSTAIN_LOG", LOGGED).spawn().unwrap();

@@ -15,6 +15,7 @@ mod concurrency;
 mod copies;
 mod daemons;
 mod drills;
+mod faults;
 mod files;
 mod gathering;
 mod guest_channel;
@@ -56,6 +57,7 @@ mod types;
 mod upgrade;
 mod upkeep;
 mod usage;
+mod zones;
 
 #[path = "../../../vmdriver/tests/command/example_folder.rs"]
 mod example_folder;
@@ -66,11 +68,13 @@ mod post;
 /// A file that nobody lists is a test that never runs.
 #[test]
 fn every_file_of_the_suite_is_a_module_of_it() {
-    let listed = include_str!("main.rs");
-    for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        let module = name.strip_suffix(".rs").unwrap();
-        assert!(module == "main" || listed.contains(&format!("mod {module};")), "{name} is not listed");
+    let suite = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite"));
+    let main = suite.join("main.rs");
+    for file in support::files_below(suite).into_iter().filter(|file| *file != main) {
+        let folder = file.parent().unwrap();
+        let parent = if folder == suite { main.clone() } else { folder.with_extension("rs") };
+        let declaration = format!("mod {};", file.file_stem().unwrap().to_str().unwrap());
+        let is_listed = std::fs::read_to_string(&parent).is_ok_and(|text| text.contains(&declaration));
+        assert!(is_listed, "{} is not listed in {}", file.display(), parent.display());
     }
 }
-mod zones;

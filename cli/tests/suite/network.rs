@@ -117,8 +117,15 @@ impl Network {
 
     /// Cuts one way: what one node says no longer reaches the other.
     pub(crate) fn cut(&mut self, from: u8, to: u8) {
-        self.deaf_to[usize::from(to)].insert(from);
-        self.rule_all();
+        self.cut_groups(&[from], &[to]);
+    }
+
+    /// Drops all packets from one group of nodes to another, but not those in the opposite direction.
+    pub(crate) fn cut_groups(&mut self, from: &[u8], to: &[u8]) {
+        for &node in to {
+            self.deaf_to[usize::from(node)].extend(from);
+            self.rule(node).unwrap();
+        }
     }
 
     /// Has every node lose a share of what comes in, each packet by chance.

@@ -1,0 +1,54 @@
+//! Fault injection, judged by what clients see. `docs/fault-testing.md` describes the faults and the rules.
+
+#![expect(clippy::print_stdout, reason = "the timeline and the summary are the checker's output")]
+
+mod branches;
+mod clients;
+mod disk;
+mod history;
+mod nemesis;
+mod processes;
+mod run;
+mod schedule;
+mod settings;
+mod testbed;
+mod verdict;
+mod verdict_tests;
+mod workload;
+
+use schedule::{Clients, parse_kinds};
+use settings::Settings;
+use workload::{List, Postgres};
+
+fn short(seed: u64, nodes: u8, kinds: &str) -> Settings {
+    let kinds = parse_kinds(kinds).unwrap();
+    Settings { seed, nodes: vec![nodes], faults: kinds.len(), kinds, seconds: 3..=4, ..Settings::default() }
+}
+
+#[test]
+fn a_side_without_clients_never_replaces_the_primary() {
+    let settings = short(1, 3, "isolate:primary,deaf:standby");
+    run::check(&List, &Settings { clients: Some(Clients::PrimarySide), ..settings });
+}
+
+#[test]
+fn full_disks_lose_no_durable_write() {
+    run::check(&List, &short(2, 4, "full-disk:primary,full-then-kill"));
+}
+
+#[test]
+fn writes_on_both_sides_of_a_partition_are_reported_and_retained() {
+    run::check(&List, &Settings { clients: Some(Clients::Everywhere), ..short(3, 2, "isolate:standby") });
+}
+
+#[test]
+#[ignore = "takes about 10 minutes; make soak-faults runs it"]
+fn list_survives_the_nemesis() {
+    run::check(&List, &Settings::from_environment());
+}
+
+#[test]
+#[ignore = "takes about 20 minutes and needs the database guest; make test-faults runs it"]
+fn guest_db_survives_the_nemesis() {
+    run::check(&Postgres, &Settings::from_environment());
+}

@@ -1,0 +1,42 @@
+//! Freezes a daemon together with its descendants, as suspending its machine would.
+
+use std::fs;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Stopped processes. Dropping this resumes them.
+pub(super) struct Frozen(Vec<Pid>);
+
+impl Frozen {
+    pub(super) fn new(daemon: Pid) -> Self {
+        kill_process(daemon, Signal::STOP).unwrap();
+        let (mut stopped, mut parents) = (vec![daemon], vec![daemon]);
+        while !parents.is_empty() {
+            parents = running_children(&parents);
+            // A child may have exited since it was listed.
+            parents.retain(|child| kill_process(*child, Signal::STOP).is_ok());
+            stopped.extend(&parents);
+        }
+        Self(stopped)
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        for process in self.0.iter().rev() {
+            let _ = kill_process(*process, Signal::CONT);
+        }
+    }
+}
+
+/// Omits processes that the daemon has stopped itself: they must stay stopped after the freeze.
+fn running_children(parents: &[Pid]) -> Vec<Pid> {
+    let pid = |text: &str| Pid::from_raw(text.parse().ok()?);
+    let child = |entry: fs::DirEntry| {
+        let process = pid(entry.file_name().to_str()?)?;
+        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        (fields.next()? != "T" && parents.contains(&pid(fields.next()?)?)).then_some(process)
+    };
+    fs::read_dir("/proc").unwrap().flatten().filter_map(child).collect()
+}

@@ -1,0 +1,206 @@
+//! A cluster that runs a workload, with a network namespace and a file system for each node.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use serde_json::Value;
+
+use super::clients::{Journal, Pool};
+use super::disk::Disk;
+use super::settings::Settings;
+use super::workload::Workload;
+use crate::cluster::Cluster;
+use crate::marks::answer_http;
+use crate::support::{run_of, set_environment};
+
+pub(super) const SERVICE: &str = "checked";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct Testbed {
+    pub(super) cluster: Cluster,
+    pub(super) disks: Vec<Disk>,
+    pub(super) workload: &'static dyn Workload,
+    pub(super) journal: Arc<Journal>,
+    pub(super) tolerance: u8,
+    logs: PathBuf,
+}
+
+impl Testbed {
+    pub(super) fn new(workload: &'static dyn Workload, settings: &Settings, nodes: u8, logs: &Path) -> Self {
+        let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes)
+            .unwrap_or_else(|reason| panic!("fault tests need network namespaces: {reason}"));
+        cluster.programs.fill(settings.snapctl.clone());
+        answer_http(&cluster);
+        // With the default of 1, nothing is ever durable on two nodes.
+        let tolerance = settings.tolerance.unwrap_or(u8::from(nodes > 2));
+        let mut add = cluster.network().command(0, &settings.snapctl);
+        set_environment(&mut add);
+        add.args(["--json", "service", "add", SERVICE, "--tolerance", &tolerance.to_string()]);
+        workload.define(&mut add, &cluster.folder().join("service"));
+        let configs: Vec<PathBuf> = (0..nodes).map(|node| cluster.config(node.into())).collect();
+        for config in &configs {
+            add.arg("--config").arg(config);
+        }
+        json_output(&mut add).unwrap();
+        for config in &configs {
+            move_to_disk(config, "store");
+            if settings.fill_run {
+                move_to_disk(config, "run");
+            }
+        }
+        let disks = configs.iter().map(|config| Disk::mount(config.with_file_name("disk"))).collect();
+        fs::create_dir_all(logs).unwrap();
+        Self { cluster, disks, workload, journal: Arc::new(Journal::new()), tolerance, logs: logs.to_owned() }
+    }
+
+    pub(super) fn nodes(&self) -> Vec<u8> {
+        (0..self.disks.len() as u8).collect()
+    }
+
+    /// Starts every daemon that is not running.
+    pub(super) fn start_nodes(&mut self) {
+        for (node, disk) in (0..).zip(&self.disks) {
+            if self.cluster.nodes[usize::from(node)].is_none() {
+                let command = disk.wrap(&self.cluster.network().command(node, &self.cluster.programs[0]));
+                self.cluster.spawn_with(node, command, self.log_file(&format!("{}.log", name(node))));
+            }
+        }
+    }
+
+    /// Waits until the service has booted and has a durable snapshot.
+    pub(super) fn initialize(&self) -> Result<(), String> {
+        let (address, timeout) = (self.cluster.address(0), 5 * self.workload.recovery_timeout());
+        let initialize = || self.workload.initialize(address).map_err(|error| error.to_string());
+        retry(timeout, "the service to start", || self.cluster.network().at(0, initialize))?;
+        self.note("the service answers");
+        retry(timeout, "a durable snapshot", || {
+            let status = self.status(0)?;
+            ensure(!status["durable"].is_null(), || status.to_string())
+        })
+    }
+
+    /// Adds a line to the timeline. Times are UTC, as in the nodes' logs.
+    pub(super) fn note(&self, text: &str) {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+        let (hour, minute, second) =
+            (now.as_secs() / 3_600 % 24, now.as_secs() / 60 % 60, now.as_secs() % 60);
+        let line = format!("{hour:02}:{minute:02}:{second:02}.{:03} {text}", now.subsec_millis());
+        println!("{line}");
+        writeln!(self.log_file("timeline.log"), "{:7} {line}", self.journal.now_ms()).unwrap();
+    }
+
+    /// Saves the writes and each node's status beside the logs.
+    pub(super) fn save_state(&self) {
+        let writes = self.journal.writes().into_iter().enumerate();
+        let lines: String = writes.map(|(value, write)| format!("{value} {write:?}\n")).collect();
+        fs::write(self.logs.join("writes.log"), lines).unwrap();
+        for node in self.nodes() {
+            let status = self.snapctl(node, &["status"]).unwrap_or_else(Value::from);
+            fs::write(self.logs.join(format!("{}.json", name(node))), format!("{status:#}")).unwrap();
+        }
+    }
+
+    fn log_file(&self, name: &str) -> File {
+        File::options().create(true).append(true).open(self.logs.join(name)).unwrap()
+    }
+
+    pub(super) fn snapctl(&self, node: u8, arguments: &[&str]) -> Result<Value, String> {
+        let mut command = run_of("timeout".as_ref());
+        command.arg(self.workload.recovery_timeout().as_secs().to_string()).arg(&self.cluster.programs[0]);
+        command.arg("--json").args(arguments).arg("--config").arg(self.cluster.config(node.into()));
+        json_output(&mut command)
+            .map_err(|error| format!("`{}` at {}: {error}", arguments.join(" "), name(node)))
+    }
+
+    /// The service's status at a node.
+    pub(super) fn status(&self, node: u8) -> Result<Value, String> {
+        Ok(self.snapctl(node, &["status"])?["services"][0].clone())
+    }
+
+    pub(super) fn wait<T>(
+        &self,
+        what: &str,
+        attempt: impl FnMut() -> Result<T, String>,
+    ) -> Result<T, String> {
+        retry(self.workload.recovery_timeout(), what, attempt)
+    }
+
+    /// Waits until one node is the primary and all others are its standbys, and returns that node.
+    pub(super) fn wait_for_primary(&self) -> Result<u8, String> {
+        self.wait("all nodes to follow one primary", || {
+            let all =
+                self.nodes().into_iter().map(|node| self.status(node)).collect::<Result<Vec<_>, _>>()?;
+            let standbys = all.iter().filter(|status| status["role"] == "candidate").count();
+            let agree =
+                standbys + 1 == all.len() && all.iter().all(|status| status["term"] == all[0]["term"]);
+            let primary = all.iter().position(|status| agree && status["role"] == "server");
+            let describe =
+                |status: &Value| format!("{} in term {}", status["role"], status["term"]["counter"]);
+            primary
+                .map(|node| node as u8)
+                .ok_or_else(|| all.iter().map(describe).collect::<Vec<_>>().join(", "))
+        })
+    }
+
+    /// Runs a client at each of these nodes, and waits until each has a new durable write.
+    pub(super) fn write_durably(&self, pool: &mut Pool, nodes: &[u8]) -> Result<(), String> {
+        let since_ms = self.journal.now_ms();
+        nodes.iter().for_each(|node| pool.add(*node, &self.cluster, self.workload, &self.journal));
+        self.wait("durable writes", || {
+            let mut waiting = nodes.to_vec();
+            waiting.retain(|node| {
+                !self.journal.any_since(since_ms, |write| write.node == *node && write.durable)
+            });
+            ensure(waiting.is_empty(), || format!("none through {}", names(&waiting)))
+        })
+    }
+
+    /// Reads all values from the running service through a node.
+    pub(super) fn read(&self, node: u8) -> Result<Vec<usize>, String> {
+        let read = || self.workload.read(&mut self.workload.connect(self.cluster.address(node))?);
+        self.wait("a read", || self.cluster.network().at(node, read).map_err(|error| error.to_string()))
+    }
+}
+
+pub(super) fn name(node: u8) -> String {
+    format!("node-{}", node + 1)
+}
+
+pub(super) fn names(nodes: &[u8]) -> String {
+    nodes.iter().copied().map(name).collect::<Vec<_>>().join(" ")
+}
+
+pub(super) fn ensure(condition: bool, error: impl FnOnce() -> String) -> Result<(), String> {
+    condition.then_some(()).ok_or_else(error)
+}
+
+pub(super) fn retry<T>(
+    timeout: Duration,
+    what: &str,
+    mut attempt: impl FnMut() -> Result<T, String>,
+) -> Result<T, String> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            result => return result.map_err(|error| format!("waited {timeout:?} for {what}: {error}")),
+        }
+    }
+}
+
+fn json_output(command: &mut Command) -> Result<Value, String> {
+    let output = command.output().unwrap();
+    let error = || format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    ensure(output.status.success(), error)?;
+    serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
+}
+
+fn move_to_disk(config: &Path, key: &str) {
+    let (text, line) = (fs::read_to_string(config).unwrap(), format!("{key} = \"{key}\""));
+    assert!(text.contains(&line), "{line} is not in {text}");
+    fs::write(config, text.replace(&line, &format!("{key} = \"disk/{key}\""))).unwrap();
+}
