@@ -124,8 +124,8 @@ impl Network {
     pub(crate) fn cut_groups(&mut self, from: &[u8], to: &[u8]) {
         for &node in to {
             self.deaf_to[usize::from(node)].extend(from);
-            self.rule(node).unwrap();
         }
+        self.rule_all();
     }
 
     /// Has every node lose a share of what comes in, each packet by chance.
@@ -161,8 +161,13 @@ impl Network {
         self.inside(node, &[&shape[..], &["burst", "32kb", "latency", "100ms"]].concat())
     }
 
+    /// Updates all nodes in parallel, so that a partition begins and ends at nearly the same time for each.
     fn rule_all(&self) {
-        (0..self.nodes).for_each(|node| self.rule(node).unwrap());
+        std::thread::scope(|scope| {
+            for node in 0..self.nodes {
+                scope.spawn(move || self.rule(node).unwrap());
+            }
+        });
     }
 
     /// Tells a node's namespace what it drops.
