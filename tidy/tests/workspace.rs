@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
 use sustain_tidy::{
-    Finding, Source, check_arrows, check_header, check_length, check_links, check_logic, check_unsafety,
-    check_words, is_logic, read_sources, root,
+    Finding, Source, check_arrows, check_header, check_length, check_links, check_logic, check_skips,
+    check_unsafety, check_words, is_logic, read_sources, root,
 };
 
 /// Runs a check over every file and shows all that it finds.
@@ -47,6 +47,11 @@ fn files_and_lines_are_short() {
 #[test]
 fn no_words_that_have_no_place() {
     run(check_words);
+}
+
+#[test]
+fn tests_skip_only_through_host_probes() {
+    run(check_skips);
 }
 
 #[test]

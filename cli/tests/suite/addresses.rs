@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::command_failover::example;
+use crate::host::{Need, lacks};
 use crate::support::{Bench, snapctl};
 
 const SHARED: &str = "10.77.0.100";
@@ -57,13 +58,12 @@ fn start(bench: &Bench) -> Result<Cluster, String> {
 }
 
 #[test]
-#[expect(clippy::print_stderr, reason = "a test that does nothing says so")]
 fn clients_reach_the_next_server_at_the_address_that_they_know() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
     let bench = Bench::new();
-    let mut cluster = match start(&bench) {
-        Ok(cluster) => cluster,
-        Err(reason) => return eprintln!("skipped: network namespaces can't be had here: {reason}"),
-    };
+    let mut cluster = start(&bench).unwrap();
     let first = cluster.server(None);
     let (before, card) = cluster.wait("an answer", || ask(&cluster, "/count"));
     cluster.wait_for_durability(first);

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::host::{Need, lacks};
 use crate::support::{Bench, noise, snapctl};
 
 /// A process that has a store mounted; it is ended with the test.
@@ -21,6 +22,9 @@ pub(crate) struct Mounted {
 impl Mounted {
     /// Mounts; none, and a word about it, where this machine can't.
     pub(crate) fn start(bench: &Bench, options: &[&str]) -> Option<Self> {
+        if lacks(Need::Fuse) {
+            return None;
+        }
         let point = bench.path("mount");
         // It is there already where a mount was killed, and can't be looked at then.
         let _ = fs::create_dir(&point);
@@ -30,15 +34,9 @@ impl Mounted {
         let mut line = String::new();
         BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         let event: Value = serde_json::from_str(&line).unwrap_or_default();
-        if event["event"] != "mounted" {
-            let said = event["error"].as_str().unwrap_or(&line).to_owned();
-            process.wait().unwrap();
-            let lacks_rights = ["/dev/fuse", "fusermount"].iter().any(|word| said.contains(word));
-            assert!(lacks_rights, "{said}");
-            skip(&said);
-            return None;
-        }
-        Some(Self { process, point, event })
+        let mounted = Self { process, point, event };
+        assert_eq!(mounted.event["event"], "mounted", "{line}");
+        Some(mounted)
     }
 
     fn signal(&self, signal: Signal) {
@@ -65,11 +63,6 @@ impl Drop for Mounted {
         // A test that failed leaves no mount behind.
         wait_for(&self.point, "the watcher takes it away", |point| !is_mount_point(point));
     }
-}
-
-#[expect(clippy::print_stdout, reason = "nothing is skipped silently")]
-fn skip(reason: &str) {
-    println!("skipped: {reason}");
 }
 
 fn is_mount_point(path: &Path) -> bool {

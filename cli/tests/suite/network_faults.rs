@@ -1,8 +1,6 @@
 //! Daemons in network namespaces, and what networks and machines do to them. After each fault every snapshot that was
 //! durable is gathered at every node, bit for bit.
 
-#![expect(clippy::print_stdout, reason = "what was skipped, and why, shown by --nocapture")]
-
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,6 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
+use crate::host::{Need, lacks};
 use crate::support::{Bench, noise};
 
 /// A cluster in a network, and what was pushed into it.
@@ -33,23 +32,19 @@ impl World {
 
     /// The same, with another time until a dead node's neighbours take over what it held.
     fn with_hold_off(nodes: u8, hold_off: Option<&str>) -> Option<Self> {
-        match Cluster::planned_in_network(&std::env::temp_dir(), nodes) {
-            Ok(mut cluster) => {
-                for node in 0..nodes {
-                    if let Some(hold_off) = hold_off {
-                        set_hold_off(&cluster.config(node.into()), hold_off);
-                    }
-                    cluster.spawn(node);
-                }
-                let world = Self { cluster, bench: Bench::new(), pushed: Vec::new() };
-                (0..nodes.into()).for_each(|node| world.hears(node, usize::from(nodes) - 1));
-                Some(world)
-            }
-            Err(reason) => {
-                println!("skipped: network namespaces can't be had here: {reason}");
-                None
-            }
+        if lacks(Need::NetworkNamespaces) {
+            return None;
         }
+        let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes).unwrap();
+        for node in 0..nodes {
+            if let Some(hold_off) = hold_off {
+                set_hold_off(&cluster.config(node.into()), hold_off);
+            }
+            cluster.spawn(node);
+        }
+        let world = Self { cluster, bench: Bench::new(), pushed: Vec::new() };
+        (0..nodes.into()).for_each(|node| world.hears(node, usize::from(nodes) - 1));
+        Some(world)
     }
 
     /// Peers that a node reaches.

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
 
+use crate::host::{Need, lacks};
 use crate::support::{Bench, noise, patch};
 
 /// A small file system that nobody else sees.
@@ -19,17 +20,21 @@ struct SmallDisk {
 impl SmallDisk {
     /// None, and the reason is printed, where mounting is not possible.
     fn mount(folder: &Path, size: &str) -> Option<Self> {
+        if lacks(Need::Mounts) {
+            return None;
+        }
         fs::create_dir_all(folder).unwrap();
         let script =
             format!("mount -t tmpfs -o size={size} small \"$1\" && echo ready && exec cat > /dev/null");
         let mut holder = Command::new("unshare");
         holder.args(["-m", "sh", "-c", &script, "sh"]).arg(folder);
-        holder.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let Ok(mut holder) = holder.spawn() else { return skipped("there is no `unshare`") };
+        holder.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut holder = holder.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
         let disk = Self { holder, folder: folder.to_owned() };
-        if line == "ready\n" { Some(disk) } else { skipped("mounting needs root") }
+        assert_eq!(line, "ready\n");
+        Some(disk)
     }
 
     /// A command that sees the file system.
@@ -73,12 +78,6 @@ impl Drop for SmallDisk {
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
-}
-
-#[expect(clippy::print_stderr, reason = "a test that does nothing says so")]
-fn skipped<T>(reason: &str) -> Option<T> {
-    eprintln!("skipped: {reason}");
-    None
 }
 
 #[test]

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{add_to, example};
+use crate::host::{Need, lacks};
 use crate::support::{Bench, PROGRAM};
 
 const NODES: u8 = 5;
@@ -92,11 +93,11 @@ fn start(bench: &Bench) -> Result<Cluster, String> {
 #[ignore = "an hour: make soak-alarms"]
 fn nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy() {
     let minutes = std::env::var("SUSTAIN_ALARMS_MINUTES").map_or(60, |text| text.parse().unwrap());
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
     let bench = Bench::new();
-    let mut cluster = match start(&bench) {
-        Ok(cluster) => cluster,
-        Err(reason) => return println!("skipped: network namespaces can't be had here: {reason}"),
-    };
+    let mut cluster = start(&bench).unwrap();
     let server = cluster.server(None);
     cluster.network_mut().lose(LOSS_PERCENT);
     let _busy = BusyCores::start();

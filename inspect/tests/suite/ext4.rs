@@ -2,27 +2,24 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 
 use proptest::prelude::*;
 use sustain_inspect::{FileKind, FilesDiff, RegionDiff, Span, compare};
 use sustain_store::NoProgress;
 
-use crate::support::{Bench, noise, skip};
+use crate::host::{Need, lacks, tool};
+use crate::support::{Bench, noise};
 
 const PAGE: u64 = 4_096;
 const PAGE_BYTES: usize = 4_096;
 
 /// Runs one of e2fsprogs; none, and a word about it, where it is not installed.
 fn e2fs(program: &str, arguments: &[&str]) -> Option<String> {
-    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
-    let found = std::env::split_paths(&path).map(|folder| folder.join(program)).find(|file| file.exists());
-    let Some(file) = found else {
-        skip(&format!("{program} of e2fsprogs is not installed"));
+    if lacks(Need::E2fsprogs) {
         return None;
-    };
-    let output = Command::new(file).args(arguments).output().unwrap();
+    }
+    let output = tool(program).args(arguments).output().unwrap();
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

@@ -11,6 +11,9 @@ mod mounted;
 mod reading;
 mod support;
 
+#[path = "../../../testdata/host.rs"]
+mod host;
+
 /// A file that nobody lists is a test that never runs.
 #[test]
 fn every_file_of_the_suite_is_a_module_of_it() {

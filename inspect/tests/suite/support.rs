@@ -4,9 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use sustain_inspect::{Mount, MountError};
+use sustain_inspect::Mount;
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{PushLineage, PushRequest, RegionSource, Store, StoreOptions};
+
+use crate::host::{Need, lacks};
 
 /// When the first snapshot is taken; each later one is a minute after the one before.
 pub(crate) const TIME_MS: u64 = 1_700_000_000_000;
@@ -53,16 +55,12 @@ impl Bench {
 
     /// Mounts it; none, and a word about it, where this machine can't.
     pub(crate) fn mount(&self) -> Option<(Mount, PathBuf)> {
+        if lacks(Need::Fuse) {
+            return None;
+        }
         let point = self.folder.path().join("mount");
         std::fs::create_dir_all(&point).unwrap();
-        match Mount::new(self.store.clone(), &point, false) {
-            Ok(mount) => Some((mount, point)),
-            Err(error @ (MountError::NoDevice | MountError::NoHelper | MountError::Helper { .. })) => {
-                skip(&error.to_string());
-                None
-            }
-            Err(error) => panic!("{error:?}"),
-        }
+        Some((Mount::new(self.store.clone(), &point, false).unwrap(), point))
     }
 
     /// The store's files below a folder of it.
@@ -77,12 +75,6 @@ impl Bench {
         }
         files
     }
-}
-
-/// Says that a test was not run.
-#[expect(clippy::print_stdout, reason = "nothing is skipped silently")]
-pub(crate) fn skip(reason: &str) {
-    println!("skipped: {reason}");
 }
 
 pub(crate) fn name(service: &str) -> ServiceName {

@@ -211,11 +211,8 @@ fn a_service_that_ignores_its_stop_ends_all_the_same() {
 /// Set for the process that the node's death is tried on, to the folder that it works in.
 const NODE_FOLDER: &str = "SUSTAIN_TEST_NODE_FOLDER";
 
-/// Not a test of its own: the process that the next one starts and kills.
-#[test]
-fn node_that_will_be_killed() {
-    let Some(folder) = env::var_os(NODE_FOLDER) else { return };
-    let folder = Path::new(&folder);
+/// The subprocess that the next test starts and kills.
+fn node_that_will_be_killed(folder: &Path) {
     let bench = Bench::new();
     // A service of several processes, of which only the first is this process's child.
     bench.replace("start", "sleep 600 & echo $! > $SUSTAIN_RUN/child; wait");
@@ -237,10 +234,13 @@ fn node_that_will_be_killed() {
 /// first one of a container can be.
 #[test]
 fn a_node_that_is_killed_takes_all_processes_of_its_service_along() {
+    if let Some(folder) = env::var_os(NODE_FOLDER) {
+        return node_that_will_be_killed(Path::new(&folder));
+    }
     rustix::process::set_child_subreaper(Some(rustix::process::getpid())).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let mut node = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "endings::node_that_will_be_killed"])
+        .args(["--exact", "endings::a_node_that_is_killed_takes_all_processes_of_its_service_along"])
         .env(NODE_FOLDER, folder.path())
         .stdin(Stdio::null())
         .stdout(Stdio::null())

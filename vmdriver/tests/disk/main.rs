@@ -11,3 +11,6 @@ mod mending;
 mod support;
 mod syncs;
 mod tools;
+
+#[path = "../../../testdata/host.rs"]
+mod host;

@@ -5,6 +5,7 @@ use std::process::Command;
 use sustain_vmdriver::disk::DiskOptions;
 
 use crate::client::Client;
+use crate::host::{Need, lacks};
 use crate::support::{MIB, Place, options};
 
 /// Files of the first layer, which is written to, with data that have no place on the medium; none if that can't be
@@ -38,9 +39,10 @@ fn after_a_flush(syncs: bool) -> Option<Vec<String>> {
 
 #[test]
 fn a_flush_reaches_the_medium_only_where_that_is_asked_for() {
-    match after_a_flush(false) {
-        None => println!("skipped: filefrag of e2fsprogs can't look at files here"),
-        Some(files) if files.is_empty() => println!("skipped: this file system gives places at once"),
-        Some(_) => assert_eq!(after_a_flush(true), Some(Vec::new())),
+    if lacks(Need::DelayedAllocation) {
+        return;
     }
+    // The system's own writeback may come first, but not every time.
+    assert!((0..3).any(|_| !after_a_flush(false).unwrap().is_empty()), "synced although that is turned off");
+    assert_eq!(after_a_flush(true), Some(Vec::new()));
 }

@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
+use crate::host::{Need, as_nobody, copy_for_nobody, lacks};
 use crate::support::{MEMORY_BYTES, Regions, ask, set_load, spec, wait_for_boot};
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
@@ -23,9 +23,6 @@ const SNAPSHOTS: usize = 12;
 
 /// Set for the process that runs as an ordinary user.
 const ORDINARY: &str = "SUSTAIN_TEST_ORDINARY_USER";
-
-/// The id that Debian keeps for nobody.
-const NOBODY: u32 = 65_534;
 
 fn snapshots() -> usize {
     env::var("SUSTAIN_SOAK_SNAPSHOTS").map_or(SNAPSHOTS, |number| number.parse().unwrap())
@@ -157,12 +154,12 @@ fn every_snapshot_is_the_memory_of_its_pause(name: &str, driver: &QemuDriver, no
 
 #[test]
 fn with_writes_noted_by_the_kernel() {
-    let driver = QemuDriver::new().with_witness();
-    let report = driver.check(&spec("noted")).unwrap();
-    if let Some(TrackingReport::Comparison { reason, hint }) = report.tracking {
-        println!("skipped: {reason} ({hint})");
+    if lacks(Need::WriteTracking) {
         return;
     }
+    let driver = QemuDriver::new().with_witness();
+    let report = driver.check(&spec("noted")).unwrap();
+    assert_eq!(report.tracking, Some(TrackingReport::Kernel));
     every_snapshot_is_the_memory_of_its_pause("noted", &driver, true);
 }
 
@@ -199,12 +196,11 @@ fn is_consistent(driver: &QemuDriver, spec: &VmSpec, folder: &Path) {
 /// Debian's `kvm` is one.
 #[test]
 fn a_script_around_qemu_is_tracked_through() {
-    let folder = tempfile::tempdir().unwrap();
-    let driver = QemuDriver::new().with_witness();
-    if let Some(TrackingReport::Comparison { reason, .. }) = driver.check(&spec("script")).unwrap().tracking {
-        println!("skipped: not even QEMU itself can be tracked: {reason}");
+    if lacks(Need::WriteTracking) {
         return;
     }
+    let folder = tempfile::tempdir().unwrap();
+    let driver = QemuDriver::new().with_witness();
     let spec = in_a_script("script", folder.path(), "true | cat\nexec QEMU \"$@\"");
     assert_eq!(driver.check(&spec).unwrap().tracking, Some(TrackingReport::Kernel));
     is_consistent(&driver, &spec, &folder.path().join("vm"));
@@ -225,12 +221,8 @@ fn a_qemu_that_cannot_be_tracked_is_compared_and_the_check_says_why() {
     is_consistent(&driver, &spec, &folder.path().join("vm"));
 }
 
-/// Not a test of its own: what `an_ordinary_user_needs_no_right_for_it` runs.
-#[test]
+/// The subprocess of the next test.
 fn as_ordinary_user() {
-    if env::var_os(ORDINARY).is_none() {
-        return;
-    }
     let driver = QemuDriver::new().with_witness();
     let report = driver.check(&spec("ordinary")).unwrap();
     println!("as an ordinary user: {:?}", report.tracking);
@@ -251,32 +243,19 @@ fn as_ordinary_user() {
 
 #[test]
 fn an_ordinary_user_needs_no_right_for_it() {
-    let driver = QemuDriver::new();
-    if let Some(TrackingReport::Comparison { reason, .. }) = driver.check(&spec("ordinary")).unwrap().tracking
-    {
-        println!("skipped: not even this user can: {reason}");
+    if env::var_os(ORDINARY).is_some() {
+        return as_ordinary_user();
+    }
+    if lacks(Need::WriteTracking) || lacks(Need::OtherUser) {
         return;
     }
-    let this = env::current_exe().unwrap();
-    let user = NOBODY.to_string();
-    let as_nobody = |program: &std::path::Path| {
-        let mut command = Command::new("setpriv");
-        command.args([&format!("--reuid={user}"), &format!("--regid={user}")]);
-        command.args(["--clear-groups", "--inh-caps=-all", "--"]).arg(program);
-        command
-    };
-    let tried = as_nobody(&this).arg("--list").output().unwrap();
-    if !tried.status.success() {
-        println!(
-            "skipped: can't run {} as another user: {}",
-            this.display(),
-            String::from_utf8_lossy(&tried.stderr)
-        );
-        return;
-    }
-    let mut command = as_nobody(&this);
+    let (this, initramfs) = (env::current_exe().unwrap(), spec("ordinary").initramfs.unwrap());
+    let copies = copy_for_nobody(&[&this, &initramfs, &initramfs.with_file_name("vmlinuz")]);
+    let mut command = as_nobody(&copies.path().join(this.file_name().unwrap()));
     command
-        .args(["--exact", "consistency::as_ordinary_user", "--nocapture"])
+        .args(["--exact", "consistency::an_ordinary_user_needs_no_right_for_it", "--nocapture"])
+        .current_dir(&copies)
+        .env("SUSTAIN_GUEST_DIR", copies.path())
         .env(ORDINARY, "1")
         .env("TMPDIR", "/tmp");
     command.process_group(0);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, DiskOptions, Unavailable};
 use sustain_vmdriver::{DiskSpec, QemuDriver, SnapshotScope, Vm, VmDriver, VmSpec, VmState};
 
+use crate::host::{Need, lacks};
 use crate::inside::{self, wait_for_agent};
 use crate::support::{Regions, ask, get, spec, wait_for_boot};
 
@@ -334,12 +335,12 @@ impl Drop for Small {
 #[test]
 #[ignore = "half a minute of whole guests: make test-guests"]
 fn a_full_file_system_pauses_the_guest_until_there_is_room() {
+    if lacks(Need::Mounts) {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     let spec = spec_with_disk("full", folder.path());
-    let small = match Small::mount(folder.path().join("small"), "24m") {
-        Ok(small) => small,
-        Err(reason) => return println!("skipped: a small file system takes the right to mount: {reason}"),
-    };
+    let small = Small::mount(folder.path().join("small"), "24m").unwrap();
     let mut vm = driver().start(&spec, &small.0.join("vm")).unwrap();
     wait_for_boot(&mut *vm);
     let agent = wait_for_agent(&mut *vm);

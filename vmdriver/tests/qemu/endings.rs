@@ -29,11 +29,8 @@ fn process_exists(pid: u32) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 
-/// Not a test of its own: the process that `a_node_that_is_killed_takes_its_vm_along` starts and kills.
-#[test]
-fn node_that_will_be_killed() {
-    let Some(folder) = env::var_os(NODE_FOLDER) else { return };
-    let folder = Path::new(&folder);
+/// The subprocess that the next test starts and kills.
+fn node_that_will_be_killed(folder: &Path) {
     let vm = QemuDriver::new().start(&spec("doomed"), &folder.join("vm")).unwrap();
     fs::write(folder.join("pid.new"), vm.pid().to_string()).unwrap();
     fs::rename(folder.join("pid.new"), folder.join("pid")).unwrap();
@@ -42,9 +39,12 @@ fn node_that_will_be_killed() {
 
 #[test]
 fn a_node_that_is_killed_takes_its_vm_along() {
+    if let Some(folder) = env::var_os(NODE_FOLDER) {
+        return node_that_will_be_killed(Path::new(&folder));
+    }
     let folder = tempfile::tempdir().unwrap();
     let mut node = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "endings::node_that_will_be_killed"])
+        .args(["--exact", "endings::a_node_that_is_killed_takes_its_vm_along"])
         .env(NODE_FOLDER, folder.path())
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -16,6 +16,7 @@ use sustain_vmdriver::{
     VmDriver, VmSpec, VmState, limits,
 };
 
+use crate::host::{Need, lacks};
 use crate::support::{MEMORY_BYTES, Regions, spec};
 
 fn signal(name: &str, pid: u32) {
@@ -178,14 +179,19 @@ fn a_qemu_that_dies_in_a_restore_is_seen_as_gone() {
 }
 
 #[test]
-fn demanded_kvm_is_there_or_refused_and_too_little_memory_is_found_before_anything_starts() {
-    let driver = QemuDriver::new();
+fn demanded_kvm_is_refused_where_there_is_none() {
+    if lacks(Need::NoKvm) {
+        return;
+    }
     let mut kvm = spec("kvm");
     kvm.accel = Accel::Kvm;
-    match driver.check(&kvm) {
-        Ok(report) => println!("skipped: KVM works here ({report:?}), so it can't be missing"),
-        Err(error) => assert!(matches!(error, CheckError::NoKvm), "{error}"),
-    }
+    let error = QemuDriver::new().check(&kvm).unwrap_err();
+    assert!(matches!(error, CheckError::NoKvm), "{error}");
+}
+
+#[test]
+fn too_little_memory_is_found_before_anything_starts() {
+    let driver = QemuDriver::new();
     let folder = tempfile::tempdir().unwrap();
     let mut large = spec("large");
     large.memory_bytes = 1 << 43;

@@ -14,3 +14,6 @@ mod inside;
 mod real_guest;
 mod support;
 mod versions;
+
+#[path = "../../../testdata/host.rs"]
+mod host;

@@ -12,16 +12,17 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};
+use crate::host::{Need, lacks};
 use crate::inside::{run, wait_for_agent, wait_for_wake};
 use crate::support::{Regions, ask, get, wait_for_boot};
 use sustain_vmdriver::{SnapshotScope, VmDriver, VmSpec, VmState};
 
 #[test]
 fn a_guest_goes_from_one_version_of_qemu_to_another_and_back() {
-    let Some(other) = env::var_os("SUSTAIN_QEMU_OTHER").map(PathBuf::from) else {
-        println!("skipped: there is only one QEMU; SUSTAIN_QEMU_OTHER=/path/to/another makes this run");
+    if lacks(Need::SecondQemu) {
         return;
-    };
+    }
+    let other = PathBuf::from(env::var_os("SUSTAIN_QEMU_OTHER").unwrap());
     let folder = tempfile::tempdir().unwrap();
     let one = spec_with_disk("versions", folder.path());
     let mut two = one.clone();

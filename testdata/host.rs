@@ -1,0 +1,110 @@
+//! The only way to skip a test: the host lacks something that it needs. Test binaries include this file by path.
+//!
+//! Probes use system tools and never the product, so that a defect cannot skip its own test. If
+//! `SUSTAIN_EXPECTED_SKIPS` is set, as it is in CI, a missing [`Need`] that it does not list fails the test.
+
+#![allow(dead_code, reason = "each test binary uses only some of this")]
+
+use std::path::Path;
+use std::process::Command;
+
+/// A property of the host that a test depends on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Need {
+    DelayedAllocation,
+    E2fsprogs,
+    Fuse,
+    LoopDevices,
+    Mounts,
+    NetworkNamespaces,
+    NoKvm,
+    OtherUser,
+    SecondQemu,
+    WriteTracking,
+}
+
+impl Need {
+    /// A description, and a shell script that succeeds if the host qualifies. It runs in an empty temporary folder.
+    fn probe(self) -> (&'static str, &'static str) {
+        match self {
+            Self::DelayedAllocation => (
+                "filefrag, and a temporary folder with delayed allocation",
+                // Writeback may come between the write and the look.
+                "for f in a b c; do head -c 300000 /dev/urandom > $f; filefrag -v $f; done | grep delalloc",
+            ),
+            Self::E2fsprogs => ("mkfs.ext4 and debugfs", "mkfs.ext4 -V && debugfs -V"),
+            Self::Fuse => (
+                "/dev/fuse and the right to mount it",
+                "test -c /dev/fuse && : <> /dev/fuse && \
+                 if [ $(id -u) = 0 ]; then unshare -m true; else command -v fusermount3; fi",
+            ),
+            Self::LoopDevices => (
+                "the right to attach loop devices",
+                "truncate -s 1M f && l=$(losetup -f --show f) && losetup -d $l",
+            ),
+            Self::Mounts => ("the right to mount", "unshare -m mount -t tmpfs probe ."),
+            Self::NetworkNamespaces => (
+                "network namespaces with bridges, veth, tbf and nftables",
+                "unshare -n sh -ec 'ip link add name br0 type bridge; ip link add name v0 type veth peer name v1; \
+                 tc qdisc add dev v0 root tbf rate 1mbit burst 32kb latency 100ms; nft add table inet probe'",
+            ),
+            Self::NoKvm => ("a host without access to KVM", "! (test -c /dev/kvm && : <> /dev/kvm)"),
+            Self::OtherUser => {
+                ("the right to switch users", "setpriv --reuid=65534 --regid=65534 --clear-groups true")
+            }
+            Self::SecondQemu => {
+                ("another version of QEMU in SUSTAIN_QEMU_OTHER", "test -n \"$SUSTAIN_QEMU_OTHER\"")
+            }
+            Self::WriteTracking => (
+                "Linux 6.7 or later with userfaultfd",
+                "test -e /proc/sys/vm/unprivileged_userfaultfd && (echo 6.7; uname -r) | sort -C -V",
+            ),
+        }
+    }
+}
+
+/// Whether the calling test must be skipped. Prints the reason, or panics if the skip is unexpected.
+#[must_use]
+#[allow(clippy::print_stdout, reason = "a skipped test says so")]
+pub(crate) fn lacks(need: Need) -> bool {
+    let (description, script) = need.probe();
+    let folder = tempfile::tempdir().unwrap();
+    let probe = tool("sh").args(["-c", script]).current_dir(&folder).output().unwrap();
+    if probe.status.success() {
+        return false;
+    }
+    let name = format!("{need:?}");
+    let reason = format!("{name}: this test needs {description}\n{}", String::from_utf8_lossy(&probe.stderr));
+    if let Ok(expected) = std::env::var("SUSTAIN_EXPECTED_SKIPS") {
+        let is_expected = expected.split(',').any(|listed| listed.trim() == name);
+        assert!(is_expected, "unexpected skip (SUSTAIN_EXPECTED_SKIPS={expected}): {reason}");
+    }
+    println!("skipped: {}", reason.trim_end());
+    true
+}
+
+/// A system tool, which may be in a folder that an ordinary user's `PATH` omits.
+pub(crate) fn tool(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env("PATH", format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default()));
+    command
+}
+
+/// The user and group id of `nobody`.
+pub(crate) const NOBODY: u32 = 65_534;
+
+/// Runs a program as `nobody`, without capabilities. Requires [`Need::OtherUser`].
+pub(crate) fn as_nobody(program: &Path) -> Command {
+    let mut command = tool("setpriv");
+    command.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
+    command.args(["--clear-groups", "--inh-caps=-all", "--"]).arg(program);
+    command
+}
+
+/// Copies files into a folder that belongs to `nobody`, who may have no access to the checkout.
+pub(crate) fn copy_for_nobody(files: &[&Path]) -> tempfile::TempDir {
+    let folder = tempfile::tempdir_in("/tmp").unwrap();
+    assert!(tool("install").args(files).arg(folder.path()).status().unwrap().success());
+    std::os::unix::fs::chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
+    folder
+}
