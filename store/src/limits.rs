@@ -239,3 +239,6 @@ pub const CODED_BYTES: u64 = 2 << 20;
 
 /// Fragments that one worker makes at a time: their sums are in the processor's registers.
 pub const CODED_TOGETHER: usize = 4;
+
+/// Bytes of a block device that a restore zeroes between two checks for cancellation: 0.1 s on a slow disk.
+pub(crate) const ZEROING_STEP_BYTES: usize = 8 << 20;

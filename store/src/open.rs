@@ -19,6 +19,7 @@ use crate::join::join;
 use crate::key::{KeySource, compare_keys, read_keys};
 use crate::keys::Keys;
 use crate::layout::Layout;
+use crate::owner::preserve_owner;
 use crate::page_marks::MarkCache;
 use crate::pins::Pins;
 use crate::processes::{Others, Registration, new_process};
@@ -132,7 +133,7 @@ impl Store {
     /// the disk fails.
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self, OpenError> {
         let StoreOptions { key, create, disk, zstd_level, node } = options;
-        let lenient = Lenient::over(disk);
+        let lenient = Lenient::over(preserve_owner(disk, dir));
         let disk: Arc<dyn Disk> = lenient.clone();
         let layout = Layout::new(dir, new_process(node)?);
         let lock = prepare(&disk, &layout, create)?;

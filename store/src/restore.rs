@@ -19,7 +19,7 @@ use crate::parallel::{Pace, for_each_batch};
 use crate::reader::SnapshotReader;
 use crate::rebase_error::RebaseError;
 use crate::store::{Shared, Store};
-use crate::{ErrorKind, Fault, Progress, ReadError, RestoreTarget, limits};
+use crate::{ErrorKind, Fault, Progress, ReadError, RestoreTarget, device, error_chain, limits};
 
 /// What a restore did.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -100,7 +100,7 @@ struct Manner<'a> {
 
 struct Restore<'a> {
     reader: &'a SnapshotReader,
-    /// None: everything is read and checked, and nothing is written. A region without a file is left out.
+    /// None: everything is read and checked, and nothing is written. The same holds for a region without a file.
     files: Option<Vec<Option<File>>>,
     jobs: Vec<Job>,
     written: AtomicU64,
@@ -205,7 +205,7 @@ fn restore(
 ) -> Result<RestoreReport, RestoreError> {
     let snapshot = &reader.whole.snapshot;
     let regions = &snapshot.manifest.regions;
-    let files = match target {
+    let mut files = match target {
         Some(target) => {
             Some(regions.iter().map(|region| open_target(target, region)).collect::<Result<Vec<_>, _>>()?)
         }
@@ -213,8 +213,22 @@ fn restore(
     };
     let wanted = |region: usize| files.as_ref().is_none_or(|files| files[region].is_some());
     let jobs = jobs(&reader.whole, regions, wanted);
+    // Overwriting a device cannot be undone, so the first pass only verifies its chunks.
+    let devices: Vec<Option<File>> =
+        files.iter_mut().flatten().map(|file| file.take_if(|file| device::is_device(file))).collect();
+    let passes = |job: &Job| if matches!(devices.get(job.region as usize), Some(Some(_))) { 2 } else { 1 };
+    let bytes = |job: &Job| u64::from(reader.whole.catalogue.plain_bytes(job.place));
+    progress.total(jobs.iter().map(|job| passes(job) * bytes(job)).sum());
     let restore = Restore { reader, files, jobs, written: AtomicU64::new(0), progress, cache };
     restore.run(pace, wait)?;
+    for (number, device) in devices.into_iter().enumerate() {
+        let Some(device) = device else { continue };
+        restore.overwrite(number, &device, pace).map_err(|error| {
+            let source =
+                std::io::Error::other(format!("its block device may be partly overwritten: {error}"));
+            RestoreError::Target { region: regions[number].name.clone(), source }
+        })?;
+    }
     Ok(RestoreReport {
         snapshot: snapshot.id,
         bytes_out: snapshot.manifest.bytes(),
@@ -226,7 +240,8 @@ fn restore(
 fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<File>, RestoreError> {
     let prepare = || {
         let file = target.open(region)?;
-        if let Some(file) = file.as_ref().filter(|_| !target.is_blank(region)) {
+        if let Some(file) = file.as_ref().filter(|file| !target.is_blank(region) && !device::is_device(file))
+        {
             // Emptied first: what a reused file held must not show through the holes.
             file.set_len(0)?;
             file.set_len(region.bytes)?;
@@ -263,10 +278,21 @@ fn batches(jobs: &[Job]) -> Vec<&[Job]> {
 }
 
 impl Restore<'_> {
+    /// The second pass for a region whose target is a block device.
+    fn overwrite(&self, region: usize, device: &File, pace: Pace) -> std::io::Result<()> {
+        let regions = &self.reader.whole.snapshot.manifest.regions;
+        let jobs = jobs(&self.reader.whole, regions, |number| number == region);
+        device::zero_gaps(device, regions[region].bytes, jobs.iter().map(|job| job.position), self.progress)?;
+        let files = (0..region).map(|_| None).chain([Some(device.try_clone()?)]).collect();
+        let pass = Restore { files: Some(files), jobs, written: AtomicU64::new(0), ..*self };
+        pass.run(pace, &|| false).map_err(|error| match error {
+            RestoreError::Target { source, .. } => source,
+            error => std::io::Error::other(error_chain(&error)),
+        })?;
+        device.sync_all()
+    }
+
     fn run(&self, pace: Pace, wait: &dyn Fn() -> bool) -> Result<(), RestoreError> {
-        let catalogue = &self.reader.whole.catalogue;
-        let total = self.jobs.iter().map(|job| u64::from(catalogue.plain_bytes(job.place)));
-        self.progress.total(total.sum());
         let batch = |jobs| Batch { jobs, awaited: self.awaited_by(jobs) };
         let mut left: Vec<Batch<'_>> = batches(&self.jobs).into_iter().map(batch).collect();
         let mut may_come = true;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -12,12 +12,14 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock, linkat};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName};
 
+use crate::device;
 use crate::write_back::WriteBack;
 
 /// Gives the file for each region.
 pub trait RestoreTarget: Sync {
     /// A file to fill at fixed offsets. The store empties it, sets its length (see
-    /// [`RestoreTarget::is_blank`]) and leaves holes for zeros.
+    /// [`RestoreTarget::is_blank`]) and leaves holes for zeros. A block device is overwritten in place and synced,
+    /// after all chunks of the restore have been verified.
     /// None: this region is not wanted, and is left out.
     ///
     /// # Errors
@@ -48,6 +50,8 @@ pub trait RestoreTarget: Sync {
 /// Until then they have no names at all, so that nothing stays behind when the process is killed. On file systems that
 /// know no unnamed files they have hidden names, and the next restore of such a region removes those whose owner is
 /// gone.
+///
+/// A block device of a region's name, or a link to one, is written in place. Other special files are refused.
 #[derive(Debug)]
 pub struct DirectoryTarget {
     folder: PathBuf,
@@ -139,6 +143,15 @@ impl RestoreTarget for DirectoryTarget {
         if place.is_dir() {
             let reason = format!("{} is a folder", place.display());
             return Err(io::Error::new(io::ErrorKind::IsADirectory, reason));
+        }
+        if !self.keeps {
+            if let Some(device) = device::open(&place, region.bytes)? {
+                return Ok(Some(device));
+            }
+        } else if place.metadata().is_ok_and(|found| found.file_type().is_block_device()) {
+            let reason =
+                format!("{} is a block device, whose contents would be overwritten", place.display());
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
         }
         // What is as long may be the same, which is known at the end.
         if self.keeps && place.symlink_metadata().is_ok_and(|found| found.len() != region.bytes) {
