@@ -2,6 +2,9 @@
 //!
 //! Every function blocks. Failures carry the exit code and, where one helps, the next command to try.
 
+mod paths;
+mod recheck;
+
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -20,6 +23,9 @@ use crate::{clock, limits, parse_changed_list};
 
 pub(crate) use crate::failure::VERIFY_HINT;
 pub use crate::failure::{Failure, exit_code};
+pub(crate) use paths::CallerView;
+pub use paths::{identity_query, is_process_relative};
+pub(crate) use recheck::Recheck;
 
 /// A region to push: a name and the file with its bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +38,13 @@ pub struct RegionFile {
     /// [`parse_changed_list`] reads. Without one the file is read whole.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed: Option<PathBuf>,
+}
+
+impl RegionFile {
+    /// The file's path, followed by that of its list of changes if it has one.
+    pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        std::iter::once(&self.path).chain(&self.changed)
+    }
 }
 
 /// What is pushed.
@@ -177,22 +190,35 @@ fn try_push(
     let before = push.continued().and_then(|id| store.manifest(id).ok());
     let before = before.into_iter().flat_map(|(manifest, _)| manifest.regions).map(|region| region.name);
     let left_out = before.filter(|name| !regions.iter().any(|((pushed, _), _)| *pushed == name)).collect();
-    for ((name, source), changed) in regions {
-        let source = Watched::new(source, progress);
+    let interrupted = || Trouble::Other(Failure::new(130, "interrupted; nothing was stored"));
+    let unchecked = |name: &RegionName, error: io::Error| {
+        Trouble::Other(Failure::new(1, format!("can't check region {name} for concurrent writes: {error}")))
+    };
+    let (mapped, mut checks) = (recheck::mapped_inodes(), Vec::new());
+    for (((name, source), changed), file) in regions.iter().zip(files.regions) {
+        let check =
+            Recheck::begin(&file.path, source.bytes(), &mapped).map_err(|error| unchecked(name, error))?;
+        let source = Watched::new(source, check.as_ref(), progress);
         let ingested = match changed {
             Some(changed) => push.ingest_changes(name, &source, changed),
             None => push.ingest(name, &source),
         };
         if progress.cancelled() {
-            return Err(Trouble::Other(Failure::new(130, "interrupted; nothing was stored")));
+            return Err(interrupted());
         }
         ingested?;
         source.finish();
+        checks.push(check);
     }
-    for ((name, source), _) in regions {
-        if source.has_changed().unwrap_or(true) {
+    for (((name, source), _), check) in regions.iter().zip(checks) {
+        let has_changed = check.map_or(Ok(false), |check| check.has_changed(progress));
+        if progress.cancelled() {
+            return Err(interrupted());
+        }
+        if has_changed.map_err(|error| unchecked(name, error))? || source.has_changed().unwrap_or(true) {
             let what = format!("the file of region {name} changed while it was read; nothing was stored");
-            let hint = "stop whoever writes to it, or push a copy that nobody writes to";
+            let hint =
+                "stop whoever writes to it, or push a copy that nobody writes to, such as an LVM snapshot";
             return Err(Trouble::Other(Failure::new(1, what).with_hint(hint)));
         }
     }

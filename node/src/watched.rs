@@ -6,16 +6,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use sustain_store::{FileSource, Progress, RegionSource};
 
+use crate::operations::Recheck;
+
 /// A file, and who is told.
 pub(crate) struct Watched<'a> {
     file: &'a FileSource,
+    check: Option<&'a Recheck>,
     progress: &'a dyn Progress,
     read: AtomicU64,
 }
 
 impl<'a> Watched<'a> {
-    pub(crate) fn new(file: &'a FileSource, progress: &'a dyn Progress) -> Self {
-        Self { file, progress, read: AtomicU64::new(0) }
+    pub(crate) fn new(file: &'a FileSource, check: Option<&'a Recheck>, progress: &'a dyn Progress) -> Self {
+        Self { file, check, progress, read: AtomicU64::new(0) }
     }
 
     /// All is done, also what had not to be read.
@@ -35,6 +38,9 @@ impl RegionSource for Watched<'_> {
             return Err(io::Error::other("interrupted"));
         }
         self.file.read_at(offset, buf)?;
+        if let Some(check) = self.check {
+            check.record(offset, buf);
+        }
         let bytes = buf.len() as u64;
         self.read.fetch_add(bytes, Ordering::Relaxed);
         self.progress.advance(bytes);

@@ -1,6 +1,7 @@
 //! `snapctl gather`: a snapshot's regions as files.
 
-use std::path::PathBuf;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::Value;
@@ -34,7 +35,8 @@ pub(crate) struct GatherArgs {
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
 
-    /// Replace other files of these names that are in the folder, instead of refusing
+    /// Replace other files of these names that are in the folder, instead of refusing. A block device of such a name, or
+    /// a link to one, is overwritten in place once the whole snapshot is verified
     #[arg(long)]
     force: bool,
 
@@ -79,12 +81,17 @@ fn ask(client: &Client, call: GatherCall, bar: &Bar) -> Result<Value, Failure> {
     let watch = rand::random();
     let call = GatherCall { watch: Some(watch), ..call };
     client.post_watched(
-        "/v1/gather",
+        &format!("/v1/gather?{}", operations::identity_query([&call.to])),
         &call,
         &format!("/v1/gather?watch={watch}"),
         |seen: Option<GatherProgress>| {
             if bar.cancelled() {
-                return Err(Failure::new(130, "interrupted; nothing was written")
+                let outcome = if call.force && has_device(&call.to) {
+                    "block devices in the folder may be partly overwritten"
+                } else {
+                    "nothing was written"
+                };
+                return Err(Failure::new(130, format!("interrupted; {outcome}"))
                     .with_hint("what came from other nodes is kept: run the command again to go on"));
             }
             if let Some(GatherProgress { doing, bytes, bytes_total }) = seen {
@@ -93,6 +100,11 @@ fn ask(client: &Client, call: GatherCall, bar: &Bar) -> Result<Value, Failure> {
             Ok(())
         },
     )
+}
+
+fn has_device(folder: &Path) -> bool {
+    let mut entries = folder.read_dir().into_iter().flatten().flatten();
+    entries.any(|entry| entry.path().metadata().is_ok_and(|found| found.file_type().is_block_device()))
 }
 
 fn passed_over(passed: &Value) -> String {

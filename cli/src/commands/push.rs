@@ -1,6 +1,8 @@
 //! `snapctl push`: a snapshot from files.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +13,7 @@ use sustain_node::operations::{self, Failure, PushFiles, RegionFile};
 use sustain_proto::human::counted;
 use sustain_proto::{NodeId, RegionName, ServiceName};
 
+use super::daemon_paths::DaemonPaths;
 use super::wait::{Losses, Pushed, check_possible, until_safe};
 use crate::args::EXIT_CODES;
 use crate::output::Output;
@@ -25,6 +28,8 @@ use crate::whereabouts::{Choice, Place};
 /// that is read. With --store the store is made if need be. Otherwise the node stores the snapshot, and it spreads in
 /// the background; with --wait this command ends when it has.
 ///
+/// A file may be a block device, which is read twice to detect concurrent writes.
+///
 /// Example: snapctl --store ./states push mail --region ram=ram.img --region disk0=disk.img
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
@@ -38,7 +43,7 @@ pub(crate) struct PushArgs {
 
     /// A region's name and a list of what changed in its file since the newest snapshot: on each line the offset and
     /// the length of a range, in bytes (can be repeated). Nothing else of the file is read: where the list is silent,
-    /// the snapshot has what the newest one has, whatever the file holds
+    /// the snapshot has what the newest one has, whatever the file holds. LIST may be a pipe, such as /dev/stdin
     #[arg(long = "changed", value_name = "NAME=LIST", value_parser = parse_region)]
     changed: Vec<RegionFile>,
 
@@ -67,7 +72,14 @@ fn parse_region(text: &str) -> Result<RegionFile, String> {
 
 /// Gives each list to its region.
 fn with_lists(mut regions: Vec<RegionFile>, lists: Vec<RegionFile>) -> Result<Vec<RegionFile>, Failure> {
+    let mut pipes = BTreeSet::new();
     for RegionFile { name, path, .. } in lists {
+        // The second reader would find the pipe empty, and an empty list means that nothing changed.
+        let pipe = path.metadata().ok().filter(|found| found.file_type().is_fifo());
+        if pipe.is_some_and(|pipe| !pipes.insert((pipe.dev(), pipe.ino()))) {
+            return Err(Failure::new(2, format!("--changed names the pipe {} twice", path.display()))
+                .with_hint("a pipe can be read only once: give each region its own list"));
+        }
         let Some(region) = regions.iter_mut().find(|region| region.name == name) else {
             return Err(Failure::new(2, format!("--changed names {name}, which is no region of this push"))
                 .with_hint(format!("give its file too: --region {name}=FILE")));
@@ -97,9 +109,13 @@ pub(crate) fn run(args: PushArgs, choice: &Choice, output: &Output) -> Result<u8
             to_value(&pushed?)?
         }
         Place::Daemon(client) => {
-            let regions = regions.into_iter().map(absolute).collect::<Result<_, _>>()?;
+            let mut paths = DaemonPaths::default();
+            let regions = regions.iter().map(|region| for_daemon(region, &mut paths));
+            let regions = regions.collect::<Result<Vec<_>, _>>()?;
+            let query = operations::identity_query(regions.iter().flat_map(RegionFile::paths));
             wait.map_or(Ok(()), |losses| check_possible(&client, losses))?;
-            let mut value: Value = client.post("/v1/push", &PushCall { service, regions, since })?;
+            let mut value: Value =
+                client.post(&format!("/v1/push?{query}"), &PushCall { service, regions, since })?;
             if let Some(losses) = wait {
                 let patience = Duration::from_secs(timeout);
                 value["survives"] = until_safe(&client, pushed(&value)?, (losses, patience), output)?.into();
@@ -121,13 +137,15 @@ fn pushed(value: &Value) -> Result<Pushed, Failure> {
     Pushed::deserialize(value).map_err(no_answer)
 }
 
-/// A daemon has another working folder.
-fn absolute(region: RegionFile) -> Result<RegionFile, Failure> {
-    let absolute = |path: PathBuf| {
-        std::path::absolute(&path).map_err(|error| Failure::new(1, format!("{}: {error}", path.display())))
+fn for_daemon(region: &RegionFile, paths: &mut DaemonPaths) -> Result<RegionFile, Failure> {
+    let RegionFile { name, path, changed } = region;
+    let unreadable = |path: &Path, error| {
+        Failure::new(1, format!("can't read {} for region {name}: {error}", path.display()))
+            .with_hint("regions and lists are given as NAME=FILE, such as --region ram=memory.img")
     };
-    let changed = region.changed.map(absolute).transpose()?;
-    Ok(RegionFile { name: region.name, path: absolute(region.path)?, changed })
+    let path = paths.file(path).map_err(|error| unreadable(path, error))?;
+    let changed = changed.as_deref().map(|list| paths.list(list).map_err(|error| unreadable(list, error)));
+    Ok(RegionFile { name: name.clone(), path, changed: changed.transpose()? })
 }
 
 /// A result as JSON, so that local and remote ones are printed alike.

@@ -17,7 +17,7 @@ use super::api::{GatherCall, GatherProgress, GatherQuery};
 use super::catch_up::until_peers_answer;
 use super::routes::{AdminState, Answer, Shared, blocking, body, query};
 use crate::limits;
-use crate::operations::{self, Failure, GatherOutput, PassedOver};
+use crate::operations::{self, CallerView, Failure, GatherOutput, PassedOver};
 
 /// Gatherings that somebody watches, by the numbers that they were given.
 #[derive(Debug, Default)]
@@ -131,12 +131,12 @@ pub(super) async fn progress(
 
 pub(super) async fn gather(
     State(state): Shared,
+    view: Result<Query<CallerView>, QueryRejection>,
     call: Result<Json<GatherCall>, JsonRejection>,
 ) -> Answer<GatherOutput> {
     let call = body(call)?;
-    if !call.to.is_absolute() {
-        return Err(Failure::new(2, format!("{} is no absolute path", call.to.display())));
-    }
+    let (view, to) = (query(view)?, call.to.clone());
+    blocking(move || view.check([&to])).await?;
     let started = Instant::now();
     let watched = Call::begin(&state.gathers, call.watch);
     let mut waiting = candidates(&state, &call.snapshot).await?.into_iter().peekable();

@@ -26,7 +26,7 @@ use crate::config::Config;
 use crate::events::{EventLog, NodeEvent};
 use crate::limits;
 use crate::log::{self, Listed};
-use crate::operations::{self, Failure, PushFiles, PushOutput};
+use crate::operations::{self, CallerView, Failure, PushFiles, PushOutput, RegionFile};
 use crate::retain::retain_files;
 use crate::scrub::ScrubWatch;
 use crate::service::ServiceHandle;
@@ -202,14 +202,16 @@ pub(super) fn refuse_sustained(
     Ok(())
 }
 
-async fn push(State(state): Shared, call: Result<Json<PushCall>, JsonRejection>) -> Answer<PushOutput> {
+async fn push(
+    State(state): Shared,
+    view: Result<Query<CallerView>, QueryRejection>,
+    call: Result<Json<PushCall>, JsonRejection>,
+) -> Answer<PushOutput> {
     let call = body(call)?;
     let hint = "push files under another service name";
     refuse_sustained(&state, &call.service, "takes its snapshots", hint)?;
-    let paths = call.regions.iter().flat_map(|region| std::iter::once(&region.path).chain(&region.changed));
-    if let Some(path) = paths.into_iter().find(|path| !path.is_absolute()) {
-        return Err(Failure::new(2, format!("{} is no absolute path", path.display())));
-    }
+    let (view, regions) = (query(view)?, call.regions.clone());
+    blocking(move || view.check(regions.iter().flat_map(RegionFile::paths))).await?;
     let (store, service) = (state.store.clone(), call.service.clone());
     let lineage = before_push(&state, &service).await;
     let caller = gather::Call::begin(&state.gathers, None);

@@ -10,7 +10,7 @@ use sustain_node::config::{
     Bytes, CommandConfig, Config, DriverKind, Duration, Election, ForwardConfig, MergeConfig, ProbeConfig,
     ServiceConfig, ServiceType, VmConfig,
 };
-use sustain_node::operations::Failure;
+use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
 
@@ -245,6 +245,10 @@ impl ForwardArg {
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     let whole =
         std::path::absolute(path).map_err(|error| Failure::new(2, format!("{}: {error}", path.display())))?;
+    if is_process_relative(&whole) {
+        return Err(Failure::new(2, format!("{} names a different file in each process", path.display()))
+            .with_hint("give the file's real path: the daemon opens it later"));
+    }
     let mut plain = PathBuf::new();
     for part in whole.components() {
         if part == Component::ParentDir {
