@@ -47,7 +47,7 @@ pub(crate) struct DemoArgs {
 pub(crate) struct GuestArgs {
     /// The service's name
     #[arg(long, default_value = "counter")]
-    service: ServiceName,
+    pub(super) service: ServiceName,
 
     /// Time between two snapshots
     #[arg(long, default_value = "1s")]

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
+use sustain_node::config::ServiceType;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, PlanError, PlannedNode};
 use sustain_proto::human::counted;
 use sustain_store::error_chain;
 
 use super::demo::{GuestArgs, planned_service};
+use super::service::CLIENT_ADDRESS_WARNING;
 use crate::output::Output;
 
 /// Write keys and one configuration per node, for a first try or a copy to machines
@@ -79,6 +81,10 @@ fn warn(args: &InitArgs, output: &Output) {
         output.message(
             "warning: no service is configured yet; `snapctl service add` adds one to each configuration",
         );
+    } else {
+        for warning in ServiceType::default().unmerged().into_iter().chain([CLIENT_ADDRESS_WARNING]) {
+            output.message(&format!("warning: service {}: {warning}", args.guest.service));
+        }
     }
     // The server itself does not count, and the promise must outlive a loss.
     let needed = args.guest.tolerance().saturating_add(2);

@@ -15,7 +15,7 @@ use sustain_proto::ServiceName;
 use sustain_proto::join::{JoinRefusal, Offered, Token};
 use sustain_store::error_chain;
 
-use super::service::as_command;
+use super::service::{CLIENT_ADDRESS_WARNING, as_command};
 use crate::args::EXIT_CODES;
 use crate::output::Output;
 
@@ -110,6 +110,9 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let config = node.finish((token.inviter, seed), welcome, args.listen);
     let config = config.map_err(|error| local_failure(&error))?;
     let services = look_at_services(&services, &config, args.with_services)?;
+    if services.iter().any(|service| service.added) {
+        output.message(&format!("warning: {CLIENT_ADDRESS_WARNING}"));
+    }
     let value = json!({
         "cluster": cluster,
         "name": details.name,

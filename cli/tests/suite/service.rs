@@ -60,7 +60,8 @@ fn a_disk_image_becomes_a_service_on_all_nodes_and_is_taken_away_again() {
     assert_eq!(code, Some(0), "{errors}");
     for line in [
         "type            1: a part of its data is enough and delays are acceptable",
-        "warning: it has no helper that merges (`--merge-helper`): once the sides of a cut meet",
+        "warning: it has no merge helper (`--merge-helper`): after a partition, the branch that had client traffic",
+        "warning: all clients appear to the service to come from one local address",
         "survives        its server and 1 more; 3 nodes needed, 3 there",
         "memory          736.0 MiB on the node that serves",
         "disk            64.0 MiB for the guest",
@@ -123,7 +124,8 @@ fn a_check_explains_without_changing_anything_and_fails_where_the_service_could_
     assert_eq!(code, Some(0), "{found}");
     assert_eq!(found[0]["host"]["qemu_version"], "example server, snapshots by tar");
     let warnings = found[0]["warnings"].to_string();
-    assert!(warnings.contains("no helper that merges") && warnings.contains("unmerged"), "{found}");
+    assert!(warnings.contains("no merge helper") && warnings.contains("snapctl resolve"), "{found}");
+    assert!(warnings.contains("open relay"), "{found}");
     assert!(warnings.contains("need 5 nodes, there are 3"), "{found}");
 
     let merged = ["wiki", "--command-dir", programs, "--forward", "8080:80", "--merge-helper", "merge"];

@@ -123,3 +123,16 @@ fn init_writes_private_keys_and_never_overwrites() {
     let said = String::from_utf8_lossy(&again.stderr).into_owned();
     assert!(said.contains("never overwritten") && !said.contains("warning"), "{said}");
 }
+
+#[test]
+fn init_with_a_service_warns_of_hidden_client_addresses_and_of_conflicts() {
+    let bench = Bench::new();
+    let mut init = snapctl();
+    init.args(["init", "--cluster", "test", "--nodes", "4", "--dir"]).arg(bench.path("cluster"));
+    let output = init.arg("--guest").arg(crate::support::guest()).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && said.contains("open relay") && said.contains("snapctl resolve"),
+        "{said}"
+    );
+}

@@ -95,12 +95,14 @@ impl ServiceType {
         match self {
             Self::Unchanging => None,
             Self::Mergeable => Some(
-                "it has no helper that merges (`--merge-helper`): once the sides of a cut meet, the server with the \
-                 lesser term stops, and what it did stays stored, unmerged",
+                "it has no merge helper (`--merge-helper`): after a partition, the branch that had client traffic \
+                 continues. If both had traffic, one is kept unmerged: that is a conflict, which every node reports \
+                 and `snapctl resolve` settles (docs/failover.md)",
             ),
             Self::Prompt | Self::Whole => Some(
-                "it has no helper that merges (`--merge-helper`): what a server did in the seconds before it noticed \
-                 that it was cut off stays stored, unmerged",
+                "it has no merge helper (`--merge-helper`): after a partition, the majority's branch continues. If \
+                 the isolated primary had client traffic before it stopped, its branch is kept unmerged: that is a \
+                 conflict, which every node reports and `snapctl resolve` settles (docs/failover.md)",
             ),
         }
     }

@@ -13,6 +13,11 @@ use super::host::{FREE, HostView, is_here, look_at_port};
 use super::newest::{Newest, look_at_newest};
 use crate::text;
 
+/// Printed by every command that configures a service with a forwarded port.
+pub(crate) const CLIENT_ADDRESS_WARNING: &str = "all clients appear to the service to come from one local address \
+    (10.0.2.2 in a VM, loopback otherwise): a mail server that trusts that address becomes an open relay, and bans \
+    or limits by address affect all clients at once (docs/clients.md)";
+
 /// All of it, for people and as JSON.
 #[derive(Debug, Serialize)]
 pub(super) struct Explanation {
@@ -148,6 +153,8 @@ fn risks(service: &ServiceConfig, nodes: usize) -> Vec<String> {
     }
     if service.forwards.is_empty() {
         warnings.push("no port leads to the service: no client can reach it".to_owned());
+    } else {
+        warnings.push(CLIENT_ADDRESS_WARNING.to_owned());
     }
     warnings
 }

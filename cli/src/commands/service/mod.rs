@@ -15,6 +15,7 @@ mod rm;
 
 pub(crate) use add::edit_failure;
 pub(crate) use as_command::as_command;
+pub(crate) use explain::CLIENT_ADDRESS_WARNING;
 
 use clap::{Args, Subcommand};
 use sustain_node::operations::Failure;
