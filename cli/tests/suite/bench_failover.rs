@@ -1,18 +1,31 @@
-//! How long a VM's service is away when its server is lost.
+//! How long a VM's service is away when its primary is killed, and which acknowledged writes a client loses.
 
 use std::fs;
+use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
 
 use crate::cluster::{Cluster, events_at};
 use crate::cold_standby;
+use crate::host::{Need, lacks};
 use crate::sharing::{add_table, share};
 use crate::support::guest;
 use crate::telling::now_ms;
 
-const ROUNDS: usize = 3;
+/// Kills with default settings, unless `SUSTAIN_FAILOVER_KILLS` gives a number. The two variants get half as many.
+const KILLS: u32 = 20;
+
+/// A guest that boots loses everything, so the phase of these kills does not matter.
+const KEEPALIVED_KILLS: u32 = 3;
+
+/// The default snapshot interval.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The client's pause between two writes. With the time of a request, it is the resolution of the measured loss.
+const WRITE_PAUSE: Duration = Duration::from_millis(10);
 
 /// How one loss went, in milliseconds after it.
 #[derive(Debug, Clone, Copy)]
@@ -21,8 +34,10 @@ struct Loss {
     gather: u64,
     restore: u64,
     total: u64,
-    /// How old the restored state was.
+    /// Time from the acknowledgement of the oldest lost write to the kill.
     lost: u64,
+    /// The number of acknowledged writes that were lost.
+    writes: u64,
 }
 
 /// When a node took on a role after a moment.
@@ -33,30 +48,47 @@ fn became(events: &[NodeEvent], role: Role, after: u64) -> u64 {
     events.iter().find(is).unwrap_or_else(|| panic!("never {role:?}: {events:#?}")).time_ms
 }
 
-/// Kills the server, and waits for the first answer of the next one.
-fn lose(cluster: &mut Cluster, server: usize, asked: u8) -> Loss {
-    cluster.wait_for_durability(server);
+/// Increments the counter until `phase` after a snapshot has become durable. Returns each acknowledged value with its
+/// time. No request is in flight afterwards, so none can reach the next primary and hide a loss.
+fn write_until(cluster: &Cluster, server: usize, asked: u8, phase: Duration) -> Vec<(u64, u64)> {
+    let write = || cluster.ask(asked, "/count").map(|(count, _)| (count, now_ms()));
+    let mut acknowledged = vec![cluster.wait("a first write", write)];
+    std::thread::scope(|scope| {
+        let timer = scope.spawn(|| {
+            cluster.wait_for_durability(server);
+            std::thread::sleep(phase);
+        });
+        while !timer.is_finished() {
+            acknowledged.extend(write());
+            std::thread::sleep(WRITE_PAUSE);
+        }
+    });
+    acknowledged
+}
+
+/// Kills the primary under a writing client, and reads the counter back from the next primary.
+fn lose(cluster: &mut Cluster, server: usize, asked: u8, phase: Duration) -> Loss {
+    // Looked up first, so that nothing comes between the last write and the kill.
+    let qemu = cluster.wait("the VM", || cluster.status(server)?["services"][0]["vm_pid"].as_i64());
+    let acknowledged = write_until(cluster, server, asked, phase);
     let killed = now_ms();
-    cluster.kill_with_vm(server);
-    cluster.wait("an answer", || cluster.ask(asked, "/peek"));
+    cluster.kill(server);
+    let _ = kill_process(Pid::from_raw(qemu.try_into().unwrap()).unwrap(), Signal::KILL);
+    let (restored, _) = cluster.wait("an answer", || cluster.ask(asked, "/peek"));
     let answered = now_ms();
     let next = cluster.server(Some(server));
     let told = events_at(&cluster.config(next).with_file_name("admin.sock"), 0).unwrap();
     let gathering = became(&told, Role::Gathering, killed);
     let (restoring, serving) = (became(&told, Role::Restoring, killed), became(&told, Role::Server, killed));
-    let restored = told.iter().rev().find_map(|event| match event.what {
-        Happening::Restored { seq, .. } => Some(seq),
-        _ => None,
-    });
-    let log = cluster.at(next, &["log", "counter"]).unwrap();
-    let taken = log.as_array().unwrap().iter().find(|snapshot| snapshot["seq"].as_u64() == restored);
-    let taken = taken.map_or(0, |snapshot| snapshot["time_ms"].as_u64().unwrap());
+    assert!(restored >= acknowledged[0].0, "a durable write was lost\n{}", cluster.logs());
+    let lost: Vec<_> = acknowledged.iter().filter(|(count, _)| *count > restored).collect();
     Loss {
         detect: gathering - killed,
         gather: restoring - gathering,
         restore: serving - restoring,
         total: answered - killed,
-        lost: killed.saturating_sub(taken),
+        lost: lost.first().map_or(0, |(_, time_ms)| killed - time_ms),
+        writes: lost.len() as u64,
     }
 }
 
@@ -78,7 +110,7 @@ fn empty(cluster: &mut Cluster, node: usize) {
 
 /// The node with the greatest priority takes over, with all or nothing of the state. Tells, too, whether the VMs had
 /// KVM.
-fn lose_often(is_cold: bool, profile: &str) -> (Vec<Loss>, bool) {
+fn lose_often(kills: u32, is_cold: bool, profile: &str) -> (Vec<Loss>, bool) {
     let guest = guest();
     let mut cluster = Cluster::planned(5, &["--guest", guest.to_str().unwrap(), "--memory", "256MiB"]);
     for node in 0..5 {
@@ -87,13 +119,15 @@ fn lose_often(is_cold: bool, profile: &str) -> (Vec<Loss>, bool) {
     }
     cluster.wait("the guest's first answer", || cluster.ask(4, "/count"));
     let mut losses = Vec::new();
-    for _ in 0..ROUNDS {
+    for kill in 0..kills {
+        // One random moment in each equal part of the interval, so that few kills cover all of it.
+        let phase = INTERVAL.mul_f64((f64::from(kill) + rand::random::<f64>()) / f64::from(kills));
         let server = cluster.server(None);
         let next = usize::from(server == 0);
         if is_cold {
             empty(&mut cluster, next);
         }
-        losses.push(lose(&mut cluster, server, 4));
+        losses.push(lose(&mut cluster, server, 4, phase));
         assert_eq!(cluster.server(Some(server)), next);
         cluster.spawn(server as u8);
         cluster.wait("the returned node", || {
@@ -117,28 +151,38 @@ fn median(values: impl Iterator<Item = u64>) -> u64 {
 #[ignore = "a benchmark: make bench-failover"]
 #[expect(clippy::print_stdout, reason = "what was measured")]
 fn guest_lost_with_its_server_is_back() {
-    println!("{:>10} {:>7} {:>7} {:>8} {:>7} {:>6}", "ms", "detect", "gather", "restore", "total", "lost");
+    let kills = std::env::var("SUSTAIN_FAILOVER_KILLS").map_or(KILLS, |text| text.parse().unwrap());
+    assert!(kills > 0, "SUSTAIN_FAILOVER_KILLS must be at least 1");
+    let of = |losses: &[Loss], value: fn(&Loss) -> u64| median(losses.iter().map(value));
+    let worst = |losses: &[Loss], value: fn(&Loss) -> u64| losses.iter().map(value).max().unwrap();
+    let columns: [fn(&Loss) -> u64; 6] =
+        [|it| it.detect, |it| it.gather, |it| it.restore, |it| it.total, |it| it.lost, |it| it.writes];
+    let row = |name: &str, cells: [u64; 6]| {
+        println!("{name:>12}{}", cells.map(|cell| format!("{cell:>8}")).concat())
+    };
+    println!("          ms  detect  gather restore   total    lost  writes");
     let (mut measured, mut accel) = (Vec::new(), "tcg,thread=multi,tb-size=128");
-    for (name, is_cold, profile) in
-        [("warm", false, "usual"), ("cold", true, "usual"), ("fast", false, "fast")]
+    let half = kills.div_ceil(2);
+    for (name, kills, is_cold, profile) in
+        [("warm", kills, false, "usual"), ("cold", half, true, "usual"), ("fast", half, false, "fast")]
     {
-        let (losses, has_kvm) = lose_often(is_cold, profile);
+        let (losses, has_kvm) = lose_often(kills, is_cold, profile);
         if has_kvm {
             accel = "kvm";
         }
-        for Loss { detect, gather, restore, total, lost } in &losses {
-            println!("{name:>10} {detect:>7} {gather:>7} {restore:>8} {total:>7} {lost:>6}");
-        }
+        losses.iter().for_each(|loss| row(name, columns.map(|value| value(loss))));
+        row(&format!("{name} median"), columns.map(|value| of(&losses, value)));
+        row(&format!("{name} worst"), columns.map(|value| worst(&losses, value)));
         measured.push(losses);
     }
-    let cold_boots = cold_standby::lose_often(ROUNDS, &guest(), accel).unwrap_or_else(|reason| {
-        println!("skipped: keepalived needs network namespaces, which can't be had here: {reason}");
+    let cold_boots = if lacks(Need::NetworkNamespaces) {
         Vec::new()
-    });
+    } else {
+        cold_standby::lose_often(kills.min(KEEPALIVED_KILLS) as usize, &guest(), accel).unwrap()
+    };
     for total in &cold_boots {
-        println!("{:>10} {:>7} {:>7} {:>8} {total:>7} {:>6}", "keepalived", "", "", "", "all");
+        println!("  keepalived{total:>32}     all     all");
     }
-    let of = |losses: &[Loss], value: fn(&Loss) -> u64| median(losses.iter().map(value));
     let result = json!({
         "detect_ms": of(&measured[0], |loss| loss.detect),
         "warm_ms": of(&measured[0], |loss| loss.total),
@@ -147,6 +191,10 @@ fn guest_lost_with_its_server_is_back() {
         "detect_fast_ms": of(&measured[2], |loss| loss.detect),
         "fast_ms": of(&measured[2], |loss| loss.total),
         "lost_ms": of(&measured[0], |loss| loss.lost),
+        "lost_max_ms": worst(&measured[0], |loss| loss.lost),
+        "lost_writes": of(&measured[0], |loss| loss.writes),
+        "lost_writes_max": worst(&measured[0], |loss| loss.writes),
+        "kills": kills,
     });
     println!("{result}");
 }
