@@ -48,7 +48,11 @@ impl Need {
                 "unshare -n sh -ec 'ip link add name br0 type bridge; ip link add name v0 type veth peer name v1; \
                  tc qdisc add dev v0 root tbf rate 1mbit burst 32kb latency 100ms; nft add table inet probe'",
             ),
-            Self::NoKvm => ("a host without access to KVM", "! (test -c /dev/kvm && : <> /dev/kvm)"),
+            Self::NoKvm => (
+                "a host without usable KVM",
+                // Some virtual hosts have the device but no hardware virtualisation behind it.
+                "! (grep -qwE 'vmx|svm' /proc/cpuinfo && test -c /dev/kvm && : <> /dev/kvm)",
+            ),
             Self::OtherUser => {
                 ("the right to switch users", "setpriv --reuid=65534 --regid=65534 --clear-groups true")
             }

@@ -35,8 +35,8 @@ pub(crate) struct GatherArgs {
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
 
-    /// Replace other files of these names that are in the folder, instead of refusing. A block device of such a name, or
-    /// a link to one, is overwritten in place once the whole snapshot is verified
+    /// Replace other files of these names that are in the folder, instead of refusing. A block device of such a name,
+    /// or a link to one, is overwritten in place once the whole snapshot is verified
     #[arg(long)]
     force: bool,
 

@@ -8,6 +8,7 @@ use std::path::Path;
 use rustix::fs::SeekFrom;
 use sustain_inspect::{Mount, MountError, Unmounted};
 
+use crate::host::{Need, lacks};
 use crate::support::{Bench, TIME_MS, name, names, noise, wait_for};
 
 const CHUNK: usize = 65_536;
@@ -177,14 +178,15 @@ fn a_mount_whose_files_are_open_is_taken_away_all_the_same() {
 
 #[test]
 fn a_mount_that_is_unmounted_from_outside_ends() {
+    if lacks(Need::Mounts) {
+        return;
+    }
     let bench = Bench::new();
     bench.push("s", &[("ram", b"x")]);
     let Some((mount, point)) = bench.mount() else { return };
     assert!(mount.is_alive());
     let mut umount = std::process::Command::new("umount");
-    if !umount.arg(&point).status().is_ok_and(|status| status.success()) {
-        return crate::support::skip("only root may call umount here");
-    }
+    assert!(umount.arg(&point).status().unwrap().success());
     wait_for("it notices", || !mount.is_alive());
     assert_eq!(mount.unmount().unwrap(), Unmounted::Clean);
     assert_eq!(names(&point), [""; 0]);
