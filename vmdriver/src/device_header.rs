@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::guest::ClockHistory;
 use crate::limits::DEVICE_HEADER_BYTES_MAX;
 
 /// First bytes of the region.
@@ -36,6 +37,9 @@ pub(crate) struct MachineDescription {
     pub(crate) qemu: String,
     /// What the guest finds its processor able to do.
     pub(crate) features: Vec<FeatureWord>,
+    /// The guest clock's history up to the snapshot. Earlier releases neither write nor read it.
+    #[serde(default)]
+    pub(crate) clock: ClockHistory,
 }
 
 /// One register of the processor's `CPUID` instruction.
@@ -157,7 +161,15 @@ mod tests {
             memory_bytes: 256 << 20,
             qemu: "7.2.22".into(),
             features: vec![word(1, None, 0b1011), word(13, Some(1), 0)],
+            clock: ClockHistory::default(),
         }
+    }
+
+    #[test]
+    fn a_description_without_a_clock_history_is_accepted() {
+        let mut released = serde_json::to_value(description()).unwrap();
+        released.as_object_mut().unwrap().remove("clock").unwrap();
+        assert_eq!(serde_json::from_value::<MachineDescription>(released).unwrap(), description());
     }
 
     #[test]

@@ -137,6 +137,22 @@ pub trait Vm: Send {
         None
     }
 
+    /// Why the guest's clock is currently not kept in step with the host's, for example because the guest has no
+    /// agent. Reflects the last call of [`Vm::state`] and does not block.
+    fn clock_warning(&mut self) -> Option<String> {
+        None
+    }
+
+    /// Translates a past host time into guest time, both in milliseconds since 1970. The result is a lower bound on
+    /// the timestamps that the guest has assigned since then, even if its clock was corrected or the VM restored in
+    /// between; 0 if there is no such bound. May wait for the guest agent.
+    ///
+    /// # Errors
+    /// If the guest has a clock of its own and no agent answers.
+    fn guest_time_ms(&mut self, host_ms: u64) -> Result<u64, GuestError> {
+        Ok(host_ms)
+    }
+
     /// Ends the VM at once, as if its plug were pulled. After this its process is gone.
     ///
     /// # Errors

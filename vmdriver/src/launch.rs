@@ -129,6 +129,7 @@ impl Plan {
             memory_bytes: self.spec.memory_bytes,
             qemu,
             features: Vec::new(),
+            clock: Default::default(),
         }
     }
 

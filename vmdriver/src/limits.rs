@@ -333,8 +333,46 @@ pub const GUEST_STDERR_BYTES_MAX: usize = 4 << 10;
 /// Most bytes of a program's arguments and environment in the guest. Linux takes 2 MiB in all.
 pub const GUEST_ARGUMENTS_BYTES_MAX: usize = 128 << 10;
 
-/// How long setting a guest right after a restore may take. It serves meanwhile; most of it is waiting for
-/// the second at which `hwclock` sets the hardware clock.
+/// How far a guest's clock may be from the host's.
+pub(crate) const CLOCK_TOLERANCE_MS: i64 = 250;
+
+/// The lag at which the clock is corrected. The rest of the tolerance covers pauses during the correction.
+pub(crate) const CLOCK_LAG_MS: i64 = 100;
+
+/// Added to an absolute time, so that a delayed request is still a forward step. Within the tolerance.
+pub(crate) const CLOCK_LEAD_MS: i64 = 150;
+
+/// The largest relative step. A restore can replay one, which must leave the clock within the tolerance.
+pub(crate) const CLOCK_RELATIVE_STEP_MS_MAX: i64 = 200;
+
+/// A reading of the clock that takes longer is repeated: a tenth of the tolerance.
+pub(crate) const CLOCK_ROUND_TRIP_MS: i64 = 25;
+
+/// Readings per measurement, and steps per correction: a coarse one, a fine one and a spare.
+pub(crate) const CLOCK_ATTEMPTS_MAX: u32 = 3;
+
+/// Consecutive failed checks that raise a warning. One or two can be caused by a pause or a busy guest.
+pub(crate) const CLOCK_FAILURES_MAX: u32 = 3;
+
+/// How often the clock is read when pauses give no reason to. Each reading dirties guest memory.
+pub(crate) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The least time between two checks, which leaves the agent time for other work.
+pub(crate) const CLOCK_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// How often a correction is retried in a guest that denies it. Each attempt starts several processes.
+pub(crate) const CLOCK_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a booting guest may lack an agent without a warning. Debian needs up to a minute under emulation.
+pub(crate) const CLOCK_AGENT_GRACE: Duration = Duration::from_secs(90);
+
+/// Spans in a clock's history, about 100 bytes each in [`DEVICE_HEADER_BYTES_MAX`]. A restore adds two.
+pub(crate) const CLOCK_SPANS_MAX: usize = 64;
+
+/// Lags that differ by no more than this share a span. Routine corrections stay well below it.
+pub(crate) const CLOCK_SPAN_SPREAD_MS: i64 = 1_000;
+
+/// How long the steps after a restore may take, apart from correcting the clock. The guest serves meanwhile.
 pub const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Most bytes of one line on the guest's channel, either way.

@@ -243,7 +243,7 @@ impl PreparedVm for PreparedQemu {
             .execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)
             .map_err(|source| start_failure(&machine.process, "resuming the restored guest", source))?;
         let timings = ResumeTimings { start_ms, load_ms, resume_ms: clock.lap_ms() };
-        machine.guest.restored(&mut machine.qmp);
+        machine.guest.restored(&mut machine.qmp, saved.clock);
         if let Some(disk) = &machine.disk {
             disk.prefetch();
         }

@@ -144,6 +144,7 @@ impl VmDriver for QemuDriver {
             .map_err(|source| start_failure(&machine.process, "letting the guest go", source))?;
         let accel = accel.as_str();
         tracing::info!(service = %spec.service, pid = machine.process.pid(), accel, "VM started");
+        machine.guest.booted();
         Ok(Box::new(QemuVm::new(machine, memory, description, settings.witness)))
     }
 

@@ -95,7 +95,13 @@ impl QemuVm {
                 _ => {}
             }
         }
+        self.update_clock();
         Ok(())
+    }
+
+    fn update_clock(&mut self) {
+        let Machine { guest, qmp, spec, .. } = &mut self.machine;
+        guest.update_clock(qmp, &spec.service, self.paused || self.stall.stands());
     }
 
     /// Lets a VM that stands because of its disk go on, when it is time to try.
@@ -127,6 +133,7 @@ impl QemuVm {
         if self.paused {
             resume(&mut self.machine.qmp)?;
             self.paused = false;
+            self.update_clock();
         }
         let started = Instant::now();
         self.memory.before_pause(scope, sink)?;
@@ -136,7 +143,10 @@ impl QemuVm {
             vm_disk::before_pause(disk)?;
         }
         timings.before_ms = milliseconds(started.elapsed());
-        let (frozen, witness) = self.pause(&mut timings)?;
+        self.machine.guest.clock.set_paused(true);
+        let taken = self.pause(&mut timings);
+        self.update_clock();
+        let (frozen, witness) = taken?;
         let started = Instant::now();
         let device = RegionBytes(self.machine.state_file.region(&self.description)?);
         offer(sink, REGION_DEVICE, &device, None)?;
@@ -157,6 +167,8 @@ impl QemuVm {
         let mut standstill = Standstill::begin(&mut self.machine.qmp, &mut self.paused)?;
         let stopped_at = standstill.since;
         let stopped = Instant::now();
+        // During the pause, so that the history has no reading from after the snapshot.
+        self.description.clock = self.machine.guest.clock.history();
         let taken = self.memory.in_pause();
         let copied = Instant::now();
         let frozen = taken.and_then(|()| self.machine.disk.as_mut().map(vm_disk::freeze).transpose());
@@ -245,6 +257,7 @@ impl Vm for QemuVm {
         if self.paused && !stay {
             resume(&mut self.machine.qmp)?;
             self.paused = false;
+            self.update_clock();
         }
         Ok(())
     }
@@ -266,6 +279,14 @@ impl Vm for QemuVm {
 
     fn take_wake_report(&mut self) -> Option<WakeReport> {
         self.machine.guest.take_wake_report()
+    }
+
+    fn clock_warning(&mut self) -> Option<String> {
+        self.machine.guest.clock.warning(Instant::now())
+    }
+
+    fn guest_time_ms(&mut self, host_ms: u64) -> Result<u64, GuestError> {
+        self.machine.guest.guest_time_ms(&mut self.machine.qmp, host_ms)
     }
 
     fn stop(self: Box<Self>) -> Result<(), StopError> {

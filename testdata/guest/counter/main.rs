@@ -10,6 +10,7 @@
 //! GET /instant?run=1           begins to write the same growing number to memory and disk; run=0 stops;
 //!                              without it only looks    {"memory":7,"disk":7,"running":1,"mismatches":0,"errors":0}
 //! GET /sum?mib=3               a checksum of that MiB of /data/payload, read from the disk itself    {"sum":…}
+//! GET /clock                   the wall clock, and its distance from the monotonic one    {"wall_ms":…,"base_ms":…}
 //! GET /reboot                  starts the machine anew, at once
 //! GET /spin                    how much a thread has computed that does nothing else; the first starts it
 //! ```
@@ -149,14 +150,27 @@ fn answer(service: &Arc<Service>, request: &Request<'_>) -> (u16, String) {
         "/instant" => instant::set(service, request),
         "/spin" => load::spin(service),
         "/sum" => payload::sum(request),
+        "/clock" => (200, clock(service)),
         "/reboot" => reboot(),
-        _ => (404, "{\"error\":\"only /count, /peek, /load, /instant, /spin, /sum and /reboot\"}".into()),
+        _ => (404, "{\"error\":\"only /count, /peek, /clock, /load, /instant, /spin, /sum and /reboot\"}".into()),
     }
 }
 
 fn state(service: &Service, count: u64) -> String {
     let uptime_ms = service.started.elapsed().as_millis();
     format!("{{\"count\":{count},\"boot_id\":\"{}\",\"uptime_ms\":{uptime_ms}}}", service.boot_id)
+}
+
+/// `base_ms` changes only when the wall clock is stepped, so it reveals a step between any two requests.
+fn clock(service: &Service) -> String {
+    loop {
+        let uptime = service.started.elapsed();
+        let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        if service.started.elapsed() - uptime < Duration::from_millis(1) {
+            let (wall_ms, base_ms) = (wall.as_millis(), wall.saturating_sub(uptime).as_millis());
+            return format!("{{\"wall_ms\":{wall_ms},\"base_ms\":{base_ms}}}");
+        }
+    }
 }
 
 /// Has the kernel reset the machine, so that there is an answer only if it does not.

@@ -4,10 +4,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Instant;
 
+use sustain_proto::ServiceName;
+
 use crate::qmp::{Client, QmpError};
 
 use super::agent::Agent;
 use super::channel::ChannelEnd;
+use super::clock::{Clock, ClockHistory};
 use super::command::{GuestAgent, GuestError};
 use super::ports::{self, OpenPorts, Ports};
 use super::wake::{WakeReport, WakeStep, wake};
@@ -18,6 +21,15 @@ pub(crate) struct Guest {
     agent: Agent,
     channel: Option<ChannelEnd>,
     woken: Arc<Mutex<Option<WakeReport>>>,
+    pub(crate) clock: Arc<Clock>,
+    /// Whether the current clock warning has been logged.
+    warned: bool,
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.clock.close();
+    }
 }
 
 impl Guest {
@@ -28,12 +40,24 @@ impl Guest {
     pub(crate) fn plug(qmp: &mut Client) -> Result<Self, QmpError> {
         let ports = Ports::plug(qmp)?;
         let channel = Some(ChannelEnd { stream: ports.channel, waiting: false });
-        Ok(Self { agent: Agent::new(ports.agent), channel, woken: Arc::default() })
+        Ok(Self {
+            agent: Agent::new(ports.agent),
+            channel,
+            woken: Arc::default(),
+            clock: Arc::default(),
+            warned: false,
+        })
+    }
+
+    /// To be called when the guest begins to boot.
+    pub(crate) fn booted(&self) {
+        self.clock.booted(Instant::now());
+        self.maintain_clock_after(|_| {});
     }
 
     /// To be called right after a restored guest goes on. What can't be done is reported, and never fails
     /// the restore; what takes the guest's help is done in the background.
-    pub(crate) fn restored(&mut self, qmp: &mut Client) {
+    pub(crate) fn restored(&mut self, qmp: &mut Client, history: ClockHistory) {
         let started = Instant::now();
         let network = WakeStep::of(ports::announce(qmp).map_err(Into::into), started);
         let open = ports::open_ports(qmp).unwrap_or_else(|error| {
@@ -45,14 +69,42 @@ impl Guest {
         }
         let agent = open.agent.then(|| self.agent.clone());
         let woken = Arc::clone(&self.woken);
-        let waking = move || {
-            let report = wake(network, agent.as_ref());
+        self.clock.restored(history);
+        self.clock.set_has_agent(open.agent);
+        self.maintain_clock_after(move |clock| {
+            let report = wake(network, agent.as_ref(), clock);
             *woken.lock().unwrap_or_else(PoisonError::into_inner) = Some(report);
-        };
-        // It ends by itself: each of its steps has a deadline, and all fail when QEMU ends.
-        if let Err(error) = thread::Builder::new().name("guest-wake".to_owned()).spawn(waking) {
-            tracing::warn!(%error, "nothing is told to the restored guest");
+        });
+    }
+
+    fn maintain_clock_after(&self, first: impl FnOnce(&Clock) + Send + 'static) {
+        let (agent, clock) = (self.agent.clone(), Arc::clone(&self.clock));
+        // The thread ends after `self` is dropped: each of its commands has a deadline, and all fail when QEMU ends.
+        let spawned = thread::Builder::new().name("guest-clock".to_owned()).spawn(move || {
+            first(&clock);
+            clock.maintain(&agent);
+        });
+        if let Err(error) = spawned {
+            self.clock.abandon(format!("cannot start a thread: {error}"));
         }
+    }
+
+    /// Passes the VM's state on to the clock, and logs a warning once each time that one arises. Does not block.
+    pub(crate) fn update_clock(&mut self, qmp: &mut Client, service: &ServiceName, paused: bool) {
+        if let Some(open) = ports::take_agent_change(qmp) {
+            self.clock.set_has_agent(open);
+        }
+        self.clock.set_paused(paused);
+        let warning = self.clock.warning(Instant::now());
+        if let (false, Some(warning)) = (self.warned, &warning) {
+            tracing::warn!(%service, "{warning}");
+        }
+        self.warned = warning.is_some();
+    }
+
+    pub(crate) fn guest_time_ms(&self, qmp: &mut Client, host_ms: u64) -> Result<u64, GuestError> {
+        self.agent(qmp)?;
+        self.clock.guest_time_ms(&self.agent, host_ms)
     }
 
     /// The way to run programs, if somebody in the guest listens.

@@ -4,6 +4,7 @@
 //! ports ........ plugs both ports into QEMU       agent ..... the agent's client: run a program
 //! channel ...... carries org.sustain.0's lines    wake ...... sets a guest right after a restore
 //! command ...... what can be run                  handle .... all of it, for the VM's owner
+//! clock ........ keeps the guest's clock correct
 //! ```
 //!
 //! Both are socket pairs of which QEMU holds one end: no name in any file system leads to them, and they
@@ -13,6 +14,7 @@
 
 mod agent;
 mod channel;
+mod clock;
 mod command;
 mod handle;
 mod ports;
@@ -22,5 +24,6 @@ pub use channel::{CHANNEL_PORT, ChannelEnd, ChannelInput, ChannelLink};
 pub use command::{GuestAgent, GuestCommand, GuestError, GuestExit};
 pub use wake::{WakeReport, WakeStep};
 
+pub(crate) use clock::ClockHistory;
 pub(crate) use handle::Guest;
 pub(crate) use ports::DEVICES;

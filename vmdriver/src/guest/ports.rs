@@ -92,6 +92,11 @@ pub(crate) fn open_ports(qmp: &mut Client) -> Result<OpenPorts, QmpError> {
     Ok(OpenPorts { agent: is_open(&AGENT), channel: is_open(&CHANNEL) })
 }
 
+/// Whether the agent's port is open, if the guest has opened or closed it since the last call. Does no I/O.
+pub(crate) fn take_agent_change(qmp: &mut Client) -> Option<bool> {
+    qmp.take_port_change(AGENT.device)
+}
+
 /// Announces the guest's network card to whatever switches are around, as after a live migration.
 ///
 /// # Errors

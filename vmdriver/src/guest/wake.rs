@@ -6,8 +6,7 @@
 //!   vmgenid device with a new number, upon which the kernel renews its random numbers at once, by itself.
 //! - *Randomness*, with an agent: fresh bytes written to /dev/urandom, and the kernel told to use them at once
 //!   by perl or python. Without either they count from its next reseeding on, within a minute.
-//! - *Clock*, with an agent: `guest-set-time`, or `date` where the agent refuses that for want of `hwclock`;
-//!   then it is read back. Without an agent the guest goes on at the saved time.
+//! - *Clock*, with an agent: advanced to the host's time. Without an agent the guest resumes at the saved time.
 //! - *Host name*, with an agent: read and compared with `/etc/hostname`. It is part of the memory, and a
 //!   restore keeps it; it is only reported.
 //!
@@ -16,7 +15,7 @@
 use std::error::Error;
 use std::fs::File;
 use std::io::Read;
-use std::time::{Duration, Instant, SystemTime, SystemTimeError, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::json;
@@ -24,7 +23,8 @@ use sustain_store::error_chain;
 
 use crate::limits::{AGENT_ANSWER_TIMEOUT, WAKE_TIMEOUT};
 
-use super::agent::{Agent, AgentError, Connection, GuestFile, shell};
+use super::agent::{Agent, Connection, GuestFile, shell};
+use super::clock::Clock;
 
 /// Fresh bytes for the guest: the state of its kernel's generator has 32.
 const RANDOM_BYTES: usize = 64;
@@ -89,7 +89,7 @@ impl WakeStep {
 
 /// Does all that an agent is needed for. `network` is what became of the announcement, `agent` is none
 /// if the guest has none.
-pub(crate) fn wake(network: WakeStep, agent: Option<&Agent>) -> WakeReport {
+pub(crate) fn wake(network: WakeStep, agent: Option<&Agent>, guest_clock: &Clock) -> WakeReport {
     let step = || WakeStep::NoAgent;
     let (entropy, clock, host_name) = (step(), step(), step());
     let mut report = WakeReport {
@@ -104,7 +104,7 @@ pub(crate) fn wake(network: WakeStep, agent: Option<&Agent>) -> WakeReport {
     };
     if let Some(agent) = agent {
         let deadline = Instant::now() + WAKE_TIMEOUT;
-        let waking = Waking { connection: &mut agent.lock(), deadline };
+        let waking = Waking { connection: &mut agent.lock(), clock: guest_clock, deadline };
         waking.all(&mut report);
     }
     report
@@ -112,6 +112,7 @@ pub(crate) fn wake(network: WakeStep, agent: Option<&Agent>) -> WakeReport {
 
 struct Waking<'a> {
     connection: &'a mut Connection,
+    clock: &'a Clock,
     deadline: Instant,
 }
 
@@ -121,6 +122,7 @@ impl Waking<'_> {
         report.entropy = WakeStep::of(self.stir(), started);
         let started = Instant::now();
         report.clock = WakeStep::of(self.set_clock(report), started);
+        self.deadline += started.elapsed();
         // After the clock: an interpreter takes seconds to come up in a guest whose disk is far away.
         let reseeded = shell(self.connection, RESEED, &[], self.patience());
         report.entropy_at_once = reseeded.is_ok_and(|outcome| outcome.code == Some(0));
@@ -143,49 +145,11 @@ impl Waking<'_> {
     }
 
     fn set_clock(&mut self, report: &mut WakeReport) -> Result<(), Box<dyn Error + Send + Sync>> {
-        report.clock_before_ms = Some(self.clock_offset_ms()?);
-        let arguments = json!({ "time": i64::try_from(now()?.as_nanos())? });
-        let set = self.connection.tell("guest-set-time", arguments, self.patience());
-        match set {
-            Ok(()) => {}
-            // The agent will not set a clock without `hwclock`, which small and newer systems lack. Or it
-            // has set it, and only the hardware's clock could not follow.
-            Err(AgentError::Refused { .. }) => self.set_clock_by_date()?,
-            Err(error) => return Err(error.into()),
-        }
-        let offset = self.clock_offset_ms()?;
-        report.clock_after_ms = Some(offset);
-        // The reading itself takes a while; a clock that was not set is off by more.
-        if offset.abs() > CLOCK_OFFSET_MS_MAX {
-            return Err(format!("the guest's clock is {offset:.0} ms off all the same").into());
-        }
-        Ok(())
-    }
-
-    fn set_clock_by_date(&mut self) -> Result<(), Box<dyn Error + Send + Sync>> {
-        // Busybox's date takes whole seconds only: the nearest.
-        let now = now()?;
-        let exact = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
-        let nearest = (now + Duration::from_millis(500)).as_secs().to_string();
-        let script = r#"date -u -s "@$1" >/dev/null 2>&1 || date -u -s "@$2" >/dev/null"#;
-        let outcome = shell(self.connection, script, &[&exact, &nearest], self.patience())?;
-        if outcome.code == Some(0) {
-            return Ok(());
-        }
-        let said =
-            String::from_utf8_lossy(&outcome.stderr).chars().filter(|c| !c.is_control()).collect::<String>();
-        Err(format!("neither guest-set-time nor date can set it: {said}").into())
-    }
-
-    /// How far the guest's clock is ahead of this host's, to within half the time that asking takes.
-    fn clock_offset_ms(&mut self) -> Result<f64, Box<dyn Error + Send + Sync>> {
-        let asked = SystemTime::now();
-        let answer = self.connection.call("guest-get-time", &json!({}), self.patience())?;
-        let took = asked.elapsed()? / 2;
-        let guest = answer.as_u64().ok_or("guest-get-time answers no time")?;
-        let here = (asked + took).duration_since(UNIX_EPOCH)?;
-        let there = Duration::from_nanos(guest);
-        Ok(milliseconds(there.saturating_sub(here)) - milliseconds(here.saturating_sub(there)))
+        let before = self.clock.measure(self.connection)?;
+        report.clock_before_ms = Some(before.offset_ms());
+        let after = self.clock.correct(self.connection, before)?;
+        report.clock_after_ms = Some(after.offset_ms());
+        Ok(after.within(CLOCK_OFFSET_MS_MAX)?)
     }
 
     fn read_host_name(&mut self, report: &mut WakeReport) -> Result<(), Box<dyn Error + Send + Sync>> {
@@ -209,14 +173,10 @@ impl Waking<'_> {
 
 /// Further off than this, a clock was not set. Reading it takes milliseconds; an agent of a busy guest under
 /// emulation may take longer.
-const CLOCK_OFFSET_MS_MAX: f64 = 1_000.0;
+const CLOCK_OFFSET_MS_MAX: i64 = 1_000;
 
 /// Linux takes 64.
 const HOST_NAME_CHARS_MAX: usize = 64;
-
-fn now() -> Result<Duration, SystemTimeError> {
-    SystemTime::now().duration_since(UNIX_EPOCH)
-}
 
 fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3

@@ -1,6 +1,6 @@
 //! One connection to one QEMU.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -26,6 +26,8 @@ pub(crate) struct Client {
     stream: UnixStream,
     lines: Lines,
     events: VecDeque<Event>,
+    /// The latest state of each serial port that changed. Separate from `events`, which may be dropped.
+    port_changes: BTreeMap<String, bool>,
     next_id: u64,
     version: (u64, u64, u64),
     silent: Option<Duration>,
@@ -41,6 +43,7 @@ impl Client {
             stream,
             lines: Lines::new(QMP_LINE_BYTES_MAX),
             events: VecDeque::new(),
+            port_changes: BTreeMap::new(),
             next_id: 1,
             version: (0, 0, 0),
             silent: None,
@@ -260,7 +263,15 @@ impl Client {
         }
     }
 
+    /// Whether a serial port is open, if the guest has opened or closed it since the last call.
+    pub(crate) fn take_port_change(&mut self, device: &str) -> Option<bool> {
+        self.port_changes.remove(device)
+    }
+
     fn keep(&mut self, event: Event) {
+        if let ("VSERPORT_CHANGE", Some(device)) = (event.name.as_str(), event.text("id")) {
+            self.port_changes.insert(device.to_owned(), event.data.get("open") == Some(&Value::Bool(true)));
+        }
         if self.events.len() == QMP_EVENTS_MAX {
             self.events.pop_front();
         }

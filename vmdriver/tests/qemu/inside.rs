@@ -33,8 +33,6 @@ fn a_guest_that_waits_for_an_answer_gets_one_in_both_lives() {
     assert_eq!((exit.code, text.trim()), (Some(0), booted.boot_id.as_str()));
     let (_, text) = run(&*agent, "cat /sys/firmware/acpi/interrupts/gpe05").unwrap();
     assert!(text.trim().starts_with("0 "), "{text}");
-    // A clock that is plainly wrong, so that setting it shows.
-    run(&*agent, "date -s '2001-02-03 04:05:06'").unwrap();
 
     let asking = {
         let agent = Arc::clone(&agent);
@@ -58,6 +56,8 @@ fn a_guest_that_waits_for_an_answer_gets_one_in_both_lives() {
     assert!(matches!(error, GuestError::Lost { .. }), "{error:?}");
     assert_eq!(channel.inputs.recv_timeout(PATIENCE).unwrap(), ChannelInput::Closed);
 
+    // Long enough for the restored clock to need a correction.
+    thread::sleep(Duration::from_secs(1));
     let prepared = driver.prepare(&spec, &folder.path().join("second")).unwrap();
     regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
@@ -86,8 +86,7 @@ fn check_wake(report: &WakeReport) {
     for step in [&report.network, &report.entropy, &report.clock, &report.host_name] {
         assert!(step.is_done(), "{report:?}");
     }
-    let year_ms = 365.0 * 86_400_000.0;
-    assert!(report.clock_before_ms.unwrap() < -20.0 * year_ms, "{report:?}");
+    assert!(report.clock_before_ms.unwrap() < -250.0, "{report:?}");
     assert!(report.clock_after_ms.unwrap().abs() < 1_000.0, "{report:?}");
     assert_eq!(report.host_name_found.as_deref(), Some("guest"));
 }

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 
+mod clock;
+mod clock_client;
 mod consistency;
 mod disk;
 mod early_client;

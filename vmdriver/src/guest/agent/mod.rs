@@ -31,18 +31,29 @@ use super::command::{GuestAgent, GuestCommand, GuestError, GuestExit};
 
 /// The agent of one VM, shared by whoever wants something of it.
 #[derive(Debug, Clone)]
-pub(crate) struct Agent(Arc<Mutex<Connection>>);
+pub(crate) struct Agent(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    connection: Mutex<Connection>,
+    /// Held while waiting for the connection, so that a thread that releases it cannot overtake the waiter.
+    next: Mutex<()>,
+    /// Held while a program runs. The connection is locked per command, so the clock can be corrected meanwhile.
+    program: Mutex<()>,
+}
 
 impl Agent {
     /// Over our end of the port.
     pub(crate) fn new(stream: UnixStream) -> Self {
-        Self(Arc::new(Mutex::new(Connection::new(stream))))
+        let connection = Mutex::new(Connection::new(stream));
+        Self(Arc::new(Shared { connection, next: Mutex::default(), program: Mutex::default() }))
     }
 
     /// The connection, once nobody else uses it.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Connection> {
+        let _next = self.0.next.lock().unwrap_or_else(PoisonError::into_inner);
         // A connection that somebody left in the middle of a command finds its step by itself.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -54,6 +65,7 @@ impl GuestAgent for Agent {
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError> {
         command.validate()?;
-        run::run(&mut self.lock(), command, input, output)
+        let _program = self.0.program.lock().unwrap_or_else(PoisonError::into_inner);
+        run::run(self, command, input, output)
     }
 }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::guest::command::{GuestCommand, GuestError, GuestExit};
 use crate::limits::{self, AGENT_ANSWER_TIMEOUT};
 
-use super::connection::{AgentError, Connection};
+use super::Agent;
+use super::connection::AgentError;
 use super::file::{GuestFile, number};
 use super::shell::{POLL_INTERVAL, shell};
 
@@ -33,19 +34,19 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 /// Runs the program. Whatever becomes of it, its folder is removed, if the agent still answers.
 pub(super) fn run(
-    connection: &mut Connection,
+    agent: &Agent,
     command: &GuestCommand,
     input: &mut dyn Read,
     output: &mut dyn Write,
 ) -> Result<GuestExit, GuestError> {
     let deadline = Instant::now() + command.deadline;
-    let mut run = Run { connection, total: command.deadline, deadline, answered: false };
+    let mut run = Run { agent, total: command.deadline, deadline, answered: false };
     run.check_agent()?;
     let folder = run.prepare()?;
     let outcome = run.in_folder(&folder, command, input, output);
     // Without an agent nothing can be tidied up; the next run does it.
     if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
-        let cleaned = shell(run.connection, CLEAN, &[&folder], AGENT_ANSWER_TIMEOUT);
+        let cleaned = shell(&mut agent.lock(), CLEAN, &[&folder], AGENT_ANSWER_TIMEOUT);
         if let Err(error) = cleaned {
             tracing::debug!(%error, folder, "the folder of a program in the guest stays behind");
         }
@@ -54,7 +55,7 @@ pub(super) fn run(
 }
 
 struct Run<'a> {
-    connection: &'a mut Connection,
+    agent: &'a Agent,
     total: Duration,
     deadline: Instant,
     /// Whether the agent has said anything in this run.
@@ -86,7 +87,7 @@ impl Run<'_> {
     fn check_agent(&mut self) -> Result<(), GuestError> {
         let patience = self.patience()?;
         let info =
-            self.connection.info(patience).map_err(|error| self.explain("telling what it can", error))?;
+            self.agent.lock().info(patience).map_err(|error| self.explain("telling what it can", error))?;
         self.answered = true;
         match info.lacking(&COMMANDS) {
             Some(command) => Err(GuestError::Incapable { version: info.version, command }),
@@ -97,8 +98,8 @@ impl Run<'_> {
     fn prepare(&mut self) -> Result<String, GuestError> {
         let doing = "making a folder for the program";
         let patience = self.patience()?;
-        let made =
-            shell(self.connection, PREPARE, &[], patience).map_err(|error| self.explain(doing, error))?;
+        let made = shell(&mut self.agent.lock(), PREPARE, &[], patience)
+            .map_err(|error| self.explain(doing, error))?;
         let folder = String::from_utf8_lossy(&made.stdout).into_owned();
         if made.code == Some(0) && folder.starts_with('/') {
             return Ok(folder);
@@ -119,7 +120,7 @@ impl Run<'_> {
         let watched = self.watch(folder, pid, output);
         if matches!(&watched, Err(error) if !matches!(error, GuestError::Lost { .. })) {
             // Nobody would wait for it any more.
-            let ended = shell(self.connection, END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT);
+            let ended = shell(&mut self.agent.lock(), END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT);
             if let Err(error) = ended {
                 tracing::warn!(%error, pid, "a program in the guest that nobody waits for may run on");
             }
@@ -150,19 +151,20 @@ impl Run<'_> {
             let patience = self.patience()?;
             let opened = match file {
                 Some(file) => Ok(file),
-                None => GuestFile::open(self.connection, path, "w", patience),
+                None => GuestFile::open(&mut self.agent.lock(), path, "w", patience),
             };
             let opened = opened.map_err(|error| self.explain(doing, error))?;
             file = Some(opened);
-            if let Err(error) = opened.write(self.connection, &part[..count], patience) {
-                let _ = opened.close(self.connection, AGENT_ANSWER_TIMEOUT);
+            let written = opened.write(&mut self.agent.lock(), &part[..count], patience);
+            if let Err(error) = written {
+                let _ = opened.close(&mut self.agent.lock(), AGENT_ANSWER_TIMEOUT);
                 return Err(self.explain(doing, error));
             }
             total += count as u64;
         }
         if let Some(file) = file {
             let patience = self.patience()?;
-            file.close(self.connection, patience).map_err(|error| self.explain(doing, error))?;
+            file.close(&mut self.agent.lock(), patience).map_err(|error| self.explain(doing, error))?;
         }
         Ok(total)
     }
@@ -178,7 +180,7 @@ impl Run<'_> {
         arguments.extend(command.arguments.iter().map(String::as_str));
         let call = json!({ "path": "/bin/sh", "arg": arguments, "env": environment });
         let patience = self.patience()?;
-        let answer = self.connection.call("guest-exec", &call, patience);
+        let answer = self.agent.lock().call("guest-exec", &call, patience);
         let pid = answer.and_then(|answer| number(&answer, "pid", "guest-exec"));
         pid.map_err(|error| self.explain(doing, error))
     }
@@ -187,11 +189,11 @@ impl Run<'_> {
     fn watch(&mut self, folder: &str, pid: i64, output: &mut dyn Write) -> Result<(Value, u64), GuestError> {
         let doing = "handing over the program's output";
         let patience = self.patience()?;
-        let file = GuestFile::open(self.connection, &format!("{folder}/out"), "r", patience)
+        let file = GuestFile::open(&mut self.agent.lock(), &format!("{folder}/out"), "r", patience)
             .map_err(|error| self.explain(doing, error))?;
         let outcome = self.follow(file, pid, output);
         if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
-            let closed = file.close(self.connection, AGENT_ANSWER_TIMEOUT);
+            let closed = file.close(&mut self.agent.lock(), AGENT_ANSWER_TIMEOUT);
             closed.map_err(|error| self.explain(doing, error))?;
         }
         outcome
@@ -208,7 +210,7 @@ impl Run<'_> {
         loop {
             // Asked first: what it wrote before it ended is there once it has.
             let patience = self.patience()?;
-            let status = self.connection.call("guest-exec-status", &json!({ "pid": pid }), patience);
+            let status = self.agent.lock().call("guest-exec-status", &json!({ "pid": pid }), patience);
             let status = status.map_err(|error| match error {
                 // Only an agent that was started anew does not know the program.
                 AgentError::Refused { .. } => GuestError::Lost { source: error.into() },
@@ -231,7 +233,7 @@ impl Run<'_> {
         let mut carried = 0;
         loop {
             let patience = self.patience()?;
-            let part = file.read(self.connection, patience);
+            let part = file.read(&mut self.agent.lock(), patience);
             let part = part.map_err(|error| self.explain("handing over the program's output", error))?;
             if part.is_empty() {
                 return Ok(carried);
@@ -245,7 +247,7 @@ impl Run<'_> {
     fn tail(&mut self, path: &str) -> Result<String, GuestError> {
         let script = format!("tail -c {} \"$1\"", limits::GUEST_STDERR_BYTES_MAX);
         let patience = self.patience()?;
-        let read = shell(self.connection, &script, &[path], patience);
+        let read = shell(&mut self.agent.lock(), &script, &[path], patience);
         let read = read.map_err(|error| self.explain("handing over the program's errors", error))?;
         Ok(printable(&String::from_utf8_lossy(&read.stdout)))
     }

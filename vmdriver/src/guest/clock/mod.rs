@@ -1,0 +1,185 @@
+//! Keeps the guest's wall clock close to the host's.
+//!
+//! A guest's clock stops during every pause. The VM's thread reports pauses here, and a background thread corrects
+//! the clock when they add up. The state is never locked during I/O, so a slow guest cannot delay a snapshot.
+
+mod correction;
+mod history;
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use sustain_store::error_chain;
+
+use super::agent::{Agent, AgentError};
+use super::command::GuestError;
+use crate::limits::{
+    CLOCK_AGENT_GRACE, CLOCK_CHECK_INTERVAL, CLOCK_CHECK_INTERVAL_MIN, CLOCK_FAILURES_MAX, CLOCK_LAG_MS,
+    CLOCK_RETRY_INTERVAL, CLOCK_TOLERANCE_MS,
+};
+
+use correction::ClockError;
+pub(crate) use history::ClockHistory;
+
+/// One guest's clock, shared by the VM's thread and the thread that runs [`Clock::maintain`].
+#[derive(Debug, Default)]
+pub(crate) struct Clock {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    history: ClockHistory,
+    /// The lag as last measured, plus the pauses since then.
+    lag_ms: i64,
+    paused_at: Option<Instant>,
+    has_agent: bool,
+    /// When the guest began to boot, until its agent appears.
+    booted_at: Option<Instant>,
+    /// Consecutive failed checks, and the reason for the last one.
+    failures: u32,
+    reason: String,
+    closed: bool,
+}
+
+impl Clock {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.state());
+        self.changed.notify_one();
+    }
+
+    pub(super) fn booted(&self, now: Instant) {
+        self.state().booted_at = Some(now);
+    }
+
+    pub(super) fn restored(&self, history: ClockHistory) {
+        self.state().history = history;
+    }
+
+    pub(crate) fn history(&self) -> ClockHistory {
+        self.state().history.clone()
+    }
+
+    pub(super) fn set_has_agent(&self, has_agent: bool) {
+        self.change(|state| {
+            state.has_agent = has_agent;
+            state.booted_at.take_if(|_| has_agent);
+        });
+    }
+
+    /// Reports whether the guest is paused. Repeating the current state has no effect.
+    pub(crate) fn set_paused(&self, paused: bool) {
+        let mut state = self.state();
+        if paused {
+            state.paused_at.get_or_insert_with(Instant::now);
+        } else if let Some(since) = state.paused_at.take() {
+            state.lag_ms += i64::try_from(since.elapsed().as_micros().div_ceil(1_000)).unwrap_or_default();
+            self.changed.notify_one();
+        }
+    }
+
+    /// Makes [`Clock::maintain`] return.
+    pub(super) fn close(&self) {
+        self.change(|state| state.closed = true);
+    }
+
+    /// Records that [`Clock::maintain`] will never run.
+    pub(super) fn abandon(&self, reason: String) {
+        self.change(|state| (state.failures, state.reason) = (CLOCK_FAILURES_MAX, reason));
+    }
+
+    pub(crate) fn warning(&self, now: Instant) -> Option<String> {
+        let state = self.state();
+        let reason = if state.has_agent {
+            (state.failures >= CLOCK_FAILURES_MAX).then_some(state.reason.as_str())?
+        } else if state.booted_at.is_some_and(|at| now < at + CLOCK_AGENT_GRACE) {
+            return None;
+        } else {
+            "no guest agent is running, so it loses time with every snapshot; install qemu-guest-agent in the guest"
+        };
+        Some(format!("the guest's clock is not synchronized: {reason}"))
+    }
+
+    /// See [`Vm::guest_time_ms`](crate::Vm::guest_time_ms).
+    pub(super) fn guest_time_ms(&self, agent: &Agent, host_ms: u64) -> Result<u64, GuestError> {
+        // A new reading extends the history to the present.
+        match self.measure(&mut agent.lock()) {
+            Ok(_) => {}
+            Err(AgentError::Refused { .. }) => return Ok(0),
+            Err(error) => {
+                return Err(GuestError::Failed { doing: "reading the clock", source: error.into() });
+            }
+        }
+        let guest_ms = self.state().history.earliest_since(i64::try_from(host_ms).unwrap_or(i64::MAX));
+        Ok(u64::try_from(guest_ms).unwrap_or(0))
+    }
+
+    /// Checks and corrects the clock until the VM ends.
+    pub(super) fn maintain(&self, agent: &Agent) {
+        let (mut check_at, mut correct_at) = (Instant::now(), Instant::now());
+        while self.wait(check_at, correct_at) {
+            let mut connection = agent.lock();
+            let measured = self.measure(&mut connection);
+            check_at = Instant::now() + CLOCK_CHECK_INTERVAL;
+            // Between retries, readings only extend the history and detect recovery.
+            if Instant::now() < correct_at && !measured.as_ref().is_ok_and(|lag| lag.min_ms < CLOCK_LAG_MS) {
+                continue;
+            }
+            let corrected =
+                measured.map_err(ClockError::from).and_then(|lag| self.correct(&mut connection, lag));
+            drop(connection);
+            let mut state = self.state();
+            correct_at = Instant::now();
+            match corrected.and_then(|lag| lag.within(CLOCK_TOLERANCE_MS)) {
+                Ok(()) => state.failures = 0,
+                Err(error) => {
+                    (state.failures, state.reason) = (state.failures.saturating_add(1), error_chain(&error));
+                    let denied = matches!(
+                        error,
+                        ClockError::Denied { .. } | ClockError::Agent(AgentError::Refused { .. })
+                    );
+                    if denied && state.failures >= CLOCK_FAILURES_MAX {
+                        correct_at += CLOCK_RETRY_INTERVAL;
+                    }
+                }
+            }
+            drop(state);
+            std::thread::sleep(CLOCK_CHECK_INTERVAL_MIN);
+        }
+    }
+
+    /// Waits until the agent can answer and a check or a correction is due. Returns false when the VM has ended.
+    fn wait(&self, check_at: Instant, correct_at: Instant) -> bool {
+        let mut state = self.state();
+        while !state.closed {
+            let now = Instant::now();
+            let can_answer = state.has_agent && state.paused_at.is_none();
+            if can_answer && (now >= check_at || (state.lag_ms >= CLOCK_LAG_MS && now >= correct_at)) {
+                return true;
+            }
+            let timeout = if can_answer { check_at - now } else { CLOCK_CHECK_INTERVAL };
+            state = self.changed.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_agent_is_reported_once_the_guest_has_had_time_to_boot() {
+        let (clock, now) = (Clock::default(), Instant::now());
+        clock.booted(now);
+        assert_eq!(clock.warning(now + CLOCK_AGENT_GRACE / 2), None);
+        assert!(clock.warning(now + CLOCK_AGENT_GRACE).unwrap().contains("install qemu-guest-agent"));
+        clock.set_has_agent(true);
+        assert_eq!(clock.warning(now + CLOCK_AGENT_GRACE), None);
+    }
+}
