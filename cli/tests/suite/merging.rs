@@ -160,3 +160,33 @@ fn what_only_a_lost_server_had_is_merged_when_it_is_back() {
     cluster.spawn(first as u8);
     wait_for_counts(&cluster, second, &[alone, without].concat());
 }
+
+/// A helper that ignores SINCE and exports the counts that the inventory lacks.
+const INVENTORY_HELPER: &str = r#"#!/bin/sh
+case $1:${SUSTAIN_INVENTORY:-} in
+inventory:) cat counts ;;
+export:available) echo discarded output; exit 90 ;;
+export:stdin) grep -vxFf - counts || [ $? = 1 ] ;;
+import:) cat >>counts ;;
+*) exit 2 ;;
+esac
+"#;
+
+/// Its import only appends, so a missing inventory would duplicate counts and the wrong one would lose some.
+#[test]
+fn a_helper_that_requests_an_inventory_gets_that_of_the_running_service() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let helper = programs.join("inventory-merge");
+    std::fs::write(&helper, INVENTORY_HELPER).unwrap();
+    std::fs::set_permissions(&helper, PermissionsExt::from_mode(0o755)).unwrap();
+    let mut cluster = start(&programs, "inventory-merge");
+    let first = cluster.server(None);
+    count_durably(&cluster, first);
+    let alone = lose_after_work_alone(&mut cluster, first);
+    let second = cluster.server(Some(first));
+    cluster.wait("a count at the new primary", || cluster.ask(second as u8, "/count"));
+    cluster.spawn(first as u8);
+    wait_for_counts(&cluster, second, &alone);
+    assert!(!counts(&cluster, second).contains(&"output".to_owned()));
+}

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -20,6 +21,12 @@ use crate::limits;
 
 /// The folder in a service's own in which a state is restored to be merged.
 pub(super) const MERGE_FOLDER: &str = "merge";
+
+/// Set for `export`: `available` if it may request the running service's inventory, `stdin` if it is given that.
+const INVENTORY_VARIABLE: &str = "SUSTAIN_INVENTORY";
+
+/// The exit code with which `export` requests the inventory. Other helpers are never called with `inventory`.
+const NEEDS_INVENTORY: i32 = 90;
 
 /// A program of the service's own, inside its VM or beside it, that tells what a state has and takes in what another
 /// had.
@@ -57,20 +64,35 @@ fn ending(exit: &GuestExit) -> String {
 }
 
 impl Helper {
-    /// Has it tell what came to a state since then, in milliseconds since 1970.
+    /// Exports from `branch` what `primary` lacks, into a file in `folder`. `since_ms` is in the branch's guest time.
     fn export(
         &self,
-        agent: &dyn GuestAgent,
+        branch: &dyn GuestAgent,
+        primary: &dyn GuestAgent,
         since_ms: u64,
-        archive: &mut dyn Write,
-    ) -> Result<(), MergeError> {
+        folder: &Path,
+    ) -> Result<File, MergeError> {
         let since = format!("{}.{:03}", since_ms / 1_000, since_ms % 1_000);
-        self.run(agent, "export", vec![since], &mut io::empty(), archive)
+        let export = |inventory: &str, input: &mut dyn Read| {
+            let environment = vec![(INVENTORY_VARIABLE.to_owned(), inventory.to_owned())];
+            Archive::capture(folder, |output| {
+                self.run(branch, "export", vec![since.clone()], environment, input, output)
+            })
+        };
+        match export("available", &mut io::empty()) {
+            Err(MergeError::Helper { exit, .. }) if exit.code == Some(NEEDS_INVENTORY) => {
+                let mut inventory = Archive::capture(folder, |output| {
+                    self.run(primary, "inventory", Vec::new(), Vec::new(), &mut io::empty(), output)
+                })?;
+                export("stdin", &mut inventory)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Has it add what a state lacks.
     pub(super) fn import(&self, agent: &dyn GuestAgent, archive: &mut dyn Read) -> Result<(), MergeError> {
-        self.run(agent, "import", Vec::new(), archive, &mut io::sink())
+        self.run(agent, "import", Vec::new(), Vec::new(), archive, &mut io::sink())
     }
 
     fn run(
@@ -78,13 +100,14 @@ impl Helper {
         agent: &dyn GuestAgent,
         verb: &'static str,
         more: Vec<String>,
+        environment: Vec<(String, String)>,
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> Result<(), MergeError> {
         let command = GuestCommand {
             program: self.program.clone(),
             arguments: [vec![verb.to_owned()], more].concat(),
-            environment: Vec::new(),
+            environment,
             deadline: self.deadline,
         };
         let exit = agent.run(&command, input, output)?;
@@ -101,27 +124,28 @@ pub(super) struct Export {
     pub(super) settings: VmSettings,
     pub(super) helper: Helper,
     pub(super) snapshot: SnapshotId,
+    /// In host time; 0 if unknown.
     pub(super) since_ms: u64,
 }
 
 impl Export {
     /// Restores the state, which is whole in the store, has the helper tell it, and ends it. Blocks; the thread must
     /// live until then, as the VM ends with it. The archive is read from its beginning.
-    pub(super) fn run(&self, cancelled: &AtomicBool) -> Result<File, MergeError> {
+    pub(super) fn run(&self, primary: &dyn GuestAgent, cancelled: &AtomicBool) -> Result<File, MergeError> {
         let folder = &self.settings.run;
         remove_left_behind(folder)?;
         let filler = Filler { settings: &self.settings, cancelled };
         let filled = filler.fill_or_mend(self.snapshot, None, |what| tracing::warn!("{what}"))?;
         let mut vm = filled.vm.resume()?;
-        let mut archive = Archive { file: nameless_file(folder)?, left: limits::MERGE_BYTES_MAX };
-        let told = agent_of(&mut *vm, cancelled)
-            .and_then(|agent| self.helper.export(&*agent, self.since_ms, &mut archive));
+        let archive = agent_of(&mut *vm, cancelled).and_then(|branch| {
+            let since_ms = if self.since_ms == 0 { 0 } else { vm.guest_time_ms(self.since_ms)? };
+            tracing::info!(host_since_ms = self.since_ms, guest_since_ms = since_ms, "exporting a branch");
+            self.helper.export(&*branch, primary, since_ms, folder)
+        });
         if let Err(error) = vm.stop() {
             tracing::warn!(%error, "a state that was told does not end");
         }
-        told?;
-        archive.file.rewind()?;
-        Ok(archive.file)
+        archive
     }
 }
 
@@ -144,6 +168,19 @@ fn agent_of(vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Arc<dyn GuestAgen
 struct Archive {
     file: File,
     left: u64,
+}
+
+impl Archive {
+    /// Collects output in a temporary file, positioned at its start.
+    fn capture(
+        folder: &Path,
+        write: impl FnOnce(&mut Self) -> Result<(), MergeError>,
+    ) -> Result<File, MergeError> {
+        let mut archive = Self { file: nameless_file(folder)?, left: limits::MERGE_BYTES_MAX };
+        write(&mut archive)?;
+        archive.file.rewind()?;
+        Ok(archive.file)
+    }
 }
 
 impl Write for Archive {

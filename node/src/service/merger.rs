@@ -195,13 +195,14 @@ async fn join(
     (cancelled, telling): (Arc<AtomicBool>, Arc<Mutex<()>>),
 ) -> Result<(u64, u64), MergeError> {
     let (helper, head) = (export.helper.clone(), export.snapshot);
+    let primary = ask(own, |answer| VmCommand::Agent { answer }).await??;
     // A thread of its own: the VM ends with the thread that has started it.
     let (sender, told) = oneshot::channel();
     let thread = std::thread::Builder::new().name("merge".to_owned());
     thread.spawn(move || {
         let _only = telling.lock().unwrap_or_else(PoisonError::into_inner);
         let is_over = cancelled.load(Ordering::Acquire);
-        let _ = sender.send(if is_over { Err(MergeError::Over) } else { export.run(&cancelled) });
+        let _ = sender.send(if is_over { Err(MergeError::Over) } else { export.run(&*primary, &cancelled) });
     })?;
     let mut archive = told.await.map_err(|_| MergeError::Over)??;
     let bytes = archive.metadata()?.len();
