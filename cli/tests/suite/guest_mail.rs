@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use sustain_node::events::Happening;
+use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 
 use crate::cluster::Cluster;
 use crate::mail_clients::{Accepted, Elsewhere, Writer};
@@ -149,10 +150,6 @@ const NAMES: [&str; 2] = ["north", "south"];
 /// Mails that each side is to accept during the cut, at least.
 const MAILS_APART: usize = 15;
 
-/// What was accepted after the last snapshot that both sides know, and up to 5 s before, is told by the merge helper.
-/// What is to be older is older than this.
-const MARGIN_MS: u64 = 6_000;
-
 /// What is in no mailbox after that time is lost.
 const DELIVERY: Duration = Duration::from_secs(180);
 
@@ -168,7 +165,12 @@ struct Parted {
 impl Parted {
     fn start() -> Result<Self, String> {
         let mut cluster = Cluster::planned_in_network(Path::new(SCRATCH), 4)?;
-        add_service(&cluster, 4, &["--merge-helper", "/usr/local/lib/sustain/helper", "--outbound"]);
+        let kernel_args = format!("--kernel-args={KERNEL_ARGS_DEFAULT} sustain.clock-behind");
+        add_service(
+            &cluster,
+            4,
+            &["--merge-helper", "/usr/local/lib/sustain/helper", "--outbound", &kernel_args],
+        );
         answer_http(&cluster);
         (0..4).for_each(|node| cluster.spawn(node));
         let story = Story::start(&cluster);
@@ -176,7 +178,7 @@ impl Parted {
         let parted = Self { cluster, story };
         assert_eq!(parted.cluster.server(None), 0);
         parted.at(1, Post::wait_for_banner);
-        parted.story.tell("demo", "the mail server has booted");
+        parted.story.tell("demo", "the mail server has booted; its clock is held ten minutes behind");
         Ok(parted)
     }
 
@@ -186,9 +188,9 @@ impl Parted {
         self.cluster.network().at(CLIENTS_AT[side], || work(&post))
     }
 
-    /// Waits until all nodes have a snapshot that is so much younger than now.
+    /// Waits until all nodes have a snapshot taken after this call.
     fn wait_for_common_snapshot(&self) {
-        let from_ms = now_ms() + MARGIN_MS;
+        let from_ms = now_ms();
         self.cluster.wait("a durable snapshot", || {
             let log = self.cluster.at(3, &["log", "mail"])?;
             let is = |found: &Value| found["durable"] == true && found["time_ms"].as_u64() > Some(from_ms);
@@ -250,6 +252,7 @@ fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
         let got = outside[side].got();
         assert!(got.iter().all(|id| *id == waiting[1 - side]), "{} got {got:?}", NAMES[side]);
     }
+    parted.check_clock_logs();
     drop(parted);
     println!("{outcome}");
     for (what, count) in [("lost", 0), ("duplicated", 0), ("returned", 0), ("servers", 1)] {
@@ -287,17 +290,28 @@ fn heal(parted: &mut Parted, writers: &[Writer; 2]) -> u64 {
     let is_merged = |what: &Happening| matches!(what, Happening::Merged { .. });
     let service = |node: usize| Some(cluster.status(node)?["services"][0].clone());
     cluster.wait_up_to(PATIENCE, "a durable merge", || {
-        let server = service(cluster.server(Some(0)))?;
-        let is_one = service(0)?["role"] == "candidate" && server["unmerged"] == json!([]);
+        let server = service(cluster.server(None))?;
+        let standbys = (0..4).filter_map(service).filter(|service| service["role"] == "candidate").count();
+        let is_one = standbys == 3 && server["unmerged"] == json!([]);
         (is_one && story.last_ms(is_merged).is_some()).then_some(())
     });
     healed_ms
 }
 
 impl Parted {
+    /// The uncorrectable clock was reported once, and SINCE was translated into its time.
+    fn check_clock_logs(&self) {
+        let log = self.cluster.log(self.cluster.server(None));
+        assert_eq!(log.matches("the guest's clock is not synchronized").count(), 1, "{log}");
+        let [host_ms, guest_ms] = ["host_since_ms=", "guest_since_ms="].map(|field| {
+            log.split_once(field).unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap()
+        });
+        assert!((599_000..660_000).contains(&(host_ms - guest_ms)), "{host_ms} became {guest_ms}");
+    }
+
     /// Looks for all mails, as their users do.
     fn outcome(&self, accepted: &[Accepted], fetched: &[&str], healed_ms: u64) -> Value {
-        let server = self.cluster.server(Some(0));
+        let server = self.cluster.server(None);
         self.cluster.wait_for_durability(server);
         let http = http_of(&self.cluster, CLIENTS_AT[1]);
         let fate = |mark: &String| {

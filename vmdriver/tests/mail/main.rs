@@ -1,5 +1,5 @@
 //! The mail guest, whole: boots, takes mail, is saved and restored. Run by `make test-mail`; too long for
-//! every change.
+//! every change. Only the tests in `helper` need no guest.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
@@ -8,7 +8,13 @@
 #[allow(dead_code, unused_imports, reason = "shared with the tests of the small guest")]
 mod support;
 
+#[path = "../qemu/clock_client.rs"]
+mod clock_client;
+
 mod bench;
+mod clock;
+mod helper;
+mod merge;
 mod post;
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};

@@ -119,6 +119,24 @@ pub(crate) fn counted_by_imap(post: &Post, user: &str) -> usize {
     }
 }
 
+/// Runs IMAP commands in the inbox of user1. Returns the untagged responses to the last one.
+#[allow(dead_code, reason = "two suites share this file, and one of them needs it")]
+pub(crate) fn imap(post: &Post, commands: &[&str]) -> String {
+    let mut talk = Talk::open(post.imap, PATIENCE).unwrap();
+    talk.expect(None, "* OK");
+    let mut responses = String::new();
+    for command in ["LOGIN user1 secret1", "SELECT INBOX"].iter().chain(commands) {
+        responses.clear();
+        let mut line = talk.expect(Some(&format!("a {command}")), "");
+        while line.starts_with('*') {
+            responses += &format!("{line}\n");
+            line = talk.hear();
+        }
+        assert!(line.starts_with("a OK"), "{command}: {line}");
+    }
+    responses
+}
+
 /// A conversation in lines.
 struct Talk {
     stream: TcpStream,
