@@ -51,8 +51,8 @@ fn the_clock_stays_within_the_tolerance_and_is_never_set_back() {
     vm.stop().unwrap();
     upload.join().unwrap().unwrap_err();
     let mut vm = bench::restore(&spec, regions, &bench.path("second"));
-    client.wait_for_correction(&mut *vm, "a restore");
     println!("{:?}", bench::wait_for_wake(&mut *vm));
+    client.wait_for_correction(&mut *vm, "a restore");
 
     run(&*bench::wait_for_agent(&mut *vm), "date -s '+10 minutes'");
     let warning = wait_for(&mut *vm, "a warning", |vm| vm.clock_warning());

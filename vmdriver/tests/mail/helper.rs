@@ -212,8 +212,10 @@ fn a_bad_archive_is_an_error_and_deletes_nothing() {
     refuse(b"message\tann/../x\t0\t0\tnew\nend\n", "invalid record");
     refuse(b"folder\tbob/.\t0\nend\n", "home/bob");
     let archive = theirs.export_to(&ours);
-    let mut runner =
-        TestRunner::new_with_rng(Config::with_cases(16), TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let mut runner = TestRunner::new_with_rng(
+        Config { failure_persistence: None, ..Config::with_cases(16) },
+        TestRng::deterministic_rng(RngAlgorithm::ChaCha),
+    );
     let truncated = runner.run(&(0..archive.len()), |length| {
         refuse(&archive[..length], "the input");
         Ok(())

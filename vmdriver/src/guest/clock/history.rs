@@ -124,7 +124,10 @@ mod tests {
     proptest! {
         #[test]
         fn no_write_is_stamped_before_the_translated_time(
-            periods in prop::collection::vec((0..5_000_i64, prop_oneof![0..50_i64, 0..900_000_i64], any::<bool>()), 1..300),
+            periods in prop::collection::vec(
+                (0..5_000_i64, prop_oneof![0..50_i64, 0..900_000_i64], any::<bool>()),
+                1..300,
+            ),
         ) {
             let mut history = ClockHistory::default();
             let mut now = Reading { host_ms: 1 << 40, guest_ms: 1 << 40 };
