@@ -75,8 +75,8 @@ test-disk: setup ## Test the guest's disk at length: 200 kills under load, fio w
 	SUSTAIN_DISK_KILLS=200 cargo test -p sustain-vmdriver --test disk $(CARGO_FLAGS) -- --include-ignored --nocapture --test-threads 1
 	cargo test -p sustain-vmdriver --test qemu $(CARGO_FLAGS) -- disk:: --nocapture --test-threads 1
 
-# The first commit whose binaries speak a version of the wire that counts.
-UPGRADE_FROM := 06cedaa7e0329e216b5d8f27fe79de9a2988824c
+# The last release.
+UPGRADE_FROM := cffee6f24103de63618732a201389cba667b2d1e
 
 .PHONY: test-upgrade
 test-upgrade: ## Upgrade a running cluster node by node from an earlier commit, and go back (FROM=COMMIT for another one)
@@ -269,7 +269,7 @@ bench-codes: ## Compare libraries for erasure codes (under a minute)
 .PHONY: sim
 sim: ## Simulate a thousand clusters of up to 1,000 nodes, a seed each (30 to 60 minutes; SEED=n replays one)
 	[[ -n "$(SEED)" ]] || SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
-		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- logic::stores_tests --nocapture
+		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- logic::stores_tests logic::branches --nocapture
 	cargo run $(CARGO_FLAGS) -p sustain-gossip --example sim
 
 .PHONY: plots

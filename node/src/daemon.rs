@@ -33,8 +33,8 @@ use crate::retain::{retain_at_start, retain_returned};
 use crate::run_folder::RunFolder;
 use crate::scrub::{self, ScrubWatch, Scrubber};
 use crate::service::{
-    self, ClientPort, Commands, DrillSettings, Helper, Hook, Mender, Probing, ServiceHandle, ServiceParts,
-    VmSettings,
+    self, ClientPort, Commands, DrillSettings, Helper, Hook, Mender, Probing, ReserveDisk, ServiceHandle,
+    ServiceParts, VmSettings,
 };
 use crate::spread::mark_spread;
 use sustain_store::error_chain;
@@ -48,6 +48,7 @@ pub struct Daemon {
     /// By whom the node was removed from the cluster, once it was.
     removal: watch::Receiver<Option<String>>,
     services: Vec<ServiceHandle>,
+    disk: ReserveDisk,
     /// Freed last, when no VM is left in it.
     _run: RunFolder,
 }
@@ -70,7 +71,7 @@ pub(crate) fn bind_error<'a>(
     move |source| DaemonError::Bind { doing, what: what.to_string(), source }
 }
 
-async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
+async fn bind(config: &Config, own: NodeId, disk: ReserveDisk) -> Result<Bound, DaemonError> {
     let key = NodeKey::load(&config.key_file).map_err(|error| DaemonError::Key(Box::new(error)))?;
     if key.node_id() != own {
         let (path, name) = (config.key_file.clone(), config.name.clone());
@@ -78,8 +79,13 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
     }
     let keys = config.cluster_keys()?;
     let run = RunFolder::lock(&config.run).map_err(bind_error("take the folder", config.run.display()))?;
-    let options =
-        StoreOptions { key: KeySource::Cluster(keys), create: true, node: true, ..StoreOptions::default() };
+    let options = StoreOptions {
+        key: KeySource::Cluster(keys),
+        create: true,
+        node: true,
+        disk: Arc::new(disk),
+        ..StoreOptions::default()
+    };
     let folder = config.store.clone();
     let opened = tokio::task::spawn_blocking(move || Store::open(&folder, options)).await;
     let store = opened.map_err(io::Error::other).map_err(bind_error("open", config.store.display()))??;
@@ -105,7 +111,8 @@ impl Daemon {
     /// If a key, folder, socket or port can't be had, or the cluster's settings can't work.
     pub async fn start(config: Config, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
-        let Bound { key, run, store, clients, admin, open } = bind(&config, own.id).await?;
+        let disk = ReserveDisk::default();
+        let Bound { key, run, store, clients, admin, open } = bind(&config, own.id, disk.clone()).await?;
         let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
         let events = Arc::new(EventLog::default());
         let (handles, ends): (Vec<ServiceHandle>, Vec<Commands>) =
@@ -131,7 +138,7 @@ impl Daemon {
         let admin_socket = config.admin_socket.clone();
         names.learn(cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name)));
         let services = handles.clone();
-        let node = Daemon { cluster, tasks, cancel, admin_socket, removal, services, _run: run };
+        let node = Daemon { cluster, tasks, cancel, admin_socket, removal, services, disk, _run: run };
         let room = descriptors::clients_max(descriptors::raise(), config.services.len());
         let all = config.services.iter().zip(&handles).zip(ends).zip(clients);
         for (((service, handle), ends), listeners) in all {
@@ -299,6 +306,7 @@ impl Daemon {
             listen: service.forwards.first().map(|forward| forward.listen),
             tolerance: service.tolerance,
             kind: service.kind,
+            disk: self.disk.clone(),
             definition: service::definition_of(service),
             warm: config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),
             cluster: self.cluster.clone(),

@@ -52,6 +52,7 @@ mod process;
 mod qemu;
 mod qmp;
 mod region_bytes;
+mod space_reserve;
 mod spec;
 mod staging;
 mod stall;
@@ -76,6 +77,7 @@ pub use nameless::nameless_file;
 pub use output::CONSOLE_FILE;
 pub use qemu::QemuDriver;
 pub use qmp::QmpError;
+pub use space_reserve::SpaceReserve;
 pub use spec::{
     Accel, CPU_DEFAULT, DiskSpec, KERNEL_ARGS_DEFAULT, MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, PortForward,
     SpecError, VmSpec,

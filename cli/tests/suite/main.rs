@@ -7,6 +7,7 @@
 mod addresses;
 mod bad_input;
 mod bench_failover;
+mod branches;
 mod changed_lists;
 mod cluster;
 mod cold_standby;

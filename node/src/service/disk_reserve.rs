@@ -1,70 +1,114 @@
-//! Watches the free space of a service's folders, and reserves enough for a last snapshot on the primary.
+//! The disk under a node's store. While a service takes its last snapshot, writes may draw on that service's reserve.
 
-use std::fs::File;
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use rustix::fs::FallocateFlags;
-use sustain_proto::human::Size;
-use sustain_vmdriver::nameless_file;
+use sustain_store::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
+use sustain_vmdriver::SpaceReserve;
 
-/// A file system with less free space counts as full. A guess: the delta of a quiet service is far smaller.
-pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
+/// Clones share the list of reserves.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReserveDisk(Arc<Mutex<Vec<Arc<SpaceReserve>>>>);
 
-/// A reserve takes at most this part of the space that would be free without it.
-const RESERVE_DIVISOR: u64 = 4;
+impl ReserveDisk {
+    /// Allows or forbids drawing on a reserve.
+    pub(super) fn allow(&self, reserve: &Arc<SpaceReserve>, is_allowed: bool) {
+        let mut reserves = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reserves.retain(|other| !Arc::ptr_eq(other, reserve));
+        reserves.extend(is_allowed.then(|| reserve.clone()));
+    }
 
-/// One folder. All methods block.
-#[derive(Debug)]
-pub(super) struct DiskReserve {
-    folder: PathBuf,
-    /// The file has no name, so its space returns when the process ends.
-    reserve: Option<(File, u64)>,
-    /// The size of the reserve that was last given up.
-    released_bytes: u64,
+    fn cover<T>(&self, bytes: usize, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        let mut outcome = write();
+        if outcome.as_ref().is_err_and(|error| super::snapshot_errors::is_out_of_space(error)) {
+            let reserves = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            for reserve in reserves {
+                outcome = outcome.or_else(|_| reserve.cover(bytes, &write));
+            }
+        }
+        outcome
+    }
 }
 
-impl DiskReserve {
-    /// One for each file system that these folders are on.
-    pub(super) fn of(mut folders: Vec<PathBuf>) -> Vec<Self> {
-        folders.dedup_by_key(|folder| std::fs::metadata(folder).map(|found| found.dev()).ok());
-        folders.into_iter().map(|folder| Self { folder, reserve: None, released_bytes: 0 }).collect()
+impl Disk for ReserveDisk {
+    fn create_folder(&self, path: &Path) -> io::Result<()> {
+        self.cover(0, || RealDisk.create_folder(path))
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        // Some network and FUSE file systems report no size at all.
-        let found = rustix::fs::statvfs(&self.folder).ok().filter(|found| found.f_blocks > 0)?;
-        let blocks = if rustix::process::geteuid().is_root() { found.f_bfree } else { found.f_bavail };
-        let has_inodes = found.f_files == 0 || found.f_ffree > 0;
-        Some(if has_inodes { blocks.saturating_mul(found.f_frsize) } else { 0 })
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(ReserveFile { file: self.cover(0, || RealDisk.create(path))?, disk: self.clone() }))
     }
 
-    /// Grows the reserve towards this size, or gives it up for 0.
-    pub(super) fn reserve(&mut self, wanted_bytes: u64) {
-        if wanted_bytes == 0 {
-            self.released_bytes = self.reserve.take().map_or(self.released_bytes, |(_, bytes)| bytes);
-            return;
-        }
-        let held_bytes = self.reserve.as_ref().map_or(0, |(_, bytes)| *bytes);
-        let spare_bytes = self.free_bytes().unwrap_or(0).saturating_sub(FREE_BYTES_MIN);
-        let bytes = wanted_bytes.min(spare_bytes.saturating_add(held_bytes) / RESERVE_DIVISOR);
-        if bytes <= held_bytes {
-            return;
-        }
-        let file = self.reserve.take().map_or_else(|| nameless_file(&self.folder), |(file, _)| Ok(file));
-        self.reserve = file.ok().map(|file| {
-            // The size is recorded even so, which keeps a file system without `fallocate` from repeating this.
-            if let Err(error) = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-                tracing::warn!(folder = %self.folder.display(), %error, "cannot reserve space for a last snapshot");
-            }
-            (file, bytes)
-        });
+    fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(ReserveFile { file: RealDisk.open(path, write)?, disk: self.clone() }))
     }
 
-    /// Describes the shortage, if there is one. Right after an evacuation the released reserve does not count as free.
-    pub(super) fn shortage(&self, has_evacuated: bool) -> Option<String> {
-        let needed_bytes = FREE_BYTES_MIN + if has_evacuated { self.released_bytes } else { 0 };
-        let free_bytes = self.free_bytes().filter(|bytes| *bytes < needed_bytes)?;
-        Some(format!("no space left: {} has {} free", self.folder.display(), Size(free_bytes)))
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.cover(0, || RealDisk.rename(from, to))
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<DiskEntry>> {
+        RealDisk.list(path)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)
+    }
+
+    fn sync_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.sync_folder(path)
+    }
+
+    fn remove_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove_folder(path)
+    }
+
+    fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
+        RealDisk.stamp(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        RealDisk.lock(path)
+    }
+
+    fn lock_holder(&self, path: &Path) -> Option<u32> {
+        RealDisk.lock_holder(path)
+    }
+}
+
+#[derive(Debug)]
+struct ReserveFile {
+    file: Box<dyn DiskFile>,
+    disk: ReserveDisk,
+}
+
+impl DiskFile for ReserveFile {
+    fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.disk.cover(buf.len(), || self.file.write_at(offset, buf))
+    }
+
+    fn number(&self) -> io::Result<u64> {
+        self.file.number()
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        self.file.bytes()
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.file.read_at(offset, buf)
+    }
+
+    fn set_bytes(&self, bytes: u64) -> io::Result<()> {
+        self.file.set_bytes(bytes)
+    }
+
+    fn punch(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        self.file.punch(offset, bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.file.sync()
     }
 }

@@ -23,6 +23,7 @@ use super::conflicts::Conflicts;
 use super::copies::Copies;
 use super::copying::Copier;
 use super::definition::Definition;
+use super::disk_reserve::ReserveDisk;
 use super::door::Door;
 use super::drilling::{DrillSettings, Driller};
 use super::durable::Durable;
@@ -61,6 +62,7 @@ pub(crate) struct ServiceParts {
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) tolerance: u32,
     pub(crate) kind: ServiceType,
+    pub(crate) disk: ReserveDisk,
     pub(crate) definition: Definition,
     /// Candidates besides this node: they are to hold everything.
     pub(crate) warm: Vec<NodeId>,
@@ -218,7 +220,7 @@ impl Driver {
             branching,
             conflicts: Conflicts::default(),
             resolving: Resolving::load(&parts.vm.run),
-            host: Host::watch(parts.definition, &parts.vm, &parts.tasks),
+            host: Host::watch(parts.definition, &parts.vm, parts.disk, &parts.tasks),
             waiting: commands.waiting,
             deferred_level: None,
             clock,

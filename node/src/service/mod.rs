@@ -68,6 +68,7 @@ pub(crate) use readiness::printable;
 pub use status::{ServiceHealth, ServiceStatus};
 pub use trouble::Problem;
 
+pub(crate) use disk_reserve::ReserveDisk;
 pub(crate) use drilling::DrillSettings;
 pub(crate) use driver::{Commands, ServiceParts, start};
 pub(crate) use exporting::Helper;

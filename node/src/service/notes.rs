@@ -35,6 +35,7 @@ impl Driver {
                 self.retain();
             }
             VmNote::NodeFailed(term, what) => self.node_failed(term, what),
+            VmNote::ClockWarning(what) => self.host.clock_warning = what,
             VmNote::OutOfSpace => self.host.is_out_of_space = true,
             VmNote::Asked { term, input } => self.guest_asked(term, input),
             VmNote::Stalled(stalled) => {
@@ -100,6 +101,7 @@ impl Driver {
         self.ports = None;
         self.vm_pid = None;
         self.stalled = false;
+        self.host.clock_warning = None;
         self.host.is_out_of_space = false;
         self.rest = None;
     }

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::definition::{Definition, difference};
+use super::disk_reserve::ReserveDisk;
 use super::driver::Driver;
 use super::host_watch::{Findings, Orders, watch_host};
 use super::trouble::Trouble;
@@ -45,6 +46,8 @@ pub(super) struct Host {
     /// A failure of this node's own, and until when it disqualifies the node.
     failure: Option<(String, u64)>,
     largest_snapshot_bytes: u64,
+    /// Why the guest's clock is not kept in step with the host's.
+    pub(super) clock_warning: Option<String>,
     /// The last snapshot failed for lack of space.
     pub(super) is_out_of_space: bool,
     /// No other evacuation starts before then.
@@ -52,16 +55,22 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn watch(definition: Definition, settings: &VmSettings, tasks: &TaskTracker) -> Self {
+    pub(super) fn watch(
+        definition: Definition,
+        settings: &VmSettings,
+        disk: ReserveDisk,
+        tasks: &TaskTracker,
+    ) -> Self {
         let ((orders, ordered), (found, findings)) =
             (watch::channel(Orders::default()), watch::channel(Findings::default()));
-        tasks.spawn(watch_host(settings.clone(), !settings.driver.regions().is_empty(), ordered, found));
+        tasks.spawn(watch_host(settings.clone(), disk, ordered, found));
         Self {
             definition,
             difference: None,
             orders,
             findings,
             failure: None,
+            clock_warning: None,
             largest_snapshot_bytes: 0,
             is_out_of_space: false,
             evacuated_until_ms: 0,

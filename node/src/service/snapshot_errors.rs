@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io;
 
 use sustain_store::{PushError, RestoreError};
-use sustain_vmdriver::{ErrorKind, StartError};
+use sustain_vmdriver::{ErrorKind, SnapshotError, StartError};
 
 /// The error or the first of its causes that has this type.
 fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
@@ -39,4 +39,19 @@ pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
             cause(error).map(io::Error::kind),
             Some(OutOfMemory | PermissionDenied | ReadOnlyFilesystem)
         )
+}
+
+/// Until the parent is whole, a snapshot would be a base, of all memory and all of the disk.
+#[derive(Debug, thiserror::Error)]
+#[error("the rest of snapshot {seq} is still being fetched")]
+pub(super) struct StillFetching {
+    pub(super) seq: u64,
+}
+
+/// Whether a snapshot was put off because the VM, or the store, can't have one taken just now.
+pub(super) fn is_busy(error: &(dyn Error + Send + Sync + 'static)) -> bool {
+    let store_busy = |error: &PushError| error.kind() == sustain_store::ErrorKind::Busy;
+    error.is::<StillFetching>()
+        || error.downcast_ref::<SnapshotError>().is_some_and(|error| error.kind() == ErrorKind::Busy)
+        || error.downcast_ref::<PushError>().is_some_and(store_busy)
 }

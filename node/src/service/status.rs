@@ -153,7 +153,7 @@ impl Driver {
             conflicts: self.conflicts.list.clone(),
             running_snapshot: on_branch.max_by_key(|one| one.seq).map(|one| one.id),
             standbys: self.standbys(),
-            warnings: outdated.collect(),
+            warnings: outdated.chain(self.host.clock_warning.clone()).collect(),
         }
     }
 

@@ -66,6 +66,8 @@ pub(super) enum VmNote {
     NodeFailed(Term, String),
     /// A snapshot failed because the disk is full.
     OutOfSpace,
+    /// Why the guest's clock is not corrected; none once it is again.
+    ClockWarning(Option<String>),
     Running {
         ports: Ports,
         pid: u32,

@@ -7,19 +7,16 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
-    Growth, Pace, PushError, PushLineage, PushRequest, RebaseOptions, RebasePolicy, Retention, SnapshotInfo,
-    Store,
+    Growth, Pace, PushLineage, PushRequest, RebaseOptions, RebasePolicy, Retention, SnapshotInfo, Store,
 };
-use sustain_vmdriver::{
-    ErrorKind, GuestAgent, GuestError, SnapshotError, SnapshotScope, Vm, VmState, WakeReport,
-};
+use sustain_vmdriver::{GuestAgent, GuestError, SnapshotError, SnapshotScope, Vm, VmState, WakeReport};
 
 use super::generation::Generation;
 use super::ingest::Ingest;
 use super::next_seq::NextSeq;
 use super::rebasing::Rebasing;
 use super::rest::Rest;
-use super::snapshot_errors::{is_generation_full, is_out_of_space};
+use super::snapshot_errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
 use super::trouble::Trouble;
 use super::vm_messages::{SnapshotNote, VmNote};
 use crate::clock;
@@ -54,19 +51,13 @@ pub(super) struct Running {
     /// The guest is to stand still after its next snapshot, or does: none is due.
     stays: bool,
     stall: Stall,
+    clock_warning: Option<String>,
     generation: Generation,
     /// Snapshots in a row that could not be taken because an earlier one is not done with.
     skipped: u64,
     /// What is still fetched of the snapshot that it was restored from.
     rest: Option<Rest>,
     rebasing: Option<Rebasing>,
-}
-
-/// Until the parent is whole, a snapshot would be a base, of all memory and all of the disk.
-#[derive(Debug, thiserror::Error)]
-#[error("the rest of snapshot {seq} is still being fetched")]
-struct StillFetching {
-    seq: u64,
 }
 
 /// Whether the guest stands still by itself, and whether that was told.
@@ -106,6 +97,7 @@ impl Running {
             seq,
             stall: Stall::default(),
             due: Instant::now() + saving.interval,
+            clock_warning: None,
             stays: false,
             saving,
             generation,
@@ -192,6 +184,12 @@ impl Running {
     /// Whether the guest stands still by itself, when that has changed since the VM was last looked at.
     pub(super) fn stall_change(&mut self) -> Option<bool> {
         self.stall.change()
+    }
+
+    /// The warning about the guest's clock, when it has changed.
+    pub(super) fn clock_change(&mut self) -> Option<VmNote> {
+        let before = std::mem::replace(&mut self.clock_warning, self.vm.clock_warning());
+        (before != self.clock_warning).then(|| VmNote::ClockWarning(self.clock_warning.clone()))
     }
 
     pub(super) fn stop(self) -> Result<(), Box<dyn Error + Send + Sync>> {
@@ -361,14 +359,6 @@ impl Running {
 /// skipped, not made up for: the lag shows in the watermark.
 fn next_due(due: Instant, begun: Instant, now: Instant, interval: Duration) -> Instant {
     (due + interval).min(begun + interval).max(now)
-}
-
-/// Whether a snapshot was put off because the VM, or the store, can't have one taken just now.
-fn is_busy(error: &(dyn Error + Send + Sync + 'static)) -> bool {
-    let store_busy = |error: &PushError| error.kind() == sustain_store::ErrorKind::Busy;
-    error.is::<StillFetching>()
-        || error.downcast_ref::<SnapshotError>().is_some_and(|error| error.kind() == ErrorKind::Busy)
-        || error.downcast_ref::<PushError>().is_some_and(store_busy)
 }
 
 /// The newest durable snapshot of a reign and of what it continues, unless it is a base already.

@@ -2,6 +2,8 @@
 
 use sustain_proto::{NodeId, RegionName};
 
+use sustain_store::PushError;
+
 use super::*;
 
 fn term(counter: u64) -> Term {

@@ -330,6 +330,7 @@ impl Owner {
         }
         let (due, woken) = (running.due_in().is_zero(), running.wake_report());
         let mut notes: Vec<_> = running.stall_change().map(VmNote::Stalled).into_iter().collect();
+        notes.extend(running.clock_change());
         running.finish_rebase(&mut notes);
         notes.into_iter().for_each(|note| self.say(note));
         if let Some(report) = woken {

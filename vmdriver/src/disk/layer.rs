@@ -13,6 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::map::{Geometry, Map, Unit};
+use super::reserve;
 
 #[derive(Debug)]
 pub(crate) struct Layer {
@@ -29,6 +30,7 @@ pub(crate) fn paths(folder: &Path, name: &str) -> (PathBuf, PathBuf) {
 impl Layer {
     /// Makes an empty layer. Its map comes last: a layer is there once its map is.
     pub(crate) fn create(folder: &Path, name: &str, geometry: Geometry, in_use: bool) -> io::Result<Self> {
+        reserve::replenish();
         let (map_path, data_path) = paths(folder, name);
         let data = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&data_path)?;
         data.set_len(geometry.disk_bytes)?;
@@ -85,13 +87,13 @@ impl Layer {
         let unit_bytes = self.geometry.unit_bytes;
         let end = first + (bytes.len() as u64).div_ceil(unit_bytes);
         debug_assert_eq!(self.bytes_of(first..end).end - first * unit_bytes, bytes.len() as u64);
-        self.data.write_all_at(bytes, first * unit_bytes)?;
+        reserve::write_at(&self.data, bytes, first * unit_bytes)?;
         self.map.set(first..end, Unit::Data)
     }
 
     /// Writes into units that are data already.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.data.write_all_at(bytes, offset)
+        reserve::write_at(&self.data, bytes, offset)
     }
 
     /// Makes whole units zero, and gives their room back. Marked first: a unit that is marked zero shows

@@ -19,6 +19,8 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use sustain_store::{FileSource, RegionSource};
 
+use super::reserve;
+
 const MAGIC: &[u8; 8] = b"SUSTLAYR";
 const VERSION: u32 = 1;
 const HEAD_BYTES: u64 = 4_096;
@@ -94,7 +96,7 @@ impl Map {
     pub(crate) fn create(path: &Path, geometry: &Geometry, in_use: bool) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES)?;
-        file.write_all_at(&geometry.head(), 0)?;
+        reserve::write_at(&file, &geometry.head(), 0)?;
         file.write_all_at(&[u8::from(in_use)], IN_USE_AT)?;
         Ok(Self::empty(file, geometry))
     }
@@ -195,7 +197,7 @@ impl Map {
             words.push((old & !mask) | ((LOWER_BITS * to.bits()) & mask));
         }
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        self.file.write_all_at(&bytes, HEAD_BYTES + number * HEAD_BYTES + first as u64 * 8)?;
+        reserve::write_at(&self.file, &bytes, HEAD_BYTES + number * HEAD_BYTES + first as u64 * 8)?;
         for (index, word) in (first..end).zip(words) {
             page[index].store(word, Ordering::Release);
         }

@@ -31,6 +31,7 @@ mod map;
 mod nbd;
 mod ranges;
 mod read_patience;
+mod reserve;
 mod serve;
 mod snapshot_blocks;
 mod stack;

@@ -41,6 +41,7 @@ pub fn serve(folder: &Path) -> Result<(), ServeError> {
     let control = io::stdout().as_fd().try_clone_to_owned().map(UnixStream::from);
     let control = control.map_err(failed("take the control connection"))?;
     let description = Description::load(folder).map_err(failed("read the description"))?;
+    super::reserve::establish(folder);
     let bytes = description.disk_bytes;
     let patience = Arc::new(ReadPatience::new(DEMAND_PATIENCE));
     let source = || Box::new(Client::new(folder.join(BLOCK_SOCKET), bytes, Arc::clone(&patience))) as Box<_>;

@@ -318,6 +318,7 @@ fn a_verdict_that_arrives_after_the_reporter_has_resumed_is_void() {
     cluster.serve(&[1], 5_000);
     cluster.heal();
     while !cluster.machine(0).branches.arbitration.holds_output(cluster.now_ms) {
+        assert!(cluster.now_ms < 20_000, "no report is sent");
         cluster.run(1);
     }
     cluster.partition([0, 1, 1, 0, 0]);

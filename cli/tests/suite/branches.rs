@@ -1,0 +1,154 @@
+//! What clients and operators see after a partition, and of standbys that could not take over.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, get_text};
+use crate::command_failover::{add_to, example};
+use crate::host::{Need, lacks};
+use crate::marks::{answer_http, http_of};
+use crate::support::{Bench, PROGRAM, snapctl};
+
+/// Three nodes in network namespaces. The first is the primary, and a count of 1 is durable.
+fn start(bench: &Bench, options: &[&str]) -> Cluster {
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
+    add_to(&cluster, PROGRAM.as_ref(), &example(bench), options);
+    answer_http(&cluster);
+    (0..3).for_each(|node| cluster.spawn(node));
+    assert_eq!(cluster.server(None), 0);
+    ask(&cluster, 0, "/count");
+    cluster.wait_for_durability(0);
+    cluster
+}
+
+fn ask(cluster: &Cluster, node: u8, path: &str) -> u64 {
+    cluster.wait("an answer", || cluster.network().at(node, || cluster.ask(node, path))).0
+}
+
+fn service(cluster: &Cluster, node: usize) -> Value {
+    cluster.wait("the status", || cluster.status(node))["services"][0].take()
+}
+
+/// The exit code and all output of a command.
+fn run(cluster: &Cluster, node: usize, arguments: &[&str]) -> (i32, String) {
+    let output = snapctl().args(arguments).arg("--config").arg(cluster.config(node)).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+fn wait_until_healthy(cluster: &Cluster) {
+    for node in 0..3 {
+        cluster.wait("no problem", || cluster.at(node, &["status", "--check"]));
+    }
+}
+
+#[test]
+fn an_isolated_primary_with_the_only_client_continues_with_its_connections_and_marks() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let bench = Bench::new();
+    let mut cluster = start(&bench, &["--probe", "http:/peek"]);
+    cluster.network_mut().part(&[&[0], &[1, 2]]);
+    let second = cluster.server(Some(0));
+    // Long enough for both nodes of the majority to probe their primary.
+    cluster.wait("snapshots", || (service(&cluster, second)["snapshots_taken"].as_u64()? > 12).then_some(()));
+    let counted = ask(&cluster, 0, "/count");
+    let http = |cluster: &Cluster, path: &str| -> Value {
+        let text =
+            cluster.network().at(0, || get_text(http_of(cluster, 0), &format!("/services/counter/{path}")));
+        serde_json::from_str(&text.unwrap()).unwrap()
+    };
+    let mark = http(&cluster, "mark")["mark"].as_str().unwrap().to_owned();
+    let mut connection = cluster.network().at(0, || TcpStream::connect((cluster.address(0), 8080))).unwrap();
+    connection.write_all(b"GET /count HTTP/1.0\r\n").unwrap();
+    cluster.network_mut().heal();
+    cluster.wait("a greater term", || {
+        connection.write_all(b"A: b\r\n").unwrap();
+        (service(&cluster, 0)["term"]["counter"].as_u64()? > 2).then_some(())
+    });
+    connection.write_all(b"\r\n").unwrap();
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    cluster.wait("a durable mark", || {
+        (http(&cluster, &format!("marks/{mark}"))["state"] == "durable").then_some(())
+    });
+    assert!(http(&cluster, &format!("mark?after={mark}"))["mark"].is_string());
+    assert_eq!(ask(&cluster, 2, "/peek"), counted + 1);
+    wait_until_healthy(&cluster);
+}
+
+#[test]
+fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_other_branch() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let bench = Bench::new();
+    let mut cluster = start(&bench, &[]);
+    cluster.network_mut().part(&[&[0], &[1, 2]]);
+    cluster.server(Some(0));
+    let minority = (0..9).map(|_| ask(&cluster, 0, "/count")).max().unwrap();
+    let majority = ask(&cluster, 2, "/count");
+    cluster.network_mut().heal();
+    cluster.wait("the verdict", || (service(&cluster, 0)["role"] == "candidate").then_some(()));
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.spawn(node));
+    let other = |node| {
+        cluster.wait("the conflict", || {
+            service(&cluster, node)["conflicts"][0]["snapshot"].as_str().map(str::to_owned)
+        })
+    };
+    for node in 0..3 {
+        other(node);
+        let (code, text) = run(&cluster, node, &["status", "--check"]);
+        assert!(code == 1 && text.contains("to continue from the branch of node-1"), "{text}");
+        assert!(cluster.log(node).lines().any(|line| line.contains("WARN") && line.contains("conflict")));
+    }
+    assert_eq!(ask(&cluster, 0, "/peek"), majority);
+    for (keep, code) in [("ffffffffffff", 10), ("counter@latest", 2)] {
+        assert_eq!(run(&cluster, 2, &["resolve", "counter", "--keep", keep]).0, code);
+    }
+    let resolve = |keep: &str| {
+        cluster.at(2, &["resolve", "counter", "--keep", keep]).unwrap_or_else(|| panic!("{}", cluster.logs()))
+    };
+    let resolved = resolve(&other(2));
+    assert_eq!(ask(&cluster, 1, "/peek"), minority);
+    wait_until_healthy(&cluster);
+    let pins: Vec<Value> =
+        (0..3).map(|node| cluster.wait("the pin", || cluster.at(node, &["pins"])?.get(0).cloned())).collect();
+    assert!(pins.iter().all(|pin| pin["name"] == resolved["pinned"][0]["name"]), "{pins:?}");
+    cluster.wait("no other head", || (service(&cluster, 2)["unmerged"] == json!([])).then_some(()));
+    resolve(pins[2]["snapshot"].as_str().unwrap());
+    assert_eq!(ask(&cluster, 1, "/peek"), majority);
+    wait_until_healthy(&cluster);
+}
+
+#[test]
+fn a_standby_with_another_definition_is_named_on_every_node_and_passed_over() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned(3, &[]);
+    add_to(&cluster, PROGRAM.as_ref(), &example(&bench), &["--tolerance", "1"]);
+    let config = std::fs::read_to_string(cluster.config(1)).unwrap();
+    std::fs::write(cluster.config(1), config.replace("tolerance = 1", "tolerance = 0")).unwrap();
+    (0..3).for_each(|node| cluster.spawn(node));
+    for node in 0..3 {
+        let standbys = cluster.wait("the obstacle", || {
+            let mut service = service(&cluster, node);
+            let is_named = service["problem"]["what"].as_str()?.starts_with("node-2 could not take over");
+            (is_named && service["standbys"][1]["obstacle"].is_null()).then(|| service["standbys"].take())
+        });
+        assert!(
+            standbys[0]["obstacle"].as_str().unwrap().ends_with("tolerance 0 instead of 1"),
+            "{standbys}"
+        );
+        assert_eq!(
+            (run(&cluster, node, &["status"]).0, run(&cluster, node, &["status", "--check"]).0),
+            (0, 1)
+        );
+    }
+    cluster.wait_for_durability(0);
+    cluster.kill(0);
+    assert_eq!(cluster.server(Some(0)), 2);
+}
