@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::audit::Audits;
 use crate::config::ClusterConfig;
+use crate::duplicates::Duplicates;
 use crate::error::{ChunkError, GatherError, MembershipError, RequestError, StartError};
 use crate::forward::{self, ForwardStream};
 use crate::gather::{self, GatherReport, SharedProgress};
@@ -91,7 +92,8 @@ impl Cluster {
         let invitations = Invitations::load(start_up::beside(&config, "invitations"))?;
         let pinned = Arc::<Pinned>::default();
         let endpoint = quic::endpoint(socket, &config, pinned.clone())?;
-        let links = Links::new(endpoint.clone(), &config, random()?);
+        let duplicates = Arc::new(Duplicates::new(random()?, &config.tuning));
+        let links = Links::new(endpoint.clone(), &config, duplicates.clone(), random()?);
         let id = config.key.node_id();
         let (probe_events, events) = mpsc::channel(limits::PROBE_EVENTS_MAX);
         let (health_events, healths) = mpsc::channel(limits::SWIM_EVENTS_MAX);
@@ -114,6 +116,7 @@ impl Cluster {
             handler,
             tasks,
             links,
+            duplicates,
             served: Served::default(),
             reach: Reach::default(),
             standing: Standing::default(),

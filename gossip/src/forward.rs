@@ -33,6 +33,17 @@ impl ForwardStream {
     fn new(send: SendStream, receive: RecvStream) -> Self {
         Self { send, receive, finished: false }
     }
+
+    /// Resolves when the peer drops the stream before it has received all of it, or the connection to the peer is
+    /// lost. Unlike an I/O error, this is noticed while the stream is neither read nor written.
+    pub fn aborted(&self) -> impl Future<Output = ()> + Send + use<> {
+        let stopped = self.send.stopped();
+        async move {
+            if matches!(stopped.await, Ok(None)) {
+                std::future::pending().await
+            }
+        }
+    }
 }
 
 impl AsyncRead for ForwardStream {

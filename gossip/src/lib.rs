@@ -24,6 +24,7 @@ mod config;
 mod control;
 mod copies_rule;
 mod depot;
+mod duplicates;
 mod error;
 mod exchange;
 mod fetch;

@@ -30,8 +30,20 @@ pub const CONTROL_STREAMS_MAX: u32 = 64;
 /// Requests that a peer may have under way at once on the bulk lane.
 pub const BULK_STREAMS_MAX: u32 = 16;
 
-/// Clients' connections that a peer may forward at once. A stream costs little until it carries data.
-pub const FORWARD_STREAMS_MAX: u32 = 1_024;
+/// Clients' connections that a peer may forward at once: more than the limit of one service, so that a full service
+/// does not block the others. A stream costs little until it carries data.
+pub const FORWARD_STREAMS_MAX: u32 = 2_048;
+
+/// Most unread bytes of one forwarded client: the bandwidth-delay product of 100 Mbit/s over 20 ms.
+pub(crate) const FORWARD_STREAM_WINDOW_BYTES: u32 = 256 << 10;
+
+/// Window of a forward connection. It exceeds the sum of the stream windows, which are the actual bound, so stalled
+/// clients cannot exhaust it. The margin is needed because quinn returns credit in eighths of the window.
+pub(crate) const FORWARD_WINDOW_BYTES: u32 = FORWARD_STREAMS_MAX * FORWARD_STREAM_WINDOW_BYTES / 4 * 5;
+
+/// How long a duplicate stays out after its last refusal, in lifetimes of a finding (6 s by default): long enough
+/// for the original's daemon to restart.
+pub(crate) const WITHDRAWAL_LIFETIMES: u64 = 3;
 
 /// Bulk requests served at once for all peers together: each may hold a blocking thread, a file and
 /// [`PACK_BUFFERS`] buffers. Three times what one peer may ask for, so that no peer takes all.
@@ -47,7 +59,7 @@ pub const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 /// Most unread bytes of a control connection: every stream a full frame.
 pub const CONTROL_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Most unread bytes of a bulk or forward connection; what a peer can make this node hold in memory.
+/// Most unread bytes of a bulk connection, and most unacknowledged bytes sent on any connection.
 pub const DATA_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Bytes read, sent or written at a time when packs travel. Larger gains nothing over loopback.

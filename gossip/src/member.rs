@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use crate::audit::Audits;
+use crate::duplicates::Duplicates;
 use crate::handler::Handler;
 use crate::healths::Healths;
 use crate::invitations::Invitations;
@@ -47,6 +48,7 @@ pub(crate) struct Member {
     pub(crate) handler: Arc<dyn Handler>,
     pub(crate) tasks: Tasks,
     pub(crate) links: Links,
+    pub(crate) duplicates: Arc<Duplicates>,
     pub(crate) served: Served,
     pub(crate) reach: Reach,
     pub(crate) standing: Standing,

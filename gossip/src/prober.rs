@@ -99,6 +99,8 @@ fn take(member: &Member, table: &mut ProbeTable, event: ProbeEvent) {
         ProbeEvent::Answered { peer, nonce, at_ms } => {
             if table.answered(peer, nonce, at_ms) {
                 member.links.answered(peer);
+                // The first greeting can time out while the peer checks for a duplicate of this node.
+                member.send(peer, member.registry.greeting());
                 changed(member, table, peer);
             } else {
                 publish(member, table, peer);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use quinn::{Connection, ConnectionError, VarInt};
 use rand::seq::IteratorRandom;
-use sustain_proto::wire::{Message, Request, Response};
+use sustain_proto::wire::{Lane, Message, Request, Response};
 use sustain_proto::{Details, Fact, NodeId, Record, Signed};
 use tokio::sync::mpsc;
 
@@ -20,7 +20,7 @@ use crate::member::Member;
 use crate::membership::{Merged, Outline, RemovedNode, Roster, RosterError, Waiting};
 use crate::transport::links::lock;
 use crate::transport::quic;
-use crate::{control, limits, roster_file};
+use crate::{control, duplicates, limits, roster_file};
 
 use sustain_store::error_chain;
 
@@ -297,6 +297,7 @@ pub(crate) fn join(member: &Arc<Member>, peer: Peer) -> Result<(), StartError> {
     };
     spawn(Box::pin(control::keep_connection(member.clone(), id)));
     spawn(Box::pin(control::send_messages(member.clone(), id, inbox)));
+    spawn(Box::pin(duplicates::receive_notices(member.clone(), id)));
     spawn(Box::pin(posts::send(member.clone(), id, messages)));
     Ok(())
 }
@@ -321,8 +322,14 @@ pub(crate) async fn compare(member: Arc<Member>) {
             fit_news(&member).await;
         }
         let reachable = member.peers.ids().into_iter().filter(|peer| member.reach.reachable(peer));
-        if let Some(peer) = reachable.choose(&mut rand::rng()) {
+        let Some(peer) = reachable.choose(&mut rand::rng()) else { continue };
+        if member.served.live(peer, Lane::Control).is_some() {
             member.send(peer, member.registry.summary(false));
+        } else {
+            // The peer does not call back. It may hold a newer record with the address of a copy of this node.
+            // Fetching that record makes this node sign one that supersedes it.
+            pull(&member, peer).await;
+            member.send(peer, member.registry.greeting());
         }
     }
 }

@@ -76,6 +76,9 @@ impl Member {
                 let said = said.replace(char::is_control, " ");
                 self.hindered(peer, format!("has shut this node out for a while: {said}"));
             }
+            Some(ConnectionError::ApplicationClosed(close)) if close.error_code == quic::CLOSE_DUPLICATE => {
+                crate::duplicates::refused(self, peer, &close.reason);
+            }
             _ => {}
         }
     }

@@ -27,7 +27,7 @@ use sustain_proto::wire::{Lane, VERSIONS_ALPN, Versions};
 use crate::identity::NodeKey;
 use crate::transport::links::lock;
 
-/// The name that TLS wants for the other side. It is not sent and not checked.
+/// The name that TLS wants for the other side. It is not checked. Members prefix it: see `duplicates.rs`.
 pub(crate) const SERVER_NAME: &str = "sustain";
 
 /// What a SubjectPublicKeyInfo of an Ed25519 key has before the 32 bytes of the key (RFC 8410).
@@ -239,7 +239,7 @@ pub(crate) fn client_speaking(
     config.alpn_protocols = protocols;
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    config.enable_sni = false;
+    config.enable_sni = true;
     Ok(QuicClientConfig::try_from(config)?)
 }
 

@@ -6,6 +6,7 @@
 //! dead for long (`circle`). All of it is logic.
 
 mod circle;
+pub(crate) mod duplicates;
 mod facts;
 mod life;
 mod packet;

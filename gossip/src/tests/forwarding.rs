@@ -1,11 +1,13 @@
 //! Clients' connections through the cluster.
 
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
 
-use super::harness::{self, ECHO_PORT, service_name};
-use crate::{ErrorKind, Tuning};
+use super::harness::{self, ECHO_PORT, PATIENCE, service_name};
+use crate::{ErrorKind, Tuning, limits};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bytes_go_both_ways_and_each_way_ends_by_itself() {
@@ -58,5 +60,26 @@ async fn a_refusal_says_why_and_a_broken_stream_is_no_clean_end() {
     stream.read_to_end(&mut rest).await.unwrap_err();
     let error = nodes[0].cluster.forward(nodes[1].id(), service_name("echo"), ECHO_PORT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unreachable);
+    harness::stop(&nodes).await;
+}
+
+/// A client that writes to the echo service without reading stalls its stream in both directions.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hundred_stalled_streams_do_not_block_another() {
+    let nodes = harness::start(2, &Tuning::default()).await;
+    let open = || nodes[0].cluster.forward(nodes[1].id(), service_name("echo"), ECHO_PORT);
+    let windows = vec![7; 2 * limits::FORWARD_STREAM_WINDOW_BYTES as usize];
+    let mut stalled = Vec::new();
+    for _ in 0..100 {
+        let mut stream = open().await.unwrap();
+        // Credit is returned in steps, so the last part of the windows may stay unused.
+        timeout(PATIENCE, stream.write_all(&windows[..windows.len() / 8 * 7])).await.unwrap().unwrap();
+        stalled.push(stream);
+    }
+    let more = timeout(Duration::from_millis(200), stalled[0].write_all(&windows)).await;
+    assert!(more.is_err(), "a stalled stream buffers more than its windows");
+    let mut stream = open().await.unwrap();
+    stream.write_u8(42).await.unwrap();
+    assert_eq!(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap(), 42);
     harness::stop(&nodes).await;
 }

@@ -13,9 +13,9 @@ use crate::{Tuning, tls};
 
 const CHILD: &str = "SUSTAIN_GOSSIP_HOARDING_TEST";
 
-/// The windows of three lanes (4, 16 and 16 MiB), as much of answers that wait to be taken, and the buffers of those
-/// who read and write meanwhile.
-const GROWTH_MIB_MAX: u64 = 96;
+/// The windows of the control and bulk lanes (4 and 16 MiB), unread answers, I/O buffers, and about 13 KiB for each
+/// stream of the forward lane.
+const GROWTH_MIB_MAX: u64 = 120;
 
 /// A line of `/proc/self/status`, in MiB.
 fn memory_mib(field: &str) -> u64 {

@@ -2,6 +2,7 @@
 
 mod auditing;
 mod calling;
+mod duplicates;
 mod forwarding;
 mod gathering;
 mod harness;

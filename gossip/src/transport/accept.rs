@@ -13,7 +13,7 @@ use crate::member::Member;
 use crate::transport::links::lock;
 use crate::transport::quic;
 use crate::transport::spoken::{Spoken, spoken};
-use crate::{control, forward, join, limits, serve, tls};
+use crate::{control, duplicates, forward, join, limits, serve, tls};
 
 /// The served connections: the newest for each peer and lane.
 #[derive(Default)]
@@ -50,7 +50,6 @@ impl Served {
     }
 
     /// The connection that a peer has dialled, if there is one.
-    #[cfg(test)]
     pub(crate) fn live(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         lock(&self.connections).get(&(peer, lane)).map(|call| call.connection.clone())
     }
@@ -115,12 +114,12 @@ async fn admit(member: &Arc<Member>, incoming: Incoming, number: u64, permit: Ow
             return;
         }
     };
-    drop(permit);
     let (Some(peer), Some(spoken)) = (caller(&connection), spoken(&connection)) else {
         connection.close(quic::CLOSE_REFUSED, b"not in this cluster");
         return;
     };
     if spoken == Spoken::Join {
+        drop(permit);
         return join::serve(member, peer, &connection).await;
     }
     if refuse(member, peer, &connection) {
@@ -130,6 +129,11 @@ async fn admit(member: &Arc<Member>, incoming: Incoming, number: u64, permit: Ow
         connection.close(quic::CLOSE_VERSION, member.tuning.versions.to_text().as_bytes());
         return;
     };
+    if duplicates::refuse(member, peer, &connection).await {
+        return;
+    }
+    // Held until here, so that it also bounds the calls that wait for the check above.
+    drop(permit);
     tracing::debug!(peer = %peer.short(), ?lane, version, "a peer has connected");
     member.served.replace(peer, lane, Call { number, connection: connection.clone() });
     // It may have been removed or shut out just before it was there to be closed.

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::config::ClusterConfig;
+use crate::duplicates::Duplicates;
 use crate::error::{RequestError, StartError};
 use crate::identity::NodeKey;
-use crate::tls;
 use crate::transport::quic;
 use crate::transport::spoken::{Spoken, spoken};
 use crate::tuning::Tuning;
@@ -54,6 +54,7 @@ pub(crate) struct Links {
     endpoint: Mutex<Option<Endpoint>>,
     links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
     key: NodeKey,
+    duplicates: Arc<Duplicates>,
     tuning: Tuning,
     random: Mutex<StdRng>,
     /// Peers that are not called until then, and why.
@@ -61,11 +62,17 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(crate) fn new(endpoint: Endpoint, config: &ClusterConfig, seed: u64) -> Self {
+    pub(crate) fn new(
+        endpoint: Endpoint,
+        config: &ClusterConfig,
+        duplicates: Arc<Duplicates>,
+        seed: u64,
+    ) -> Self {
         Self {
             endpoint: Mutex::new(Some(endpoint)),
             links: Mutex::default(),
             key: config.key.clone(),
+            duplicates,
             tuning: config.tuning.clone(),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             barred: Mutex::default(),
@@ -197,10 +204,15 @@ impl Links {
     /// forgets them.
     pub(crate) fn leave(&self) -> Option<Endpoint> {
         let endpoint = lock(&self.endpoint).take();
-        for link in lock(&self.links).values() {
-            link.close(quic::CLOSE_LEAVING, b"leaving");
-        }
+        self.close_all(quic::CLOSE_LEAVING, b"leaving");
         endpoint
+    }
+
+    /// Closes all connections. They can be dialled again.
+    pub(crate) fn close_all(&self, code: VarInt, reason: &[u8]) {
+        for link in lock(&self.links).values() {
+            link.close(code, reason);
+        }
     }
 
     fn ready(&self, peer: NodeId, link: &Link) -> Result<Option<Connection>, RequestError> {
@@ -237,7 +249,7 @@ impl Links {
     async fn dial(&self, endpoint: &Endpoint, link: &Link) -> Result<Connection, DialError> {
         let failed = |error: String| DialError::Unreachable(error);
         let connecting = endpoint
-            .connect_with(link.config.clone(), link.address, tls::SERVER_NAME)
+            .connect_with(link.config.clone(), link.address, &self.duplicates.server_name())
             .map_err(|error| failed(error.to_string()))?;
         let work = async {
             let connection = connecting.await.map_err(|error| failed(error.to_string()))?;

@@ -30,6 +30,8 @@ pub(crate) const CLOSE_REMOVED: VarInt = VarInt::from_u32(5);
 pub(crate) const CLOSE_VERSION: VarInt = VarInt::from_u32(6);
 /// Close code: the peer is shut out for a while. The reason is a text that says why.
 pub(crate) const CLOSE_SHUT_OUT: VarInt = VarInt::from_u32(7);
+/// Close code: another running process has the caller's key. The reason names the addresses of both.
+pub(crate) const CLOSE_DUPLICATE: VarInt = VarInt::from_u32(8);
 /// Stream code: the sender or receiver gave up.
 pub(crate) const STREAM_ABANDONED: VarInt = VarInt::from_u32(4);
 
@@ -99,6 +101,9 @@ fn dialled_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
     let mut transport = common_transport(tuning);
     // Only answers to probes come back on streams that the peer opens.
     let messages = if lane == Lane::Control { limits::CONTROL_STREAMS_MAX } else { 0 };
+    if lane == Lane::Forward {
+        transport.stream_receive_window(VarInt::from_u32(limits::FORWARD_STREAM_WINDOW_BYTES));
+    }
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(messages))
@@ -107,11 +112,14 @@ fn dialled_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
 }
 
 /// Before the handshake the lane isn't known, so a caller may open nothing; [`admit`] then opens the lane.
+/// The stream window cannot change later, so all lanes get that of the forward lane. Packs are unaffected: they
+/// travel towards the caller.
 fn served_transport(tuning: &Tuning) -> TransportConfig {
     let mut transport = common_transport(tuning);
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .stream_receive_window(VarInt::from_u32(limits::FORWARD_STREAM_WINDOW_BYTES))
         .receive_window(VarInt::from_u32(limits::CONTROL_WINDOW_BYTES));
     transport
 }
@@ -131,7 +139,8 @@ pub(crate) fn admit(connection: &quinn::Connection, lane: Lane) {
 fn window_bytes(lane: Lane) -> u32 {
     match lane {
         Lane::Control => limits::CONTROL_WINDOW_BYTES,
-        Lane::Bulk | Lane::Forward => limits::DATA_WINDOW_BYTES,
+        Lane::Bulk => limits::DATA_WINDOW_BYTES,
+        Lane::Forward => limits::FORWARD_WINDOW_BYTES,
     }
 }
 
