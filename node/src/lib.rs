@@ -21,6 +21,7 @@ mod dns;
 mod drivers;
 mod failure;
 mod follow;
+mod guest_dial;
 mod handler;
 mod holder;
 mod http;

@@ -16,7 +16,36 @@ pub const VM_QUEUE: usize = 16;
 pub const VM_NOTES: usize = 64;
 
 /// Clients' connections that one node forwards at a time, per service. Fewer where the limit on open files is low.
-pub const CLIENTS_MAX: usize = 1_024;
+pub const CLIENTS_MAX: usize = 1_536;
+
+/// Connections that wait to be accepted on a service's port: Linux's default for `net.core.somaxconn`, which caps it.
+pub(crate) const CLIENT_BACKLOG: i32 = 4_096;
+
+/// Unsent bytes in a client's socket, and the buffer sizes of its socket to the guest. The kernel would otherwise
+/// let each grow to several megabytes for a stalled client.
+pub(crate) const CLIENT_BUFFER_BYTES: u32 = 128 << 10;
+
+/// Idle time before the first keepalive probe. With the next two limits, a vanished client is dropped after 2 minutes.
+pub(crate) const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+
+/// Time between keepalive probes.
+pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Unanswered keepalive probes after which a client is dropped.
+pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 6;
+
+/// How long a client may be idle after the guest has closed its side: Linux's default for `tcp_fin_timeout`.
+pub(crate) const CLIENT_LINGER: Duration = Duration::from_secs(60);
+
+/// Time for the guest to take the data that a client sent before its connection failed.
+pub(crate) const CLIENT_DRAIN: Duration = Duration::from_secs(1);
+
+/// Shortest wait before a connection attempt to a guest is repeated: the resolution of the runtime's timers.
+pub(crate) const GUEST_CONNECT_RETRY: Duration = Duration::from_millis(1);
+
+/// Segment size of connections to a guest. The kernel sizes QEMU's send buffer in proportion to it; loopback's
+/// 64 KiB result in megabytes per connection.
+pub(crate) const GUEST_SEGMENT_BYTES: u32 = 4_096;
 
 /// File descriptors that a client takes: its own connection, and the one to the VM.
 pub const CLIENT_DESCRIPTORS: u64 = 2;

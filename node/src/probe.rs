@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::config::ProbeConfig;
+use crate::guest_dial::connect_with_priority;
 
 /// Most bytes of a status line that are looked at: the version, the number, and a blank.
 const STATUS_BYTES: usize = 13;
@@ -76,11 +77,11 @@ impl Question {
     async fn answer(&self, address: SocketAddr) -> Result<(), ProbeError> {
         match self {
             Self::Connect => {
-                TcpStream::connect(address).await?;
+                connect_with_priority(address).await?;
                 Ok(())
             }
             Self::Http(path) => {
-                let mut stream = TcpStream::connect(address).await?;
+                let mut stream = connect_with_priority(address).await?;
                 let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
                 stream.write_all(request.as_bytes()).await?;
                 let found = beginning(&mut stream, STATUS_BYTES).await?;
@@ -90,7 +91,7 @@ impl Question {
                 if is_good { Ok(()) } else { Err(ProbeError::Wrong { found }) }
             }
             Self::Banner(text) => {
-                let found = beginning(&mut TcpStream::connect(address).await?, text.len()).await?;
+                let found = beginning(&mut connect_with_priority(address).await?, text.len()).await?;
                 if found == *text { Ok(()) } else { Err(ProbeError::Wrong { found }) }
             }
             Self::Command(program) => {

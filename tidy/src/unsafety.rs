@@ -3,11 +3,12 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 5] = [
+const ALLOWED: [(&str, &str); 6] = [
     ("fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
     ("preload/src/lib.rs", "stands in for a function of the C library, and is called as one"),
     ("preload/src/libc.rs", "declares functions of the C library"),
     ("preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),
+    ("testdata/guest-load/server.rs", "a test guest without dependencies needs epoll and a listen backlog"),
     ("vmdriver/src/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
 ];
 

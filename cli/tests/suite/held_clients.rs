@@ -1,5 +1,7 @@
 //! Clients that come while a server is lost and not yet replaced, at every node that is left.
 
+mod load;
+
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::thread::JoinHandle;

@@ -9,6 +9,8 @@
 //! Nothing of what a client says is sent before the server has taken the connection, so one that is not reached
 //! can be tried again. When it may be said again to a successor is in `client.rs`.
 
+mod socket;
+
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -25,10 +27,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::socket::ClientSocket;
 use super::client::{Client, Newest};
 use super::copies::Copies;
-use super::handle::Target;
-use crate::limits;
+use super::handle::{Ports, Target};
+use crate::{guest_dial, limits};
 
 /// A port of a service, as its clients know it.
 #[derive(Clone)]
@@ -59,6 +62,7 @@ pub(crate) async fn serve_clients(
 ) {
     let service = &port.service;
     let mut listener = listener;
+    socket::raise_backlog(&listener);
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -69,13 +73,14 @@ pub(crate) async fn serve_clients(
                         () = cancel.cancelled() => return,
                         opened = open_again(address, &port) => opened,
                     };
+                    socket::raise_backlog(&listener);
                     continue;
                 }
                 Err(_) => return,
             },
             accepted = accept(&listener, &port.places) => accepted,
         };
-        let (client, place) = match accepted {
+        let (stream, place) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, mostly: others' connections must end first.
@@ -86,8 +91,10 @@ pub(crate) async fn serve_clients(
         };
         let (port, cancel) = (port.clone(), cancel.clone());
         tasks.spawn(async move {
+            let client = ClientSocket::new(&stream, limits::CLIENT_LINGER);
             tokio::select! {
                 () = cancel.cancelled() => {}
+                () = socket::failed(&stream) => tracing::debug!(service = %port.service, "a client is gone"),
                 result = serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &port) => {
                     if let Err(error) = result {
                         tracing::debug!(service = %port.service, %error, "a client's connection ended");
@@ -131,7 +138,7 @@ async fn accept(
 ) -> io::Result<(TcpStream, tokio::sync::OwnedSemaphorePermit)> {
     let place = places.clone().acquire_owned().await.map_err(io::Error::other)?;
     let (client, _) = listener.accept().await?;
-    client.set_nodelay(true)?;
+    socket::configure(&client)?;
     Ok((client, place))
 }
 
@@ -162,11 +169,7 @@ impl Way for ClientPort {
             Target::Nowhere | Target::Refusing => {
                 Err(io::Error::new(io::ErrorKind::NotFound, "there is no server"))
             }
-            Target::Here(_, ports) => {
-                let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
-                let address = ports.address(self.guest_port).ok_or_else(missing)?;
-                Ok(Box::new(connect(address).await?))
-            }
+            Target::Here(_, ports) => connect_guest(ports, self.guest_port).await,
             Target::Node(followed) => {
                 let connect = |node| self.cluster.forward(node, self.service.clone(), self.guest_port);
                 let stream = self.copies.reach(followed.term.node, connect).await;
@@ -267,10 +270,11 @@ async fn reach(
     }
 }
 
-async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = timeout(limits::CLIENT_CONNECT, TcpStream::connect(address)).await??;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+/// Connects a client to the guest on this node. Every client, direct or forwarded, passes through here.
+async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::Result<Box<dyn Stream>> {
+    let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
+    let address = ports.address(guest_port).ok_or_else(missing)?;
+    Ok(Box::new(guest_dial::connect(address).await?))
 }
 
 /// Serves a client that a peer forwards to this node, if the VM runs here. While this node has no server, as during
@@ -285,37 +289,49 @@ pub(crate) async fn serve_forwarded(
         () = gone => return,
         held = some_server(&mut target, Instant::now() + limits::CLIENT_HOLD) => held,
     };
-    let address = match &held {
-        Ok(Target::Here(_, ports)) => {
-            ports.address(guest_port).ok_or("the service has no such port on this node")
-        }
-        Ok(Target::Refusing) => Err("the service is not served now"),
-        Ok(_) => Err("the service does not run on this node"),
-        Err(_) => Err("there is no server"),
-    };
-    let (chosen, address) = match (held, address) {
-        (Ok(chosen), Ok(address)) => (chosen, address),
-        (_, Err(reason)) => return incoming.refuse(reason).await,
-        (Err(_), Ok(_)) => return,
+    let (chosen, ports) = match &held {
+        Ok(chosen @ Target::Here(_, ports)) => (chosen, ports),
+        Ok(Target::Refusing) => return incoming.refuse("the service is not served now").await,
+        Ok(_) => return incoming.refuse("the service does not run on this node").await,
+        Err(_) => return incoming.refuse("there is no server").await,
     };
     let result = tokio::select! {
-        _ = target.wait_for(|target| *target != chosen) => return,
-        result = accept_forwarded(incoming, address) => result,
+        _ = changed(&mut target, chosen) => return,
+        result = accept_forwarded(incoming, ports, guest_port) => result,
     };
     if let Err(error) = result {
         tracing::debug!(%error, "a forwarded connection ended");
     }
 }
 
-async fn accept_forwarded(incoming: IncomingForward, address: SocketAddr) -> io::Result<()> {
-    match connect(address).await {
-        Ok(mut guest) => {
-            let mut peer = incoming.accept().await.map_err(io::Error::other)?;
-            copy_bidirectional(&mut peer, &mut guest).await.map(drop)
-        }
+async fn accept_forwarded(
+    incoming: IncomingForward,
+    ports: &Ports,
+    guest_port: NonZeroU16,
+) -> io::Result<()> {
+    let connected = tokio::select! {
+        () = incoming.gone() => return Err(io::ErrorKind::ConnectionAborted.into()),
+        connected = connect_guest(ports, guest_port) => connected,
+    };
+    let mut guest = match connected {
+        Ok(guest) => guest,
         Err(error) => {
-            incoming.refuse("the service's VM takes no connections").await;
-            Err(error)
+            let reason = match error.kind() {
+                io::ErrorKind::NotFound => "the service has no such port on this node",
+                _ => "the service's VM takes no connections",
+            };
+            incoming.refuse(reason).await;
+            return Err(error);
         }
+    };
+    let mut peer = incoming.accept().await.map_err(io::Error::other)?;
+    let aborted = peer.aborted();
+    let drained = async {
+        aborted.await;
+        sleep(limits::CLIENT_DRAIN).await;
+    };
+    tokio::select! {
+        () = drained => Err(io::ErrorKind::ConnectionAborted.into()),
+        result = copy_bidirectional(&mut peer, &mut guest) => result.map(drop),
     }
 }

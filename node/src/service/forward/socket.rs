@@ -1,0 +1,158 @@
+//! A client's TCP socket: bounded buffering, and detection of clients that have gone.
+
+use std::io;
+use std::net::Shutdown;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::limits;
+
+/// Raises the listen backlog from the default of 128, which a burst of clients overflows.
+pub(super) fn raise_backlog(listener: &TcpListener) {
+    if let Err(error) = SockRef::from(listener).listen(limits::CLIENT_BACKLOG) {
+        tracing::warn!(%error, "cannot raise the listen backlog");
+    }
+}
+
+/// Sets the options of an accepted socket. `TCP_USER_TIMEOUT` is deliberately not one of them: it also disconnects
+/// a live client that has paused a download.
+pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
+    let keepalive = TcpKeepalive::new()
+        .with_time(limits::CLIENT_KEEPALIVE_IDLE)
+        .with_interval(limits::CLIENT_KEEPALIVE_INTERVAL)
+        .with_retries(limits::CLIENT_KEEPALIVE_PROBES);
+    let socket = SockRef::from(stream);
+    socket.set_tcp_keepalive(&keepalive)?;
+    socket.set_tcp_notsent_lowat(limits::CLIENT_BUFFER_BYTES)?;
+    stream.set_nodelay(true)
+}
+
+/// Resolves shortly after the connection is reset or times out. Copying does not notice that while it waits for
+/// the guest in both directions.
+pub(super) async fn failed(stream: &TcpStream) {
+    // An error means that the runtime is shutting down.
+    let _ = stream.ready(Interest::ERROR).await;
+    sleep(limits::CLIENT_DRAIN).await;
+}
+
+/// Reads and writes through a shared reference, so that [`failed`] can watch the same descriptor.
+pub(super) struct ClientSocket<'a> {
+    stream: &'a TcpStream,
+    /// How long the client may be idle after the guest has closed its side.
+    linger: Duration,
+    closing: Option<Pin<Box<Sleep>>>,
+}
+
+impl<'a> ClientSocket<'a> {
+    pub(super) fn new(stream: &'a TcpStream, linger: Duration) -> Self {
+        Self { stream, linger, closing: None }
+    }
+}
+
+impl AsyncRead for ClientSocket<'_> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while this.stream.poll_read_ready(context)?.is_ready() {
+            match this.stream.try_read(buffer.initialize_unfilled()) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => {
+                    if let Some(closing) = &mut this.closing {
+                        closing.as_mut().reset(Instant::now() + this.linger);
+                    }
+                    return Poll::Ready(result.map(|bytes| buffer.advance(bytes)));
+                }
+            }
+        }
+        let Some(closing) = &mut this.closing else { return Poll::Pending };
+        ready!(closing.as_mut().poll(context));
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not close its side")))
+    }
+}
+
+impl AsyncWrite for ClientSocket<'_> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.stream.poll_write_ready(context))?;
+            match self.stream.try_write(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return Poll::Ready(result),
+            }
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.closing = Some(Box::pin(sleep(self.linger)));
+        // A pending read must be polled again to register the timer.
+        context.waker().wake_by_ref();
+        Poll::Ready(SockRef::from(self.stream).shutdown(Shutdown::Write))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional, duplex};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    async fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        configure(&accepted).unwrap();
+        (client, accepted)
+    }
+
+    #[tokio::test]
+    async fn a_client_that_vanishes_is_detected_without_reading_or_writing() {
+        let (client, accepted) = pair().await;
+        let socket = SockRef::from(&accepted);
+        assert!(socket.keepalive().unwrap());
+        let second = Duration::from_secs(1);
+        socket
+            .set_tcp_keepalive(&TcpKeepalive::new().with_time(second).with_interval(second).with_retries(1))
+            .unwrap();
+        // The BPF program `ret #0` drops every packet for this socket.
+        SockRef::from(&client).attach_filter(&[socket2::SockFilter::new(0x06, 0, 0, 0)]).unwrap();
+        timeout(TIMEOUT, failed(&accepted)).await.unwrap();
+        assert_eq!(accepted.take_error().unwrap().unwrap().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn a_half_close_is_not_a_failure() {
+        let (mut client, accepted) = pair().await;
+        client.shutdown().await.unwrap();
+        assert!(timeout(limits::CLIENT_DRAIN * 3 / 2, failed(&accepted)).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_client_that_ignores_the_close_of_the_guest_is_released() {
+        let (mut client, accepted) = pair().await;
+        let (mut guest, mut upstream) = duplex(64);
+        guest.write_all(b"bye").await.unwrap();
+        drop(guest);
+        let mut socket = ClientSocket::new(&accepted, Duration::from_millis(50));
+        let copied = timeout(TIMEOUT, copy_bidirectional(&mut socket, &mut upstream)).await.unwrap();
+        assert_eq!(copied.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        drop(accepted);
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "bye");
+    }
+}
