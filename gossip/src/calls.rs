@@ -1,5 +1,6 @@
 //! Sends the calls of wire version 5 to a peer.
 
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use sustain_proto::wire::{AnyRequest, Call, Lane, Reply};
@@ -8,8 +9,27 @@ use sustain_proto::{NodeId, ServiceName};
 use crate::cluster::Cluster;
 use crate::error::RequestError;
 use crate::exchange::Exchange;
+use crate::forward::{self, ForwardStream};
 
 impl Cluster {
+    /// As [`Cluster::forward`], for a health probe. A peer with wire version 4 sees an ordinary client.
+    ///
+    /// # Errors
+    /// As for [`Cluster::forward`].
+    pub async fn forward_probe(
+        &self,
+        to: NodeId,
+        service: ServiceName,
+        guest_port: NonZeroU16,
+    ) -> Result<ForwardStream, RequestError> {
+        let request = AnyRequest::Call(service.clone(), Call::Probe { guest_port });
+        match self.until_stopped(forward::open(&self.member, Exchange { to, what: "a probe" }, request)).await
+        {
+            Err(RequestError::Unspoken { .. }) => self.forward(to, service, guest_port).await,
+            outcome => outcome,
+        }
+    }
+
     /// Sends a call on the control lane and waits for the reply.
     ///
     /// # Errors
@@ -32,6 +52,6 @@ impl Cluster {
             let _ = send.finish();
             exchange.read(member, &mut receive, Lane::Control.frame_bytes_max()).await
         };
-        member.tasks.until_stopped(exchange.within(timeout, work)).await.unwrap_or(Err(RequestError::Stopped))
+        self.until_stopped(exchange.within(timeout, work)).await
     }
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quinn::{Connection, RecvStream, SendStream};
-use sustain_proto::wire::{Lane, Request, Response};
+use sustain_proto::wire::{AnyRequest, Call, Lane, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::control::{respond, take_request};
+use crate::control::{respond, take_any};
 use crate::error::RequestError;
 use crate::exchange::Exchange;
 use crate::limits;
@@ -32,6 +32,17 @@ pub struct ForwardStream {
 impl ForwardStream {
     fn new(send: SendStream, receive: RecvStream) -> Self {
         Self { send, receive, finished: false }
+    }
+
+    /// Resolves when the peer drops the stream before it has received all of it, or the connection to the peer is
+    /// lost. Unlike an I/O error, this is noticed while the stream is neither read nor written.
+    pub fn aborted(&self) -> impl Future<Output = ()> + Send + use<> {
+        let stopped = self.send.stopped();
+        async move {
+            if matches!(stopped.await, Ok(None)) {
+                std::future::pending().await
+            }
+        }
     }
 }
 
@@ -80,9 +91,16 @@ impl Drop for ForwardStream {
 #[derive(Debug)]
 pub struct IncomingForward {
     stream: ForwardStream,
+    is_probe: bool,
 }
 
 impl IncomingForward {
+    /// Whether it is the peer's health probe rather than a client.
+    #[must_use]
+    pub const fn is_probe(&self) -> bool {
+        self.is_probe
+    }
+
     /// Takes the client: its bytes follow.
     ///
     /// # Errors
@@ -118,9 +136,17 @@ pub(crate) async fn connect(
     guest_port: NonZeroU16,
 ) -> Result<ForwardStream, RequestError> {
     let request = Request::Connect { service, guest_port };
-    let exchange = Exchange::new(to, &request);
+    open(member, Exchange::new(to, &request), request.into()).await
+}
+
+/// Opens a stream with a request of the forward lane.
+pub(crate) async fn open(
+    member: &Member,
+    exchange: Exchange,
+    request: AnyRequest,
+) -> Result<ForwardStream, RequestError> {
     let work = async {
-        let (send, receive) = exchange.open(member, &request).await?;
+        let (send, receive) = exchange.open_any(member, &request).await?;
         // From here on, giving up breaks the stream off.
         let mut stream = ForwardStream::new(send, receive);
         match exchange.answer(member, &mut stream.receive, Lane::Forward.frame_bytes_max()).await? {
@@ -136,12 +162,19 @@ pub(crate) async fn serve(member: &Arc<Member>, peer: NodeId, connection: &Conne
     while let Ok((mut send, mut receive)) = connection.accept_bi().await {
         let known = member.clone();
         member.tasks.spawn(async move {
-            let request = take_request(&known, peer, Lane::Forward, &mut send, &mut receive).await;
-            // No other request belongs on this lane.
-            if let Some(Request::Connect { service, guest_port }) = request {
-                let incoming = IncomingForward { stream: ForwardStream::new(send, receive) };
-                known.handler.connect(peer, service, guest_port, incoming).await;
-            }
+            let (service, guest_port, is_probe) =
+                match take_any(&known, peer, Lane::Forward, &mut send, &mut receive).await {
+                    Some(AnyRequest::Request(Request::Connect { service, guest_port })) => {
+                        (service, guest_port, false)
+                    }
+                    Some(AnyRequest::Call(service, Call::Probe { guest_port })) => {
+                        (service, guest_port, true)
+                    }
+                    // No other request belongs on this lane.
+                    _ => return,
+                };
+            let incoming = IncomingForward { stream: ForwardStream::new(send, receive), is_probe };
+            known.handler.connect(peer, service, guest_port, incoming).await;
         });
     }
 }

@@ -1,7 +1,10 @@
 //! What clients and operators see after a partition, and of standbys that could not take over.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -11,14 +14,18 @@ use crate::host::{Need, lacks};
 use crate::marks::{answer_http, http_of};
 use crate::support::{Bench, PROGRAM, snapctl};
 
-/// Three nodes in network namespaces. The first is the primary, and a count of 1 is durable.
-fn start(bench: &Bench, options: &[&str]) -> Cluster {
+/// Reads the list, and records the process id of the node that succeeded.
+const PROBE: &[u8] = br#"#!/bin/bash
+exec 3<> "/dev/tcp/${SUSTAIN_ADDRESS/://}" && echo list >&3 && read -r <&3 && touch "$0.$PPID"
+"#;
+
+/// Three nodes in network namespaces. The first is the primary, and has a durable snapshot.
+fn start(programs: &Path, options: &[&str]) -> Cluster {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
-    add_to(&cluster, PROGRAM.as_ref(), &example(bench), options);
+    add_to(&cluster, PROGRAM.as_ref(), programs, options);
     answer_http(&cluster);
     (0..3).for_each(|node| cluster.spawn(node));
     assert_eq!(cluster.server(None), 0);
-    ask(&cluster, 0, "/count");
     cluster.wait_for_durability(0);
     cluster
 }
@@ -49,34 +56,39 @@ fn an_isolated_primary_with_the_only_client_continues_with_its_connections_and_m
         return;
     }
     let bench = Bench::new();
-    let mut cluster = start(&bench, &["--probe", "http:/peek"]);
+    let (programs, probe) = (bench.path("programs"), bench.write("probe", PROBE));
+    std::fs::set_permissions(&probe, PermissionsExt::from_mode(0o755)).unwrap();
+    let build = concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/command-list/build");
+    assert!(Command::new(build).arg(&programs).status().unwrap().success());
+    let mut cluster = start(&programs, &["--probe", &format!("command:{}", probe.display())]);
+    let connect = |cluster: &Cluster, node| {
+        cluster.network().at(node, || TcpStream::connect((cluster.address(node), 8080))).unwrap()
+    };
+    let request = |mut connection: &TcpStream, line: &str| {
+        writeln!(connection, "{line}").unwrap();
+        BufReader::new(connection).lines().next().unwrap().unwrap()
+    };
+    let connection = connect(&cluster, 0);
     cluster.network_mut().part(&[&[0], &[1, 2]]);
-    let second = cluster.server(Some(0));
-    // Long enough for both nodes of the majority to probe their primary.
-    cluster.wait("snapshots", || (service(&cluster, second)["snapshots_taken"].as_u64()? > 12).then_some(()));
-    let counted = ask(&cluster, 0, "/count");
+    let standby = 3 - cluster.server(Some(0));
+    let probed = bench.path(&format!("probe.{}", cluster.status(standby).unwrap()["pid"]));
+    let _ = std::fs::remove_file(&probed);
+    cluster.wait("a probe of the majority's primary", || probed.exists().then_some(()));
+    assert_eq!(request(&connection, "1"), "ok");
     let http = |cluster: &Cluster, path: &str| -> Value {
         let text =
             cluster.network().at(0, || get_text(http_of(cluster, 0), &format!("/services/counter/{path}")));
         serde_json::from_str(&text.unwrap()).unwrap()
     };
     let mark = http(&cluster, "mark")["mark"].as_str().unwrap().to_owned();
-    let mut connection = cluster.network().at(0, || TcpStream::connect((cluster.address(0), 8080))).unwrap();
-    connection.write_all(b"GET /count HTTP/1.0\r\n").unwrap();
     cluster.network_mut().heal();
-    cluster.wait("a greater term", || {
-        connection.write_all(b"A: b\r\n").unwrap();
-        (service(&cluster, 0)["term"]["counter"].as_u64()? > 2).then_some(())
-    });
-    connection.write_all(b"\r\n").unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    cluster.wait("a greater term", || (service(&cluster, 0)["term"]["counter"].as_u64()? > 2).then_some(()));
+    assert_eq!(request(&connection, "2"), "ok");
     cluster.wait("a durable mark", || {
         (http(&cluster, &format!("marks/{mark}"))["state"] == "durable").then_some(())
     });
     assert!(http(&cluster, &format!("mark?after={mark}"))["mark"].is_string());
-    assert_eq!(ask(&cluster, 2, "/peek"), counted + 1);
+    assert_eq!(request(&connect(&cluster, 2), "list").split_whitespace().collect::<Vec<_>>(), ["1", "2"]);
     wait_until_healthy(&cluster);
 }
 
@@ -86,7 +98,7 @@ fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_o
         return;
     }
     let bench = Bench::new();
-    let mut cluster = start(&bench, &[]);
+    let mut cluster = start(&example(&bench), &[]);
     cluster.network_mut().part(&[&[0], &[1, 2]]);
     cluster.server(Some(0));
     let minority = (0..9).map(|_| ask(&cluster, 0, "/count")).max().unwrap();

@@ -27,7 +27,10 @@ pub(crate) async fn node_health(state: &AdminState) -> (NodeStatus, NodeHealth) 
     }
     let (statuses, services) = reports.into_iter().unzip();
     let status = node_status(state, statuses).await;
-    let problems = problems(&status);
+    let mut problems = problems(&status);
+    let mut duplicates = state.cluster.duplicate_identities();
+    duplicates.retain(|what| !problems.iter().any(|listed| listed.ends_with(what)));
+    problems.extend(duplicates);
     (status, NodeHealth { problems: Some(problems), services })
 }
 

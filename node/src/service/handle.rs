@@ -64,6 +64,11 @@ impl Ports {
         Self(self.0, Some(OutputGate::default()))
     }
 
+    /// The same ports for a probe, whose answers are not client traffic.
+    pub(super) fn ungated(&self) -> Self {
+        Self(self.0.clone(), None)
+    }
+
     pub(super) const fn gate(&self) -> Option<&OutputGate> {
         self.1.as_ref()
     }

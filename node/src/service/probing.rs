@@ -1,11 +1,15 @@
-//! Asks the service whether it works (P17): a server its own VM, and a candidate by the way that its clients take.
+//! Asks the service whether it works (P17): a server its own VM, and a candidate over the lane that its clients take.
 
-use std::net::SocketAddr;
+use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use sustain_proto::Term;
+use sustain_gossip::{BoxFuture, Cluster};
+use sustain_proto::{NodeId, ServiceName, Term};
 use sustain_store::error_chain;
+use tokio::io::copy_bidirectional;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use super::driver::Driver;
 use super::handle::{Command, Target};
@@ -14,14 +18,12 @@ use super::vm_messages::VmCommand;
 use crate::config::ServiceConfig;
 use crate::limits;
 use crate::logic::{Event, Health, Role, Verdict};
-use crate::probe::Question;
+use crate::probe::{ProbeError, Question};
 
 /// What a service is asked, and what is known by that.
 pub(crate) struct Probing {
     question: Question,
     guest_port: NonZeroU16,
-    /// Where this node accepts clients for that port.
-    listen: SocketAddr,
     interval: Duration,
     timeout: Duration,
     failures: u32,
@@ -41,7 +43,6 @@ impl Probing {
         Some(Self {
             question: Question::of(config),
             guest_port: forward.guest_port,
-            listen: forward.listen,
             interval: time(config.interval),
             timeout: time(config.timeout),
             failures: config.failures,
@@ -65,6 +66,36 @@ impl Probing {
     }
 }
 
+/// A port of the service on the primary.
+struct Remote {
+    cluster: Cluster,
+    node: NodeId,
+    service: ServiceName,
+    guest_port: NonZeroU16,
+}
+
+impl Remote {
+    /// Probes through a loopback port of its own. On the clients' port a probe would count as a client.
+    async fn ask(self, question: Question, timeout: Duration) -> Result<(), ProbeError> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let relay = async {
+            let mut connections = JoinSet::new();
+            loop {
+                let (mut local, _) = listener.accept().await?;
+                let remote =
+                    self.cluster.forward_probe(self.node, self.service.clone(), self.guest_port).await;
+                let mut remote = remote.map_err(std::io::Error::other)?;
+                connections.spawn(async move { copy_bidirectional(&mut local, &mut remote).await });
+            }
+        };
+        let address = listener.local_addr()?;
+        tokio::select! {
+            outcome = question.ask(address, timeout) => outcome,
+            failure = relay => failure,
+        }
+    }
+}
+
 impl Driver {
     /// Asks, if it is time and there is somebody to answer.
     pub(super) fn probe_next(&mut self) {
@@ -76,20 +107,32 @@ impl Driver {
         if probing.is_asking || now_ms < probing.due_ms || !is_served {
             return;
         }
-        let (address, term) = match reign {
-            Some(reign) => {
-                let ports = self.ports.as_ref();
-                let Some(address) = ports.and_then(|ports| ports.address(probing.guest_port)) else { return };
+        let (question, timeout, guest_port) = (probing.question.clone(), probing.timeout, probing.guest_port);
+        let target = self.target.borrow().clone();
+        let asking: BoxFuture<_> = match (reign, target) {
+            (Some(reign), _) => {
+                let Some(address) = self.ports.as_ref().and_then(|ports| ports.address(guest_port)) else {
+                    return;
+                };
                 probing.look_at(now_ms, reign.term, reign.parent.is_some());
-                (address, Some(reign.term))
+                Box::pin(async move { question.ask(address, timeout).await })
             }
-            None if matches!(*self.target.borrow(), Target::Node(_)) => (probing.listen, None),
-            None => return,
+            (None, Target::Node(_)) => {
+                let Some(primary) = self.machine.following() else { return };
+                let remote = Remote {
+                    cluster: self.cluster.clone(),
+                    node: primary.node,
+                    service: self.service.clone(),
+                    guest_port,
+                };
+                Box::pin(remote.ask(question, timeout))
+            }
+            (None, _) => return,
         };
         probing.is_asking = true;
-        let (question, timeout, own) = (probing.question.clone(), probing.timeout, self.own.clone());
+        let (term, own) = (reign.map(|reign| reign.term), self.own.clone());
         self.tasks.spawn(async move {
-            let outcome = question.ask(address, timeout).await.map_err(|error| error_chain(&error));
+            let outcome = asking.await.map_err(|error| error_chain(&error));
             let _ = own.send(Command::Probed { term, outcome }).await;
         });
     }

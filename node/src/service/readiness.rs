@@ -112,7 +112,7 @@ impl Driver {
     pub(super) fn conditions(&self) -> Conditions {
         Conditions {
             has_waiting_client: self.waiting.any(),
-            is_disqualified: self.host.disqualification().is_some(),
+            is_disqualified: self.host.disqualification().is_some() || self.cluster.is_refused_as_duplicate(),
             is_last_resort: self.host.doubt().is_some(),
             is_busy: self.leaving.is_some() || self.merger.joining.is_some(),
         }
@@ -162,6 +162,11 @@ impl Driver {
         let problem = problem
             .map(|(node, what)| format!("on the primary {}: {}", self.names.of(&node), printable(what)));
         self.report_trouble(Trouble::Primary, problem);
+        // The cluster has logged it.
+        match self.cluster.duplicate_identities().pop() {
+            Some(what) => self.troubles.begin(Trouble::Duplicate, what, now_ms),
+            None => self.troubles.end(&[Trouble::Duplicate]),
+        }
         // An unreachable node is the cluster's problem, until it makes this service less durable.
         let reachable =
             self.standbys().into_iter().filter(|one| one.id == own || self.machine.reaches(&one.id));

@@ -52,6 +52,8 @@ pub(super) enum Trouble {
     Key,
     /// This machine can't run the service.
     Host,
+    /// Two processes use the key of one member.
+    Duplicate,
     /// Two primaries cannot reach each other.
     Rival,
     /// A conflict or rollback waits for the operator.
