@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use sustain_store::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
+use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
 use sustain_vmdriver::SpaceReserve;
 
 /// Clones share the list of reserves.
