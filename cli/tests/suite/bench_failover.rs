@@ -129,6 +129,9 @@ fn lose_often(kills: u32, is_cold: bool, profile: &str) -> (Vec<Loss>, bool) {
         }
         losses.push(lose(&mut cluster, server, 4, phase));
         assert_eq!(cluster.server(Some(server)), next);
+        if kill + 1 == kills {
+            break;
+        }
         cluster.spawn(server as u8);
         cluster.wait("the returned node", || {
             let status = cluster.status(server)?;
