@@ -207,7 +207,7 @@ impl Parted {
 fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
     let mut parted = match Parted::start() {
         Ok(parted) => parted,
-        Err(reason) => return println!("skipped: network namespaces can't be had here: {reason}"),
+        Err(why) => return assert!(crate::host::lacks(crate::host::Need::NetworkNamespaces), "{why}"),
     };
     let outside = CLIENTS_AT.map(|node| Elsewhere::start(parted.cluster.network(), node));
     let fetched = ["fetched-before@mail.test", "fetched-after@mail.test"];

@@ -8,6 +8,7 @@ mod addresses;
 mod bad_input;
 mod bench_failover;
 mod branches;
+mod caller_paths;
 mod changed_lists;
 mod cluster;
 mod cold_standby;
@@ -15,6 +16,7 @@ mod command_failover;
 mod concurrency;
 mod copies;
 mod daemons;
+mod devices;
 mod drills;
 mod faults;
 mod files;
@@ -41,6 +43,7 @@ mod mounting;
 mod names;
 mod network;
 mod network_faults;
+mod ownership;
 mod planning;
 mod probes;
 mod problems;
@@ -62,6 +65,9 @@ mod zones;
 
 #[path = "../../../vmdriver/tests/command/example_folder.rs"]
 mod example_folder;
+
+#[path = "../../../testdata/host.rs"]
+mod host;
 
 #[path = "../../../vmdriver/tests/mail/post.rs"]
 mod post;
