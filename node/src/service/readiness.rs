@@ -151,7 +151,9 @@ impl Driver {
     /// Updates the problems that concern other nodes.
     pub(super) fn note_readiness(&mut self) {
         let (now_ms, own) = (self.clock.now_ms(), self.cluster.node_id());
-        self.host.failure.take_if(|(_, until_ms)| now_ms >= *until_ms);
+        // A full disk explains the failure, and disqualifies the node only for as long as it lasts.
+        let is_explained = self.host.findings.borrow().disk_shortage.is_some();
+        self.host.failure.take_if(|(_, until_ms)| is_explained || now_ms >= *until_ms);
         let primary = self.machine.live_primary(now_ms).map(|term| term.node);
         let theirs = primary.and_then(|node| self.machine.last_view(&node)).map(|view| &view.readiness);
         if primary.is_some() {
