@@ -42,13 +42,13 @@ fn writes_on_both_sides_of_a_partition_are_reported_and_retained() {
 }
 
 #[test]
-#[ignore = "takes about 10 minutes; make soak-faults runs it"]
+#[ignore = "takes many minutes; make soak-faults runs it"]
 fn list_survives_the_nemesis() {
     run::check(&List, &Settings::from_environment());
 }
 
 #[test]
-#[ignore = "takes about 20 minutes and needs the database guest; make test-faults runs it"]
+#[ignore = "takes many minutes and needs the database guest; make test-faults runs it"]
 fn guest_db_survives_the_nemesis() {
     run::check(&Postgres, &Settings::from_environment());
 }
