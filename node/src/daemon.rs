@@ -58,6 +58,7 @@ struct Bound {
     key: NodeKey,
     run: RunFolder,
     store: Store,
+    disk: ReserveDisk,
     /// For each service, one for each of its ports.
     clients: Vec<Vec<TcpListener>>,
     admin: UnixListener,
@@ -71,7 +72,7 @@ pub(crate) fn bind_error<'a>(
     move |source| DaemonError::Bind { doing, what: what.to_string(), source }
 }
 
-async fn bind(config: &Config, own: NodeId, disk: ReserveDisk) -> Result<Bound, DaemonError> {
+async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
     let key = NodeKey::load(&config.key_file).map_err(|error| DaemonError::Key(Box::new(error)))?;
     if key.node_id() != own {
         let (path, name) = (config.key_file.clone(), config.name.clone());
@@ -79,11 +80,12 @@ async fn bind(config: &Config, own: NodeId, disk: ReserveDisk) -> Result<Bound, 
     }
     let keys = config.cluster_keys()?;
     let run = RunFolder::lock(&config.run).map_err(bind_error("take the folder", config.run.display()))?;
+    let disk = ReserveDisk::default();
     let options = StoreOptions {
         key: KeySource::Cluster(keys),
         create: true,
         node: true,
-        disk: Arc::new(disk),
+        disk: Arc::new(disk.clone()),
         ..StoreOptions::default()
     };
     let folder = config.store.clone();
@@ -101,7 +103,7 @@ async fn bind(config: &Config, own: NodeId, disk: ReserveDisk) -> Result<Bound, 
         }
         clients.push(listeners);
     }
-    Ok(Bound { key, run, store, clients, admin, open })
+    Ok(Bound { key, run, store, disk, clients, admin, open })
 }
 
 impl Daemon {
@@ -111,8 +113,7 @@ impl Daemon {
     /// If a key, folder, socket or port can't be had, or the cluster's settings can't work.
     pub async fn start(config: Config, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
-        let disk = ReserveDisk::default();
-        let Bound { key, run, store, clients, admin, open } = bind(&config, own.id, disk.clone()).await?;
+        let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
         let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
         let events = Arc::new(EventLog::default());
         let (handles, ends): (Vec<ServiceHandle>, Vec<Commands>) =

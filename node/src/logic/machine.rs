@@ -16,7 +16,7 @@
 //! ```
 //!
 //! When two primaries meet, `branches` decides which one continues. The other stops its VM, and its snapshots stay in
-//! the stores as a branch. If the service has state, it is *merging* before that: the VM is paused after a last snapshot
+//! the stores as a branch. If the service has state, it is *merging* before that: the VM pauses after a last snapshot
 //! until the other nodes have that, or the winner is lost. Time comes as an argument, in milliseconds of any
 //! monotonic clock.
 

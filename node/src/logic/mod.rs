@@ -38,6 +38,8 @@ mod hand_over_tests;
 #[cfg(test)]
 mod merging_tests;
 #[cfg(test)]
+mod simulated_actions;
+#[cfg(test)]
 mod simulated_clients;
 #[cfg(test)]
 mod simulated_cluster;

@@ -66,7 +66,7 @@ impl Driver {
         let term = self.machine.following().filter(|_| self.resolving.command.is_none()).ok_or(Refusal::Busy);
         match term.and_then(|term| Ok((term, self.machine.resolve(self.clock.now_ms(), keep, force)?))) {
             Ok((term, restored)) => {
-                tracing::info!(service = %self.service, term = %keep.term, seq = keep.seq, "the operator chose a branch");
+                tracing::info!(service = %self.service, term = %keep.term, seq = keep.seq, "resolving");
                 let pinned_before = self.resolving.pinned.clone();
                 self.resolving.command = Some(Pending { answer, term, restored, pinned_before });
             }

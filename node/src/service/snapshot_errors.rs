@@ -24,7 +24,7 @@ pub(super) fn is_out_of_space(error: &(dyn Error + 'static)) -> bool {
         )
 }
 
-/// Whether a restore failed because of this node's resources or configuration, so that an older snapshot would not help.
+/// Whether a restore failed because of this node's resources or configuration, not because of the snapshot.
 pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
     use StartError::{Check, Incompatible, RegionSize, RunDir, Spawn};
     use io::ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem};

@@ -2,6 +2,7 @@
 
 use proptest::option;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use sustain_proto::wire::{
     AnyRequest, BranchReport, Call, Lane, Readiness, Reply, Request, RunRecord, SnapshotSummary, View,
 };
@@ -42,7 +43,7 @@ fn report(runs: Vec<RunRecord>) -> AnyRequest {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(5), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(5), ..ProptestConfig::default() })]
 
     #[test]
     fn records_merge_alike_in_any_order(a in records(), b in records(), c in records()) {

@@ -1,4 +1,4 @@
-//! The disk server's reserve of space. A guest that is paused by a write error cannot be snapshotted, so its writes must
+//! The disk server's reserve of space. A guest paused by a write error cannot be snapshotted, so its writes must
 //! succeed from the moment the host's disk fills until the node has handed the service over.
 
 use std::fs::File;

@@ -7,7 +7,7 @@
 //!   or takes a greater term
 //! ```
 //! A primary steps down only on traffic figures of its own that are exact. The reporter therefore ignores a verdict
-//! once it has resumed after a timeout. While its report is open it decides nothing, so three primaries cannot all lose.
+//! once it has resumed after a timeout. With a report open it decides nothing, so three primaries cannot all lose.
 
 use std::collections::BTreeMap;
 
