@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use sustain_gossip::LineView;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, Stored};
 use sustain_store::{ReadError, error_chain};
@@ -10,6 +11,13 @@ use super::driver::Driver;
 use super::handle::Command;
 use crate::logic::Event;
 use crate::retain::stored;
+
+/// The last stored snapshot of a catalog's term, if the catalog does not list it under its current id.
+fn unlisted_last(line: &LineView, stored: &[Stored]) -> Option<SnapshotSummary> {
+    let last =
+        stored.iter().map(|one| one.summary).filter(|one| one.term == line.term).max_by_key(|one| one.seq)?;
+    line.snapshots.iter().all(|(id, _)| *id != last.id).then_some(last)
+}
 
 impl Driver {
     /// An event from outside.
@@ -91,6 +99,7 @@ impl Driver {
             // Whoever asks hears that it was dropped.
             Command::ForVm(command) => drop(self.vm.tell(command)),
             Command::Refused(peer) => drop(self.refusing.insert(peer)),
+            Command::Unlisted(last) => self.republish(last),
             Command::Refresh => self.refresh(),
             Command::Known { stored, merged, lacking } => self.listed(stored, &merged, lacking),
         }
@@ -120,7 +129,12 @@ impl Driver {
             let look = move || Ok::<_, ReadError>((store.snapshots(Some(&asked))?, store.lacks_key(&asked)));
             match tokio::task::spawn_blocking(look).await {
                 Ok(Ok((list, lacking))) => {
-                    let stored = list.into_iter().map(stored).collect();
+                    let stored: Vec<Stored> = list.into_iter().map(stored).collect();
+                    for line in lines.iter().filter(|line| line.server == cluster.node_id()) {
+                        if let Some(last) = unlisted_last(line, &stored) {
+                            let _ = own.send(Command::Unlisted(last)).await;
+                        }
+                    }
                     let merged = lines.into_iter().flat_map(|line| line.merged).collect();
                     let _ = own.send(Command::Known { stored, merged, lacking }).await;
                 }

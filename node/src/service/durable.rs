@@ -1,7 +1,7 @@
 //! Durable marks in this node's own store: of what the server says, and of all that it implies.
 
 use sustain_gossip::Retain;
-use sustain_proto::wire::Heartbeat;
+use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::driver::Driver;
@@ -36,6 +36,14 @@ impl Driver {
         match self.store.manifest(snapshot) {
             Ok((manifest, _)) => self.retain_line(manifest.term, manifest.origin),
             Err(_) => self.retain(),
+        }
+    }
+
+    /// Updates the catalog of a term that has ended. When the winner's newer base arrives, the store rewrites the last
+    /// snapshot of the losing branch and drops the packs that the catalog lists, so no peer could fetch it.
+    pub(super) fn republish(&self, last: SnapshotSummary) {
+        if self.machine.state().reign().is_none_or(|reign| reign.term.run() != last.term.run()) {
+            self.retain_line(last.term, last.origin);
         }
     }
 

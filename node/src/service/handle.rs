@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::wire::{Ballot, Call, Reply};
+use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, ServiceName, SnapshotId, Stored, Term, TermOrigin};
 use sustain_vmdriver::PortForward;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -84,6 +84,8 @@ impl Ports {
 pub(super) enum Command {
     Event(Event),
     Input(Input),
+    /// This node's catalog of a term lacks the term's last snapshot.
+    Unlisted(SnapshotSummary),
     Call(Call, oneshot::Sender<Reply>),
     /// The takeover in this term failed for a reason that lies in this node.
     NodeFailed(Term, String),
