@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, get_text};
 use crate::command_failover::{add_to, example};
 use crate::host::{Need, lacks};
 use crate::marks::{answer_http, http_of};
-use crate::support::{Bench, PROGRAM, noise, snapctl};
+use crate::support::{Bench, PROGRAM, snapctl};
 
 /// Reads the list, and records the process id of the node that succeeded.
 const PROBE: &[u8] = br#"#!/bin/bash
@@ -140,38 +140,6 @@ fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_o
     resolve(pins[2]["snapshot"].as_str().unwrap());
     assert_eq!(ask(&cluster, 1, "/peek"), majority);
     wait_until_healthy(&cluster);
-}
-
-/// The losing node stores its branch against the winner's new base, before or while its peers fetch that branch.
-#[test]
-fn a_branch_reaches_the_winner_although_that_has_rebased_during_the_partition() {
-    if lacks(Need::NetworkNamespaces) {
-        return;
-    }
-    let bench = Bench::new();
-    let mut cluster = start(&example(&bench), &["--tolerance", "0"]);
-    cluster.network_mut().part(&[&[0, 1], &[2]]);
-    cluster.wait("a second primary", || cluster.network().at(2, || cluster.ask(2, "/peek")));
-    let minority = (0..9).map(|_| ask(&cluster, 2, "/count")).max().unwrap();
-    assert_eq!(ask(&cluster, 0, "/count"), 1);
-    // The new base arrives after the losing node's last snapshot, and before the upload of its branch ends.
-    for (node, bytes) in [(0, 200_000), (2, 900_000)] {
-        let state = cluster.config(node).with_file_name("run/counter/state");
-        std::fs::rename(bench.write("large", &noise(bytes as u64, bytes)), state.join("large")).unwrap();
-    }
-    cluster.wait_for_durability(0);
-    (0..3).for_each(|node| cluster.network().slow(node, 2));
-    let seq = service(&cluster, 0)["running_seq"].as_u64().unwrap();
-    cluster.wait("a rebase", || (service(&cluster, 0)["running_seq"].as_u64()? > seq + 12).then_some(()));
-    cluster.network_mut().heal();
-    cluster.wait("the end of the second primary", || {
-        (service(&cluster, 2)["role"] == "candidate").then_some(())
-    });
-    cluster.wait("the switch", || {
-        let conflict = service(&cluster, 0)["conflicts"][0].take();
-        cluster.at(0, &["resolve", "counter", "--keep", conflict["snapshot"].as_str()?])
-    });
-    assert_eq!(ask(&cluster, 1, "/peek"), minority);
 }
 
 #[test]

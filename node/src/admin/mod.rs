@@ -21,6 +21,8 @@
 //! | `POST /v1/declare-lost` [`DeclareLostCall`] | the [`Loss`](crate::Loss) that was recorded |
 //! | `POST /v1/verify` [`VerifyCall`](crate::verify::VerifyCall) | what was read, and what is damaged |
 //!
+//! Push and gather take an optional `?identities=`, made by [`identity_query`](crate::operations::identity_query).
+//!
 //! A failure is a [`Failure`](crate::operations::Failure) with status 400, 404, 409 or 500.
 
 mod api;

@@ -146,3 +146,33 @@ impl Driver {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::{NodeId, SnapshotId, Term};
+
+    use super::*;
+
+    #[test]
+    fn a_catalog_is_outdated_once_its_last_snapshot_is_rewritten() {
+        let term = Term { counter: 1, node: NodeId::from_bytes([1; 32]), nonce: 0 };
+        let stored = |term, id, seq| {
+            let id = SnapshotId::from_bytes([id; 32]);
+            let summary = SnapshotSummary { id, term, origin: None, seq, durable: false, whole: true };
+            Stored { summary, time_ms: 0, parents: Vec::new() }
+        };
+        let (last, rewritten, winner) =
+            (stored(term, 1, 7), stored(term, 2, 7), stored(Term { counter: 2, ..term }, 3, 9));
+        let snapshots = vec![(last.summary.id, last.held())];
+        let line = LineView {
+            term,
+            server: term.node,
+            snapshots,
+            spread: [].into(),
+            replaced: [].into(),
+            merged: [].into(),
+        };
+        assert_eq!(unlisted_last(&line, &[last, winner.clone()]), None);
+        assert_eq!(unlisted_last(&line, &[rewritten.clone(), winner]), Some(rewritten.summary));
+    }
+}
