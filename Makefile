@@ -66,7 +66,7 @@ test: ## Set up, lint, and run every test
 test-guests: setup ## Test whole virtual machines at length: hanging, killed, without their disk's data (some minutes)
 	cargo test -p sustain-vmdriver --test qemu $(CARGO_FLAGS) -- --include-ignored --test-threads 1
 	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --include-ignored --test-threads 1 \
-		guest_endings guest_disk guest_failover guest_channel guest_demo
+		guest_endings guest_disk guest_failover guest_channel guest_demo held_clients::load
 
 .PHONY: test-disk
 test-disk: setup ## Test the guest's disk at length: 200 kills under load, fio with verification
@@ -131,7 +131,7 @@ demo: setup build ## Kill the server of a five-node cluster and watch its VM liv
 
 # The last line is one JSON object.
 .PHONY: bench-failover
-bench-failover: setup ## Lose the server of a VM again and again, beside keepalived and a VM that boots (4 minutes; root for that)
+bench-failover: setup ## Lose the server of a VM again and again, beside keepalived and a VM that boots (6 minutes; root for that)
 	scripts/setup-packages keepalived:keepalived
 	PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
 		bench_failover::guest_lost_with_its_server_is_back $(WITHOUT_HARNESS)
@@ -183,9 +183,9 @@ guest-mail: setup-mail ## Build the mail guest: Debian with Postfix, Dovecot and
 
 # Minutes, so it is no part of `make test`.
 .PHONY: test-mail
-test-mail: guest-mail ## Save and restore the mail guest, lose its server twice, cut its network in two (about 5 minutes)
-	cargo test -p sustain-vmdriver --test mail $(CARGO_FLAGS) -- --include-ignored --nocapture
-	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --nocapture guest_mail
+test-mail: guest-mail ## Save and restore the mail guest, lose its server twice, cut its network in two (about 10 minutes)
+	cargo test -p sustain-vmdriver --test mail $(CARGO_FLAGS) -- --include-ignored --nocapture --test-threads 1
+	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --nocapture --test-threads 1 guest_mail
 
 # The last line is one JSON object.
 .PHONY: demo-mail

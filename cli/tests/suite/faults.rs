@@ -20,6 +20,14 @@ use schedule::{Clients, parse_kinds};
 use settings::Settings;
 use workload::{List, Postgres};
 
+use crate::host::{Need, lacks};
+
+fn check(settings: &Settings) {
+    if !lacks(Need::NetworkNamespaces) && !lacks(Need::Mounts) {
+        run::check(&List, settings);
+    }
+}
+
 fn short(seed: u64, nodes: u8, kinds: &str) -> Settings {
     let kinds = parse_kinds(kinds).unwrap();
     Settings { seed, nodes: vec![nodes], faults: kinds.len(), kinds, seconds: 3..=4, ..Settings::default() }
@@ -28,17 +36,17 @@ fn short(seed: u64, nodes: u8, kinds: &str) -> Settings {
 #[test]
 fn a_side_without_clients_never_replaces_the_primary() {
     let settings = short(1, 3, "isolate:primary,deaf:standby");
-    run::check(&List, &Settings { clients: Some(Clients::PrimarySide), ..settings });
+    check(&Settings { clients: Some(Clients::PrimarySide), ..settings });
 }
 
 #[test]
 fn full_disks_lose_no_durable_write() {
-    run::check(&List, &short(2, 4, "full-disk:primary,full-then-kill"));
+    check(&short(2, 4, "full-disk:primary,full-then-kill"));
 }
 
 #[test]
 fn writes_on_both_sides_of_a_partition_are_reported_and_retained() {
-    run::check(&List, &Settings { clients: Some(Clients::Everywhere), ..short(3, 2, "isolate:standby") });
+    check(&Settings { clients: Some(Clients::Everywhere), ..short(3, 2, "isolate:standby") });
 }
 
 #[test]

@@ -11,6 +11,8 @@ impl Cluster {
     /// So many faults, each with a pause of up to that many milliseconds after it. Nodes are killed
     /// and start again, the network is cut into so many parts and healed. In the end everything is up.
     pub(super) fn suffer(&mut self, faults: usize, parts: u8, pause_ms_max: u64) {
+        // With a client waiting at every node, minorities take over too.
+        self.history.entries = (0..NODES).collect();
         for _ in 0..faults {
             let node = self.random.random_range(0..NODES);
             match self.random.random_range(0..4) {
