@@ -115,7 +115,9 @@ fn a_program_gets_its_input_and_gives_its_output_in_parts() {
     let (exit, text) = run(
         &agent,
         &shell(
-            "ls -d ${SUSTAIN_RUN%.*}.*; ls -l /proc/$PPID/fd | grep -c sustain-run; cat; kill -TERM $$",
+            // The output is opened only after the program has started.
+            "until ls -l /proc/$PPID/fd | grep -q $SUSTAIN_RUN; do sleep 0.02; done; \
+             ls -d ${SUSTAIN_RUN%.*}.*; ls -l /proc/$PPID/fd | grep -c sustain-run; cat; kill -TERM $$",
             &[],
         ),
     )
