@@ -180,7 +180,7 @@ impl Machine {
         self.config.eligible && self.readable && !self.leaving && !self.branches.conditions.is_disqualified
     }
 
-    pub(super) fn eligible(&self, now_ms: u64) -> bool {
+    pub(crate) fn eligible(&self, now_ms: u64) -> bool {
         self.able() && now_ms >= self.penalty_until_ms
     }
 

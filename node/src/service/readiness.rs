@@ -122,6 +122,7 @@ impl Driver {
     pub(super) fn readiness(&self) -> Readiness {
         let lasting = self.troubles.first_of(&[Trouble::Host, Trouble::Key]).map(str::to_owned);
         let obstacle = lasting.or_else(|| self.host.disqualification()).or_else(|| self.host.doubt());
+        let obstacle = obstacle.or_else(|| self.troubles.first_of(&[Trouble::Start]).map(str::to_owned));
         let Findings { disk_shortage, replica_error, .. } = self.host.findings.borrow().clone();
         Readiness {
             obstacle: obstacle.as_deref().map(printable),
@@ -155,6 +156,10 @@ impl Driver {
         let is_explained = self.host.findings.borrow().disk_shortage.is_some();
         self.host.failure.take_if(|(_, until_ms)| is_explained || now_ms >= *until_ms);
         let primary = self.machine.live_primary(now_ms).map(|term| term.node);
+        // A failed takeover is history once the service runs elsewhere and this node may try again.
+        if primary.is_some_and(|node| node != own) && self.machine.eligible(now_ms) {
+            self.troubles.end(&[Trouble::Start, Trouble::Gather, Trouble::Lost]);
+        }
         let theirs = primary.and_then(|node| self.machine.last_view(&node)).map(|view| &view.readiness);
         if primary.is_some() {
             self.host.difference =

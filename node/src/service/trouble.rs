@@ -67,7 +67,7 @@ pub(super) fn over_with(event: &Event) -> &'static [Trouble] {
         Event::Gathered { .. } => &[Trouble::Gather],
         // A VM that is gone is what is wrong, if anything.
         Event::Exited { .. } | Event::StartFailed { .. } | Event::Stopped => {
-            &[Trouble::Snapshot, Trouble::Rebase]
+            &[Trouble::Snapshot, Trouble::Rebase, Trouble::Merge]
         }
         _ => &[],
     }

@@ -210,6 +210,10 @@ impl Owner {
     }
 
     fn failed(&self, term: Term, doing: &str, error: &(dyn std::error::Error + 'static)) {
+        // The machine has given up this takeover, and its `Stop` is next in the queue.
+        if self.cancelled.load(Ordering::Acquire) {
+            return;
+        }
         let what = format!("{doing}: {}", error_chain(error));
         self.say(VmNote::Trouble(Trouble::Start, what.clone()));
         self.say(if is_node_failure(error) {
