@@ -54,6 +54,16 @@ pub(super) fn read_retained(
     ensure(includes(&retained.pop().unwrap(), running), || "switching branches and back lost writes".into())
 }
 
+/// Frees the branches that have been inspected.
+pub(super) fn unpin(bed: &Testbed) -> Result<(), String> {
+    for node in bed.nodes() {
+        for pin in bed.snapctl(node, &["pins"])?.as_array().unwrap() {
+            bed.snapctl(node, &["unpin", pin["name"].as_str().unwrap()])?;
+        }
+    }
+    Ok(())
+}
+
 fn resolve(bed: &Testbed, node: u8, snapshot: &str) -> Result<Value, String> {
     bed.note(&format!("  resolving at {}: keep {snapshot:.12}", name(node)));
     bed.snapctl(node, &["resolve", SERVICE, "--keep", snapshot])

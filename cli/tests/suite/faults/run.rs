@@ -106,7 +106,8 @@ impl Run<'_> {
                 let status = self.bed.status(*node)?;
                 ensure(status["problem"].is_null(), || format!("{}: {}", name(*node), status["problem"]))
             })
-        })
+        })?;
+        branches::unpin(&self.bed)
     }
 
     /// Reads everything back through a node, resolves conflicts there, and records the verdict.
