@@ -32,6 +32,10 @@ impl Rebasing {
         Some(done.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
 
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Acquire)
+    }
+
     /// Has it end soon, without waiting for that.
     pub(super) fn give_up(&self) {
         self.cancelled.store(true, Ordering::Release);

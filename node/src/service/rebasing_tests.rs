@@ -291,3 +291,20 @@ fn gaps_around_a_rebase() {
         println!("{mib} MiB, beside: {beside}: longest gap before and after {longest:?}, commit {commit:?}");
     }
 }
+
+#[test]
+fn a_primary_that_steps_down_abandons_its_rebase() {
+    let bench = Bench::new();
+    let mut running = bench.running(1 << 20, 3);
+    (0..6).for_each(|_| _ = bench.save(&mut running).unwrap());
+    assert!(running.is_rebasing());
+    running.stay_after_snapshot(true).unwrap();
+    let until = Instant::now() + Duration::from_secs(60);
+    while running.is_rebasing() {
+        assert_eq!(bench.poll(&mut running), None);
+        assert!(Instant::now() < until, "the rebase never ends");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    bench.save(&mut running).unwrap();
+    assert!(!running.is_rebasing());
+}

@@ -144,6 +144,10 @@ impl Running {
 
     /// Whether the next snapshot is the last, after which the guest stands still.
     pub(super) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
+        if stay && !self.stays {
+            // Its commit would block this thread while it rewrites each snapshot that the successor sends.
+            self.rebasing.iter().for_each(Rebasing::give_up);
+        }
         self.stays = stay;
         self.tell_next(self.next_seq());
         self.vm.stay_after_snapshot(stay)
@@ -325,7 +329,9 @@ impl Running {
     /// Makes a rebase that was prepared come true, between two snapshots.
     pub(super) fn finish_rebase(&mut self, notes: &mut Vec<VmNote>) {
         let Some(outcome) = self.rebasing.as_mut().and_then(Rebasing::outcome) else { return };
-        self.rebasing = None;
+        if self.rebasing.take().is_some_and(|rebasing| rebasing.is_cancelled()) {
+            return;
+        }
         // Nobody else pushes for this VM, so there is nothing to wait for.
         match outcome.and_then(|prepared| prepared.commit(Duration::ZERO)) {
             Ok(report) => {
@@ -373,6 +379,10 @@ fn to_promote(list: &[SnapshotInfo], term: &Term, origin: Option<TermOrigin>) ->
 
 #[cfg(test)]
 impl Running {
+    pub(super) const fn is_rebasing(&self) -> bool {
+        self.rebasing.is_some()
+    }
+
     pub(super) fn keep(&mut self, retention: Retention) {
         self.saving.retention = retention;
     }
