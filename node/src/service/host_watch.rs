@@ -69,7 +69,8 @@ impl Folders {
         let needed_bytes = FREE_BYTES_MIN + if has_evacuated { self.released_bytes } else { 0 };
         [&self.store, &self.run].into_iter().find_map(|reserve| {
             let free_bytes = reserve.free_bytes().filter(|bytes| *bytes < needed_bytes)?;
-            Some(format!("no space left: {} has {} free", reserve.folder().display(), Size(free_bytes)))
+            let (folder, free, needed) = (reserve.folder().display(), Size(free_bytes), Size(needed_bytes));
+            Some(format!("too little disk space: {folder} has {free} free, and needs {needed}"))
         })
     }
 }

@@ -147,7 +147,9 @@ impl Machine {
         }
         let mut others: Vec<Held> = conflicts.iter().map(|conflict| conflict.tip).collect();
         let chosen = others.iter().position(|tip| !is_running && ledger.contains(*tip, keep));
-        let target = chosen.map_or(keep, |at| others[at]);
+        // An earlier resolution may have continued the branch in another run.
+        let continued = self.branches.tips.iter().map(position).find(|tip| ledger.contains(*tip, keep));
+        let target = chosen.map(|at| others[at]).or(continued).unwrap_or(keep);
         let needed = others.iter().map(|tip| Held { seq: ledger.get(tip.term).retained_seq, ..*tip });
         let needed: Vec<Held> = needed.filter(|_| !force).chain((!is_running).then_some(keep)).collect();
         needed.into_iter().try_for_each(|state| self.require(now_ms, state))?;

@@ -276,12 +276,16 @@ fn a_conflict_outlasts_restarts_until_it_is_resolved_either_way() {
     assert_eq!(cluster.resolve(Held { seq: 1, ..other }), Err(Refusal::Ambiguous));
     assert_eq!(cluster.resolve(other), Ok(()));
     assert_eq!(cluster.running().union(&first).count(), cluster.history.acknowledged.len());
+    cluster.serve(&[0], 1_000);
+    cluster.serve(&[], 1_200);
     let second = cluster.running().clone();
     cluster.kill(cluster.only_server());
     cluster.serve(&[], SETTLE_MS);
     assert_eq!((cluster.running(), &cluster.conflicts()[0]), (&second, &Vec::new()));
     assert_eq!(cluster.resolve(left), Ok(()));
     assert_eq!((cluster.running(), &cluster.conflicts()[0]), (&first, &Vec::new()));
+    assert_eq!(cluster.resolve(other), Ok(()));
+    assert_eq!(*cluster.running(), second, "the writes since the first resolution are included");
 }
 
 #[test]
