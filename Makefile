@@ -19,7 +19,7 @@ help: ## List the targets
 
 .PHONY: setup
 setup: ## Install what a fresh Debian 12 or 13 lacks, and build the test guest
-	scripts/setup
+	dev/scripts/setup
 
 .PHONY: build
 build: ## Build everything
@@ -28,7 +28,7 @@ build: ## Build everything
 .PHONY: lint
 lint: ## Check formatting, lints, shell scripts and the documentation's links
 	cargo fmt --all --check
-	scripts/lint-shell
+	dev/scripts/lint-shell
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 
@@ -37,15 +37,15 @@ lint: ## Check formatting, lints, shell scripts and the documentation's links
 # the runner's count of tests. `make`, as a dry run would run $(MAKE), and setup with it.
 .PHONY: test
 test: ## Set up, lint, and run every test
-	scripts/setup --no-guest
+	dev/scripts/setup --no-guest
 	cargo fmt --all --check
 	@if ! cargo nextest --version > /dev/null 2>&1; then \
-		scripts/setup; \
+		dev/scripts/setup; \
 		make lint; \
 		set -x; \
 		exec cargo test --workspace --no-fail-fast $(CARGO_FLAGS); \
 	fi; \
-	scripts/setup & guest=$$!; \
+	dev/scripts/setup & guest=$$!; \
 	mkdir -p $(TARGET_DIR); \
 	set -x; \
 	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
@@ -70,7 +70,7 @@ test-guests: setup ## Test whole virtual machines at length: hanging, killed, wi
 
 .PHONY: test-disk
 test-disk: setup ## Test the guest's disk at length: 200 kills under load, fio with verification
-	scripts/setup-packages fio:fio
+	dev/scripts/setup-packages fio:fio
 	cargo build -p sustain-vmdriver --bins $(CARGO_FLAGS)
 	SUSTAIN_DISK_KILLS=200 cargo test -p sustain-vmdriver --test disk $(CARGO_FLAGS) -- --include-ignored --nocapture --test-threads 1
 	cargo test -p sustain-vmdriver --test qemu $(CARGO_FLAGS) -- disk:: --nocapture --test-threads 1
@@ -80,7 +80,7 @@ UPGRADE_FROM := cffee6f24103de63618732a201389cba667b2d1e
 
 .PHONY: test-upgrade
 test-upgrade: ## Upgrade a running cluster node by node from an earlier commit, and go back (FROM=COMMIT for another one)
-	old=$$(scripts/earlier $(or $(FROM),$(UPGRADE_FROM)) $(TARGET_DIR)/earlier); \
+	old=$$(dev/scripts/earlier $(or $(FROM),$(UPGRADE_FROM)) $(TARGET_DIR)/earlier); \
 	if [[ -n "$$old" ]]; then \
 		SUSTAIN_OLD_SNAPCTL="$$old" \
 			cargo test --workspace --test suite $(CARGO_FLAGS) -- --ignored --nocapture upgrade::; \
@@ -95,7 +95,7 @@ soak-crash: ## Crash the store at every call of its scripts, in its recovery, an
 
 .PHONY: fuzz
 fuzz: ## Fuzz every parser with libFuzzer (SECONDS_EACH=60; NAMES="pack manifest" for some; needs a C++ compiler)
-	scripts/fuzz $(or $(SECONDS_EACH),60) $(TARGET_DIR) $(NAMES)
+	dev/scripts/fuzz $(or $(SECONDS_EACH),60) $(TARGET_DIR) $(NAMES)
 
 # Writes what a test then expects. What is stored in version 1 stays as it is: store/tests/store-v1 is never written anew.
 .PHONY: fixture
@@ -116,7 +116,7 @@ soak-marks: ## Kill the server 50 times under a client who counts only what is d
 # The last line is one JSON object. Root, or the rights to make network namespaces.
 .PHONY: soak-alarms
 soak-alarms: ## Run five nodes where packets get lost and all cores are busy, and fail at any false alarm (MINUTES=60)
-	scripts/setup-packages iproute2:ip nftables:nft
+	dev/scripts/setup-packages iproute2:ip nftables:nft
 	SUSTAIN_ALARMS_MINUTES=$(or $(MINUTES),60) \
 		cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
 		soak_alarms::nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy $(WITHOUT_HARNESS)
@@ -132,20 +132,20 @@ demo: setup build ## Kill the server of a five-node cluster and watch its VM liv
 # The last line is one JSON object.
 .PHONY: bench-failover
 bench-failover: setup ## Lose the server of a VM again and again, beside keepalived and a VM that boots (6 minutes; root for that)
-	scripts/setup-packages keepalived:keepalived
+	dev/scripts/setup-packages keepalived:keepalived
 	PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
 		bench_failover::guest_lost_with_its_server_is_back $(WITHOUT_HARNESS)
 
 .PHONY: bench-pause
 bench-pause: setup ## Measure a guest's pauses by snapshots, beside QEMU's own ways (about 7 minutes)
-	cargo build $(CARGO_FLAGS) -p sustain-vmdriver --example bench-pause
+	cargo build $(CARGO_FLAGS) -p sustain-bench --example bench-pause
 	$(TARGET_DIR)/debug/examples/bench-pause
 
 # In the target folder, not in memory: the store and the guest's writes take hundreds of MiB.
 .PHONY: bench-pause-mail
 bench-pause-mail: guest-mail ## Measure the mail guest's pauses, disk and all, at 800 mails a minute (about 2 minutes)
 	command -v postal > /dev/null || { echo "postal is missing: apt-get install postal" >&2; exit 1; }
-	cargo build $(CARGO_FLAGS) -p sustain-vmdriver --bins --example bench-pause
+	cargo build $(CARGO_FLAGS) -p sustain-vmdriver -p sustain-bench --bins --example bench-pause
 	$(TARGET_DIR)/debug/examples/bench-pause --mail $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail) \
 		--scratch $(TARGET_DIR)/debug --snapshots 30
 
@@ -156,7 +156,7 @@ soak-tracking: setup ## Compare 1,000 snapshots under load with all memory, for 
 
 .PHONY: test-dns
 test-dns: ## Have a name in a real BIND lead to the next server (half a minute)
-	scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate
+	dev/scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate
 	PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --nocapture --exact \
 		names::a_name_leads_to_the_next_server
 
@@ -170,12 +170,12 @@ test-qemu-versions: setup ## Restore states of one QEMU in another and back: SUS
 
 .PHONY: bench-restore
 bench-restore: setup ## Measure a restore from "go" to the guest's first answer, and its parts
-	cargo build $(CARGO_FLAGS) -p sustain-vmdriver --example bench-restore
+	cargo build $(CARGO_FLAGS) -p sustain-bench --example bench-restore
 	$(TARGET_DIR)/debug/examples/bench-restore
 
 .PHONY: setup-mail
 setup-mail: setup ## Install what building the mail guest takes
-	scripts/setup-mail
+	dev/scripts/setup-mail
 
 .PHONY: guest-mail
 guest-mail: setup-mail ## Build the mail guest: Debian with Postfix, Dovecot and the guest agent
@@ -190,13 +190,13 @@ test-mail: guest-mail ## Save and restore the mail guest, lose its server twice,
 # The last line is one JSON object.
 .PHONY: demo-mail
 demo-mail: guest-mail ## Cut the network of a mail server in two, have both sides accept mail, and mend it (3 minutes; root)
-	scripts/setup-packages iproute2:ip nftables:nft
+	dev/scripts/setup-packages iproute2:ip nftables:nft
 	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
 		guest_mail::guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it $(WITHOUT_HARNESS)
 
 .PHONY: guest-db
 guest-db: setup-mail ## Build the database guest: a self-booting Debian disk with PostgreSQL and nginx
-	scripts/setup-packages fdisk:sfdisk
+	dev/scripts/setup-packages fdisk:sfdisk
 	testdata/guest-db/build
 
 # Runs one test of the fault checker and prints its JSON summary last, also after a failure.
@@ -205,26 +205,26 @@ CHECK_FAULTS = PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CA
 
 .PHONY: test-faults
 test-faults: guest-db ## Inject 44 faults under PostgreSQL and check what its clients wrote (root; docs/fault-testing.md)
-	scripts/setup-packages postgresql-client:psql
+	dev/scripts/setup-packages postgresql-client:psql
 	$(call CHECK_FAULTS,guest_db)
 
 .PHONY: soak-faults
 soak-faults: ## Inject the same faults under a service without a VM (root; docs/fault-testing.md)
-	scripts/setup-packages iproute2:ip nftables:nft
+	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(call CHECK_FAULTS,list)
 
 .PHONY: bench-data
 bench-data: guest-mail ## Make the states that the store is measured with: the mail guest's, under load (about 4 minutes)
 	command -v postal > /dev/null || { echo "postal is missing: apt-get install postal" >&2; exit 1; }
-	cargo build $(CARGO_FLAGS) -p sustain-vmdriver --bins --example bench-data
+	cargo build $(CARGO_FLAGS) -p sustain-vmdriver -p sustain-bench --bins --example bench-data
 	$(TARGET_DIR)/debug/examples/bench-data --guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail) \
 		--to $(TARGET_DIR)/bench-data
 
 .PHONY: bench-encodings
 bench-encodings: ## Compare ways to store what changed between those states, beside whole programs (about 5 minutes)
 	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build $(CARGO_FLAGS) -p sustain-cli -p sustain-store --bin snapctl --example bench-store
-	rustic=$$(scripts/bench-peers $(TARGET_DIR)/peers); \
+	cargo build $(CARGO_FLAGS) -p sustain-cli -p sustain-bench --bin snapctl --example bench-store
+	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
 	$(TARGET_DIR)/debug/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/debug/snapctl \
 		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" --only-encodings
 
@@ -232,8 +232,8 @@ bench-encodings: ## Compare ways to store what changed between those states, bes
 .PHONY: bench-store
 bench-store: ## Compare the store with restic, borg, rustic and casync (about 10 minutes; QUICK=1 for 3)
 	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build $(CARGO_FLAGS) -p sustain-cli -p sustain-store --bin snapctl --example bench-store
-	rustic=$$(scripts/bench-peers $(TARGET_DIR)/peers); \
+	cargo build $(CARGO_FLAGS) -p sustain-cli -p sustain-bench --bin snapctl --example bench-store
+	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
 	$(TARGET_DIR)/debug/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/debug/snapctl \
 		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" $(if $(QUICK),--quick)
 
@@ -251,30 +251,30 @@ bench-keeping: ## Measure how long snapshots take until they are durable on five
 # In the target folder, not in memory: what is kept is synced.
 .PHONY: bench-fragments
 bench-fragments: ## Measure cutting packs into fragments, keeping these and building packs (half a minute)
-	cargo build $(CARGO_FLAGS) -p sustain-store --example bench-fragments
+	cargo build $(CARGO_FLAGS) -p sustain-bench --example bench-fragments
 	$(TARGET_DIR)/debug/examples/bench-fragments $(TARGET_DIR)/debug
 
 # In the target folder, so on its disk. As root one of the neighbours is slowed, too.
 .PHONY: bench-gather
 bench-gather: ## Gather 384 MiB from five daemons, beside a QUIC stream, scp, rsync and sendme (a minute, and to build sendme)
-	cargo build $(CARGO_FLAGS) -p sustain-cli -p sustain-gossip --bin snapctl --example bench-gather
-	sendme=$$(scripts/bench-gather-peers $(TARGET_DIR)/peers); \
+	cargo build $(CARGO_FLAGS) -p sustain-cli -p sustain-bench --bin snapctl --example bench-gather
+	sendme=$$(dev/scripts/bench-gather-peers $(TARGET_DIR)/peers); \
 	$(TARGET_DIR)/debug/examples/bench-gather --snapctl $(TARGET_DIR)/debug/snapctl \
 		--scratch $(TARGET_DIR)/bench-gather --sendme "$$sendme" $(if $(NODES),--nodes $(NODES))
 
 .PHONY: bench-codes
 bench-codes: ## Compare libraries for erasure codes (under a minute)
-	cargo run $(CARGO_FLAGS) --manifest-path gossip/bench-codes/Cargo.toml --target-dir $(TARGET_DIR)/bench-codes
+	cargo run $(CARGO_FLAGS) --manifest-path dev/bench/codes/Cargo.toml --target-dir $(TARGET_DIR)/bench-codes
 
 .PHONY: sim
 sim: ## Simulate a thousand clusters of up to 1,000 nodes, a seed each (30 to 60 minutes; SEED=n replays one)
 	[[ -n "$(SEED)" ]] || SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
 		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- logic::stores_tests logic::branches --nocapture
-	cargo run $(CARGO_FLAGS) -p sustain-gossip --example sim
+	cargo run $(CARGO_FLAGS) -p sustain-bench --example sim
 
 .PHONY: plots
 plots: ## Play the placement's rules through, and draw what they cost and survive into docs/simulation (6 minutes)
-	cargo run --manifest-path experiments/Cargo.toml --target-dir $(TARGET_DIR)/experiments \
+	cargo run --manifest-path dev/experiments/Cargo.toml --target-dir $(TARGET_DIR)/experiments \
 		--features placement --bin placement -- \
 		--out docs/simulation
 
@@ -285,14 +285,14 @@ EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/debug/snapctl --scratch $(EXPERIMENTS)
 
 .PHONY: build-experiments
 build-experiments: guest-mail
-	scripts/setup-packages postal:postal zstd:zstd librsvg2-bin:rsvg-convert iproute2:ip nftables:nft \
+	dev/scripts/setup-packages postal:postal zstd:zstd librsvg2-bin:rsvg-convert iproute2:ip nftables:nft \
 		fonts-dejavu-core:/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf
 	cargo build $(CARGO_FLAGS) -p sustain-cli --bin snapctl
-	cargo build $(CARGO_FLAGS) --manifest-path experiments/Cargo.toml --target-dir $(EXPERIMENTS)
+	cargo build $(CARGO_FLAGS) --manifest-path dev/experiments/Cargo.toml --target-dir $(EXPERIMENTS)
 
 .PHONY: experiments
 experiments: build-experiments ## Repeat the paper's experiments (root; by estimate 3 hours for each of ROUNDS=2; goes on if interrupted, ANEW=1 begins again)
-	scripts/count-code $(EXPERIMENTS)/count-code > docs/experiments/code.csv
+	dev/scripts/count-code $(EXPERIMENTS)/count-code > docs/experiments/code.csv
 	$(if $(ANEW),rm -rf $(EXPERIMENTS)/parts)
 	export PATH=$$PATH:/usr/sbin; \
 	for rounds in $$(seq $(or $(ROUNDS),2)); do \
@@ -304,7 +304,7 @@ experiments: build-experiments ## Repeat the paper's experiments (root; by estim
 # Into the target folder: it shows that the programs work, and means nothing.
 .PHONY: experiments-quick
 experiments-quick: build-experiments ## The same in small, to see that the programs work (root; under 10 minutes once all is built)
-	cargo test $(CARGO_FLAGS) --lib --manifest-path experiments/Cargo.toml --target-dir $(EXPERIMENTS)
+	cargo test $(CARGO_FLAGS) --lib --manifest-path dev/experiments/Cargo.toml --target-dir $(EXPERIMENTS)
 	export PATH=$$PATH:/usr/sbin; \
 	quick="$(EXPERIMENTS_USE) --parts $(EXPERIMENTS)/quick/parts --out $(EXPERIMENTS)/quick --rounds 1 --anew"; \
 	$(EXPERIMENTS)/debug/uplink $$quick --megabits 100 --sizes 1; \

@@ -23,7 +23,7 @@ use self::message::{REPORT_BYTES, Report, Step, VARIABLE};
 use crate::limits::{PRELOAD_REPORT_TIMEOUT, PRELOAD_STRANGERS_MAX};
 use crate::memory_file;
 
-#[path = "../../../preload/src/message.rs"]
+#[path = "../../preload/src/message.rs"]
 mod message;
 
 /// The library, compiled by `build.rs`.
