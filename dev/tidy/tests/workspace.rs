@@ -18,7 +18,7 @@ fn run(check: impl Fn(&Source) -> Vec<Finding>) {
 #[test]
 fn the_repository_is_found() {
     let sources = read_sources(&root()).unwrap();
-    for path in ["Cargo.toml", "clippy.toml", "proto/src/lib.rs", "dev/tidy/tests/workspace.rs", "docs/paper.md"]
+    for path in ["Cargo.toml", "clippy.toml", "proto/src/lib.rs", "dev/tidy/tests/workspace.rs", "docs/design/paper.md"]
     {
         assert!(sources.iter().any(|source| source.path == path), "{path} is missing");
     }
