@@ -1,32 +1,32 @@
-//! Arrows between crates go one way: proto ← store ← gossip ← node ← cli, and vmdriver and inspect know proto and
-//! store only. seal knows nobody, and only store knows it. fuzz calls what parses, and no crate here knows it. preload
-//! knows nobody, and nobody it: vmdriver's build script compiles it on its own.
+//! Dependencies between crates go one way: proto ← store ← gossip ← node ← cli. `ARROWS` has the full graph.
 
 use toml::{Table, Value};
 
 use crate::{Finding, Source};
 
-/// Each crate and the ones that it may depend on, itself never. Each stands after those that it knows.
-const ARROWS: [(&str, &[&str]); 11] = [
+/// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
+/// `testkit` as a dev-dependency.
+const ARROWS: [(&str, &[&str]); 13] = [
     ("proto", &[]),
-    ("tidy", &[]),
-    ("preload", &[]),
-    ("seal", &[]),
+    ("dev/tidy", &[]),
+    ("dev/testkit", &[]),
+    ("vmdriver/preload", &[]),
+    ("store/seal", &[]),
     ("store", &["proto", "seal"]),
     ("gossip", &["proto", "store"]),
     ("vmdriver", &["proto", "store"]),
-    ("inspect", &["proto", "store"]),
-    ("fuzz", &["proto", "store", "gossip", "vmdriver", "inspect"]),
+    ("store/inspect", &["proto", "store"]),
+    ("dev/bench", &["proto", "store", "gossip", "vmdriver"]),
+    ("dev/fuzz", &["proto", "store", "gossip", "vmdriver", "inspect"]),
     ("node", &["proto", "store", "gossip", "vmdriver"]),
     ("cli", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
 ];
 
-/// What all crates of the workspace are called, before their folder's name.
+/// A package is named after its directory, with this prefix.
 const PREFIX: &str = "sustain-";
 
-/// Dependencies of a crate's `Cargo.toml` that go against the arrows, a crate that the arrows don't
-/// know, and one that doesn't take the workspace's lints. The workspace's own `Cargo.toml` must list
-/// exactly the crates that are known.
+/// Checks a crate's `Cargo.toml` for its name, the workspace's lints and forbidden dependencies. The
+/// workspace's `Cargo.toml` must list exactly the known crates.
 #[must_use]
 pub fn check_arrows(source: &Source) -> Vec<Finding> {
     let Some(folder) = source.path.strip_suffix("Cargo.toml") else { return Vec::new() };
@@ -38,7 +38,7 @@ pub fn check_arrows(source: &Source) -> Vec<Finding> {
     if folder.is_empty() {
         check_workspace(source, &manifest)
     } else if manifest.contains_key("workspace") {
-        // A workspace of its own, which this one never builds.
+        // A separate workspace, which this one never builds.
         Vec::new()
     } else {
         check_crate(source, folder, &manifest)
@@ -61,35 +61,41 @@ fn check_workspace(source: &Source, manifest: &Table) -> Vec<Finding> {
 
 fn check_crate(source: &Source, folder: &str, manifest: &Table) -> Vec<Finding> {
     let Some((_, allowed)) = ARROWS.iter().find(|(name, _)| *name == folder) else {
-        return vec![source.finding(None, "a crate without a place among the arrows (dev/tidy/src/arrows.rs)")];
+        return vec![source.finding(None, "the crate is missing from dev/tidy/src/arrows.rs")];
     };
     let mut findings = Vec::new();
     let package = manifest.get("package").and_then(|package| package.get("name")).and_then(Value::as_str);
-    if package != Some(&format!("{PREFIX}{folder}")) {
-        findings.push(source.finding(None, format!("the crate in {folder}/ is called {PREFIX}{folder}")));
+    let expected = format!("{PREFIX}{}", short_name(folder));
+    if package != Some(&expected) {
+        findings.push(source.finding(None, format!("the crate in {folder}/ must be called {expected}")));
     }
     let lints = manifest.get("lints").and_then(|lints| lints.get("workspace")).and_then(Value::as_bool);
     if lints != Some(true) {
-        findings.push(source.finding(None, "takes the workspace's lints: [lints] workspace = true"));
+        findings.push(source.finding(None, "must use the workspace's lints: [lints] workspace = true"));
     }
     for name in siblings(manifest) {
         if !allowed.contains(&name.as_str()) {
-            findings.push(source.finding(None, format!("{folder} must not know {name}")));
+            findings.push(source.finding(None, format!("{folder} must not depend on {name}")));
         }
     }
     findings
 }
 
-/// The crates of the workspace that a manifest names, in whichever table.
+fn short_name(folder: &str) -> &str {
+    folder.rsplit('/').next().unwrap_or(folder)
+}
+
+/// The workspace crates that a manifest depends on, in any table.
 fn siblings(manifest: &Table) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in manifest {
         let Some(table) = value.as_table() else { continue };
         if key.ends_with("dependencies") {
             for (name, dependency) in table {
-                // A dependency may be renamed; `package` is then what it is.
+                // A dependency may be renamed; `package` then has its real name.
                 let package = dependency.get("package").and_then(Value::as_str).unwrap_or(name);
-                names.extend(package.strip_prefix(PREFIX).map(str::to_owned));
+                let is_testkit = key == "dev-dependencies" && package == "sustain-testkit";
+                names.extend(package.strip_prefix(PREFIX).filter(|_| !is_testkit).map(str::to_owned));
             }
         } else if key == "target" {
             names.extend(table.values().filter_map(Value::as_table).flat_map(siblings));
@@ -103,7 +109,8 @@ mod tests {
     use super::*;
 
     fn count(folder: &str, dependencies: &str) -> usize {
-        let head = format!("[package]\nname = \"sustain-{folder}\"\n[lints]\nworkspace = true\n");
+        let head =
+            format!("[package]\nname = \"sustain-{}\"\n[lints]\nworkspace = true\n", short_name(folder));
         check_arrows(&Source::new(format!("{folder}/Cargo.toml"), head + dependencies)).len()
     }
 
@@ -111,21 +118,23 @@ mod tests {
     fn arrows_have_no_cycle() {
         for (position, (name, allowed)) in ARROWS.iter().enumerate() {
             for other in *allowed {
-                let before = ARROWS[..position].iter().any(|(earlier, _)| earlier == other);
-                assert!(before, "{name} knows {other}, which stands after it");
+                let before = ARROWS[..position].iter().any(|(earlier, _)| short_name(earlier) == *other);
+                assert!(before, "{name} depends on {other}, which is listed after it");
             }
         }
     }
 
     #[test]
-    fn along_the_arrows_is_fine() {
+    fn allowed_dependencies_are_accepted() {
+        assert_eq!(count("store", "[dev-dependencies]\nsustain-testkit.workspace = true\n"), 0);
         assert_eq!(count("proto", "[dependencies]\nserde = \"1\"\n"), 0);
         assert_eq!(count("node", "[dependencies]\nsustain-gossip.workspace = true\n"), 0);
         assert_eq!(count("cli", "[dev-dependencies]\nsustain-store = { path = \"../store\" }\n"), 0);
     }
 
     #[test]
-    fn against_the_arrows_is_not_in_whichever_table() {
+    fn forbidden_dependencies_are_found_in_every_table() {
+        assert_eq!(count("store", "[dependencies]\nsustain-testkit.workspace = true\n"), 1);
         assert_eq!(count("proto", "[dependencies]\nsustain-store.workspace = true\n"), 1);
         assert_eq!(count("store", "[dev-dependencies]\nsustain-gossip.workspace = true\n"), 1);
         assert_eq!(count("gossip", "[build-dependencies]\nsustain-vmdriver.workspace = true\n"), 1);
@@ -137,7 +146,7 @@ mod tests {
             count("store", "[dependencies]\nother = { package = \"sustain-node\", path = \"x\" }\n"),
             1
         );
-        assert_eq!(count("tidy", "[dependencies]\nsustain-proto.workspace = true\n"), 1);
+        assert_eq!(count("dev/tidy", "[dependencies]\nsustain-proto.workspace = true\n"), 1);
         assert_eq!(count("proto", "[dev-dependencies]\nsustain-proto.workspace = true\n"), 1);
         assert_eq!(count("unheard-of", ""), 1);
     }
@@ -151,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_workspace_lists_what_is_known() {
+    fn the_workspace_must_list_the_known_crates() {
         let names = ARROWS.map(|(name, _)| format!("\"{name}\""));
         let count = |names: &[String]| {
             let text = format!("[workspace]\nmembers = [{}]\n", names.join(", "));

@@ -1,4 +1,4 @@
-//! What a check has to say.
+//! The result of a check.
 
 use std::fmt;
 
@@ -7,9 +7,9 @@ use std::fmt;
 pub struct Finding {
     /// The file, from the repository's root.
     pub path: String,
-    /// The line, from 1; none if it is about the whole file.
+    /// The line, from 1; `None` for the whole file.
     pub line: Option<usize>,
-    /// Which rule, and what to do.
+    /// The broken rule and its remedy.
     pub what: String,
 }
 

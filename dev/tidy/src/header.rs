@@ -1,8 +1,8 @@
-//! Every Rust file begins with what it is for.
+//! Every Rust file begins with a description.
 
 use crate::{Finding, Source};
 
-/// A file whose first line is not a `//!` with some text.
+/// Finds a file whose first line is not a non-empty `//!` comment.
 #[must_use]
 pub fn check_header(source: &Source) -> Vec<Finding> {
     // A script may begin with its interpreter.
@@ -11,7 +11,7 @@ pub fn check_header(source: &Source) -> Vec<Finding> {
     if !source.is_rust() || text.is_some_and(|text| !text.trim().is_empty()) {
         return Vec::new();
     }
-    vec![source.finding(1, "a file begins with a `//!` line that says what it is for")]
+    vec![source.finding(1, "a file must begin with a `//!` line that describes it")]
 }
 
 #[cfg(test)]
@@ -20,7 +20,7 @@ mod tests {
     use crate::Source;
 
     #[test]
-    fn only_a_first_line_that_says_something_will_do() {
+    fn the_first_line_must_be_a_description() {
         let count = |text: &str| check_header(&Source::new("a.rs", text)).len();
         assert_eq!(count("//! Frames.\n"), 0);
         for text in

@@ -1,11 +1,12 @@
-//! Style as a test: rules of this repository that no compiler and no linter checks.
+//! Repository rules that neither the compiler nor a linter checks.
 //!
 //! Every check is a pure function from texts to findings, and its own tests show that it can fail.
-//! `tests/workspace.rs` runs them all over the repository. To see what is wrong: `cargo test -p sustain-tidy`.
+//! `tests/workspace.rs` runs them all over the repository. Run it with `cargo test -p sustain-tidy`.
 
 mod arrows;
 mod finding;
 mod header;
+mod layers;
 mod length;
 mod links;
 mod logic;
@@ -18,7 +19,8 @@ mod words;
 pub use arrows::check_arrows;
 pub use finding::Finding;
 pub use header::check_header;
-pub use length::{FILE_LINES_MAX, LINE_CHARACTERS_MAX, check_length};
+pub use layers::check_layers;
+pub use length::{LINE_CHARACTERS_MAX, check_length};
 pub use links::check_links;
 pub use logic::{check_logic, is_logic};
 pub use skips::check_skips;

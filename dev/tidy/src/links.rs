@@ -1,8 +1,8 @@
-//! Links between documents lead somewhere.
+//! Finds broken links between documents.
 
 use crate::{Finding, Source};
 
-/// Relative links of a Markdown file whose target is not there; `exists` is asked with a path from the
+/// Finds the relative links of a Markdown file whose target is missing. `exists` receives a path from the
 /// repository's root.
 #[must_use]
 pub fn check_links(source: &Source, exists: impl Fn(&str) -> bool) -> Vec<Finding> {
@@ -21,22 +21,22 @@ pub fn check_links(source: &Source, exists: impl Fn(&str) -> bool) -> Vec<Findin
                 continue;
             };
             if !exists(&path) {
-                findings.push(source.finding(number, format!("`{target}` leads nowhere")));
+                findings.push(source.finding(number, format!("`{target}` does not exist")));
             }
         }
     }
     findings
 }
 
-/// Where the links of a line lead, less the part after `#`; those to elsewhere left out.
+/// The relative link targets in a line, without their fragments.
 fn targets(line: &str) -> impl Iterator<Item = &str> {
     let links = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     let paths = links.filter(|link| !link.contains("://") && !link.starts_with("mailto:"));
-    // What follows a blank is the link's title.
+    // A space starts the link's title.
     paths.filter_map(|link| link.split(['#', ' ']).next()).filter(|path| !path.is_empty())
 }
 
-/// The path from the root that a file's relative link means; none if it leads out.
+/// Resolves a relative link to a path from the root. `None` if it leaves the repository.
 fn resolve(file: &str, target: &str) -> Option<String> {
     let mut parts: Vec<&str> = file.split('/').collect();
     parts.pop();
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_passes() {
+    fn valid_links_are_accepted() {
         assert_eq!(broken("[a](a.md), [b](./a.md#part) and [c](../README.md \"title\")\n"), 0);
         assert_eq!(
             broken("[a](https://example.org/x) [b](#part) [c](mailto:a@example.org) [d](../docs/)\n"),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_fails() {
+    fn broken_links_are_found() {
         assert_eq!(broken("[a](b.md) and [b](README.md)\n"), 2);
         assert_eq!(broken("[a](../../README.md)\n"), 1);
         assert_eq!(broken("```\n```\n![a](a.png)\n"), 1);

@@ -1,10 +1,10 @@
-//! Logic takes the time and random numbers as arguments and returns what to do. It never looks at a
+//! Logic takes the time and random numbers as arguments and returns actions. It never reads a
 //! clock, touches the disk or the network, or starts a task, so that a thousand nodes run in one process
 //! in virtual time, from a seed.
 
 use crate::{Finding, Source};
 
-/// What logic must not name, and the names below it that are only values.
+/// Paths that logic must not use, each with the plain value types below it that are allowed.
 const FORBIDDEN: [(&str, &[&str]); 20] = [
     ("std::time::", &["Duration"]),
     ("std::net::", &["IpAddr", "Ipv4Addr", "Ipv6Addr", "SocketAddr", "SocketAddrV4", "SocketAddrV6"]),
@@ -28,7 +28,7 @@ const FORBIDDEN: [(&str, &[&str]); 20] = [
     ("dbg!", &[]),
 ];
 
-/// Whether a file is logic: all of proto, whatever is in a folder called `logic`, and every file whose
+/// Whether a file is logic: all of proto, every file in a directory called `logic`, and every file whose
 /// first line begins with `//! Logic:`.
 #[must_use]
 pub fn is_logic(source: &Source) -> bool {
@@ -37,7 +37,7 @@ pub fn is_logic(source: &Source) -> bool {
     source.is_rust() && !source.is_test() && (in_folder || source.text.starts_with("//! Logic:"))
 }
 
-/// Everything in a logic file that is not a matter of logic.
+/// Finds I/O, clocks and ambient randomness in a logic file.
 #[must_use]
 pub fn check_logic(source: &Source) -> Vec<Finding> {
     if !is_logic(source) {
@@ -52,7 +52,7 @@ pub fn check_logic(source: &Source) -> Vec<Finding> {
                 let after = &line[at + name.len()..];
                 let following = lines[index + 1..].iter().map(|(_, line)| *line);
                 if !is_part && !only_values(after, following, values) {
-                    findings.push(source.finding(*number, format!("`{name}` has no place in logic")));
+                    findings.push(source.finding(*number, format!("`{name}` is not allowed in logic")));
                 }
             }
         }
@@ -60,7 +60,7 @@ pub fn check_logic(source: &Source) -> Vec<Finding> {
     findings
 }
 
-/// Whether what follows a path is one of these values, or a list in braces of nothing else.
+/// Whether the rest of a path names only `values`, singly or in a braced list.
 fn only_values<'a>(after: &'a str, following: impl Iterator<Item = &'a str>, values: &[&str]) -> bool {
     let is_name = |c: char| c.is_alphanumeric() || c == '_';
     let Some(list) = after.strip_prefix('{') else {
@@ -86,10 +86,10 @@ mod tests {
         assert!(logic("proto/src/a.rs", ""));
         assert!(logic("node/src/logic/a.rs", ""));
         assert!(logic("node/src/logic/deep/a.rs", ""));
-        assert!(logic("gossip/src/a.rs", "//! Logic: who is whose neighbour.\n"));
+        assert!(logic("gossip/src/a.rs", "//! Logic: the overlay.\n"));
         assert!(!logic("gossip/src/a.rs", "//! The logic of sockets.\n"));
         assert!(!logic("node/src/logic.rs", ""));
-        assert!(!logic("node/src/logic/a_tests.rs", ""));
+        assert!(!logic("node/src/logic/a/tests.rs", ""));
         assert!(!logic("proto/tests/a.rs", ""));
     }
 

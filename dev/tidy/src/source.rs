@@ -1,4 +1,4 @@
-//! A file's text, and which of its lines are program rather than tests or comments.
+//! A file's text, and its lines without tests and comments.
 
 use crate::Finding;
 
@@ -7,7 +7,7 @@ use crate::Finding;
 pub struct Source {
     /// From the repository's root, with `/`.
     pub path: String,
-    /// All of it.
+    /// The contents.
     pub text: String,
 }
 
@@ -24,13 +24,11 @@ impl Source {
         self.path.ends_with(".rs")
     }
 
-    /// Whether all of it is tests: in a `tests` folder, or called `tests.rs` or `..._tests.rs`.
+    /// Whether the file holds only tests: it is in a `tests` directory, or called `tests.rs`.
     #[must_use]
     pub fn is_test(&self) -> bool {
         let (folders, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
-        folders.split('/').any(|folder| folder == "tests")
-            || file == "tests.rs"
-            || file.ends_with("_tests.rs")
+        folders.split('/').any(|folder| folder == "tests") || file == "tests.rs"
     }
 
     /// The lines with their numbers, from 1.
@@ -40,8 +38,7 @@ impl Source {
 
     /// The lines outside of `#[cfg(test)] mod ... { ... }`.
     ///
-    /// rustfmt puts the closing brace where the module's first line begins, and that is where it is
-    /// looked for.
+    /// The module ends at the first closing brace with its own indentation, where rustfmt puts it.
     pub(crate) fn lines_without_tests(&self) -> Vec<(usize, &str)> {
         let mut kept = Vec::new();
         let mut lines = self.lines().peekable();
@@ -61,7 +58,7 @@ impl Source {
         kept
     }
 
-    /// The lines outside of tests, less their `//` comments.
+    /// The lines outside of tests, without their `//` comments.
     pub(crate) fn code_lines(&self) -> Vec<(usize, &str)> {
         let mut lines = self.lines_without_tests();
         for (_, line) in &mut lines {
@@ -105,10 +102,10 @@ mod last {
 
     #[test]
     fn files_of_tests_are_known_by_their_names() {
-        for path in ["a/tests/b.rs", "a/tests/suite/b.rs", "a/src/tests.rs", "a/src/push_tests.rs"] {
+        for path in ["a/tests/b.rs", "a/tests/suite/b.rs", "a/src/tests.rs"] {
             assert!(Source::new(path, "").is_test(), "{path}");
         }
-        for path in ["a/src/lib.rs", "a/src/attests.rs", "tests_of/a.rs", "tests"] {
+        for path in ["a/src/lib.rs", "a/src/attests.rs", "a/src/push_tests.rs", "tests_of/a.rs", "tests"] {
             assert!(!Source::new(path, "").is_test(), "{path}");
         }
     }

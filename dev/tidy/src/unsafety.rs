@@ -1,22 +1,22 @@
-//! Unsafe code only where it is named here, with the reason.
+//! Confines unsafe code to the files listed here.
 
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
 const ALLOWED: [(&str, &str); 6] = [
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
-    ("vmdriver/preload/src/lib.rs", "stands in for a function of the C library, and is called as one"),
+    ("vmdriver/preload/src/lib.rs", "replaces a function of the C library, and is called as one"),
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),
     ("testdata/guest-load/server.rs", "a test guest without dependencies needs epoll and a listen backlog"),
     ("vmdriver/src/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
 ];
 
-/// What makes a place unsafe, or lets it be.
+/// Text that marks or permits unsafe code.
 const SIGNS: [&str; 6] =
     ["unsafe {", "unsafe fn", "unsafe impl", "unsafe extern", "unsafe trait", "(unsafe_code"];
 
-/// Unsafe code outside of the named files.
+/// Finds unsafe code outside the listed files.
 #[must_use]
 pub fn check_unsafety(source: &Source) -> Vec<Finding> {
     check(source, &ALLOWED)

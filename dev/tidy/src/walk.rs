@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use crate::Source;
 
-/// Folders that are made, not written.
+/// Generated directories.
 const SKIPPED: [&str; 4] = ["target", ".git", "proptest-regressions", "build"];
 
-/// What counts as text by its ending.
+/// Extensions of text files.
 const ENDINGS: [&str; 6] = [".rs", ".toml", ".md", ".sh", ".yml", ".html"];
 
-/// Files without an ending in these places are scripts.
+/// Files without an extension in these places are scripts.
 const SCRIPTS: [&str; 4] = ["Makefile", ".ci/", "dev/scripts/", "testdata/"];
 
 /// Larger files are data.
@@ -25,10 +25,10 @@ pub fn root() -> PathBuf {
     here.ancestors().nth(2).unwrap_or(here).to_path_buf()
 }
 
-/// All text files below a folder, in the order of their paths.
+/// All text files below a directory, in the order of their paths.
 ///
 /// # Errors
-/// If a folder or file can't be read.
+/// If a directory or file cannot be read.
 pub fn read_sources(root: &Path) -> io::Result<Vec<Source>> {
     let mut sources = Vec::new();
     let mut folders = vec![root.to_path_buf()];
@@ -44,7 +44,7 @@ pub fn read_sources(root: &Path) -> io::Result<Vec<Source>> {
                 if is_text(&relative) && entry.metadata()?.len() <= BYTES_MAX {
                     match fs::read_to_string(&path) {
                         Ok(text) => sources.push(Source::new(relative, text)),
-                        // What is not UTF-8 is no text, whatever it is called.
+                        // A file that is not UTF-8 is data, whatever its name.
                         Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
                         Err(error) => return Err(error),
                     }

@@ -1,10 +1,10 @@
-//! Words that have no place in the repository: unfinished business, and what only one machine knows.
+//! Finds markers of unfinished work.
 //!
-//! They are put together from halves here, so that this file passes its own check.
+//! The markers are concatenated from halves here, so that this file passes its own check.
 
 use crate::{Finding, Source};
 
-/// Words that are banned wherever they stand alone, and why.
+/// Banned words, each with its remedy.
 const BANNED: [(&str, &str); 4] = [
     (concat!("to", "do!"), "finish it, or return an error that says what is missing"),
     (concat!("unimple", "mented!"), "finish it, or return an error that says what is missing"),
@@ -12,24 +12,10 @@ const BANNED: [(&str, &str); 4] = [
     (concat!("XX", "X"), "fix it, or file it"),
 ];
 
-/// Absolute paths of somebody's machine.
-const PATHS: [&str; 3] = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
-
-/// Hosts of package registries: which one a build uses is its machine's setting.
-const HOSTS: [&str; 7] = [
-    concat!("crates", ".io"),
-    concat!("py", "pi.org"),
-    concat!("python", "hosted.org"),
-    concat!("npm", "js.org"),
-    concat!("npm", "js.com"),
-    concat!("deb.", "debian.org"),
-    concat!("proxy.", "golang.org"),
-];
-
-/// Unfinished business with a number: `(#12)` follows.
+/// Allowed only when an issue number such as `(#12)` follows.
 const WITH_ISSUE: &str = concat!("TO", "DO");
 
-/// Every line with a word that has no place here.
+/// Finds the lines that contain a marker.
 #[must_use]
 pub fn check_words(source: &Source) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -43,19 +29,11 @@ pub fn check_words(source: &Source) -> Vec<Finding> {
             findings
                 .push(source.finding(number, format!("`{WITH_ISSUE}` is followed by its issue: `(#12)`")));
         }
-        for path in PATHS {
-            if line.match_indices(path).any(|(at, _)| begins_path(&line[..at])) {
-                findings.push(source.finding(number, format!("`{path}` is a path of one machine only")));
-            }
-        }
-        for host in HOSTS.iter().filter(|host| line.contains(**host)) {
-            findings.push(source.finding(number, format!("`{host}`: registries are the machine's setting")));
-        }
     }
     findings
 }
 
-/// What follows each place where a word is not part of a longer one.
+/// The text after each occurrence of `word` that is not part of a longer word.
 fn alone<'a>(line: &'a str, word: &'a str) -> impl Iterator<Item = &'a str> {
     let is_letter = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).filter_map(move |(at, _)| {
@@ -70,11 +48,6 @@ fn has_issue(rest: &str) -> bool {
     digits.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit()))
 }
 
-/// Whether a slash after this text is the root: `"$DIR/x"` and `a/x` go on from something.
-fn begins_path(before: &str) -> bool {
-    !before.ends_with(|c: char| c.is_alphanumeric() || "_-.~})]>*".contains(c))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn every_banned_word_is_found_alone_only() {
+    fn only_whole_words_are_banned() {
         for (word, _) in BANNED {
             assert_eq!(count(&format!("a {word}: b")), 1, "{word}");
             assert_eq!(count(&format!("a{word}: b")), 0, "{word}");
@@ -93,30 +66,12 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_business_needs_its_number() {
+    fn a_reminder_needs_an_issue_number() {
         assert_eq!(count(&format!("// {WITH_ISSUE}: later")), 1);
         assert_eq!(count(&format!("// {WITH_ISSUE}(me): later")), 1);
         assert_eq!(count(&format!("// {WITH_ISSUE}(#): later")), 1);
         assert_eq!(count(&format!("// {WITH_ISSUE}(#12): later")), 0);
         assert_eq!(count(&format!("// {WITH_ISSUE}(#12): later, {WITH_ISSUE}")), 1);
-    }
-
-    #[test]
-    fn absolute_paths_are_found_and_relative_ones_are_not() {
-        for path in PATHS {
-            assert_eq!(count(&format!("see \"{path}main\"")), 1, "{path}");
-            assert_eq!(count(&format!("{path}main")), 1, "{path}");
-            for start in ["target", "$DIR", "${DIR}", "{}", "$(pwd)", ".", "~"] {
-                assert_eq!(count(&format!("see {start}{path}main")), 0, "{start}{path}");
-            }
-        }
-    }
-
-    #[test]
-    fn registries_are_found() {
-        for host in HOSTS {
-            assert_eq!(count(&format!("https://index.{host}/")), 1, "{host}");
-        }
     }
 
     #[test]

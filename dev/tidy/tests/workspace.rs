@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
 use sustain_tidy::{
-    Finding, Source, check_arrows, check_header, check_length, check_links, check_logic, check_skips,
-    check_unsafety, check_words, is_logic, read_sources, root,
+    Finding, Source, check_arrows, check_header, check_layers, check_length, check_links, check_logic,
+    check_skips, check_unsafety, check_words, is_logic, read_sources, root,
 };
 
-/// Runs a check over every file and shows all that it finds.
+/// Runs a check over every file and reports all findings.
 fn run(check: impl Fn(&Source) -> Vec<Finding>) {
     let findings: Vec<Finding> = read_sources(&root()).unwrap().iter().flat_map(check).collect();
     let list: Vec<String> = findings.iter().map(Finding::to_string).collect();
@@ -18,7 +18,7 @@ fn run(check: impl Fn(&Source) -> Vec<Finding>) {
 #[test]
 fn the_repository_is_found() {
     let sources = read_sources(&root()).unwrap();
-    for path in ["Cargo.toml", "clippy.toml", "proto/src/lib.rs", "dev/tidy/tests/workspace.rs", "docs/design/paper.md"]
+    for path in ["Cargo.toml", "clippy.toml", "proto/src/lib.rs", "dev/tidy/tests/workspace.rs", "README.md"]
     {
         assert!(sources.iter().any(|source| source.path == path), "{path} is missing");
     }
@@ -35,17 +35,23 @@ fn arrows_between_crates_go_one_way() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn modules_form_layers() {
+    let sources = read_sources(&root()).unwrap();
+    run(|source| check_layers(source, &sources));
+}
+
+#[test]
+fn every_file_has_a_description() {
     run(check_header);
 }
 
 #[test]
-fn files_and_lines_are_short() {
+fn lines_are_short() {
     run(check_length);
 }
 
 #[test]
-fn no_words_that_have_no_place() {
+fn no_work_is_marked_unfinished() {
     run(check_words);
 }
 
@@ -60,12 +66,12 @@ fn logic_is_pure() {
 }
 
 #[test]
-fn unsafe_code_is_where_it_is_named() {
+fn unsafe_code_is_confined() {
     run(check_unsafety);
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn links_between_documents_resolve() {
     let root = root();
     run(|source| check_links(source, |path| root.join(path).exists()));
 }
