@@ -1,8 +1,8 @@
-//! Lists whose length is checked while they are decoded.
+//! Deserializers that enforce a length limit while decoding.
 //!
-//! Bounding a message's bytes does not bound its memory: a megabyte of empty lists, a byte each, takes
-//! 24 megabytes as vectors. So the count is checked against the list's own limit before the first element
-//! is read, and again as elements come in. What is written stays as it is.
+//! Limiting a message's size does not limit its memory: a megabyte of empty lists, one byte each, decodes to 24
+//! megabytes of vectors. The count is therefore checked before the first element is read, and again as elements
+//! arrive. The encoding is unaffected.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
-/// Elements for which room is made at once, whatever count a peer announces.
+/// Maximum capacity reserved up front, whatever count the peer announces.
 const RESERVE_MAX: usize = 64;
 
 /// Decodes a list of at most `MAX` elements; for serde's `deserialize_with`.
 ///
 /// # Errors
-/// If there are more, or one can't be decoded.
+/// If the list is too long or an element is invalid.
 pub fn list<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -26,10 +26,10 @@ where
     deserializer.deserialize_seq(ListVisitor::<T, MAX>(PhantomData))
 }
 
-/// Decodes a set, or a map whose elements are pairs, of at most `MAX` elements; for serde's `deserialize_with`.
+/// Decodes a set, or a map encoded as pairs, of at most `MAX` elements; for serde's `deserialize_with`.
 ///
 /// # Errors
-/// If there are more, or one can't be decoded.
+/// If the collection is too large or an element is invalid.
 pub fn set<'de, D, T, C, const MAX: usize>(deserializer: D) -> Result<C, D::Error>
 where
     D: Deserializer<'de>,
@@ -42,7 +42,7 @@ where
 /// Decodes at most `MAX` bytes; for serde's `deserialize_with`.
 ///
 /// # Errors
-/// If there are more.
+/// If the input is too long.
 pub fn bytes<'de, D: Deserializer<'de>, const MAX: usize>(deserializer: D) -> Result<Arc<[u8]>, D::Error> {
     deserializer.deserialize_bytes(BytesVisitor::<MAX>)
 }
@@ -99,7 +99,7 @@ mod tests {
         static DECODED: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// Counts how many of its kind were decoded on this thread.
+    /// Counts the values decoded on this thread.
     #[derive(Debug, PartialEq)]
     struct Counted(u8);
 
@@ -117,7 +117,7 @@ mod tests {
     struct Any(Vec<u8>);
 
     #[test]
-    fn up_to_the_limit_it_is_a_plain_list() {
+    fn decodes_as_plain_list_up_to_limit() {
         for length in 0..=3 {
             let bytes = postcard::to_allocvec(&Any(vec![7; length])).unwrap();
             let list: Three = postcard::from_bytes(&bytes).unwrap();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_over_the_limit_is_refused_before_any_is_decoded() {
+    fn rejects_excess_count_before_decoding_elements() {
         let bytes = postcard::to_allocvec(&Any(vec![7; 4])).unwrap();
         DECODED.set(0);
         postcard::from_bytes::<Three>(&bytes).unwrap_err();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn where_no_count_is_announced_it_stops_at_the_limit() {
+    fn stops_at_limit_without_announced_count() {
         DECODED.set(0);
         serde_json::from_str::<Three>("[1, 2, 3, 4, 5, 6]").unwrap_err();
         assert_eq!(DECODED.get(), 4);
@@ -142,8 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_the_bytes_can_not_hold_is_refused() {
-        // 2^32 - 1 elements announced, none there.
+    fn rejects_count_larger_than_input() {
+        // Announces 2^32 - 1 elements and contains none.
         postcard::from_bytes::<Three>(&[0xff, 0xff, 0xff, 0xff, 0x0f]).unwrap_err();
     }
 }

@@ -3,45 +3,44 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A kind of encoded thing: its magic number, the one version that this build writes and reads, and
-/// the most bytes it may have.
+/// Describes an encoding: its magic number, the one version that this build reads and writes, and its size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Format {
-    /// What it is called in errors.
+    /// The name used in error messages.
     pub name: &'static str,
     /// First four bytes.
     pub magic: [u8; 4],
     /// Next two bytes, little endian.
     pub version: u16,
-    /// Most bytes, envelope included.
+    /// Maximum size in bytes, including the envelope.
     pub bytes_max: usize,
 }
 
-/// Bytes of the envelope: magic and version.
+/// Size of the envelope: magic number and version.
 pub(crate) const ENVELOPE_BYTES: usize = 6;
 
-/// Why bytes can't be encoded or decoded.
+/// An encoding or decoding error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// More bytes than the format may have.
-    #[error("a {format} has at most {bytes_max} bytes, this one has {bytes}")]
+    /// The data exceeds the format's size limit.
+    #[error("{format} is too large: {bytes} bytes (limit {bytes_max})")]
     TooLarge {
         /// The format's name.
         format: &'static str,
         /// The limit.
         bytes_max: usize,
-        /// What was found.
+        /// The actual size.
         bytes: usize,
     },
-    /// The first four bytes are not the format's.
-    #[error("this is no {format}: its magic number is wrong")]
+    /// The magic number does not match the format.
+    #[error("not a valid {format}: wrong magic number")]
     Magic {
         /// The format's name.
         format: &'static str,
     },
-    /// Written by another version.
-    #[error("this {format} has version {found}, this build reads version {expected}")]
+    /// The format version is not supported.
+    #[error("{format} has version {found}, but this build reads version {expected}")]
     Version {
         /// The format's name.
         format: &'static str,
@@ -50,36 +49,36 @@ pub enum CodecError {
         /// Version found.
         found: u16,
     },
-    /// More of something than its limit.
-    #[error("this {format} has more than {max} {what}")]
+    /// A count exceeds its limit.
+    #[error("{format} has more than {max} {what}")]
     TooMany {
         /// The format's name.
         format: &'static str,
-        /// Of what.
+        /// The items counted.
         what: &'static str,
         /// The limit.
         max: usize,
     },
-    /// The same value has exactly one encoding, and this is another one.
-    #[error("this {format} is not encoded as this build would encode it")]
+    /// The input is not the canonical encoding of its value.
+    #[error("{format} is not canonically encoded")]
     NotCanonical {
         /// The format's name.
         format: &'static str,
     },
-    /// Cut short, too long, or not what the format says.
-    #[error("this {format} is damaged")]
+    /// The body is truncated or malformed.
+    #[error("{format} is damaged")]
     Body {
         /// The format's name.
         format: &'static str,
-        /// What the decoder says.
+        /// The decoder's error.
         source: postcard::Error,
     },
     /// Bytes are left over after the body.
-    #[error("this {format} has {bytes} bytes too many")]
+    #[error("{format} has {bytes} trailing bytes")]
     Trailing {
         /// The format's name.
         format: &'static str,
-        /// How many.
+        /// The number of trailing bytes.
         bytes: usize,
     },
 }
@@ -87,7 +86,7 @@ pub enum CodecError {
 /// Encodes a value in its envelope.
 ///
 /// # Errors
-/// If it has more bytes than the format may have.
+/// If the result exceeds the format's size limit.
 pub fn encode<T: Serialize>(format: Format, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut bytes = Vec::with_capacity(256);
     bytes.extend_from_slice(&format.magic);
@@ -98,10 +97,10 @@ pub fn encode<T: Serialize>(format: Format, value: &T) -> Result<Vec<u8>, CodecE
     Ok(bytes)
 }
 
-/// Decodes a value from its envelope, using every byte.
+/// Decodes a value from its envelope, consuming all input.
 ///
 /// # Errors
-/// Wrong magic number, unknown version, too large, damaged, or bytes left over.
+/// If the input is too large, has the wrong magic number or version, is malformed, or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(format: Format, bytes: &[u8]) -> Result<T, CodecError> {
     check_size(format, bytes.len())?;
     if bytes.len() < ENVELOPE_BYTES || bytes[..4] != format.magic {

@@ -1,9 +1,9 @@
-//! Fragments: how a pack is cut so that some of its pieces rebuild it, and the sheet that names them (P11, P12).
+//! Erasure coding parameters, and the fragment manifest ([`Sheet`]) that lists a pack's fragments.
 //!
-//! A pack is cut into *extents* of equal size, the last one shorter. Each extent is cut into `needed` shards of equal
-//! size, padded with zeros, and a Reed–Solomon code makes as many more of them as there are to be. The fragment
-//! with number i is the i-th shard of every extent, one after the other, so that a range of the pack is rebuilt
-//! from the same range of any `needed` fragments.
+//! A pack is split into *extents* of equal size; the last may be shorter. Each extent is split into `needed`
+//! zero-padded shards of equal size, which a Reed–Solomon code extends to `total` shards. Fragment i is the
+//! concatenation of shard i of every extent, so a range of the pack can be rebuilt from the corresponding range of
+//! any `needed` fragments.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,64 +11,62 @@ use crate::codec::{self, CodecError, Format};
 use crate::{FragmentId, PackId, PackRef, ServiceName, bounded, limits};
 
 const FORMAT: Format =
-    Format { name: "sheet of fragments", magic: *b"SUSF", version: 1, bytes_max: limits::SHEET_BYTES_MAX };
+    Format { name: "fragment manifest", magic: *b"SUSF", version: 1, bytes_max: limits::SHEET_BYTES_MAX };
 
-/// Why a cut, or the sheet that has it, is refused.
+/// Invalid coding parameters, or an invalid fragment manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CutError {
-    /// Its numbers make no code.
-    #[error(
-        "a code in which {needed} of {total} fragments rebuild the data, in extents of {extent_bytes} bytes"
-    )]
+    /// The parameters do not describe a valid code.
+    #[error("invalid erasure code: {needed} of {total} fragments, extents of {extent_bytes} bytes")]
     Code {
         /// Fragments needed.
         needed: u8,
-        /// Fragments in all.
+        /// Total number of fragments.
         total: u8,
-        /// Bytes of an extent.
+        /// Extent size in bytes.
         extent_bytes: u32,
     },
-    /// It names another number of fragments than there are.
-    #[error("a sheet that names {found} fragments of {total}")]
+    /// The manifest lists the wrong number of fragments.
+    #[error("fragment manifest lists {found} fragments instead of {total}")]
     Names {
-        /// Fragments in all.
+        /// Total number of fragments.
         total: u8,
-        /// Names found.
+        /// Number of fragments listed.
         found: usize,
     },
-    /// The pack is larger than any pack.
-    #[error("a pack of {bytes} bytes, where at most {max} are allowed", max = limits::PACK_BYTES_MAX)]
+    /// The pack exceeds the size limit.
+    #[error("pack is too large: {bytes} bytes (limit {max})", max = limits::PACK_BYTES_MAX)]
     Pack {
-        /// Its bytes.
+        /// Its size.
         bytes: u64,
     },
 }
 
-/// How packs are cut into fragments.
+/// Erasure coding parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cut {
-    /// Fragments that rebuild a pack (k), at least 2: with 1 each would be a copy of the pack, which is a pack.
+    /// Fragments needed to rebuild a pack (k). At least 2: with 1, each fragment would be a full copy.
     pub needed: u8,
-    /// Different fragments (m), at least `needed`.
+    /// Number of distinct fragments (m), at least `needed`.
     pub total: u8,
-    /// Bytes of a pack that are coded at a time; at most [`limits::EXTENT_BYTES_MAX`].
+    /// Bytes of a pack that are encoded at a time; at most [`limits::EXTENT_BYTES_MAX`].
     pub extent_bytes: u32,
 }
 
 impl Cut {
-    /// A cut in which each shard of an extent is one group, which is hashed and verified as a whole: twice as fast as
-    /// one whose shards lie across groups. None if such an extent is too large.
+    /// Parameters for which each shard is exactly one hash group, which is twice as fast as shards that straddle
+    /// groups. Returns `None` if they are invalid, for example if the extent would be too large.
     #[must_use]
     pub const fn in_groups(needed: u8, total: u8) -> Option<Self> {
         let cut = Self { needed, total, extent_bytes: needed as u32 * limits::GROUP_BYTES as u32 };
         if cut.check().is_ok() { Some(cut) } else { None }
     }
 
-    /// Checks that the numbers make a code.
+    /// Validates the parameters.
     ///
     /// # Errors
-    /// Says what they are.
+    /// If they do not describe a valid code.
     pub const fn check(&self) -> Result<(), CutError> {
         let Self { needed, total, extent_bytes } = *self;
         let fits = extent_bytes >= limits::EXTENT_BYTES_MIN && extent_bytes <= limits::EXTENT_BYTES_MAX;
@@ -79,13 +77,13 @@ impl Cut {
         }
     }
 
-    /// Bytes of each shard of an extent with so many bytes.
+    /// The shard size for an extent of `extent_bytes`.
     #[must_use]
     pub const fn shard_bytes(&self, extent_bytes: u64) -> u64 {
         extent_bytes.div_ceil(self.needed as u64)
     }
 
-    /// Bytes of each fragment of a pack with so many bytes.
+    /// The fragment size for a pack of `pack_bytes`.
     #[must_use]
     pub const fn fragment_bytes(&self, pack_bytes: u64) -> u64 {
         let extent = self.extent_bytes as u64;
@@ -93,41 +91,41 @@ impl Cut {
     }
 }
 
-/// Names all fragments of a pack.
+/// A fragment manifest: the ids of all fragments of a pack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sheet {
-    /// Whose pack it is.
+    /// The service that owns the pack.
     pub service: ServiceName,
     /// The pack.
     pub pack: PackRef,
-    /// How it is cut.
+    /// The coding parameters.
     pub cut: Cut,
-    /// The fragments, by number; as many as the cut says.
+    /// The `cut.total` fragment ids, by index.
     #[serde(deserialize_with = "bounded::list::<_, _, { u8::MAX as usize }>")]
     pub fragments: Vec<FragmentId>,
 }
 
 impl Sheet {
-    /// Encodes the sheet: what its maker signs.
+    /// Encodes the manifest. Its creator signs these bytes.
     ///
     /// # Errors
-    /// Never for a sheet that passes [`Sheet::check`].
+    /// Never for a manifest that passes [`Sheet::check`].
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         codec::encode(FORMAT, self)
     }
 
-    /// Decodes a sheet. Check it then.
+    /// Decodes a manifest. The caller must then call [`Sheet::check`].
     ///
     /// # Errors
-    /// If it is not exactly a sheet of this version.
+    /// If the input is not exactly one fragment manifest of this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode(FORMAT, bytes)
     }
 
-    /// Checks that it names what its cut makes of its pack.
+    /// Checks the coding parameters, the fragment count and the pack size.
     ///
     /// # Errors
-    /// Says what does not fit.
+    /// The first check that fails.
     pub fn check(&self) -> Result<(), CutError> {
         self.cut.check()?;
         if self.fragments.len() != usize::from(self.cut.total) {
@@ -140,17 +138,17 @@ impl Sheet {
     }
 }
 
-/// A part of a snapshot that is stored and sent by itself.
+/// A unit of storage and transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Piece {
-    /// A whole pack.
+    /// A complete pack.
     Pack(PackId),
-    /// One of its fragments.
+    /// A fragment of a pack.
     Fragment(FragmentId),
 }
 
 impl Piece {
-    /// The BLAKE3 of its bytes, which is what names it, whichever kind it is.
+    /// The BLAKE3 hash of the piece, which is its id.
     #[must_use]
     pub const fn root(&self) -> &[u8; 32] {
         match self {
@@ -176,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fragment_has_a_share_of_each_extent() {
+    fn fragment_has_one_shard_per_extent() {
         assert_eq!(CUT.fragment_bytes(0), 0);
         assert_eq!(CUT.fragment_bytes(1), 1);
         assert_eq!(CUT.fragment_bytes(256 << 10), 43_691);
@@ -184,15 +182,15 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_in_groups_has_shards_of_a_group() {
+    fn group_aligned_code_has_one_group_per_shard() {
         let cut = Cut::in_groups(6, 24).unwrap();
         assert_eq!(cut.shard_bytes(u64::from(cut.extent_bytes)), limits::GROUP_BYTES);
         assert_eq!(Cut::in_groups(1, 24), None);
-        assert_eq!(Cut::in_groups(65, 255), None, "more than an extent may have");
+        assert_eq!(Cut::in_groups(65, 255), None, "exceeds the extent limit");
     }
 
     #[test]
-    fn a_sheet_is_read_as_it_was_written() {
+    fn manifest_round_trips() {
         let sheet = sheet();
         sheet.check().unwrap();
         let bytes = sheet.encode().unwrap();
@@ -201,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sheet_that_contradicts_itself_is_refused() {
+    fn inconsistent_manifest_is_rejected() {
         let refused = |change: fn(&mut Sheet)| {
             let mut sheet = sheet();
             change(&mut sheet);
@@ -224,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_sheet_fits() {
+    fn largest_manifest_fits() {
         let mut sheet = sheet();
         sheet.service = ServiceName::new("m".repeat(limits::SERVICE_NAME_BYTES_MAX)).unwrap();
         sheet.cut.total = u8::MAX;

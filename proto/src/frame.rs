@@ -1,7 +1,7 @@
-//! Frames on a QUIC stream: a header with magic number, version and length, then that many bytes.
+//! Framing on a QUIC stream: a header with magic number, version and length, followed by the body.
 //!
-//! The length is checked against the lane's limit before anything is allocated, so a peer can't make a
-//! node set aside more memory than the limit.
+//! The length is checked against the lane's limit before anything is allocated, so a peer cannot make a node allocate
+//! more than the limit.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,31 +11,31 @@ use crate::codec::{self, CodecError, Format};
 const MAGIC: [u8; 4] = *b"SUSf";
 const VERSION: u16 = 1;
 
-/// Bytes of a frame's header: magic number (4), version (2), length of the body (4), little endian.
+/// Size of a frame header: magic number (4), version (2) and body length (4), little endian.
 pub const FRAME_HEADER_BYTES: usize = 10;
 
-/// Why a frame can't be sent or was refused.
+/// A frame could not be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
     /// The header's magic number is wrong.
-    #[error("this is no sustain frame: its magic number is wrong")]
+    #[error("not a sustain frame: wrong magic number")]
     Magic,
-    /// The peer speaks another version.
+    /// The peer uses another frame version.
     #[error("the peer's frames have version {found}, this build speaks version {VERSION}")]
     Version {
         /// Version found.
         found: u16,
     },
-    /// The body is, or would be, longer than this lane allows.
-    #[error("a frame of {bytes} bytes, where at most {bytes_max} are allowed")]
+    /// The body exceeds the lane's limit.
+    #[error("frame is too large: {bytes} bytes (limit {bytes_max})")]
     TooLarge {
-        /// Bytes announced.
+        /// The announced size.
         bytes: usize,
         /// The lane's limit.
         bytes_max: usize,
     },
-    /// The body doesn't decode.
+    /// The body cannot be decoded.
     #[error("the frame's body is not a message")]
     Body(#[source] CodecError),
 }
@@ -49,10 +49,10 @@ impl From<CodecError> for FrameError {
     }
 }
 
-/// A checked header.
+/// A validated frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Bytes of the body that follow.
+    /// Size of the body that follows.
     pub body_bytes: usize,
 }
 

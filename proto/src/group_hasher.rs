@@ -1,4 +1,4 @@
-//! The groups of a piece whose bytes come one after the other.
+//! Incremental hashing of a piece into groups.
 
 use std::mem;
 
@@ -8,7 +8,7 @@ use crate::groups::merge;
 use crate::limits::GROUP_BYTES;
 use crate::{GroupList, GroupValue};
 
-/// Hashes a piece: each byte once, for its name and for its list of groups.
+/// Computes a piece's id and its group list in a single pass.
 #[derive(Debug, Clone, Default)]
 pub struct GroupHasher {
     hasher: blake3::Hasher,
@@ -17,24 +17,24 @@ pub struct GroupHasher {
 }
 
 impl GroupHasher {
-    /// Takes the next bytes.
+    /// Hashes the next bytes.
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            // Only now, since a piece of one group is hashed in another way.
+            // Finalize a group only once more data arrives: a single-group piece is finalized as the root.
             if self.bytes > 0 && self.bytes % GROUP_BYTES == 0 {
                 let mut next = blake3::Hasher::new();
                 next.set_input_offset(self.bytes);
                 self.values.push(mem::replace(&mut self.hasher, next).finalize_non_root());
             }
-            let room = GROUP_BYTES - self.bytes % GROUP_BYTES;
-            let (now, later) = bytes.split_at(bytes.len().min(room as usize));
+            let space = GROUP_BYTES - self.bytes % GROUP_BYTES;
+            let (now, later) = bytes.split_at(bytes.len().min(space as usize));
             self.hasher.update(now);
             self.bytes += now.len() as u64;
             bytes = later;
         }
     }
 
-    /// The list of what came, whose root is the piece's name.
+    /// Returns the group list, whose root is the piece's id.
     #[must_use]
     pub fn finish(mut self) -> GroupList {
         if self.values.is_empty() {
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_in_parts_of_any_size_has_the_hash_of_all_of_it() {
+    fn hash_is_independent_of_update_sizes() {
         let group = GROUP_BYTES as usize;
         let bytes: Vec<u8> = (0..3 * group + 7).map(|at| (at * at / 7) as u8).collect();
         for size in [0, 1, 1_000, group - 1, group, group + 1, 2 * group, 3 * group, 3 * group + 7] {

@@ -1,9 +1,9 @@
-//! Groups: the parts of a piece that can be verified each by itself, whoever sends them (P21).
+//! Hash groups: ranges of a piece that can be verified independently, whichever peer sends them.
 //!
-//! BLAKE3 is a tree over chunks of 1 KiB. The chaining value of each subtree of 64 chunks is one 32-byte value for a
-//! *group* of [`limits::GROUP_BYTES`]; the last group is shorter. From all these values follows the hash of the whole,
-//! which is the piece's name. So a list of values that yields the name is the true one, and a group whose value is in
-//! its place of the list is that part of the piece.
+//! BLAKE3 is a tree over 1 KiB chunks. Each subtree of 64 chunks covers one *group* of [`limits::GROUP_BYTES`] and
+//! has a 32-byte chaining value; the last group may be shorter. The chaining values determine the root hash, which is
+//! the piece's id. A list of values that yields the id is therefore authentic, and each group can be verified against
+//! its entry in the list.
 
 use std::ops::Range;
 
@@ -13,48 +13,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Piece, limits};
 
-/// Bytes of a group's chaining value.
+/// Size of a group's chaining value.
 pub const GROUP_VALUE_BYTES: usize = 32;
 
 /// The chaining value of a group.
 pub type GroupValue = [u8; GROUP_VALUE_BYTES];
 
-/// A part of a piece.
+/// A byte range of a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The piece.
     pub piece: Piece,
-    /// Its first byte.
+    /// Offset of the first byte.
     pub offset: u64,
-    /// How many bytes; the piece must not end before.
+    /// Length in bytes; the range must lie within the piece.
     pub bytes: u64,
 }
 
-/// Why a list of groups is refused.
+/// An invalid group list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupListError {
-    /// It has another number of values than the piece has groups.
-    #[error("a list of {found} groups for a piece of {expected}")]
+    /// The number of values differs from the piece's group count.
+    #[error("group list has {found} entries instead of {expected}")]
     Count {
-        /// Groups of a piece with so many bytes.
+        /// The piece's group count.
         expected: usize,
         /// Values in the list.
         found: usize,
     },
-    /// The values are not those of the piece.
-    #[error("a list of groups that yields another hash")]
+    /// The values do not yield the piece's id.
+    #[error("group list does not match the hash")]
     Root,
 }
 
-/// How many groups a piece of so many bytes has. An empty one has none.
+/// The number of groups in a piece of `bytes`. An empty piece has none.
 #[must_use]
 pub const fn group_count(bytes: u64) -> usize {
     bytes.div_ceil(limits::GROUP_BYTES) as usize
 }
 
-/// The chaining value of the group that begins at this byte, which must be a multiple of [`limits::GROUP_BYTES`]. Means
-/// nothing for a piece of a single group.
+/// The chaining value of the group at `offset`, which must be a multiple of [`limits::GROUP_BYTES`]. Meaningless for
+/// a single-group piece.
 #[must_use]
 pub fn group_value(offset: u64, bytes: &[u8]) -> GroupValue {
     let mut hasher = blake3::Hasher::new();
@@ -63,26 +63,26 @@ pub fn group_value(offset: u64, bytes: &[u8]) -> GroupValue {
     hasher.finalize_non_root()
 }
 
-/// The groups of one piece, known to be the true ones.
+/// The verified chaining values of a piece.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupList {
     root: [u8; 32],
     bytes: u64,
-    /// Empty where the piece has at most one group: then the root says it all.
+    /// Empty if the piece has at most one group, which is verified against the root.
     values: Vec<GroupValue>,
 }
 
 impl GroupList {
-    /// The list of a piece that needs none, as it has at most one group.
+    /// The list for a piece with at most one group; `None` for a larger piece.
     #[must_use]
     pub fn single(root: [u8; 32], bytes: u64) -> Option<Self> {
         (group_count(bytes) <= 1).then_some(Self { root, bytes, values: Vec::new() })
     }
 
-    /// Takes a list if it is that of the piece with this hash and size.
+    /// Verifies `values` against the piece's hash and size.
     ///
     /// # Errors
-    /// If it is not.
+    /// If they do not match.
     pub fn check(root: [u8; 32], bytes: u64, values: Vec<GroupValue>) -> Result<Self, GroupListError> {
         if let Some(single) = Self::single(root, bytes) {
             return Ok(single);
@@ -96,43 +96,43 @@ impl GroupList {
         if found == root { Ok(Self { root, bytes, values }) } else { Err(GroupListError::Root) }
     }
 
-    /// The list of a piece whose hash was computed from the values; none of them if it has at most one group.
+    /// Creates a list without verification; the caller computed `root` from `values`.
     pub(crate) const fn computed(root: [u8; 32], bytes: u64, values: Vec<GroupValue>) -> Self {
         Self { root, bytes, values }
     }
 
-    /// The values in the list: none where the piece has at most one group.
+    /// The chaining values; empty if the piece has at most one group.
     #[must_use]
     pub fn values(&self) -> &[GroupValue] {
         &self.values
     }
 
-    /// The BLAKE3 of the piece, which names it.
+    /// The BLAKE3 hash of the piece, which is its id.
     #[must_use]
     pub const fn root(&self) -> &[u8; 32] {
         &self.root
     }
 
-    /// Bytes of the piece.
+    /// The size of the piece.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many groups the piece has.
+    /// The number of groups.
     #[must_use]
     pub fn count(&self) -> usize {
         group_count(self.bytes)
     }
 
-    /// The bytes of a group within the piece; empty past the last one.
+    /// The byte range of `group`; empty past the last group.
     #[must_use]
     pub fn range(&self, group: usize) -> Range<u64> {
         let start = (group as u64).saturating_mul(limits::GROUP_BYTES).min(self.bytes);
         start..start.saturating_add(limits::GROUP_BYTES).min(self.bytes)
     }
 
-    /// Whether these bytes are this group.
+    /// Whether `bytes` are the contents of `group`.
     #[must_use]
     pub fn verify(&self, group: usize, bytes: &[u8]) -> bool {
         let range = self.range(group);
@@ -146,7 +146,7 @@ impl GroupList {
     }
 }
 
-/// Merges the values of a subtree with more than one group; `top` merges the last two.
+/// Merges the chaining values of a subtree; `top` performs the final merge.
 pub(crate) fn merge(
     bytes: u64,
     values: &[GroupValue],
@@ -155,7 +155,7 @@ pub(crate) fn merge(
     if let [value] = values {
         return *value;
     }
-    // A power of two of groups, so no group is cut.
+    // The left subtree has a power-of-two number of groups, so no group is split.
     let left_bytes = left_subtree_len(bytes);
     let (left, right) = values.split_at(group_count(left_bytes).min(values.len()));
     let inner = |left: &GroupValue, right: &GroupValue| merge_subtrees_non_root(left, right, Mode::Hash);
@@ -212,23 +212,23 @@ mod tests {
             for group in 0..list.count() {
                 assert!(list.verify(group, group_of(bytes, group)), "{size} bytes, group {group}");
             }
-            assert!(!list.verify(list.count(), &[]), "there is none after the last");
+            assert!(!list.verify(list.count(), &[]), "no group follows the last");
         }
     }
 
     #[test]
-    fn a_group_in_another_place_is_noticed() {
+    fn misplaced_group_is_detected() {
         let bytes = vec![7; 3 * GROUP];
         let list = list(&bytes).unwrap();
         assert!(list.verify(1, &bytes[..GROUP]));
         let noise = noise(3 * GROUP);
         let other = super::tests::list(&noise).unwrap();
         assert!(!other.verify(1, group_of(&noise, 0)));
-        assert!(!other.verify(0, &noise[..GROUP - 1]), "a part of it is not it");
+        assert!(!other.verify(0, &noise[..GROUP - 1]), "a truncated group is invalid");
     }
 
     #[test]
-    fn the_largest_pack_has_a_list_that_fits_a_message() {
+    fn group_list_of_largest_pack_fits_in_message() {
         assert!(group_count(limits::PACK_BYTES_MAX) <= limits::MESSAGE_GROUPS_MAX);
     }
 
@@ -242,7 +242,7 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_is_noticed_at_its_group(
+        fn flipped_bit_fails_only_its_group(
             size in 1_usize..5 * GROUP,
             at in any::<prop::sample::Index>(),
             bit in 0_u8..8,
@@ -257,7 +257,7 @@ mod tests {
         }
 
         #[test]
-        fn a_list_with_a_flipped_bit_is_refused(
+        fn corrupt_list_is_rejected(
             groups in 2_usize..9,
             at in any::<prop::sample::Index>(),
             bit in 0_u8..8,

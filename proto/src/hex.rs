@@ -1,20 +1,20 @@
 //! Ids as lower-case hexadecimal text.
 
-/// Why a text is not the hexadecimal form of an id.
+/// A string is not a hexadecimal id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HexError {
-    /// The text has another length than an id's.
-    #[error("an id has {expected} hexadecimal digits, this text has {found}")]
+    /// The string has the wrong length.
+    #[error("expected an id of {expected} hexadecimal digits, found {found}")]
     Length {
-        /// Digits that an id has.
+        /// The expected number of digits.
         expected: usize,
-        /// Bytes that the text has.
+        /// The length of the string in bytes.
         found: usize,
     },
-    /// A character that is no lower-case hexadecimal digit.
+    /// A character is not a lower-case hexadecimal digit.
     #[error("character {position} is not one of 0-9 and a-f")]
     Digit {
-        /// Where in the text, from 0.
+        /// Its zero-based position.
         position: usize,
     },
 }
@@ -45,7 +45,7 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Result<[u8; N], HexError> {
     Ok(bytes)
 }
 
-/// The bytes of a text of hexadecimal digits, at most so many; none if it is no such text.
+/// Decodes a hexadecimal string of any length up to `bytes_max` bytes; `None` if it is invalid or too long.
 pub(crate) fn decode_all(text: &str, bytes_max: usize) -> Option<Vec<u8>> {
     if text.len() > bytes_max * 2 || text.len() % 2 != 0 || !text.is_ascii() {
         return None;

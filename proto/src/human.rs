@@ -1,8 +1,8 @@
-//! Sizes and counts as people read them, for messages and logs.
+//! Human-readable sizes and counts for messages and logs.
 
 use std::fmt;
 
-/// A number of bytes that is shown with a binary unit and three digits or so: `620.7 KiB`.
+/// A byte count, displayed with a binary unit and one decimal: `620.7 KiB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size(pub u64);
 
@@ -19,7 +19,7 @@ impl fmt::Display for Size {
     }
 }
 
-/// A count and what is counted: `1 loss`, `2 losses`.
+/// Formats a count with the singular or plural noun: `1 loss`, `2 losses`.
 #[must_use]
 pub fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })

@@ -1,4 +1,4 @@
-//! The 32-byte ids: what each names, and how it is computed.
+//! Identifier types and the hashes that define them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,10 +14,10 @@ macro_rules! id {
         pub struct $name([u8; 32]);
 
         impl $name {
-            /// Bytes of an id.
+            /// Size of the id in bytes.
             pub const BYTES: usize = 32;
 
-            /// The id that these bytes are.
+            /// Creates an id from its bytes.
             #[must_use]
             pub const fn from_bytes(bytes: [u8; 32]) -> Self {
                 Self(bytes)
@@ -29,7 +29,7 @@ macro_rules! id {
                 &self.0
             }
 
-            /// The first 12 hexadecimal digits, for people to read.
+            /// The first 12 hexadecimal digits, for display.
             #[must_use]
             pub fn short(&self) -> String {
                 hex::encode(&self.0[..6])
@@ -61,7 +61,7 @@ macro_rules! as_text {
             }
         }
 
-        // Text for people's formats (JSON, TOML), plain bytes on the wire and on disk.
+        // Hexadecimal in human-readable formats (JSON, TOML); raw bytes on the wire and on disk.
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 if serializer.is_human_readable() {
@@ -86,20 +86,20 @@ macro_rules! as_text {
 }
 
 id! {
-    /// Names a chunk: the keyed BLAKE3 of its plain bytes, so that who lacks the key can't test guesses
-    /// of what a chunk holds.
+    /// Identifies a chunk: the keyed BLAKE3 hash of its plaintext. Without the key, guesses about a chunk's contents
+    /// cannot be confirmed.
     ChunkId
 }
 id! {
-    /// Names a pack: the BLAKE3 of all the bytes of its file.
+    /// Identifies a pack: the BLAKE3 hash of its file.
     PackId
 }
 id! {
-    /// Names a fragment of a pack: the BLAKE3 of its bytes.
+    /// Identifies a fragment of a pack: the BLAKE3 hash of its bytes.
     FragmentId
 }
 id! {
-    /// Names a snapshot: the BLAKE3 of its encoded manifest.
+    /// Identifies a snapshot: the BLAKE3 hash of its encoded manifest.
     SnapshotId
 }
 id! {
@@ -112,7 +112,7 @@ id! {
     ContentHash
 }
 id! {
-    /// Names a node: its Ed25519 public key, which its certificate carries and every peer has pinned.
+    /// Identifies a node: its Ed25519 public key, which its certificate carries and every peer pins.
     NodeId
 }
 
@@ -148,7 +148,7 @@ impl IndexRoot {
     }
 }
 
-/// Tells keys apart, and reveals none: what a manifest and a pack say of the key that they are sealed under.
+/// A key fingerprint. Manifests and packs use it to identify their encryption key without revealing it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId([u8; KeyId::BYTES]);
 
@@ -161,10 +161,10 @@ impl fmt::Debug for KeyId {
 }
 
 impl KeyId {
-    /// Bytes of a key's id: enough that no two keys of a cluster share one by chance.
+    /// Size of a key id: large enough that the keys of a cluster do not collide by chance.
     pub const BYTES: usize = 8;
 
-    /// The id that these bytes are.
+    /// Creates an id from its bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         Self(bytes)
@@ -177,7 +177,7 @@ impl KeyId {
     }
 }
 
-/// The secret under which a service's chunks are named. It never appears in a log: its `Debug` is blank.
+/// The secret key for a service's chunk ids. `Debug` redacts it, so it never appears in a log.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ChunkKey([u8; 32]);
 
@@ -188,7 +188,7 @@ impl ChunkKey {
         Self(blake3::derive_key("sustain 2026 chunk ids v1", secret))
     }
 
-    /// The id of a chunk with these plain bytes.
+    /// The id of the chunk with this plaintext.
     #[must_use]
     pub fn chunk_id(&self, plain: &[u8]) -> ChunkId {
         ChunkId(*blake3::keyed_hash(&self.0, plain).as_bytes())

@@ -1,4 +1,4 @@
-//! Indexes: which chunk is at which grid position of which region.
+//! Snapshot indexes, which map each region's grid positions to chunks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,13 +12,13 @@ use crate::{ChunkId, ContentHash, IndexRoot, RegionIndex, RegionName, chunk_coun
 const FORMAT: Format =
     Format { name: "index", magic: *b"SUSi", version: 1, bytes_max: limits::INDEX_BYTES_MAX };
 
-/// Bytes that are hashed at a time.
+/// Size of the buffer that batches hash input.
 const HASH_BUFFER_BYTES: usize = 16 * 1024;
 
-/// Grid positions that the largest region has.
+/// Number of grid positions in the largest region.
 const POSITIONS_MAX: u64 = chunk_count(limits::REGION_BYTES_MAX);
 
-/// What a snapshot's regions hold: for a base, all its chunks; for a delta, what differs from its base.
+/// The contents of a snapshot's regions: all chunks for a base, the differences from the base for a delta.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotIndex {
     /// The regions by name. Their sizes are in the manifest.
@@ -46,7 +46,7 @@ impl SnapshotIndex {
         codec::decode(FORMAT, bytes)
     }
 
-    /// What decoding checks as it goes along.
+    /// Checks the limits that the decoder enforces incrementally.
     fn check(&self) -> Result<(), CodecError> {
         let too_many = |what, max| CodecError::TooMany { format: FORMAT.name, what, max };
         if self.regions.len() > limits::REGIONS_MAX {
@@ -62,12 +62,13 @@ impl SnapshotIndex {
         Ok(())
     }
 
-    /// The hash of whole contents: `self` must be a whole (base-like) index, sizes come from the manifest.
+    /// Hashes the snapshot's contents. `self` must be a complete index, like a base's; `regions` come from the
+    /// manifest.
     #[must_use]
     pub fn content_hash(&self, regions: &[crate::Region]) -> ContentHash {
         let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 snapshot contents v1");
         let none = RegionIndex::new();
-        // Hashing is quick from buffers of some KiB on.
+        // BLAKE3 is fast only on inputs of several KiB.
         let mut bytes = Vec::new();
         for region in regions {
             let name = region.name.as_str().as_bytes();
@@ -89,7 +90,7 @@ impl SnapshotIndex {
     }
 }
 
-/// Decodes the regions with every limit checked before memory is taken for what is over it.
+/// Decodes the regions, checking each limit before allocating.
 fn regions<'de, D>(deserializer: D) -> Result<BTreeMap<RegionName, RegionIndex>, D::Error>
 where
     D: Deserializer<'de>,
@@ -123,7 +124,7 @@ impl<'de> Visitor<'de> for RegionsVisitor {
     }
 }
 
-/// Decodes one region's entries and counts them off from what the whole index may still have.
+/// Decodes one region's entries, counting them against the limit for the whole index.
 struct EntriesSeed<'a> {
     entries_left: &'a mut usize,
 }

@@ -1,6 +1,6 @@
-//! How a node joins: with a token that a member has made, it calls that member and is let in once.
+//! The join protocol: a new node presents a single-use token to the member that issued it.
 //!
-//! It speaks a protocol of its own, on a connection of its own: one [`JoinRequest`], one [`JoinAnswer`], each a frame.
+//! The protocol has its own connection and consists of two frames: a [`JoinRequest`] and a [`JoinAnswer`].
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,21 +16,21 @@ pub const JOIN_ALPN: &[u8] = b"sustain-join/2";
 
 const FORMAT: Format = Format { name: "invitation", magic: *b"SUSj", version: 1, bytes_max: 256 };
 
-/// What the text of a token begins with.
+/// The prefix of a token's text form.
 const PREFIX: &str = "sustain-join-";
 
-/// Most addresses in a token.
+/// Maximum number of addresses in a token.
 const ADDRESSES_MAX: usize = 4;
 
-/// An invitation: whoever has it may have one node join.
+/// An invitation that admits one node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The member that made it, and lets its bearer in.
+    /// The member that issued the token and admits its bearer.
     pub inviter: NodeId,
-    /// Where that member listens (UDP).
+    /// That member's UDP addresses.
     #[serde(deserialize_with = "bounded::list::<_, _, ADDRESSES_MAX>")]
     pub addresses: Vec<SocketAddr>,
-    /// What shows that the bearer is invited.
+    /// The secret that proves the invitation.
     pub secret: [u8; 16],
 }
 
@@ -40,20 +40,20 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Why a text is no token.
+/// A string is not a valid token.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
-    /// It does not begin like one, or a part is missing or wrong.
-    #[error("this is no invitation: one begins with {PREFIX} and is copied whole")]
+    /// The prefix or the hexadecimal part is invalid.
+    #[error("not an invitation: it must begin with {PREFIX} and be copied in full")]
     Text,
-    /// It was made by another version, or is damaged.
-    #[error("this invitation can't be used")]
+    /// The token is damaged or from another version.
+    #[error("the invitation is invalid")]
     Body(#[from] CodecError),
 }
 
 impl Token {
-    /// The text that people copy.
+    /// The text form that users copy.
     ///
     /// # Errors
     /// If there are too many addresses.
@@ -73,23 +73,23 @@ impl FromStr for Token {
     }
 }
 
-/// What a node that joins says.
+/// The request of a joining node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The token's.
+    /// The token's secret.
     pub secret: [u8; 16],
-    /// What the node is to be known by. Where its address is `0.0.0.0` or `::`, the one counts from which it calls.
+    /// The node's details. An unspecified address (`0.0.0.0` or `::`) is replaced by the connection's source address.
     pub details: Details,
 }
 
-/// Why a node is not let in.
+/// The reason for refusing a join request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinRefusal {
-    /// The member never made it, or has forgotten it since it expired.
-    #[error("it knows no such invitation, or it has expired")]
+    /// The member did not issue the token, or the token has expired.
+    #[error("the invitation is unknown or has expired")]
     Unknown,
-    /// Another node has joined with it.
-    #[error("the invitation was used already, by another node")]
+    /// Another node has used the token.
+    #[error("the invitation was already used by another node")]
     Used,
     /// Another member has the name.
     #[error("another node has the name {name}")]
@@ -97,10 +97,10 @@ pub enum JoinRefusal {
         /// The name.
         name: String,
     },
-    /// The node was removed, which is for ever.
-    #[error("this node was removed from the cluster, for ever")]
+    /// The node was removed, which is permanent.
+    #[error("this node was permanently removed from the cluster")]
     Removed,
-    /// Something else.
+    /// Any other reason.
     #[error("{reason}")]
     Other {
         /// At most [`limits::MESSAGE_TEXT_BYTES_MAX`] bytes.
@@ -108,31 +108,31 @@ pub enum JoinRefusal {
     },
 }
 
-/// A service of the cluster, as the member has it in its configuration.
+/// A service as configured on the inviting member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
     /// Its name.
     pub name: ServiceName,
-    /// Whether it has a secret of its own, which is not told.
+    /// Whether the service has its own secret, which is not sent.
     pub has_own_secret: bool,
-    /// How it is defined: its part of the configuration, without its secret; at most
-    /// [`limits::DEFINITION_BYTES_MAX`] bytes. None for a node that is to hold data only, and where it is too long.
+    /// The service's section of the configuration, without its secret; at most [`limits::DEFINITION_BYTES_MAX`]
+    /// bytes. `None` if it is too long or the new node only stores data.
     pub definition: Option<String>,
 }
 
-/// What a node that was let in is told.
+/// The answer to an admitted node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// The cluster's name.
     pub cluster: String,
-    /// What the node is known by now.
+    /// The details under which the node was admitted.
     pub details: Details,
-    /// The text of the file with the cluster's secrets, unless the node was invited to hold data only.
+    /// The contents of the cluster's secrets file, unless the node was invited only to store data.
     pub secrets: Option<String>,
-    /// Who is in the cluster; the node's own admission is among them. There may be more.
+    /// Roster facts, including the node's own admission. The list may be incomplete.
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_FACTS_MAX }>")]
     pub facts: Vec<Fact>,
-    /// The cluster's services, as far as the member knows them and they fit.
+    /// The services that the member knows, as far as they fit.
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::OFFERED_MAX }>")]
     pub services: Vec<Offered>,
 }
@@ -143,12 +143,12 @@ impl fmt::Debug for Welcome {
     }
 }
 
-/// What is answered.
+/// The answer to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    /// It is a member now.
+    /// The node is now a member.
     Welcome(Welcome),
-    /// It is not.
+    /// The node was not admitted.
     Refused(JoinRefusal),
 }
 
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_as_it_was_written_and_shows_no_secret() {
+    fn token_round_trips_and_debug_hides_secret() {
         let text = token().to_text().unwrap();
         assert_eq!(format!(" {text}\n").parse::<Token>().unwrap(), token());
         assert!(!format!("{:?}", token()).contains('9'));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn invalid_tokens_are_rejected() {
         let text = token().to_text().unwrap();
         for wrong in [
             "",

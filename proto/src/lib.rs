@@ -1,8 +1,7 @@
-//! What sustain's parts agree on: ids, terms, manifests, indexes, wire messages, limits and their codec.
+//! Types shared by all sustain crates: ids, terms, manifests, indexes, wire messages, limits and their encoding.
 //!
-//! No I/O, no clock, no randomness and no async here: everything is a value or a pure function, so that
-//! stores, nodes and simulations speak the same language. Requirement numbers (P1–P41) refer to
-//! `docs/paper.md`.
+//! This crate has no I/O, clock, randomness or async code. Everything is a value or a pure function, so stores, nodes
+//! and simulators can all use it.
 
 pub mod bounded;
 pub mod limits;

@@ -1,51 +1,49 @@
-//! Ancestry between snapshots, decided from terms and sequence numbers alone (P13).
+//! Snapshot ancestry, decided from terms and sequence numbers alone.
 
 use std::collections::BTreeMap;
 
 use crate::{Manifest, Term, TermOrigin};
 
-/// Term records: which term branched off which, and where.
+/// The origin of each known term.
 ///
-/// Two snapshots of one term are ordered by their sequence numbers. A snapshot of another term is an
-/// ancestor if following the origins leads into its term at or after its number. Everything else has
-/// forked. Clocks play no part.
+/// Snapshots of one term are ordered by sequence number. A snapshot of another term is an ancestor if the chain of
+/// origins enters its term at or after its sequence number. All other pairs have forked. Clocks are not used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lineage {
     origins: BTreeMap<Term, Option<TermOrigin>>,
 }
 
 impl Lineage {
-    /// Notes the term record that a manifest carries.
+    /// Records the term and origin of a manifest.
     pub fn learn(&mut self, manifest: &Manifest) {
         self.learn_term(manifest.term, manifest.origin);
     }
 
-    /// Notes a term record. The first origin that is heard stands: a term has one. Who names a term without one may
-    /// just not know it.
+    /// Records a term. A term has one origin, so the first one learnt is kept. `None` may only mean that the caller
+    /// does not know the origin.
     pub fn learn_term(&mut self, term: Term, origin: Option<TermOrigin>) {
         let known = self.origins.entry(term).or_insert(origin);
         *known = known.or(origin);
     }
 
-    /// All terms that are known to have branched off another one, and where.
+    /// All terms with a known origin.
     pub fn records(&self) -> impl Iterator<Item = (Term, TermOrigin)> {
         self.origins.iter().filter_map(|(term, origin)| Some((*term, (*origin)?)))
     }
 
-    /// The record of a term, if it is known.
+    /// The recorded origin of a term; `None` if the term is unknown.
     #[must_use]
     pub fn origin(&self, term: &Term) -> Option<Option<TermOrigin>> {
         self.origins.get(term).copied()
     }
 
-    /// Whether the snapshot (`term`, `seq`) is an ancestor of (or equal to) the state that the term
-    /// `of` had at number `of_seq`. False where a term record on the way is missing.
+    /// Whether the snapshot (`term`, `seq`) is an ancestor of, or equal to, the snapshot (`of`, `of_seq`). False if a
+    /// term record between them is missing.
     #[must_use]
     pub fn contains(&self, of: &Term, of_seq: u64, term: &Term, seq: u64) -> bool {
         let mut at = *of;
         let mut at_seq = of_seq;
-        // Every step goes to another known term, so there are at most as many steps as terms; a
-        // hostile cycle ends here too.
+        // Each step moves to another known term, so the number of terms bounds the walk, even for a malicious cycle.
         for _ in 0..=self.origins.len() {
             if at == *term {
                 return seq <= at_seq;

@@ -1,4 +1,4 @@
-//! Manifests: the small description of a snapshot whose hash is the snapshot's id.
+//! Snapshot manifests. The hash of a manifest is the snapshot's id.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,34 +24,34 @@ pub struct Region {
 pub struct PackRef {
     /// Its id.
     pub id: PackId,
-    /// Bytes of its file.
+    /// The size of its file.
     pub bytes: u64,
 }
 
-/// A snapshot, named by what a rebase does not change. Its id it does.
+/// Identifies a snapshot by term and sequence number. Unlike its id, these survive a rebase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Held {
-    /// The reign in which it was taken.
+    /// The term in which it was taken.
     pub term: Term,
-    /// Its number.
+    /// Its sequence number.
     pub seq: u64,
 }
 
-/// Whether a snapshot stands alone or refers to a base (P9, P10).
+/// Whether a snapshot is self-contained or refers to a base.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotKind {
-    /// The first snapshot of a generation; its index is whole.
+    /// The first snapshot of a generation; its index is complete.
     Base {
-        /// The snapshots with the same contents that this one was made of by a rebase; empty for the
-        /// first base of a service.
+        /// The snapshots with identical contents from which a rebase created this one; empty for a service's first
+        /// base.
         came_from: Vec<SnapshotId>,
-        /// Older snapshots and heads of other branches that the rebase kept, the newest first. Who follows it waits
-        /// for them before it lets go of what it has of them.
+        /// Older snapshots and heads of other branches that the rebase retained, newest first. A replica waits for
+        /// their rewritten versions before it prunes its own copies.
         held: Vec<Held>,
     },
-    /// Everything that is not in this snapshot's index is as in the base.
+    /// Positions missing from this snapshot's index have the base's contents.
     Delta {
-        /// The base, always a base itself: depth is one.
+        /// The base, which is never a delta itself.
         base: SnapshotId,
     },
 }
@@ -59,61 +59,61 @@ pub enum SnapshotKind {
 /// A snapshot's description.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The service whose state it is.
+    /// The service that it belongs to.
     pub service: ServiceName,
-    /// The key that its packs are sealed under.
+    /// The key that encrypts its packs.
     pub key: KeyId,
-    /// The reign in which it was taken.
+    /// The term in which it was taken.
     pub term: Term,
-    /// Where that reign branched off; none for a service's first term.
+    /// The origin of that term; `None` for a service's first term.
     pub origin: Option<TermOrigin>,
-    /// Counts the snapshots along a lineage: one more than its first parent's. A rebase keeps it.
+    /// Sequence number: one more than its first parent's. A rebase preserves it.
     pub seq: u64,
-    /// Wall clock when it was taken, in milliseconds since 1970. For display only.
+    /// Wall-clock creation time, in milliseconds since the Unix epoch. For display only.
     pub time_ms: u64,
     /// Base or delta.
     pub kind: SnapshotKind,
-    /// The snapshots that it continues: none, one, or two for a merge.
+    /// Its parents: none, one, or two for a merge.
     pub parents: Vec<SnapshotId>,
     /// The regions, in the order in which they were given.
     pub regions: Vec<Region>,
-    /// The roots of its index, which may be in parts: what a later part says of a position counts. A base has one.
+    /// The roots of the index parts. Later parts override earlier ones. A base has one part.
     pub indexes: Vec<IndexRoot>,
-    /// The hash of what a restore yields, under this manifest's key.
+    /// The hash of the restored contents, under this manifest's key.
     pub content: ContentHash,
-    /// What that hash was under the key that the snapshot was first stored under, if that was another one.
+    /// The content hash under the snapshot's original key, if the key has changed.
     pub first_content: Option<ContentHash>,
     /// The packs that hold its index and those of its chunks that are not in the base's packs.
     pub packs: Vec<PackRef>,
 }
 
-/// Why a manifest is refused.
+/// An invalid manifest.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ManifestError {
-    /// The bytes are no manifest.
+    /// The encoding is invalid.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// More of something than its limit.
-    #[error("a manifest lists at most {max} {what}, this one lists {found}")]
+    /// A count exceeds its limit.
+    #[error("manifest lists {found} {what} (limit {max})")]
     TooMany {
-        /// Of what.
+        /// The items counted.
         what: &'static str,
         /// The limit.
         max: usize,
-        /// What was found.
+        /// The actual count.
         found: usize,
     },
-    /// Two regions of one name.
+    /// Two regions have the same name.
     #[error("region {name} is listed twice")]
     DuplicateRegion {
         /// Its name.
         name: RegionName,
     },
-    /// A region or pack of an impossible size.
-    #[error("{what} has {bytes} bytes, at most {bytes_max} are allowed")]
+    /// A region or pack exceeds its size limit.
+    #[error("{what} is too large: {bytes} bytes (limit {bytes_max})")]
     TooLarge {
-        /// What it is.
+        /// The region or pack.
         what: String,
         /// Its size.
         bytes: u64,
@@ -133,13 +133,13 @@ impl Manifest {
         Ok((SnapshotId::of_manifest(&bytes), bytes))
     }
 
-    /// Decodes and checks the limits. The id is that of exactly these bytes.
+    /// Decodes a manifest, checks its limits, and computes its id.
     ///
-    /// Only the bytes that [`encode`](Self::encode) writes are taken: numbers can be written longer than
-    /// needed, and one snapshot would have several ids.
+    /// Only the canonical encoding, as written by [`encode`](Self::encode), is accepted. Otherwise overlong varints
+    /// would give one snapshot several ids.
     ///
     /// # Errors
-    /// Not a manifest, another version, damaged, or a limit exceeded.
+    /// If the input is not a canonical manifest of this version, or exceeds a limit.
     pub fn decode(bytes: &[u8]) -> Result<(SnapshotId, Self), ManifestError> {
         let manifest: Self = codec::decode(FORMAT, bytes)?;
         manifest.check()?;
@@ -158,13 +158,13 @@ impl Manifest {
         }
     }
 
-    /// A hash of what a restore yields that no rebase changes, not even one that changes the key.
+    /// A content hash that no rebase changes, even one that changes the key.
     #[must_use]
     pub fn identity(&self) -> ContentHash {
         self.first_content.unwrap_or(self.content)
     }
 
-    /// Sum of the regions' sizes. It saturates where a manifest that was not checked has absurd ones.
+    /// The total size of the regions. Saturates, since the manifest may be unchecked.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.regions.iter().fold(0, |sum, region| sum.saturating_add(region.bytes))

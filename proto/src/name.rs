@@ -1,5 +1,5 @@
-//! Names that people give: services, regions and pins. All end up in file names and command lines, so all
-//! are restricted to characters that need no quoting anywhere.
+//! Names of services, regions and pins. They appear in file names and command lines, so they are restricted to
+//! characters that never need quoting.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits;
 
-/// Why a text is no name.
+/// An invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing at all.
+    /// The name is empty.
     #[error("a name needs at least one character")]
     Empty,
     /// Longer than the limit.
@@ -24,7 +24,7 @@ pub enum NameError {
     },
     /// A character outside a-z, 0-9, `-` and `_`, or one of the latter two at the start.
     #[error(
-        "{character:?} is not allowed here: names are of a-z, 0-9, - and _, and begin with a letter or digit"
+        "{character:?} is not allowed here: names use a-z, 0-9, - and _, and begin with a letter or digit"
     )]
     Character {
         /// The character.
@@ -60,10 +60,10 @@ macro_rules! name {
         pub struct $name(String);
 
         impl $name {
-            /// Checks a text and makes it a name.
+            /// Validates a name.
             ///
             /// # Errors
-            /// Says which rule the text breaks.
+            /// The rule that `text` violates.
             pub fn new(text: impl Into<String>) -> Result<Self, NameError> {
                 let text = text.into();
                 check(&text, $max)?;
@@ -106,14 +106,14 @@ macro_rules! name {
 }
 
 name! {
-    /// What a service is called: `mail`, `shop-1`.
+    /// The name of a service: `mail`, `shop-1`.
     ServiceName, limits::SERVICE_NAME_BYTES_MAX
 }
 name! {
-    /// What somebody calls a snapshot that is to stay: `before-upgrade`.
+    /// The name of a pin, which protects a snapshot from pruning: `before-upgrade`.
     PinName, limits::PIN_NAME_BYTES_MAX
 }
 name! {
-    /// What a region of a snapshot is called: `ram`, `device`, `disk0`.
+    /// The name of a region of a snapshot: `ram`, `device`, `disk0`.
     RegionName, limits::REGION_NAME_BYTES_MAX
 }

@@ -1,4 +1,4 @@
-//! Which chunk is at which grid position of one region.
+//! The map from grid positions to chunks for one region.
 
 use std::ops::RangeBounds;
 
@@ -6,39 +6,38 @@ use serde::{Serialize, Serializer};
 
 use crate::ChunkId;
 
-/// A grid position, and its chunk; none if it is all zero.
+/// A grid position and its chunk; `None` for a zero chunk.
 type Entry = (u64, Option<ChunkId>);
 
-/// Grid positions of one region in ascending order, each with its chunk. One after the other in memory, since a region
-/// may have millions.
+/// The chunks of one region, by ascending grid position. Stored as a sorted vector, since a region may have millions.
 ///
-/// In a base, a position that is absent is all zero. In a delta, a position that is absent is as in the
-/// base, and `None` says that it is all zero now.
+/// In a base, an absent position is a zero chunk. In a delta, an absent position has the base's contents, and `None`
+/// means that the chunk is now zero.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegionIndex {
     entries: Vec<Entry>,
 }
 
 impl RegionIndex {
-    /// One without positions.
+    /// Creates an empty index.
     #[must_use]
     pub const fn new() -> Self {
         Self { entries: Vec::new() }
     }
 
-    /// How many positions it has.
+    /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether it has none.
+    /// Whether the index has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// What is at a position; nothing if it is absent.
+    /// The entry at `position`; `None` if it is absent.
     #[must_use]
     pub fn get(&self, position: u64) -> Option<Option<ChunkId>> {
         let found = self.entries.binary_search_by_key(&position, |(position, _)| *position);
@@ -51,18 +50,17 @@ impl RegionIndex {
         self.entries.last().map(|(position, _)| *position)
     }
 
-    /// All positions in ascending order.
+    /// All entries in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Entry> + '_ {
         self.entries.iter().copied()
     }
 
-    /// The positions that are not zero, in ascending order.
+    /// The non-zero chunks in ascending order.
     pub fn chunks(&self) -> impl Iterator<Item = (u64, ChunkId)> + '_ {
         self.iter().filter_map(|(position, chunk)| Some((position, chunk?)))
     }
 
-    /// Sets what is at a position. This is quick behind the last one, and takes time in proportion to the length
-    /// elsewhere.
+    /// Sets the entry at `position`. Appending takes constant time; inserting elsewhere takes linear time.
     pub fn insert(&mut self, position: u64, chunk: Option<ChunkId>) {
         if self.last_position().is_none_or(|last| last < position) {
             self.entries.push((position, chunk));
@@ -74,17 +72,17 @@ impl RegionIndex {
         }
     }
 
-    /// Keeps only what `wanted` says yes to.
+    /// Keeps only the entries for which `wanted` returns true.
     pub fn retain(&mut self, mut wanted: impl FnMut(u64, Option<ChunkId>) -> bool) {
         self.entries.retain(|(position, chunk)| wanted(*position, *chunk));
     }
 
-    /// Drops the positions outside of a range.
+    /// Removes the entries outside `range`.
     pub fn cut(&mut self, range: impl RangeBounds<u64>) {
         self.retain(|position, _| range.contains(&position));
     }
 
-    /// What this says, and of the positions that `newer` has what that says.
+    /// Merges two indexes; entries of `newer` take precedence.
     #[must_use]
     pub fn overlaid_by(&self, newer: &Self) -> Self {
         let mut entries = Vec::with_capacity(self.len().max(newer.len()));
@@ -105,7 +103,7 @@ impl RegionIndex {
 }
 
 impl FromIterator<Entry> for RegionIndex {
-    /// In any order. Of a position that comes twice, the last counts.
+    /// Accepts entries in any order. For a duplicate position, the last entry wins.
     fn from_iter<T: IntoIterator<Item = Entry>>(entries: T) -> Self {
         let mut entries: Vec<Entry> = entries.into_iter().collect();
         if !entries.is_sorted_by(|one, next| one.0 < next.0) {
@@ -145,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map(old in entries(), new in entries(), end in 0_u64..30) {
+        fn behaves_like_btree_map(old in entries(), new in entries(), end in 0_u64..30) {
             let mut map: BTreeMap<u64, Option<ChunkId>> = old.iter().copied().collect();
             let index: RegionIndex = old.iter().copied().collect();
             prop_assert!(index.iter().eq(map.iter().map(|(position, chunk)| (*position, *chunk))));

@@ -1,7 +1,7 @@
-//! Statements of which the roster is made: who a node says it is, who was admitted, and who was removed (P1, P41).
+//! The signed statements that make up the roster: node records, admissions and removals.
 //!
-//! Each is signed by a node's key over its encoding. The magic number of the encoding tells the kinds apart, so that
-//! no signature of one kind passes for another.
+//! A node's key signs the encoding of each statement. Every kind has its own magic number, so a signature for one
+//! kind is never valid for another.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -11,29 +11,29 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, CodecError, Format};
 use crate::{NodeId, limits};
 
-/// What others need to know of a node.
+/// The public attributes of a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Details {
-    /// What people call it.
+    /// Its display name.
     pub name: String,
-    /// Where it listens (UDP).
+    /// Its UDP address.
     pub address: SocketAddr,
-    /// Its failure domain, such as a site or a power line; empty if it has none.
+    /// Its failure domain, such as a site or a power circuit; empty if it has none.
     pub domain: String,
-    /// Its static priority in elections; greater is better (P20).
+    /// Its static election priority; higher wins.
     pub priority: u32,
 }
 
-/// Why a node's details are refused.
+/// Invalid node details.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DetailsError {
     /// The name or the domain is too long.
-    #[error("the node's {what} has {bytes} bytes, at most {bytes_max} are allowed")]
+    #[error("the node's {what} is too long: {bytes} bytes (limit {bytes_max})")]
     Long {
-        /// Which of them.
+        /// The field.
         what: &'static str,
-        /// Its bytes.
+        /// Its length.
         bytes: usize,
         /// The limit.
         bytes_max: usize,
@@ -41,14 +41,14 @@ pub enum DetailsError {
     /// The node has no name.
     #[error("the node's name is empty")]
     Unnamed,
-    /// The name or the domain would upset a terminal or a log.
+    /// The name or the domain has control characters, which would corrupt a terminal or a log.
     #[error("the node's {what} has control characters")]
     Control {
-        /// Which of them.
+        /// The field.
         what: &'static str,
     },
-    /// Nobody can send to the address.
-    #[error("the node's address {address} can't be called")]
+    /// The IP address is unspecified or the port is 0.
+    #[error("the node's address {address} is not connectable")]
     Address {
         /// The address.
         address: SocketAddr,
@@ -56,10 +56,10 @@ pub enum DetailsError {
 }
 
 impl Details {
-    /// Checks lengths and characters, and that the address can be called.
+    /// Checks lengths, characters and the address.
     ///
     /// # Errors
-    /// Says what is wrong.
+    /// The first check that fails.
     pub fn check(&self) -> Result<(), DetailsError> {
         if self.name.is_empty() {
             return Err(DetailsError::Unnamed);
@@ -82,29 +82,29 @@ impl Details {
     }
 }
 
-/// What a node says of itself. Of two records the one with the greater version counts.
+/// A node's statement about itself. The record with the higher version wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Record {
     /// The node, which signs.
     pub node: NodeId,
-    /// Greater each time that it has something new to say; from 1.
+    /// Starts at 1 and increases with each change.
     pub version: u64,
-    /// What it says.
+    /// The node's current details.
     pub details: Details,
 }
 
-/// A member's word that a node belongs to the cluster, and where it was to be found then.
+/// A member's statement that a node belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Admission {
     /// The node.
     pub node: NodeId,
     /// The member, which signs.
     pub by: NodeId,
-    /// What counts until the node's own record is known.
+    /// The details to use until the node's own record is known.
     pub details: Details,
 }
 
-/// A member's word that a node no longer belongs to the cluster, and never will again.
+/// A member's statement that a node is permanently removed from the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Removal {
     /// The node.
@@ -113,18 +113,18 @@ pub struct Removal {
     pub by: NodeId,
 }
 
-/// Something that a node signs.
+/// A statement that a node signs.
 pub trait Statement: Serialize + Sized {
     /// The format in which it is signed.
     const FORMAT: Format;
 
-    /// Whose key signs it.
+    /// The node whose key signs it.
     fn signer(&self) -> NodeId;
 
     /// The bytes that are signed.
     ///
     /// # Errors
-    /// If it is over its limit, as with details that [`Details::check`] refuses.
+    /// If the statement is too large, which requires details that [`Details::check`] rejects.
     fn signed_bytes(&self) -> Result<Vec<u8>, CodecError> {
         codec::encode(Self::FORMAT, self)
     }
@@ -135,7 +135,7 @@ const fn format(name: &'static str, magic: [u8; 4]) -> Format {
 }
 
 impl Statement for Record {
-    const FORMAT: Format = format("record of a node", *b"SURr");
+    const FORMAT: Format = format("node record", *b"SURr");
 
     fn signer(&self) -> NodeId {
         self.node
@@ -143,7 +143,7 @@ impl Statement for Record {
 }
 
 impl Statement for Admission {
-    const FORMAT: Format = format("admission of a node", *b"SURa");
+    const FORMAT: Format = format("node admission", *b"SURa");
 
     fn signer(&self) -> NodeId {
         self.by
@@ -151,7 +151,7 @@ impl Statement for Admission {
 }
 
 impl Statement for Removal {
-    const FORMAT: Format = format("removal of a node", *b"SURx");
+    const FORMAT: Format = format("node removal", *b"SURx");
 
     fn signer(&self) -> NodeId {
         self.by
@@ -163,7 +163,7 @@ impl Statement for Removal {
 pub struct Signature([[u8; 32]; 2]);
 
 impl Signature {
-    /// The signature that these bytes are.
+    /// Creates a signature from its bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8; 64]) -> Self {
         let mut halves = [[0; 32]; 2];
@@ -191,16 +191,16 @@ impl fmt::Debug for Signature {
 /// A statement with its signature.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Signed<T> {
-    /// What is said.
+    /// The statement.
     pub body: T,
-    /// By the key of [`Statement::signer`].
+    /// The signature by [`Statement::signer`].
     pub signature: Signature,
 }
 
-/// A part of the roster, as nodes tell one another.
+/// A roster entry, as exchanged between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fact {
-    /// What a node says of itself.
+    /// A node's statement about itself.
     Record(Signed<Record>),
     /// A node was admitted.
     Admission(Signed<Admission>),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_should_say_is_refused() {
+    fn invalid_details_are_rejected() {
         assert_eq!(details().check(), Ok(()));
         let refused = |change: fn(&mut Details)| {
             let mut details = details();
@@ -232,8 +232,8 @@ mod tests {
         assert!(refused(|it| it.name.push('x')).contains("64 bytes"));
         assert!(refused(|it| it.name.clear()).contains("empty"));
         assert!(refused(|it| it.domain = "a\u{1b}[2J".to_owned()).contains("control"));
-        assert!(refused(|it| it.address.set_port(0)).contains("can't be called"));
-        assert!(refused(|it| it.address = "0.0.0.0:7411".parse().unwrap()).contains("can't be called"));
+        assert!(refused(|it| it.address.set_port(0)).contains("not connectable"));
+        assert!(refused(|it| it.address = "0.0.0.0:7411".parse().unwrap()).contains("not connectable"));
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_told_apart_in_what_is_signed() {
+    fn signed_bytes_distinguish_kinds() {
         let node = NodeId::from_bytes([1; 32]);
         let removal = Removal { node, by: node }.signed_bytes().unwrap();
         let admission = Admission { node, by: node, details: details() }.signed_bytes().unwrap();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_keeps_its_bytes() {
+    fn signature_round_trips() {
         let mut bytes = [0; 64];
         for (byte, number) in bytes.iter_mut().zip(0..) {
             *byte = number;

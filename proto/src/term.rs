@@ -1,4 +1,4 @@
-//! Terms: every take-over starts a new one, without a quorum, and no two are ever equal (P13).
+//! Terms. Every takeover starts a new, globally unique term without needing a quorum.
 
 use std::fmt;
 
@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 
-/// The reign of one server over one service.
+/// The leadership of one primary over one service.
 ///
-/// The counter is one more than that of the term taken over; node and nonce tell apart two servers that
-/// took over at the same time on two sides of a partition. The order is total, but it says nothing about
-/// ancestry: that is [`Lineage`](crate::Lineage)'s.
+/// The counter is one more than that of the previous term. Node and nonce distinguish primaries that took over
+/// concurrently on both sides of a partition. The order is total but does not imply ancestry; see
+/// [`Lineage`](crate::Lineage).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Term {
     /// One more than the counter of the term that was taken over; the first term has 1.
     pub counter: u64,
-    /// The server.
+    /// The primary.
     pub node: NodeId,
     /// Random: one node may take over twice from the same term (crash, partition).
     pub nonce: u64,
@@ -36,8 +36,8 @@ impl fmt::Display for Term {
     }
 }
 
-/// Where a term branched off: its first snapshot continues this one. Kept in every manifest of the term,
-/// so that ancestry can still be decided when the manifests in between are gone.
+/// The snapshot from which a term branched off. Every manifest of the term stores it, so ancestry remains decidable
+/// after intermediate manifests are pruned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TermOrigin {
     /// The term that was taken over.

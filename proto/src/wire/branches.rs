@@ -1,4 +1,4 @@
-//! What nodes exchange about the branches of a service and their ability to run it (wire version 5).
+//! Messages about the branches of a service and each node's ability to run it (wire version 5).
 
 use serde::{Deserialize, Serialize};
 
@@ -111,7 +111,7 @@ pub struct View {
     pub readiness: Readiness,
 }
 
-/// What a primary reports to a rival primary. It holds its output until the verdict or a timeout.
+/// A primary's report to a rival primary. The sender holds its output until the verdict or a timeout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchReport {
     /// The sender's term.

@@ -1,14 +1,14 @@
 //! The error for a message that exceeds a limit.
 
-/// A message over one of its limits.
+/// A message exceeds one of its limits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a message with {found} {what}, where at most {max} are allowed")]
+#[error("message has {found} {what} (limit {max})")]
 pub struct WireError {
-    /// Of what there are too many.
+    /// The items counted.
     pub what: &'static str,
     /// The limit.
     pub max: u64,
-    /// What was found.
+    /// The actual count.
     pub found: u64,
 }
 

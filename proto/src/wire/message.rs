@@ -1,4 +1,4 @@
-//! What nodes tell one another without being asked.
+//! Messages that have no response.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,28 +8,28 @@ use crate::{Record, ServiceName, Signed};
 /// One-way messages on the control lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Are you there? (P15)
+    /// A liveness probe.
     Probe {
-        /// Comes back in the reply.
+        /// Echoed in the reply.
         nonce: u64,
     },
-    /// Yes.
+    /// The reply to a probe.
     ProbeReply {
-        /// The probe's.
+        /// The probe's nonce.
         nonce: u64,
     },
-    /// The server is alive.
+    /// The primary is alive.
     Heartbeat(Heartbeat),
-    /// What the sender's roster is, in short. Whoever has another one asks for what it lacks.
+    /// A digest of the sender's roster. A peer with a different digest requests the facts that it lacks.
     Roster {
-        /// Of all its facts.
+        /// The hash of all facts.
         digest: [u8; 32],
-        /// Whether it answers another such message; then none answers it.
+        /// Whether this answers another digest, in which case it is not answered.
         is_reply: bool,
-        /// What the sender says of itself, on a new connection: it may have moved, so that nobody can ask it.
+        /// The sender's own record, on a new connection: its address may have changed, so peers cannot request it.
         record: Option<Box<Signed<Record>>>,
     },
-    /// The sender runs a copy of this service, besides its server (P22).
+    /// The sender runs a copy of this service alongside the primary.
     Copy {
         /// The service.
         service: ServiceName,

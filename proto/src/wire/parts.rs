@@ -1,27 +1,27 @@
-//! Asking a node for bytes of a part of a pack, which is all of it or one of its fragments (P11).
+//! Replication requests for bytes of a *part*: a complete pack or one of its fragments.
 
 use serde::{Deserialize, Serialize};
 
 use super::{WireError, at_most};
 use crate::{GroupValue, NodeId, PackId, bounded, limits};
 
-/// Bytes of a part from the first one on, up to the second one, which is not in it.
+/// A half-open byte range of a part.
 pub type ByteRange = (u64, u64);
 
-/// Bytes of a part, please.
+/// A request for bytes of a part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
     /// The pack.
     pub pack: PackId,
-    /// Which of its fragments; none for the pack as a whole.
+    /// The fragment index; `None` for the complete pack.
     pub fragment: Option<u8>,
-    /// What is missing: any of it, in one range, will do. At most [`limits::MESSAGE_ASKED_RANGES_MAX`], in order,
-    /// each from the beginning of a group on.
+    /// The missing ranges; the peer may send any one subrange. At most [`limits::MESSAGE_ASKED_RANGES_MAX`],
+    /// ascending, each starting at a group boundary.
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_ASKED_RANGES_MAX }>")]
     pub missing: Vec<ByteRange>,
-    /// Nobody else could be found for a while.
+    /// The sender has found no other source for some time.
     pub is_stuck: bool,
-    /// Whether the values of the part's groups are to come first, and the sheet of a fragment.
+    /// Whether to send the part's group list first, and for a fragment also its manifest.
     pub wants_list: bool,
 }
 
@@ -31,15 +31,15 @@ impl Ask {
     }
 }
 
-/// These bytes follow, raw.
+/// An accepted [`Ask`]; the raw bytes follow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Granted {
-    /// What comes: a part of what was missing.
+    /// The range that follows, a subrange of one that was requested.
     pub range: ByteRange,
-    /// The values of all groups of the part, if they were asked for, at most [`limits::PART_GROUPS_MAX`].
+    /// The part's group chaining values, if requested; at most [`limits::PART_GROUPS_MAX`].
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::PART_GROUPS_MAX }>")]
     pub groups: Vec<GroupValue>,
-    /// The encoded sheet, if it was asked for and the part is a fragment.
+    /// The encoded fragment manifest, if it was requested and the part is a fragment.
     pub sheet: Option<Vec<u8>>,
 }
 
@@ -47,27 +47,27 @@ impl Granted {
     pub(super) fn check(&self) -> Result<(), WireError> {
         let (groups, sheet) = (self.groups.len() as u64, self.sheet.as_ref().map_or(0, Vec::len) as u64);
         at_most("groups", groups, limits::PART_GROUPS_MAX as u64)?;
-        at_most("bytes of a sheet", sheet, limits::SHEET_BYTES_MAX as u64)?;
+        at_most("bytes of a fragment manifest", sheet, limits::SHEET_BYTES_MAX as u64)?;
         check_ranges(&[self.range])
     }
 }
 
-/// Why no bytes of a part come.
+/// The reason for denying an [`Ask`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Denial {
-    /// None of what is missing is here.
+    /// The peer has none of the requested ranges.
     Lack {
-        /// What is here, as in [`Ask::missing`].
+        /// The ranges that it has, in the form of [`Ask::missing`].
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::PART_GROUPS_MAX }>")]
         have: Vec<ByteRange>,
-        /// Whether more will come.
+        /// Whether it is downloading more.
         is_coming: bool,
     },
-    /// Too much is being sent.
+    /// The peer has too many uploads in progress.
     Busy,
-    /// Others have them, or will.
+    /// Other nodes have the bytes, or soon will.
     Elsewhere {
-        /// These, at most [`limits::MESSAGE_HINTS_MAX`].
+        /// Those nodes, at most [`limits::MESSAGE_HINTS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_HINTS_MAX }>")]
         nodes: Vec<NodeId>,
     },
@@ -93,7 +93,7 @@ fn check_ranges(ranges: &[ByteRange]) -> Result<(), WireError> {
     check_order(ranges)
 }
 
-/// Each begins where a group does, after the end of the one before, and ends after its beginning.
+/// Checks that the ranges are non-empty, group-aligned, ascending and not adjacent.
 fn check_order(ranges: &[ByteRange]) -> Result<(), WireError> {
     let mut end = 0;
     for (position, range) in ranges.iter().enumerate() {

@@ -1,18 +1,18 @@
-//! Ranges of pieces, and which fragments of packs a node holds.
+//! Limits on piece ranges, and lists of the fragments that a node holds.
 
 use serde::{Deserialize, Serialize};
 
 use super::{WireError, at_most};
 use crate::{PackId, PieceRange, bounded, limits};
 
-/// The fragments of a pack that a node holds, which one sheet names.
+/// The fragments of a pack that a node holds under one fragment manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldFragments {
     /// The pack.
     pub pack: PackId,
-    /// The first half of the BLAKE3 of the encoded sheet.
+    /// The first half of the BLAKE3 hash of the encoded fragment manifest.
     pub sheet: [u8; 16],
-    /// The numbers of the fragments.
+    /// The fragment indices.
     #[serde(deserialize_with = "bounded::list::<_, _, { u8::MAX as usize }>")]
     pub indices: Vec<u8>,
 }
@@ -23,9 +23,9 @@ pub(super) fn check_held(held: &[HeldFragments]) -> Result<(), WireError> {
 }
 
 pub(super) fn check_sheets(sheets: &[Vec<u8>]) -> Result<(), WireError> {
-    at_most("sheets", sheets.len() as u64, limits::MESSAGE_SHEETS_MAX as u64)?;
+    at_most("fragment manifests", sheets.len() as u64, limits::MESSAGE_SHEETS_MAX as u64)?;
     let max = limits::SHEET_BYTES_MAX as u64;
-    sheets.iter().try_for_each(|sheet| at_most("bytes of a sheet", sheet.len() as u64, max))
+    sheets.iter().try_for_each(|sheet| at_most("bytes of a fragment manifest", sheet.len() as u64, max))
 }
 
 pub(super) fn check_ranges(ranges: &[PieceRange]) -> Result<(), WireError> {

@@ -1,58 +1,57 @@
-//! What nodes say of a service: its snapshots, how its server stands, who would take over.
+//! Messages about a service: snapshot summaries, heartbeats and ballots.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{ServiceName, SnapshotId, Term, TermOrigin, bounded, limits};
 
-/// A snapshot as peers speak of it.
+/// The description of a snapshot that peers exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SnapshotSummary {
     /// Its id.
     pub id: SnapshotId,
     /// The term in which it was taken.
     pub term: Term,
-    /// Where that term branched off.
+    /// The origin of that term.
     pub origin: Option<TermOrigin>,
-    /// Its number along the lineage.
+    /// Its sequence number.
     pub seq: u64,
-    /// Whether the speaker knows it to be durable.
+    /// Whether the sender knows that it is durable.
     pub durable: bool,
-    /// Whether the speaker holds all of it.
+    /// Whether the sender has a complete copy.
     pub whole: bool,
 }
 
-/// What the server of a service tells every candidate at intervals (P16). It carries the watermark: what
-/// clients may rely on (P34).
+/// Sent periodically by the primary to every standby. It carries the durability watermark that clients may rely on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The service.
     pub service: ServiceName,
-    /// The server's term; its node is the server.
+    /// The primary's term, which also identifies its node.
     pub term: Term,
-    /// Where the term branched off.
+    /// The origin of the term.
     pub origin: Option<TermOrigin>,
-    /// Number of the newest snapshot taken.
+    /// Sequence number of the newest snapshot.
     pub running_seq: u64,
-    /// The newest durable snapshot and its number.
+    /// The newest durable snapshot and its sequence number.
     pub durable: Option<(SnapshotId, u64)>,
-    /// Losses that the newest durable snapshot survives.
+    /// The number of node losses that the newest durable snapshot survives.
     pub level: u32,
 }
 
-/// A candidate's answer in an election.
+/// A standby's answer in an election.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ballot {
-    /// The term of the server that the voter hears, if it hears one. The election is off then.
+    /// The term of a primary from which the voter still receives heartbeats. This vetoes the election.
     pub hears: Option<Term>,
-    /// The greatest term that the voter knows of, heard or not.
+    /// The greatest term that the voter knows, live or not.
     pub term_known: Option<Term>,
-    /// The voter's static priority; greater is better (P20).
+    /// The voter's static priority; higher wins.
     pub priority: u32,
-    /// Whether the voter may and can run the service now. One that has just failed pauses.
+    /// Whether the voter may and can run the service now. A node backs off after a failure.
     pub eligible: bool,
     /// Whether the voter may and can run the service at all.
     pub able: bool,
-    /// Snapshots with which the voter's VM could not be started, or soon ended, since the service last lived; at most
+    /// Snapshots from which the voter's VM failed to start or soon exited since the service last ran; at most
     /// [`limits::CONTROL_FAILED_MAX`].
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::CONTROL_FAILED_MAX }>")]
     pub failed: Vec<SnapshotId>,

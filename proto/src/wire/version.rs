@@ -1,24 +1,24 @@
-//! Which versions of the wire two nodes speak, and what the handshake calls them.
+//! Wire version negotiation.
 //!
-//! A node speaks the newest version and the one before it, once there are two. The protocol names of a connection
-//! (ALPN) carry lane and version; both ends take the greatest version that both speak. Where there is none they agree
-//! on [`VERSIONS_ALPN`], a connection on which each only says what it speaks.
+//! A node supports the newest version and its predecessor. The ALPN protocol name of a connection carries the lane
+//! and the version, and both ends choose the highest common version. If there is none, they negotiate
+//! [`VERSIONS_ALPN`], on which each only reports its supported versions.
 
 use super::{Lane, Message, Request};
 
-/// The newest version of the wire that this build speaks. `CONTRIBUTING.md` says when it is raised.
+/// The newest wire version that this build supports. `CONTRIBUTING.md` says when to raise it.
 pub const WIRE_VERSION: u16 = 5;
 
-/// The oldest version that this build speaks: the first one that was released, or the one before [`WIRE_VERSION`].
+/// The oldest wire version that this build supports: the predecessor of [`WIRE_VERSION`].
 pub const WIRE_VERSION_MIN: u16 = 4;
 
-/// The first version that was released: what has been there from the beginning is in every version.
+/// The first released version. Every later version includes its messages.
 const FIRST: u16 = 3;
 
-/// What the handshake agrees on where two nodes have no version in common. It never changes.
+/// The protocol name negotiated when two nodes have no common version. It never changes.
 pub const VERSIONS_ALPN: &[u8] = b"sustain-versions";
 
-/// The versions that a node speaks, without gaps.
+/// The contiguous range of wire versions that a node supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
     least: u16,
@@ -32,13 +32,13 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// From one version to another one; none if the first is greater, or there are more than two.
+    /// Creates an inclusive range; `None` if it is empty or has more than two versions.
     #[must_use]
     pub const fn new(least: u16, greatest: u16) -> Option<Self> {
         if least <= greatest && greatest - least <= 1 { Some(Self { least, greatest }) } else { None }
     }
 
-    /// The least one.
+    /// The lowest version.
     #[must_use]
     pub const fn least(self) -> u16 {
         self.least
@@ -49,20 +49,20 @@ impl Versions {
         (self.least..=self.greatest).rev().map(move |version| lane.alpn(version))
     }
 
-    /// The greatest version that both speak.
+    /// The highest version that both support.
     #[must_use]
     pub fn common(self, other: Self) -> Option<u16> {
         let greatest = self.greatest.min(other.greatest);
         (greatest >= self.least.max(other.least)).then_some(greatest)
     }
 
-    /// What is told where there is no common version: the two numbers in decimal.
+    /// The text sent when there is no common version: both bounds in decimal.
     #[must_use]
     pub fn to_text(self) -> String {
         format!("{}-{}", self.least, self.greatest)
     }
 
-    /// Reads what another node has told. It may speak more versions than this build would.
+    /// Parses a peer's range, which may span more than two versions.
     #[must_use]
     pub fn from_text(text: &[u8]) -> Option<Self> {
         let (least, greatest) = std::str::from_utf8(text).ok()?.split_once('-')?;
@@ -70,7 +70,7 @@ impl Versions {
         (least <= greatest).then_some(Self { least, greatest })
     }
 
-    /// Why these two can't talk, as this node's people are told.
+    /// Describes a version mismatch with `other` for this node's operator.
     #[must_use]
     pub fn mismatch(self, other: Self) -> String {
         let advice = if other.greatest < self.least { "upgrade it first" } else { "upgrade this one" };
@@ -89,7 +89,7 @@ impl std::fmt::Display for Versions {
     }
 }
 
-/// A number as [`Versions::to_text`] and [`Lane::alpn`] write it, and in no other form.
+/// Parses a number only in the form that [`Versions::to_text`] and [`Lane::alpn`] write.
 fn number(digits: &str) -> Option<u16> {
     let is_plain = digits.bytes().all(|digit| digit.is_ascii_digit()) && !digits.starts_with('0');
     digits.parse().ok().filter(|_| is_plain)
@@ -119,9 +119,9 @@ impl Lane {
     }
 }
 
-// Each kind is named, so that a new one is not added without saying since when it is there.
+// The matches are exhaustive, so that a new variant must declare its version.
 impl Message {
-    /// The first version of the wire that has it; to a peer that speaks an older one it is not sent.
+    /// The wire version that introduced the message. It is not sent to older peers.
     #[must_use]
     pub const fn since(&self) -> u16 {
         match self {
@@ -132,7 +132,7 @@ impl Message {
 }
 
 impl Request {
-    /// The first version of the wire that has it; to a peer that speaks an older one it is not sent.
+    /// The wire version that introduced the request. It is not sent to older peers.
     #[must_use]
     pub const fn since(&self) -> u16 {
         match self {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_common_version_is_taken() {
+    fn highest_common_version_is_chosen() {
         assert_eq!(versions(3, 4).common(versions(4, 5)), Some(4));
         assert_eq!(versions(3, 4).common(versions(3, 4)), Some(4));
         assert_eq!(versions(3, 3).common(versions(3, 4)), Some(3));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn names_carry_lane_and_version_and_nothing_else_is_one() {
+    fn alpn_names_parse_strictly() {
         for lane in Lane::ALL {
             let names: Vec<Vec<u8>> = versions(9, 10).alpns(lane).collect();
             assert_eq!(
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mismatch_is_told_with_what_to_do() {
+    fn mismatch_says_which_node_to_upgrade() {
         let (old, new) = (versions(2, 2), versions(3, 4));
         let expected =
             "speaks version 2 of the wire, this node versions 3 and 4 of the wire; upgrade it first";

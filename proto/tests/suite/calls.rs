@@ -12,7 +12,7 @@ use sustain_proto::{
 
 const BYTES_MAX: usize = Lane::Control.frame_bytes_max();
 
-/// The record whose numbers are these.
+/// Builds a record from its numeric fields.
 fn record(numbers: [u64; 7], [origin, observed_seq, defeat]: [Option<u64>; 3]) -> RunRecord {
     let [counter, traffic_seq, durable_seq, retained_seq, settled_seq, pinned_seq, failed_seq] = numbers;
     let term = Term { counter, node: NodeId::from_bytes([1; 32]), nonce: u64::MAX };
@@ -46,12 +46,12 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(5), ..ProptestConfig::default() })]
 
     #[test]
-    fn records_merge_alike_in_any_order(a in records(), b in records(), c in records()) {
+    fn record_merge_is_order_independent(a in records(), b in records(), c in records()) {
         prop_assert_eq!(a.join(b).join(c), c.join(b.join(a)).join(a));
     }
 
     #[test]
-    fn a_call_decodes_only_whole(runs in proptest::collection::vec(records(), 1..4), cut in 1_usize..60) {
+    fn truncated_call_is_rejected(runs in proptest::collection::vec(records(), 1..4), cut in 1_usize..60) {
         let call = report(runs);
         let body = call.encode().unwrap().split_off(FRAME_HEADER_BYTES);
         prop_assert_eq!(AnyRequest::decode(&body, BYTES_MAX).unwrap(), call);
@@ -61,7 +61,7 @@ proptest! {
 }
 
 #[test]
-fn a_released_request_keeps_its_bytes() {
+fn released_request_encoding_is_unchanged() {
     let request = Request::Mark { service: "mail".parse().unwrap() };
     let frame = encode_frame(&request, BYTES_MAX).unwrap();
     let decoded = AnyRequest::decode(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();

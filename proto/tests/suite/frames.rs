@@ -1,4 +1,4 @@
-//! Frames: every message travels, and what is no frame is refused before memory is taken for it.
+//! Framing: every message round-trips, and invalid frames are rejected before allocation.
 
 use proptest::prelude::*;
 use serde::Serialize;
@@ -13,7 +13,7 @@ use crate::strategies;
 
 const BYTES_MAX: usize = limits::BULK_FRAME_BYTES_MAX;
 
-/// What a receiver does: header, then exactly the announced body.
+/// Decodes as a receiver does: the header, then exactly the announced body.
 fn receive<T: DeserializeOwned>(frame: &[u8], body_bytes_max: usize) -> Result<T, FrameError> {
     let (header, body) = frame.split_at(FRAME_HEADER_BYTES);
     let header = FrameHeader::decode(header.try_into().unwrap(), body_bytes_max)?;
@@ -21,7 +21,7 @@ fn receive<T: DeserializeOwned>(frame: &[u8], body_bytes_max: usize) -> Result<T
     decode_frame(body, body_bytes_max)
 }
 
-fn travels<T>(message: &T) -> Result<(), TestCaseError>
+fn round_trips<T>(message: &T) -> Result<(), TestCaseError>
 where
     T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug,
 {
@@ -29,7 +29,7 @@ where
     prop_assert_eq!(&receive::<T>(&frame, BYTES_MAX).unwrap(), message);
     let body = &frame[FRAME_HEADER_BYTES..];
     for cut in 0..body.len() {
-        prop_assert!(decode_frame::<T>(&body[..cut], BYTES_MAX).is_err(), "cut at {}", cut);
+        prop_assert!(decode_frame::<T>(&body[..cut], BYTES_MAX).is_err(), "truncated at {}", cut);
     }
     let mut longer = body.to_vec();
     longer.push(0);
@@ -37,32 +37,32 @@ where
         decode_frame::<T>(&longer, BYTES_MAX),
         Err(FrameError::Body(CodecError::Trailing { bytes: 1, .. }))
     );
-    prop_assert!(refused, "a byte too many is told as such");
+    prop_assert!(refused, "a trailing byte is reported");
     Ok(())
 }
 
 proptest! {
     #[test]
-    fn messages_travel(message in strategies::message()) {
-        travels(&message)?;
+    fn messages_round_trip(message in strategies::message()) {
+        round_trips(&message)?;
     }
 
     #[test]
-    fn requests_travel(request in strategies::request()) {
-        travels(&request)?;
+    fn requests_round_trip(request in strategies::request()) {
+        round_trips(&request)?;
         prop_assert_eq!(request.check(), Ok(()));
     }
 
     #[test]
-    fn responses_travel(response in strategies::response()) {
-        travels(&response)?;
+    fn responses_round_trip(response in strategies::response()) {
+        round_trips(&response)?;
         prop_assert_eq!(response.check(), Ok(()));
     }
 
     #[test]
     fn random_bodies_never_panic(body in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = decode_frame::<Message>(&body, BYTES_MAX);
-        // With the right envelope the bytes reach the decoder proper.
+        // With a valid envelope, the bytes reach the body decoder.
         let mut enveloped = b"SUSm\x01\x00".to_vec();
         enveloped.extend_from_slice(&body);
         let _ = decode_frame::<Message>(&enveloped, BYTES_MAX);
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn any_byte_of_a_message_may_change(
+    fn corrupt_requests_never_panic(
         request in strategies::request(),
         at in any::<prop::sample::Index>(),
         to in any::<u8>(),
@@ -107,7 +107,7 @@ proptest! {
 }
 
 #[test]
-fn the_limit_itself_is_allowed_and_one_more_is_not() {
+fn size_limit_is_inclusive() {
     let header = |length: u32| {
         let mut header = *b"SUSf\x01\x00\0\0\0\0";
         header[6..].copy_from_slice(&length.to_le_bytes());
@@ -118,7 +118,7 @@ fn the_limit_itself_is_allowed_and_one_more_is_not() {
 }
 
 #[test]
-fn a_header_of_another_protocol_or_version_is_refused_by_name() {
+fn wrong_magic_and_version_are_reported() {
     assert!(matches!(FrameHeader::decode(b"GET / HTTP", 100), Err(FrameError::Magic)));
     let error = FrameHeader::decode(b"SUSf\x02\x00\0\0\0\0", 100).unwrap_err();
     assert!(matches!(error, FrameError::Version { found: 2 }));
@@ -132,9 +132,9 @@ fn a_message_that_is_too_long_is_not_encoded() {
     assert!(matches!(error, FrameError::TooLarge { bytes_max: 100, .. }), "{error}");
 }
 
-/// A megabyte of empty lists once became 24 megabytes of vectors, before anyone could look at the count.
+/// Regression: a megabyte of empty lists decoded to 24 megabytes of vectors before the count was checked.
 #[test]
-fn a_frame_of_short_elements_is_refused_for_their_number() {
+fn too_many_short_elements_are_rejected() {
     let ask = |count: usize| {
         let (pack, missing) = (PackId::from_bytes([1; 32]), vec![(0, 0); count]);
         let ask = Ask { pack, fragment: None, missing, is_stuck: false, wants_list: false };

@@ -1,5 +1,5 @@
-//! The formats, byte for byte. If one of these fails, what earlier builds wrote can't be read any more:
-//! raise the format's version instead of changing the literal.
+//! Golden encodings. A failure here means that data written by earlier builds is no longer readable: raise the
+//! format's version instead of changing the literal.
 
 use std::num::NonZeroU16;
 
@@ -14,7 +14,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The text of 32 equal bytes.
+/// The hexadecimal form of 32 equal bytes.
 fn id(byte: &str) -> String {
     byte.repeat(32)
 }
@@ -64,7 +64,7 @@ fn a_manifest() {
         "03",               // term: counter, node, nonce
         &id("11"),
         "ac02",
-        "01", // origin: there is one; its term, its number
+        "01", // origin present: its term and sequence number
         "02",
         &id("22"),
         "01",
@@ -83,7 +83,7 @@ fn a_manifest() {
         "01", // roots of the index's parts
         &id("55"),
         &id("66"), // contents
-        "00",      // under no other key before
+        "00",      // no earlier key
         "01",      // packs: id, bytes
         &id("77"),
         "e807",
@@ -100,10 +100,10 @@ fn a_base() {
     let (_, bytes) = base.encode().unwrap();
     let expected = [
         "80d0eab6b733", // time
-        "00",           // a base; what it came from
+        "00",           // a base; its sources
         "01",
         &id("33"),
-        "01", // what was kept: term, number
+        "01", // retained snapshots: term, sequence number
         "03",
         &id("11"),
         "ac02",
@@ -149,8 +149,8 @@ fn a_frame() {
 
 #[test]
 fn a_request_for_a_part_of_a_pack() {
-    let id_of = PackId::from_bytes([0x77; 32]);
-    let frame = encode_frame(&Request::GetPack { id: id_of, offset: 300, bytes: 5 }, 1_000).unwrap();
+    let pack = PackId::from_bytes([0x77; 32]);
+    let frame = encode_frame(&Request::GetPack { id: pack, offset: 300, bytes: 5 }, 1_000).unwrap();
     let expected = ["5355536d0100", "05", &id("77"), "ac02", "05"];
     assert_eq!(hex(&frame[FRAME_HEADER_BYTES..]), expected.concat());
 }
@@ -166,7 +166,7 @@ fn ask() -> Ask {
 }
 
 #[test]
-fn bytes_of_a_part_are_asked_for_and_given_or_not() {
+fn part_request_grant_and_denials() {
     let body = |frame: Vec<u8>| hex(&frame[FRAME_HEADER_BYTES..]);
     let asked = body(encode_frame(&Request::Ask(ask()), 1_000).unwrap());
     assert_eq!(
@@ -187,14 +187,14 @@ fn bytes_of_a_part_are_asked_for_and_given_or_not() {
     assert_eq!(elsewhere, ["5355536d0100", "0c", "0201", &id("11")].concat());
 }
 
-/// What kind of message a body is, is its first byte: a new kind goes to the end.
-fn kinds<T: serde::Serialize>(messages: &[T]) -> Vec<u8> {
+/// The variant tag of each message, which is the first byte of its body. New variants must be appended.
+fn tags<T: serde::Serialize>(messages: &[T]) -> Vec<u8> {
     let frame = |message: &T| encode_frame(message, 1_000).unwrap();
     messages.iter().map(|message| frame(message)[FRAME_HEADER_BYTES + 6]).collect()
 }
 
 #[test]
-fn kinds_of_requests_and_answers() {
+fn request_and_response_tags() {
     let service = ServiceName::new("mail").unwrap();
     let pack = PackId::from_bytes([0x77; 32]);
     let requests = [
@@ -218,7 +218,7 @@ fn kinds_of_requests_and_answers() {
         Request::Copy { service: service.clone(), is_to_end: false },
         Request::Renamed { id: SnapshotId::from_bytes([0x33; 32]) },
     ];
-    assert_eq!(kinds(&requests), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18]);
+    assert_eq!(tags(&requests), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18]);
 
     let (hears, term_known, snapshots) = (None, None, Vec::new());
     let (eligible, able, failed) = (true, true, Vec::new());
@@ -245,11 +245,11 @@ fn kinds_of_requests_and_answers() {
         Response::Mark(Held { term: term(), seq: 7 }),
         Response::Renamed(service, SnapshotId::from_bytes([0x33; 32])),
     ];
-    assert_eq!(kinds(&responses), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18]);
+    assert_eq!(tags(&responses), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18]);
 }
 
 #[test]
-fn kinds_of_messages() {
+fn message_tags() {
     let service = ServiceName::new("mail").unwrap();
     let durable = None;
     let heartbeat = sustain_proto::wire::Heartbeat {
@@ -267,12 +267,12 @@ fn kinds_of_messages() {
         Message::Roster { digest: [0; 32], is_reply: false, record: None },
         Message::Copy { service },
     ];
-    assert_eq!(kinds(&messages), [0, 1, 2, 3, 4]);
+    assert_eq!(tags(&messages), [0, 1, 2, 3, 4]);
 }
 
-/// What is signed: if it changes, no roster that is kept anywhere is believed any more.
+/// Changing the signed bytes would invalidate every stored roster.
 #[test]
-fn statements_of_the_roster() {
+fn roster_statements() {
     let (node, by) = (NodeId::from_bytes([0x11; 32]), NodeId::from_bytes([0x22; 32]));
     let details = Details {
         name: "attic".to_owned(),
@@ -281,19 +281,22 @@ fn statements_of_the_roster() {
         priority: 1_000,
     };
     // The name, IPv4 and the address, the port, the domain, the priority.
-    let said = concat!("05", "6174746963", "00", "c0000201", "f339", "02", "7570", "e807");
+    let encoded_details = concat!("05", "6174746963", "00", "c0000201", "f339", "02", "7570", "e807");
     let record = Record { node, version: 300, details: details.clone() };
-    assert_eq!(hex(&record.signed_bytes().unwrap()), "535552720100".to_owned() + &id("11") + "ac02" + said);
+    assert_eq!(
+        hex(&record.signed_bytes().unwrap()),
+        "535552720100".to_owned() + &id("11") + "ac02" + encoded_details
+    );
     let admission = Admission { node, by, details };
     assert_eq!(
         hex(&admission.signed_bytes().unwrap()),
-        "535552610100".to_owned() + &id("11") + &id("22") + said
+        "535552610100".to_owned() + &id("11") + &id("22") + encoded_details
     );
     let removal = Removal { node, by };
     assert_eq!(hex(&removal.signed_bytes().unwrap()), "535552780100".to_owned() + &id("11") + &id("22"));
 }
 
-/// Ids are named by what they hash and under which context; changing either orphans every store.
+/// Changing the input or the context of a hash would orphan every store.
 #[test]
 fn hashes() {
     let (snapshot, bytes) = manifest().encode().unwrap();

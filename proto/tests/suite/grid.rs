@@ -9,7 +9,7 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 
 #[test]
 fn edges() {
-    // Region bytes, chunks, bytes of the last one.
+    // Region size, chunk count, size of the last chunk.
     let cases = [
         (0, 0, 0),
         (1, 1, 1),

@@ -1,4 +1,4 @@
-//! Ids: text for people, bytes for machines; and the hashes that they are.
+//! The text and binary forms of ids, and the hashes that define them.
 
 use proptest::prelude::*;
 
@@ -27,7 +27,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_parses_or_says_why(text in any::<String>()) {
+    fn parsing_never_panics(text in any::<String>()) {
         let _ = text.parse::<PackId>();
     }
 
@@ -38,7 +38,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_no_id_is_refused_with_the_place() {
+fn invalid_id_is_rejected_with_position() {
     let id = "0123456789abcdef".repeat(4);
     let parse = |text: &str| text.parse::<PackId>().unwrap_err();
     assert!(id.parse::<PackId>().is_ok());
@@ -46,7 +46,7 @@ fn what_is_no_id_is_refused_with_the_place() {
     assert_eq!(parse(""), HexError::Length { expected: 64, found: 0 });
     assert_eq!(parse(&id.replacen('a', "A", 1)), HexError::Digit { position: 10 });
     assert_eq!(parse(&id.replacen('f', "g", 1)), HexError::Digit { position: 15 });
-    // Two bytes, one character: the length fits, the digits do not.
+    // A two-byte character: the length is right, but the digits are not.
     assert_eq!(parse(&format!("é{}", &id[2..])), HexError::Digit { position: 0 });
 }
 

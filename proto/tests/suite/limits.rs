@@ -1,4 +1,4 @@
-//! The limits fit one another: what may be listed fits what may be sent, at its very largest.
+//! The limits are consistent: the largest valid value of each type fits in its frame or file.
 
 use sustain_proto::wire::{Ask, Ballot, Denial, Granted, Request, Response, SnapshotSummary, WireError};
 use sustain_proto::{
@@ -33,7 +33,7 @@ fn base(came_from: usize, held: usize) -> SnapshotKind {
     SnapshotKind::Base { came_from: vec![ID; came_from], held }
 }
 
-/// As much of everything as a manifest may list.
+/// A manifest with every list at its limit.
 fn largest_manifest() -> Manifest {
     let region = |number| Region { name: region_name(number), bytes: limits::REGION_BYTES_MAX };
     let pack = PackRef { id: PackId::from_bytes([255; 32]), bytes: limits::PACK_BYTES_MAX };
@@ -64,7 +64,7 @@ fn the_largest_manifest_fits() {
 }
 
 #[test]
-fn one_more_of_anything_is_no_manifest() {
+fn manifest_over_any_count_limit_is_rejected() {
     type Change = fn(&mut Manifest);
     let changes: [(&str, Change); 5] = [
         ("regions", |manifest| manifest.regions.push(Region { name: region_name(99), bytes: 0 })),
@@ -84,7 +84,7 @@ fn one_more_of_anything_is_no_manifest() {
 }
 
 #[test]
-fn absurd_sizes_are_no_manifest() {
+fn manifest_with_invalid_regions_or_packs_is_rejected() {
     let mut manifest = largest_manifest();
     manifest.regions[1].bytes += 1;
     assert!(matches!(manifest.encode(), Err(ManifestError::TooLarge { .. })));
@@ -96,7 +96,7 @@ fn absurd_sizes_are_no_manifest() {
     assert!(matches!(manifest.encode(), Err(ManifestError::DuplicateRegion { .. })));
 }
 
-/// Sizes are summed before anyone has checked them, too.
+/// Sizes are also summed before they are validated.
 #[test]
 fn unchecked_sizes_do_not_overflow() {
     let mut manifest = largest_manifest();
@@ -158,7 +158,7 @@ fn sizes_in_requests_are_checked() {
     assert!(Request::GetPack { id, offset: bytes, bytes: 1 }.check().is_err());
 }
 
-/// The last ranges that a pack has, each of one group, with a group between.
+/// The last `count` single-group ranges of the largest pack, one group apart.
 fn last_ranges(count: usize) -> Vec<(u64, u64)> {
     let groups = limits::PART_GROUPS_MAX as u64;
     let starts = (0..count as u64).rev().map(|back| groups - 1 - 2 * back).map(|at| at * limits::GROUP_BYTES);
@@ -166,7 +166,7 @@ fn last_ranges(count: usize) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn what_is_asked_of_parts_and_answered_fits_and_is_checked() {
+fn part_requests_and_responses_fit_and_are_checked() {
     let ask = |missing| {
         Request::Ask(Ask {
             pack: PackId::from_bytes([1; 32]),
@@ -211,8 +211,8 @@ fn what_is_asked_of_parts_and_answered_fits_and_is_checked() {
 }
 
 #[test]
-fn a_refusal_is_cut_to_fit_between_characters() {
-    // Three bytes each, and 1,024 is no multiple of three.
+fn refusal_is_truncated_at_character_boundary() {
+    // Each character has three bytes, and 1,024 is not a multiple of three.
     let response = Response::refused("€".repeat(1_000));
     assert_eq!(response.check(), Ok(()));
     let Response::Refused { reason } = response else { panic!("{response:?}") };
@@ -220,7 +220,7 @@ fn a_refusal_is_cut_to_fit_between_characters() {
     assert_eq!(Response::refused("short"), Response::Refused { reason: "short".into() });
 }
 
-/// Entries with the longest positions, in as many regions as there may be.
+/// An index with the longest position encodings and the maximum number of regions.
 fn index_of(entries: usize) -> SnapshotIndex {
     let last = chunk_count(limits::REGION_BYTES_MAX) - 1;
     let mut index = SnapshotIndex::default();
@@ -257,7 +257,7 @@ fn an_index_of_too_many_regions_or_positions_is_refused() {
     assert!(matches!(index.encode(), Err(CodecError::TooMany { what: "grid positions in a region", .. })));
 }
 
-/// The decoder's half of the two tests above, with bytes that the encoder would not write.
+/// The decoder's side of the two tests above, with input that the encoder refuses to write.
 #[test]
 fn a_hostile_index_is_refused_while_it_is_decoded() {
     #[derive(serde::Serialize)]
@@ -281,7 +281,7 @@ fn a_hostile_index_is_refused_while_it_is_decoded() {
     let past_the_end = [(chunk_count(limits::REGION_BYTES_MAX), None)].into();
     SnapshotIndex::decode(&encoded(Regions([(name(0), past_the_end)].into()))).unwrap_err();
 
-    // Zeros are two bytes and more each, so the entries' own limit is reached first.
+    // Zero entries take as little as two bytes, so the entry limit is reached before the size limit.
     let half = (0..1 + limits::INDEX_ENTRIES_MAX as u64 / 2).map(|position| (position, None));
     let half: std::collections::BTreeMap<_, _> = half.collect();
     let regions = [(name(0), half.clone()), (name(1), half)].into();

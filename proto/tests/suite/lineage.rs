@@ -1,4 +1,4 @@
-//! Ancestry from term records: chains, forks, missing records, and records that a liar made up.
+//! Ancestry from term records: chains, forks, missing records and forged records.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ fn after(parent: u64, seq: u64) -> Option<TermOrigin> {
     Some(TermOrigin { parent: term(parent), seq })
 }
 
-/// Term 1 up to number 9; 2 and 3 fork off it at 5 and at 8; 4 goes on from 3 at 12.
+/// Term 1 runs to sequence number 9. Terms 2 and 3 fork from it at 5 and 8, and term 4 continues term 3 at 12.
 fn forked() -> Lineage {
     let mut lineage = Lineage::default();
     lineage.learn_term(term(1), None);
@@ -26,7 +26,7 @@ fn forked() -> Lineage {
 
 #[test]
 fn within_one_term_numbers_decide() {
-    // Even of a term that nobody has a record of.
+    // This holds even for a term without a record.
     for lineage in [Lineage::default(), forked()] {
         assert!(lineage.contains(&term(1), 5, &term(1), 5));
         assert!(lineage.contains(&term(1), 5, &term(1), 4));
@@ -35,23 +35,23 @@ fn within_one_term_numbers_decide() {
 }
 
 #[test]
-fn a_chain_holds_what_came_before_each_take_over() {
+fn chain_contains_snapshots_before_each_takeover() {
     let lineage = forked();
     assert!(lineage.contains(&term(4), 20, &term(3), 12));
-    assert!(!lineage.contains(&term(4), 20, &term(3), 13), "taken after the take-over");
+    assert!(!lineage.contains(&term(4), 20, &term(3), 13), "taken after the takeover");
     assert!(lineage.contains(&term(4), 20, &term(1), 8));
     assert!(!lineage.contains(&term(4), 20, &term(1), 9));
 }
 
 #[test]
-fn a_descendant_is_no_ancestor() {
+fn descendant_is_not_an_ancestor() {
     let lineage = forked();
     assert!(!lineage.contains(&term(1), 9, &term(2), 6));
     assert!(!lineage.contains(&term(3), 12, &term(4), 13));
 }
 
 #[test]
-fn two_sides_of_a_fork_share_only_what_came_before() {
+fn forks_share_only_earlier_snapshots() {
     let lineage = forked();
     assert!(!lineage.contains(&term(2), 100, &term(3), 9));
     assert!(!lineage.contains(&term(4), 100, &term(2), 6));
@@ -60,7 +60,7 @@ fn two_sides_of_a_fork_share_only_what_came_before() {
 }
 
 #[test]
-fn a_missing_record_means_no() {
+fn missing_record_breaks_ancestry() {
     let mut lineage = Lineage::default();
     lineage.learn_term(term(4), after(3, 12));
     assert!(lineage.contains(&term(4), 20, &term(3), 12), "the parent itself needs no record");
@@ -68,7 +68,7 @@ fn a_missing_record_means_no() {
 }
 
 #[test]
-fn the_first_record_of_a_term_stands() {
+fn first_record_of_a_term_wins() {
     let mut lineage = forked();
     lineage.learn_term(term(2), after(1, 9));
     assert_eq!(lineage.origin(&term(2)), Some(after(1, 5)));
@@ -97,11 +97,11 @@ fn cycles_end() {
         lineage.learn_term(term(counter), after((counter + 1) % 10, 5));
     }
     assert!(!lineage.contains(&term(3), 9, &term(77), 1));
-    assert!(lineage.contains(&term(3), 9, &term(2), 5), "nine steps round the circle");
+    assert!(lineage.contains(&term(3), 9, &term(2), 5), "nine steps around the cycle");
 }
 
 proptest! {
-    /// Any records at all, cycles included, against ancestry worked out the slow way, step by step.
+    /// Compares arbitrary records, including cycles, with a naive walk.
     #[test]
     fn agrees_with_walking_one_snapshot_at_a_time(
         records in prop::collection::btree_map(0_u64..6, prop::option::of((0_u64..6, 0_u64..5)), 0..6),

@@ -1,6 +1,6 @@
-//! What proto promises, from outside: formats, limits, rejection, names, ancestry and the grid.
+//! Tests of the public API: formats, limits, invalid input, names, ancestry and the grid.
 //!
-//! One binary for all files, so that the crate links once.
+//! All files form one binary, so that the crate is linked once.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 

@@ -1,4 +1,4 @@
-//! Names are safe in paths and command lines, whoever made them up.
+//! Every accepted name is safe in paths and command lines.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use sustain_proto::{NameError, RegionName, ServiceName, limits};
 
 proptest! {
     #[test]
-    fn a_name_is_taken_exactly_if_it_needs_no_quoting(text in "[a-z0-9_A-Z./ é-]{0,70}") {
+    fn name_is_accepted_iff_it_needs_no_quoting(text in "[a-z0-9_A-Z./ é-]{0,70}") {
         let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
         let expected = text.chars().next().is_some_and(plain)
             && text.chars().all(|c| plain(c) || c == '-' || c == '_')
@@ -21,13 +21,13 @@ proptest! {
     }
 
     #[test]
-    fn any_text_at_all(text in any::<String>()) {
+    fn validation_never_panics(text in any::<String>()) {
         let _ = RegionName::new(text);
     }
 }
 
 #[test]
-fn the_reason_is_named() {
+fn error_names_the_violated_rule() {
     let reason = |text: &str| RegionName::new(text).unwrap_err();
     assert_eq!(reason(""), NameError::Empty);
     assert_eq!(reason(&"r".repeat(33)), NameError::Long { bytes_max: 32, bytes: 33 });
@@ -43,7 +43,7 @@ fn the_reason_is_named() {
 fn decoding_checks_names_too() {
     assert!(serde_json::from_str::<ServiceName>("\"mail\"").is_ok());
     assert!(serde_json::from_str::<ServiceName>("\"../mail\"").is_err());
-    // In postcard a text is its length and its bytes.
+    // Postcard encodes a string as its length and its bytes.
     assert!(postcard::from_bytes::<ServiceName>(b"\x04mail").is_ok());
     assert!(postcard::from_bytes::<ServiceName>(b"\x04ma/l").is_err());
 }

@@ -1,4 +1,4 @@
-//! What is no manifest or no index is refused with its reason, and never panics.
+//! Invalid manifests and indexes are rejected with a reason, and never cause a panic.
 
 use proptest::prelude::*;
 
@@ -18,18 +18,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn manifests_cut_anywhere(manifest in strategies::manifest()) {
+    fn truncated_manifests(manifest in strategies::manifest()) {
         let (_, bytes) = manifest.encode().unwrap();
         for cut in 0..bytes.len() {
-            prop_assert!(Manifest::decode(&bytes[..cut]).is_err(), "cut at {}", cut);
+            prop_assert!(Manifest::decode(&bytes[..cut]).is_err(), "truncated at {}", cut);
         }
     }
 
     #[test]
-    fn indexes_cut_anywhere(index in strategies::index()) {
+    fn truncated_indexes(index in strategies::index()) {
         let (_, bytes) = index.encode().unwrap();
         for cut in 0..bytes.len() {
-            prop_assert!(SnapshotIndex::decode(&bytes[..cut]).is_err(), "cut at {}", cut);
+            prop_assert!(SnapshotIndex::decode(&bytes[..cut]).is_err(), "truncated at {}", cut);
         }
     }
 
@@ -46,7 +46,8 @@ proptest! {
         }
     }
 
-    /// One manifest, one id: whatever still decodes after a change is another manifest, encoded as such.
+    /// A manifest has one id: any modified input that still decodes is the canonical encoding of a different
+    /// manifest.
     #[test]
     fn manifests_with_a_changed_byte(
         manifest in strategies::manifest(),
@@ -64,7 +65,7 @@ proptest! {
 }
 
 #[test]
-fn another_magic_number() {
+fn wrong_magic_number() {
     let (_, manifest) = manifest().encode().unwrap();
     let (_, index) = index().encode().unwrap();
     assert!(matches!(manifest_error(&index), CodecError::Magic { format: "manifest" }));
@@ -73,21 +74,21 @@ fn another_magic_number() {
 }
 
 #[test]
-fn another_version() {
+fn wrong_version() {
     let (_, mut bytes) = manifest().encode().unwrap();
     for (low, high, found) in [(0, 0, 0), (2, 0, 2), (1, 1, 257)] {
         bytes[4..6].copy_from_slice(&[low, high]);
         let error = manifest_error(&bytes);
-        let is_told = matches!(
+        let is_reported = matches!(
             error,
-            CodecError::Version { format: "manifest", expected: 1, found: told } if told == found
+            CodecError::Version { format: "manifest", expected: 1, found: reported } if reported == found
         );
-        assert!(is_told, "{error}");
+        assert!(is_reported, "{error}");
     }
 }
 
 #[test]
-fn bytes_left_over() {
+fn trailing_bytes() {
     let (_, mut bytes) = manifest().encode().unwrap();
     bytes.extend_from_slice(&[0; 3]);
     assert!(matches!(manifest_error(&bytes), CodecError::Trailing { format: "manifest", bytes: 3 }));
@@ -102,9 +103,9 @@ fn too_many_bytes() {
     assert!(matches!(manifest_error(&bytes), CodecError::TooLarge { format: "manifest", .. }));
 }
 
-/// Numbers can be written longer than needed; such a manifest would be the same snapshot with another id.
+/// An overlong varint would give the same snapshot a second id.
 #[test]
-fn a_manifest_in_other_words() {
+fn non_canonical_manifest() {
     let mut manifest = manifest();
     manifest.term.counter = 1;
     let (_, mut bytes) = manifest.encode().unwrap();
@@ -115,11 +116,11 @@ fn a_manifest_in_other_words() {
 }
 
 mod index_order {
-    //! Names and positions ascend, or an index could say two things about one chunk.
+    //! Names and positions must ascend, or an index could have two entries for one chunk.
 
     use super::*;
 
-    /// An encoded index of these regions, each a name and positions that are zero.
+    /// Encodes an index from region names and the positions of zero chunks.
     fn encoded(regions: &[(&str, &[u8])]) -> Vec<u8> {
         let mut bytes = b"SUSi\x01\x00".to_vec();
         bytes.push(u8::try_from(regions.len()).unwrap());
@@ -135,7 +136,7 @@ mod index_order {
     }
 
     #[test]
-    fn ascending_is_taken() {
+    fn ascending_is_accepted() {
         let bytes = encoded(&[("disk0", &[0, 1, 9]), ("ram", &[])]);
         let index = SnapshotIndex::decode(&bytes).unwrap();
         assert_eq!(index.encode().unwrap().1, bytes);

@@ -1,4 +1,4 @@
-//! What is encoded decodes to the same value, and ids are those of the bytes.
+//! Encoded values decode unchanged, and ids are the hashes of the encodings.
 
 use proptest::prelude::*;
 
@@ -31,8 +31,7 @@ proptest! {
         prop_assert_eq!(serde_json::from_str::<Manifest>(&text).unwrap(), manifest);
     }
 
-    /// The hash of the contents doesn't see which positions are written as zero and which are left out,
-    /// and does see every chunk.
+    /// The content hash covers every chunk, and does not distinguish explicit zero entries from absent ones.
     #[test]
     fn content_hashes_see_contents_only(index in strategies::index()) {
         let regions: Vec<_> = index

@@ -154,7 +154,7 @@ fn ballot() -> impl Strategy<Value = Ballot> {
     )
 }
 
-/// Ranges as they are asked for: from groups' beginnings on, in order, with room between.
+/// Valid request ranges: group-aligned, ascending and not adjacent.
 fn ranges() -> impl Strategy<Value = Vec<(u64, u64)>> {
     let lengths = vec(1..=limits::GROUP_BYTES, 0..=limits::MESSAGE_ASKED_RANGES_MAX);
     lengths.prop_map(|lengths| {

@@ -1,12 +1,12 @@
-//! What nodes say to one another.
+//! The messages that nodes exchange.
 //!
-//! Three lanes, each a QUIC connection of its own, so that none delays another: *control* (heartbeats,
-//! probes, elections), *bulk* (manifests and packs) and *forward* (clients' TCP connections on their way
-//! to the server). Every message is one frame; a request is answered by one [`Response`] on its stream.
-//! Where raw bytes follow a frame, the message says how many.
+//! There are three lanes, each its own QUIC connection so that none delays another: *control* (heartbeats, probes,
+//! elections), *bulk* (manifests and packs) and *forward* (client TCP connections proxied to the primary). Every
+//! message is one frame, and a request is answered by one [`Response`] on its stream. If raw bytes follow a frame,
+//! the message gives their length.
 //!
-//! Decoding already refuses a list that is over its limit. [`Request::check`] and [`Response::check`] check
-//! all limits: senders call them before, receivers after.
+//! Decoding rejects lists that exceed their limits. [`Request::check`] and [`Response::check`] check all limits;
+//! senders call them before encoding, receivers after decoding.
 
 mod branches;
 mod call;
@@ -36,14 +36,14 @@ pub use pieces::HeldFragments;
 pub use service::{Ballot, Heartbeat, SnapshotSummary};
 pub use version::{VERSIONS_ALPN, Versions, WIRE_VERSION, WIRE_VERSION_MIN};
 
-/// Which connection a message travels on.
+/// The connection that carries a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Small and urgent.
+    /// Small, latency-sensitive messages.
     Control,
-    /// Large and patient.
+    /// Large transfers.
     Bulk,
-    /// Clients' bytes.
+    /// Proxied client traffic.
     Forward,
 }
 
@@ -51,7 +51,7 @@ impl Lane {
     /// All lanes.
     pub const ALL: [Self; 3] = [Self::Control, Self::Bulk, Self::Forward];
 
-    /// Most bytes of a frame on this lane.
+    /// The maximum frame size on this lane.
     #[must_use]
     pub const fn frame_bytes_max(self) -> usize {
         match self {
@@ -62,124 +62,123 @@ impl Lane {
     }
 }
 
-/// What is asked.
+/// A request to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Control: the sender misses the server; who would stand?
+    /// Control: the sender has lost the primary and asks for a ballot.
     Poll {
         /// The service.
         service: ServiceName,
-        /// The term whose heartbeats stay out; none if the sender never heard one.
+        /// The term whose heartbeats timed out; `None` if the sender never received one.
         lost: Option<Term>,
     },
-    /// Control: the sender takes over, from this snapshot on (P21).
+    /// Control: the sender takes over the service.
     Claim {
         /// The service.
         service: ServiceName,
         /// The new term.
         term: Term,
-        /// Where it branches off; none when it starts the service for the first time.
+        /// Its origin; `None` when the service starts for the first time.
         origin: Option<TermOrigin>,
     },
-    /// Bulk: which snapshots of this service do you know?
+    /// Bulk: lists the snapshots of a service that the peer knows.
     Snapshots {
         /// The service.
         service: ServiceName,
     },
-    /// Bulk: a manifest, please.
+    /// Bulk: fetches a manifest.
     GetManifest {
         /// Its snapshot.
         id: SnapshotId,
     },
-    /// Bulk: which of these packs do you hold?
+    /// Bulk: asks which of these packs the peer holds.
     HavePacks {
         /// At most [`limits::MESSAGE_PACKS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_PACKS_MAX }>")]
         ids: Vec<PackId>,
     },
-    /// Bulk: the bytes of a pack, raw, from an offset on.
+    /// Bulk: fetches raw bytes of a pack.
     GetPack {
         /// The pack.
         id: PackId,
-        /// First byte wanted: a broken transfer goes on where it stopped.
+        /// Offset of the first byte, which lets an interrupted transfer resume.
         offset: u64,
-        /// How many are wanted; fewer come where the pack ends. A part of a pack is sent before whole ones.
+        /// Bytes requested; fewer are sent if the pack ends. Partial reads take priority over complete packs.
         bytes: u64,
     },
     /// Forward: connect this stream to the service; raw bytes follow both ways.
     Connect {
         /// The service.
         service: ServiceName,
-        /// Which of its ports, by the number inside the guest: nodes may listen on different ports for it,
-        /// the guest's is the same everywhere.
+        /// The port inside the guest. Nodes may listen on different ports, but the guest port is the same everywhere.
         guest_port: NonZeroU16,
     },
-    /// Bulk: the values of the groups of these pieces, please.
+    /// Bulk: fetches the group chaining values of these pieces.
     GetGroups {
         /// At most [`limits::MESSAGE_PIECES_MAX`], which have at most [`limits::MESSAGE_GROUPS_MAX`] groups.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_PIECES_MAX }>")]
         pieces: Vec<Piece>,
     },
-    /// Bulk: these ranges of pieces, raw.
+    /// Bulk: fetches raw byte ranges of pieces.
     GetRanges {
         /// At most [`limits::MESSAGE_RANGES_MAX`], of at most [`limits::MESSAGE_RANGE_BYTES_MAX`] bytes together.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_RANGES_MAX }>")]
         ranges: Vec<PieceRange>,
     },
-    /// Control: which facts of the roster do you have that are not among these?
+    /// Control: fetches the roster facts that the sender lacks.
     Roster {
-        /// Goes into the hashes, so that nobody can prepare facts that look alike.
+        /// Salts the hashes, so that collisions cannot be precomputed.
         nonce: u64,
-        /// A short hash of each fact, at most [`limits::OUTLINE_FACTS_MAX`].
+        /// A short hash of each fact that the sender has, at most [`limits::OUTLINE_FACTS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::OUTLINE_FACTS_MAX }>")]
         hashes: Vec<[u8; 8]>,
     },
-    /// Bulk: bytes of a part of a pack that is retained, raw.
+    /// Bulk: fetches raw bytes of a retained pack or fragment for replication.
     Ask(Ask),
-    /// Bulk: which fragments of these packs do you hold?
+    /// Bulk: asks which fragments of these packs the peer holds.
     HaveFragments {
         /// At most [`limits::MESSAGE_PACKS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_PACKS_MAX }>")]
         ids: Vec<PackId>,
     },
-    /// Bulk: the sheets of these packs, please.
+    /// Bulk: fetches the fragment manifests of these packs.
     GetSheets {
         /// At most [`limits::MESSAGE_SHEETS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_SHEETS_MAX }>")]
         packs: Vec<PackId>,
     },
-    /// Control: the sender is the server of this term, and hands the service over to you; are you able?
+    /// Control: the primary of this term asks whether the peer can accept a handover.
     Favour {
         /// The service.
         service: ServiceName,
         /// The term.
         term: Term,
     },
-    /// Control: you are the server, and are to hand the service over to this node.
+    /// Control: asks the primary to hand the service over to a node.
     Move {
         /// The service.
         service: ServiceName,
         /// The node.
         to: NodeId,
     },
-    /// Control: where did the lines of this service part, and where were they merged?
+    /// Control: fetches the fork and merge history of a service.
     Forks {
         /// The service.
         service: ServiceName,
     },
-    /// Control: you are the server; which of your snapshots is the first that has all that was done until now (P34)?
+    /// Control: asks the primary for the first snapshot that will contain all changes made so far.
     Mark {
         /// The service.
         service: ServiceName,
     },
-    /// Control: run a copy of this service besides its server (P22), or end the one that you run.
+    /// Control: starts or stops a copy of the service that runs alongside the primary.
     Copy {
         /// The service.
         service: ServiceName,
-        /// Whether it is to end.
+        /// Whether to stop the copy.
         is_to_end: bool,
     },
-    /// Bulk: what is the snapshot called now that had this id before a rebase?
+    /// Bulk: looks up the current id of a snapshot that a rebase has rewritten.
     Renamed {
         /// The old id.
         id: SnapshotId,
@@ -187,7 +186,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The lane that the request belongs on; on another it is refused.
+    /// The lane that the request belongs on. It is refused on any other.
     #[must_use]
     pub const fn lane(&self) -> Lane {
         match self {
@@ -241,7 +240,7 @@ impl Request {
     }
 }
 
-/// What is answered.
+/// The answer to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// To `Poll`.
@@ -249,7 +248,7 @@ pub enum Response {
     /// To `Claim`: the greatest term that the peer knows for the service. If it is greater than the
     /// claim's, the claimant yields.
     Claimed {
-        /// The claim itself where the peer follows it.
+        /// The claimed term itself if the peer accepts it.
         greatest: Term,
     },
     /// To `Snapshots`.
@@ -260,7 +259,7 @@ pub enum Response {
     },
     /// To `GetManifest`.
     Manifest {
-        /// Encoded.
+        /// The encoded manifest.
         bytes: Vec<u8>,
     },
     /// To `HavePacks`: those that the peer holds.
@@ -271,12 +270,12 @@ pub enum Response {
     },
     /// To `GetPack`: the bytes follow, raw.
     Pack {
-        /// Bytes of the whole pack; what follows is this less the offset, or as much as was asked for.
+        /// The size of the complete pack. The requested range follows, truncated at the end of the pack.
         bytes: u64,
     },
     /// To `Connect`: raw bytes follow.
     Connected,
-    /// The peer can't or won't, and why.
+    /// The peer refuses the request.
     Refused {
         /// At most [`limits::MESSAGE_TEXT_BYTES_MAX`] bytes.
         reason: String,
@@ -284,13 +283,13 @@ pub enum Response {
     /// To `GetGroups`: the values of all these groups follow, raw,
     /// [`GROUP_VALUE_BYTES`](crate::GROUP_VALUE_BYTES) each.
     Groups {
-        /// For each piece that was asked for its number of groups; 0 for one that is not here, or is damaged here.
+        /// The group count of each requested piece; 0 if the piece is missing or damaged.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_PIECES_MAX }>")]
         counts: Vec<u32>,
     },
-    /// To `GetRanges`: the bytes of those that are here follow, raw, one range after the other.
+    /// To `GetRanges`: the raw bytes of the available ranges follow in order.
     Ranges {
-        /// For each range that was asked for, whether its piece is here and has it.
+        /// Whether each requested range is available.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_RANGES_MAX }>")]
         here: Vec<bool>,
     },
@@ -302,23 +301,23 @@ pub enum Response {
     },
     /// To `Ask`: the bytes follow, raw.
     Granted(Granted),
-    /// To `Ask`: no bytes come.
+    /// To `Ask`: no bytes follow.
     Denied(Denial),
     /// To `HaveFragments`: those that the peer holds.
     Fragments {
-        /// At most one for each pack that was asked for and each sheet.
+        /// At most one entry per requested pack and fragment manifest.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_PACKS_MAX }>")]
         held: Vec<HeldFragments>,
     },
     /// To `GetSheets`.
     Sheets {
-        /// For each pack that was asked for its encoded sheet; empty where it is not here.
+        /// The encoded fragment manifest of each requested pack; empty if it is missing.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::MESSAGE_SHEETS_MAX }>")]
         sheets: Vec<Vec<u8>>,
     },
-    /// To `Favour` and `Move`: it is going to be so.
+    /// To `Favour` and `Move`: the peer agrees.
     Agreed,
-    /// To `Forks`. Its lists are bounded by themselves.
+    /// To `Forks`. The history enforces its own limits.
     Forks(Box<Forks>),
     /// To `Mark`.
     Mark(Held),
@@ -327,7 +326,7 @@ pub enum Response {
 }
 
 impl Response {
-    /// A refusal, its reason cut to [`limits::MESSAGE_TEXT_BYTES_MAX`].
+    /// A refusal, with the reason truncated to [`limits::MESSAGE_TEXT_BYTES_MAX`].
     #[must_use]
     pub fn refused(reason: impl Into<String>) -> Self {
         let mut reason = reason.into();
