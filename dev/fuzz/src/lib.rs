@@ -1,7 +1,7 @@
-//! Every parser of bytes that come from a disk, a peer or a guest, as a function that takes any bytes: a *target*.
+//! Fuzz targets for every parser of input from a disk, a peer or a guest.
 //!
-//! `make fuzz` runs them under libFuzzer, which looks for inputs that reach new code. The tests here run them over the
-//! committed corpus and thousands of its mutations, the same ones each time, in seconds.
+//! `make fuzz` runs them under libFuzzer. This crate's tests run them, in seconds, on the committed corpus and
+//! thousands of deterministic mutations of it.
 
 mod mutate;
 mod targets;

@@ -1,12 +1,12 @@
-//! Mutations without a fuzzer: bits, numbers, cuts and copies, from a seed.
+//! A seeded mutator that works without a fuzzer: bit flips, boundary values, truncation and splicing.
 
-/// Numbers that parsers trip over.
-const TELLING: [u64; 8] = [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0x7fff_ffff, u64::MAX];
+/// Boundary values that often break parsers.
+const BOUNDARY_VALUES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0x7fff_ffff, u64::MAX];
 
-/// Most mutations of one input: more leave nothing of what it was.
+/// Maximum mutations per input; more would destroy its structure.
 const ROUNDS_MAX: u64 = 4;
 
-/// An endless row of mutated inputs.
+/// An endless iterator of mutated inputs.
 #[derive(Debug)]
 pub struct Mutations<'a> {
     seeds: &'a [Vec<u8>],
@@ -15,19 +15,19 @@ pub struct Mutations<'a> {
 }
 
 impl<'a> Mutations<'a> {
-    /// Of these inputs, of at most so many bytes each. There must be at least one.
+    /// Mutates `seeds`, truncating each result to `bytes_max`. Yields nothing if `seeds` is empty.
     #[must_use]
     pub fn new(seeds: &'a [Vec<u8>], seed: u64, bytes_max: usize) -> Self {
         Self { seeds, state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1, bytes_max }
     }
 
-    /// A number below `most`, or 0: xorshift64*, Vigna 2016.
-    fn below(&mut self, most: usize) -> usize {
+    /// A random number below `bound`, or 0 if `bound` is 0.
+    fn below(&mut self, bound: usize) -> usize {
         self.state ^= self.state >> 12;
         self.state ^= self.state << 25;
         self.state ^= self.state >> 27;
         let random = self.state.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 11;
-        usize::try_from(random).unwrap_or(0).checked_rem(most).unwrap_or(0)
+        usize::try_from(random).unwrap_or(0).checked_rem(bound).unwrap_or(0)
     }
 
     fn mutate(&mut self, bytes: &mut Vec<u8>) {
@@ -39,14 +39,14 @@ impl<'a> Mutations<'a> {
             }
             1 => bytes[at] = self.below(256) as u8,
             2 => {
-                // A number of 1, 2, 4 or 8 bytes.
-                let (width, number) = (1 << self.below(4), TELLING[self.below(TELLING.len())]);
+                // Write a boundary value of 1, 2, 4 or 8 bytes.
+                let (width, number) = (1 << self.below(4), BOUNDARY_VALUES[self.below(BOUNDARY_VALUES.len())]);
                 let end = bytes.len().min(at + width);
                 bytes[at..end].copy_from_slice(&number.to_le_bytes()[..end - at]);
             }
             3 => bytes.truncate(at),
             4 => {
-                // A part comes twice.
+                // Duplicate a range.
                 let length = self.below(64).min(bytes.len() - at);
                 let part = bytes[at..at + length].to_vec();
                 bytes.splice(at..at, part);
@@ -56,7 +56,7 @@ impl<'a> Mutations<'a> {
                 bytes.drain(at..end);
             }
             _ => {
-                // A part of another input.
+                // Overwrite a range with part of another input.
                 let other = &self.seeds[self.below(self.seeds.len())];
                 let from = self.below(other.len());
                 let length = self.below(64).min(other.len() - from).min(bytes.len() - at);

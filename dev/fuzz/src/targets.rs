@@ -1,4 +1,4 @@
-//! The targets. Each checks what it can besides that nothing panics: what is read is written again as it was.
+//! The fuzz targets. Besides not panicking, decoded values must encode again, and round-trip where that is checkable.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use sustain_proto::{
     FRAME_HEADER_BYTES, FrameHeader, Manifest, NodeId, Sheet, SnapshotIndex, decode_frame, encode_frame,
 };
 
-/// A parser and its name, which is that of its folder in the corpus.
+/// A fuzz target.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
-    /// Its name.
+    /// Its name, which is also its directory in the corpus.
     pub name: &'static str,
-    /// Reads any bytes.
+    /// Runs the parser on arbitrary input.
     pub run: fn(&[u8]),
 }
 
@@ -22,7 +22,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
     Target { name, run }
 }
 
-/// All of them.
+/// All targets.
 pub const TARGETS: [Target; 18] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
@@ -44,7 +44,7 @@ pub const TARGETS: [Target; 18] = [
     target("keeper", sustain_gossip::keeper::fuzzing::messages),
 ];
 
-/// There is one way to write a manifest, or two nodes would have two ids for it.
+/// A manifest must have exactly one encoding, or nodes would disagree on its id.
 fn manifest(bytes: &[u8]) {
     let Ok((id, manifest)) = Manifest::decode(bytes) else { return };
     assert!(manifest.encode().is_ok_and(|(same, encoded)| same == id && encoded == bytes));
@@ -57,7 +57,7 @@ fn index(bytes: &[u8]) {
     assert!(index.encode().is_ok_and(again));
 }
 
-/// What a peer says of a pack's fragments, and what is computed of it before it is believed.
+/// A fragment manifest from a peer, and the sizes computed from it before it is verified.
 fn sheet(bytes: &[u8]) {
     let Ok(sheet) = Sheet::decode(bytes) else { return };
     if sheet.check().is_ok() {
@@ -66,33 +66,33 @@ fn sheet(bytes: &[u8]) {
     }
 }
 
-/// A token as people paste it, and what is said when a node joins.
+/// An invitation token as text, and the frames of the join protocol.
 fn join(bytes: &[u8]) {
     if let Some(token) = std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<Token>().ok()) {
         let same = |text: String| text.parse::<Token>().is_ok_and(|again| again == token);
         assert!(token.to_text().is_ok_and(same));
     }
     let Some((header, body)) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>() else { return };
-    let most = Lane::Control.frame_bytes_max();
-    let Ok(header) = FrameHeader::decode(header, most) else { return };
+    let bytes_max = Lane::Control.frame_bytes_max();
+    let Ok(header) = FrameHeader::decode(header, bytes_max) else { return };
     let Some(body) = body.get(..header.body_bytes) else { return };
-    if let Ok(request) = decode_frame::<JoinRequest>(body, most) {
-        // Whatever it says of itself is looked at, and nothing else is done with it here.
+    if let Ok(request) = decode_frame::<JoinRequest>(body, bytes_max) {
+        // Validation must not panic; the result is irrelevant.
         let _ = request.details.check();
-        assert!(encode_frame(&request, most).is_ok());
+        assert!(encode_frame(&request, bytes_max).is_ok());
     }
-    if let Ok(answer) = decode_frame::<JoinAnswer>(body, most) {
-        assert!(encode_frame(&answer, most).is_ok());
+    if let Ok(answer) = decode_frame::<JoinAnswer>(body, bytes_max) {
+        assert!(encode_frame(&answer, bytes_max).is_ok());
     }
 }
 
-/// Members of the cluster in which the target `swim` takes place. The second sends.
+/// The cluster members for the `swim` target. The second one is the sender.
 #[must_use]
 pub fn swimmers() -> BTreeSet<NodeId> {
     (1..=4).map(|number| NodeId::from_bytes([number; 32])).collect()
 }
 
-/// Packets of a member to another one, each with two bytes of length before it.
+/// SWIM packets from one member to another, each prefixed with a two-byte length.
 fn swim(bytes: &[u8]) {
     let (members, mut now_ms) = (swimmers(), 0);
     let (me, from) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
@@ -108,30 +108,30 @@ fn swim(bytes: &[u8]) {
     assert!(swim.wake_ms() > now_ms || bytes.len() < 2);
 }
 
-/// A frame as it comes from a stream, of each lane.
+/// A frame, decoded under the limit of each lane.
 fn frame(bytes: &[u8]) {
     let Some((header, body)) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>() else { return };
     for lane in Lane::ALL {
-        let most = lane.frame_bytes_max();
-        let Ok(header) = FrameHeader::decode(header, most) else { continue };
+        let bytes_max = lane.frame_bytes_max();
+        let Ok(header) = FrameHeader::decode(header, bytes_max) else { continue };
         let Some(body) = body.get(..header.body_bytes) else { continue };
-        if let Ok(message) = decode_frame::<Message>(body, most) {
-            assert!(encode_frame(&message, most).is_ok());
+        if let Ok(message) = decode_frame::<Message>(body, bytes_max) {
+            assert!(encode_frame(&message, bytes_max).is_ok());
         }
-        if let Ok(request) = decode_frame::<Request>(body, most) {
+        if let Ok(request) = decode_frame::<Request>(body, bytes_max) {
             if request.check().is_ok() {
-                assert!(encode_frame(&request, most).is_ok());
+                assert!(encode_frame(&request, bytes_max).is_ok());
             }
         }
-        if let Ok(call @ AnyRequest::Call(..)) = AnyRequest::decode(body, most) {
+        if let Ok(call @ AnyRequest::Call(..)) = AnyRequest::decode(body, bytes_max) {
             assert!(call.lane() != lane || call.encode().is_ok());
         }
-        if let Ok(reply) = decode_frame::<Reply>(body, most) {
-            assert!(encode_frame(&reply, most).is_ok());
+        if let Ok(reply) = decode_frame::<Reply>(body, bytes_max) {
+            assert!(encode_frame(&reply, bytes_max).is_ok());
         }
-        if let Ok(response) = decode_frame::<Response>(body, most) {
+        if let Ok(response) = decode_frame::<Response>(body, bytes_max) {
             if response.check().is_ok() {
-                assert!(encode_frame(&response, most).is_ok());
+                assert!(encode_frame(&response, bytes_max).is_ok());
             }
         }
     }

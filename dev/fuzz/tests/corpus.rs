@@ -1,4 +1,4 @@
-//! Each target over its corpus and thousands of mutations: no panic, no memory out of proportion, no long wait.
+//! Runs each target on its corpus and thousands of mutations, checking for panics, memory use and run time.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stderr)]
 
@@ -10,42 +10,42 @@ use std::time::{Duration, Instant};
 
 use sustain_fuzz::{Mutations, TARGETS, Target};
 
-/// Mutations of each target's corpus, unless `SUSTAIN_FUZZ_MUTATIONS` says otherwise.
+/// Mutations per target; `SUSTAIN_FUZZ_MUTATIONS` overrides it.
 const MUTATIONS: usize = 10_000;
 
-/// Most bytes that a target may ask for at a time, in all: what an index expands to, and the directory of a full pack.
+/// Maximum peak allocation of a target: enough for a decoded index and the directory of a full pack.
 const MEMORY_BYTES_MAX: usize = 512 << 20;
 
-/// Longest that one input may take, on a machine that has other work.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The time limit for one input, allowing for a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
-    static HELD: Cell<usize> = const { Cell::new(0) };
-    static MOST: Cell<usize> = const { Cell::new(0) };
+    static ALLOCATED: Cell<usize> = const { Cell::new(0) };
+    static PEAK: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Counts what each thread has asked for.
+/// An allocator that tracks each thread's current and peak allocation.
 struct Counting;
 
 #[expect(
     unsafe_code,
-    reason = "an allocator is unsafe by its nature; this one hands everything to the system's"
+    reason = "`GlobalAlloc` is an unsafe trait; this implementation delegates to the system allocator"
 )]
 // SAFETY: every call goes to the system's allocator with the same arguments.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let _ = HELD.try_with(|held| {
-            held.set(held.get().saturating_add(layout.size()));
-            let _ = MOST.try_with(|most| most.set(most.get().max(held.get())));
+        let _ = ALLOCATED.try_with(|allocated| {
+            allocated.set(allocated.get().saturating_add(layout.size()));
+            let _ = PEAK.try_with(|peak| peak.set(peak.get().max(allocated.get())));
         });
         // SAFETY: the caller keeps the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
-        let _ = HELD.try_with(|held| held.set(held.get().saturating_sub(layout.size())));
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        let _ = ALLOCATED.try_with(|allocated| allocated.set(allocated.get().saturating_sub(layout.size())));
         // SAFETY: the caller keeps the contract of `dealloc`.
-        unsafe { System.dealloc(place, layout) }
+        unsafe { System.dealloc(pointer, layout) }
     }
 }
 
@@ -53,9 +53,9 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
-    let mut paths: Vec<PathBuf> = fs::read_dir(&folder)
-        .unwrap_or_else(|error| panic!("{}: {error}", folder.display()))
+    let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
+    let mut paths: Vec<PathBuf> = fs::read_dir(&corpus_dir)
+        .unwrap_or_else(|error| panic!("{}: {error}", corpus_dir.display()))
         .map(|entry| entry.unwrap().path())
         .collect();
     paths.sort();
@@ -64,20 +64,20 @@ fn corpus(target: &Target) -> Vec<Vec<u8>> {
 }
 
 fn run(target: &Target, bytes: &[u8], what: &str) {
-    HELD.set(0);
-    MOST.set(0);
+    ALLOCATED.set(0);
+    PEAK.set(0);
     let started = Instant::now();
     let outcome = std::panic::catch_unwind(|| (target.run)(bytes));
-    let (took, most) = (started.elapsed(), MOST.get());
-    if outcome.is_err() || took > PATIENCE || most > MEMORY_BYTES_MAX {
+    let (took, peak) = (started.elapsed(), PEAK.get());
+    if outcome.is_err() || took > TIMEOUT || peak > MEMORY_BYTES_MAX {
         let name = format!("{}-{}", target.name, &blake3::hash(bytes).to_hex()[..16]);
-        let kept = std::env::temp_dir().join(name);
-        fs::write(&kept, bytes).unwrap();
-        panic!("{} of {what}: {took:?}, {most} bytes; the input is in {}", target.name, kept.display());
+        let saved = std::env::temp_dir().join(name);
+        fs::write(&saved, bytes).unwrap();
+        panic!("{} failed on {what}: {took:?}, {peak} bytes; the input is in {}", target.name, saved.display());
     }
 }
 
-fn all(target: &Target) {
+fn run_corpus(target: &Target) {
     let seeds = corpus(target);
     for (number, seed) in seeds.iter().enumerate() {
         run(target, seed, &format!("seed {number}"));
@@ -93,20 +93,20 @@ macro_rules! targets {
     ($($test:ident $name:literal)*) => {
         $(#[test]
         fn $test() {
-            all(TARGETS.iter().find(|target| target.name == $name).unwrap());
+            run_corpus(TARGETS.iter().find(|target| target.name == $name).unwrap());
         })*
 
         #[test]
-        fn no_target_is_forgotten() {
+        fn every_target_has_a_test_and_a_corpus() {
             let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
             assert_eq!(names, [$($name),*]);
-            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-            let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name());
+            let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
+            let entries = fs::read_dir(corpus_dir).unwrap().map(|entry| entry.unwrap().file_name());
             let mut found: Vec<String> = entries.map(|name| name.into_string().unwrap()).collect();
             found.sort();
             let mut names = names;
             names.sort_unstable();
-            assert_eq!(found, names, "a folder of the corpus for each target");
+            assert_eq!(found, names, "one corpus directory per target");
         }
     };
 }

@@ -1,5 +1,5 @@
-//! Inputs from real files: a small store, messages, a file system. `make fixture` writes them to the corpus; otherwise
-//! it is only checked that every target takes them.
+//! Generates seed inputs from a real store, messages and a file system. `make fixture` writes them to the corpus;
+//! otherwise the test only runs every target on them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use sustain_fuzz::TARGETS;
-use sustain_gossip::keeper::{codec, fuzzing as fuzzing_keeper};
+use sustain_gossip::keeper::{codec, fuzzing as replication_fuzzing};
 use sustain_gossip::membership::{Swim, SwimAction, SwimConfig};
 use sustain_proto::join::{JoinAnswer, JoinRefusal, JoinRequest, Offered, Token, Welcome};
 use sustain_proto::wire::{
@@ -43,7 +43,7 @@ impl RegionSource for Bytes<'_> {
     }
 }
 
-/// Compresses well, so that the corpus stays small, and changes in places.
+/// Region contents that compress well, to keep the corpus small, and differ slightly with `step`.
 fn content(step: u8) -> Vec<u8> {
     let mut bytes: Vec<u8> = (0..5 * 65_536_usize).map(|at| (at / 4_096 % 7) as u8).collect();
     for at in (0..bytes.len()).step_by(40_000) {
@@ -60,7 +60,7 @@ fn term() -> Term {
     Term { counter: 3, node: NodeId::from_bytes([9; 32]), nonce: 4 }
 }
 
-fn of_a_store(seeds: &mut Seeds) {
+fn add_store_seeds(seeds: &mut Seeds) {
     let dir = tempfile::tempdir().unwrap();
     let key = KeySource::Given(fuzzing::SECRET);
     let store =
@@ -100,7 +100,7 @@ fn of_a_store(seeds: &mut Seeds) {
     seeds.insert("journal", read("journal"));
 }
 
-fn of_messages(seeds: &mut Seeds) {
+fn add_frame_seeds(seeds: &mut Seeds) {
     let (id, pack) = (SnapshotId::from_bytes([1; 32]), sustain_proto::PackId::from_bytes([2; 32]));
     let origin = Some(TermOrigin { parent: term(), seq: 8 });
     let summary = SnapshotSummary { id, term: term(), origin, seq: 9, durable: true, whole: true };
@@ -122,9 +122,9 @@ fn of_messages(seeds: &mut Seeds) {
         snapshots: vec![summary; 3],
     };
     let frames = seeds.entry("frame").or_default();
-    let most = Lane::Bulk.frame_bytes_max();
+    let bytes_max = Lane::Bulk.frame_bytes_max();
     for message in [Message::Probe { nonce: 5 }, Message::Heartbeat(heartbeat)] {
-        frames.push(encode_frame(&message, most).unwrap());
+        frames.push(encode_frame(&message, bytes_max).unwrap());
     }
     let pieces = [Piece::Pack(pack), Piece::Fragment(FragmentId::from_bytes([3; 32]))];
     for request in [
@@ -149,7 +149,7 @@ fn of_messages(seeds: &mut Seeds) {
         Request::Move { service: service(), to: NodeId::from_bytes([8; 32]) },
         Request::Forks { service: service() },
     ] {
-        frames.push(encode_frame(&request, most).unwrap());
+        frames.push(encode_frame(&request, bytes_max).unwrap());
     }
     let merge = Stored { summary: SnapshotSummary { seq: 12, ..summary }, time_ms: 12, parents: vec![id; 2] };
     let mut forks = Forks::default();
@@ -168,7 +168,7 @@ fn of_messages(seeds: &mut Seeds) {
         Response::Sheets { sheets: vec![vec![1; 9], Vec::new()] },
         Response::Forks(Box::new(forks)),
     ] {
-        frames.push(encode_frame(&response, most).unwrap());
+        frames.push(encode_frame(&response, bytes_max).unwrap());
     }
     frames.extend(calls(summary));
 }
@@ -184,8 +184,8 @@ fn calls(tip: SnapshotSummary) -> [Vec<u8>; 3] {
     ]
 }
 
-/// A sheet, and segments with a fragment of one group and one of two.
-fn of_fragments(seeds: &mut Seeds) {
+/// Fragment manifests, and segments with a one-group and a two-group fragment.
+fn add_fragment_seeds(seeds: &mut Seeds) {
     for bytes in [9_000_usize, 140_000] {
         let fragment = vec![3; bytes / 2];
         let id = FragmentId::of(&fragment);
@@ -199,7 +199,7 @@ fn of_fragments(seeds: &mut Seeds) {
     }
 }
 
-fn of_an_index(seeds: &mut Seeds) {
+fn add_index_seeds(seeds: &mut Seeds) {
     let mut index = SnapshotIndex::default();
     let chunks = (0..20_u64).map(|at| (at * 3, (at % 4 != 0).then(|| ChunkId::from_bytes([at as u8; 32]))));
     index.regions.insert(RegionName::new("ram").unwrap(), chunks.collect());
@@ -207,8 +207,8 @@ fn of_an_index(seeds: &mut Seeds) {
     seeds.entry("index").or_default().push(index.encode().unwrap().1);
 }
 
-/// An NBD client that negotiates, reads, writes and leaves.
-fn of_clients(seeds: &mut Seeds) {
+/// An NBD client that negotiates, reads, writes and disconnects.
+fn add_disk_seeds(seeds: &mut Seeds) {
     let option = |number: u32, data: &[u8]| {
         let mut bytes = b"IHAVEOPT".to_vec();
         bytes.extend_from_slice(&number.to_be_bytes());
@@ -246,12 +246,12 @@ fn of_clients(seeds: &mut Seeds) {
     seeds.insert("image-header", vec![qcow2, b"vmdk KDMV".to_vec(), vec![0; 112]]);
 }
 
-/// A token, and what is said with it.
-fn of_joining(seeds: &mut Seeds) {
+/// A token and the join messages.
+fn add_join_seeds(seeds: &mut Seeds) {
     let (node, address) = (NodeId::from_bytes([7; 32]), "192.0.2.1:7411".parse().unwrap());
     let details = Details { name: "attic".to_owned(), address, domain: "up".to_owned(), priority: 5 };
     let token = Token { inviter: node, addresses: vec![address], secret: [9; 16] };
-    let most = Lane::Control.frame_bytes_max();
+    let bytes_max = Lane::Control.frame_bytes_max();
     let removal = Signed { body: Removal { node, by: node }, signature: Signature::from_bytes(&[5; 64]) };
     let welcome = Welcome {
         cluster: "home".to_owned(),
@@ -266,15 +266,15 @@ fn of_joining(seeds: &mut Seeds) {
     };
     let joining = [
         token.to_text().unwrap().into_bytes(),
-        encode_frame(&JoinRequest { secret: [9; 16], details }, most).unwrap(),
-        encode_frame(&JoinAnswer::Welcome(welcome), most).unwrap(),
-        encode_frame(&JoinAnswer::Refused(JoinRefusal::Used), most).unwrap(),
+        encode_frame(&JoinRequest { secret: [9; 16], details }, bytes_max).unwrap(),
+        encode_frame(&JoinAnswer::Welcome(welcome), bytes_max).unwrap(),
+        encode_frame(&JoinAnswer::Refused(JoinRefusal::Used), bytes_max).unwrap(),
     ];
     seeds.insert("join", joining.to_vec());
 }
 
-/// What one node sends another in the first seconds.
-fn of_swim(seeds: &mut Seeds) {
+/// The SWIM packets that one node sends to another in the first seconds.
+fn add_swim_seeds(seeds: &mut Seeds) {
     let members = sustain_fuzz::swimmers();
     let (one, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
     let swim = |node, seed| Swim::new(node, &members, SwimConfig::default(), 0, seed);
@@ -305,10 +305,10 @@ fn of_swim(seeds: &mut Seeds) {
     seeds.insert("swim", vec![talk]);
 }
 
-/// What two keepers tell each other, and some messages one by one.
-fn of_keepers(seeds: &mut Seeds) {
-    let mut all = vec![fuzzing_keeper::talk()];
-    for message in fuzzing_keeper::one_of_each() {
+/// A conversation between two replicators, and one message of each kind.
+fn add_replication_seeds(seeds: &mut Seeds) {
+    let mut all = vec![replication_fuzzing::talk()];
+    for message in replication_fuzzing::one_of_each() {
         let bytes = codec::encode(&message).unwrap();
         let length = u16::try_from(bytes.len()).unwrap().to_le_bytes();
         all.push([&length[..], &bytes].concat());
@@ -316,8 +316,8 @@ fn of_keepers(seeds: &mut Seeds) {
     seeds.insert("keeper", all);
 }
 
-/// A file system with a folder and files, as small as they come; its zeros at the end are left out.
-fn of_a_file_system(seeds: &mut Seeds) -> io::Result<()> {
+/// A minimal file system with a directory and files, without its trailing zeros.
+fn add_ext4_seeds(seeds: &mut Seeds) -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (tree, image) = (dir.path().join("tree"), dir.path().join("image"));
     fs::create_dir_all(tree.join("folder"))?;
@@ -336,29 +336,29 @@ fn of_a_file_system(seeds: &mut Seeds) -> io::Result<()> {
 }
 
 #[test]
-fn every_target_takes_what_comes_from_real_files() {
+fn every_target_accepts_real_inputs() {
     let mut seeds = Seeds::new();
-    of_a_store(&mut seeds);
-    of_messages(&mut seeds);
-    of_an_index(&mut seeds);
-    of_fragments(&mut seeds);
-    of_clients(&mut seeds);
-    of_joining(&mut seeds);
-    of_swim(&mut seeds);
-    of_keepers(&mut seeds);
+    add_store_seeds(&mut seeds);
+    add_frame_seeds(&mut seeds);
+    add_index_seeds(&mut seeds);
+    add_fragment_seeds(&mut seeds);
+    add_disk_seeds(&mut seeds);
+    add_join_seeds(&mut seeds);
+    add_swim_seeds(&mut seeds);
+    add_replication_seeds(&mut seeds);
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
-    if let Err(error) = of_a_file_system(&mut seeds) {
-        // The one that is committed is taken by the other tests.
+    if let Err(error) = add_ext4_seeds(&mut seeds) {
+        // Without mke2fs, the corpus test still covers the committed image.
         assert!(!writes && error.kind() == io::ErrorKind::NotFound, "mke2fs: {error}");
     }
     for target in TARGETS {
         let own = seeds.get(target.name).into_iter().flatten();
         own.clone().for_each(|seed| (target.run)(seed));
         if writes {
-            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
-            fs::create_dir_all(&folder).unwrap();
+            let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
+            fs::create_dir_all(&corpus_dir).unwrap();
             for (number, seed) in own.enumerate() {
-                fs::write(folder.join(format!("seed-{number:02}")), seed).unwrap();
+                fs::write(corpus_dir.join(format!("seed-{number:02}")), seed).unwrap();
             }
         }
     }

@@ -1,15 +1,15 @@
-//! Logic: a cache of decoded chunks that holds at most so many bytes, and forgets what was used longest ago.
+//! Logic: a size-bounded LRU cache of decoded chunks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use sustain_proto::ChunkId;
 
-/// Chunks by their id, so that a chunk that several snapshots have is here once.
+/// Keyed by chunk id, so a chunk that several snapshots share is cached once.
 #[derive(Debug)]
 pub(crate) struct ChunkCache {
     chunks: HashMap<ChunkId, Cached>,
-    /// By the time of last use.
+    /// Chunk ids by time of last use.
     order: BTreeMap<u64, ChunkId>,
     bytes: usize,
     bytes_max: usize,
@@ -23,12 +23,12 @@ struct Cached {
 }
 
 impl ChunkCache {
-    /// An empty one.
+    /// Creates an empty cache.
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self { chunks: HashMap::new(), order: BTreeMap::new(), bytes: 0, bytes_max, uses: 0 }
     }
 
-    /// The chunk, if it is here.
+    /// Returns a cached chunk and marks it as recently used.
     pub(crate) fn get(&mut self, id: &ChunkId) -> Option<Arc<[u8]>> {
         let cached = self.chunks.get_mut(id)?;
         self.uses += 1;
@@ -38,20 +38,20 @@ impl ChunkCache {
         Some(cached.plain.clone())
     }
 
-    /// Whether the chunk is here; does not count as a use.
+    /// Whether the chunk is cached; does not count as a use.
     pub(crate) fn has(&self, id: &ChunkId) -> bool {
         self.chunks.contains_key(id)
     }
 
-    /// Keeps a chunk, and forgets others for it.
+    /// Inserts a chunk, evicting the least recently used ones to make space.
     pub(crate) fn put(&mut self, id: ChunkId, plain: Arc<[u8]>) {
         if plain.len() > self.bytes_max || self.get(&id).is_some() {
             return;
         }
         while self.bytes + plain.len() > self.bytes_max {
             let Some((_, oldest)) = self.order.pop_first() else { break };
-            if let Some(gone) = self.chunks.remove(&oldest) {
-                self.bytes -= gone.plain.len();
+            if let Some(evicted) = self.chunks.remove(&oldest) {
+                self.bytes -= evicted.plain.len();
             }
         }
         self.uses += 1;
@@ -60,7 +60,7 @@ impl ChunkCache {
         self.chunks.insert(id, Cached { plain, used: self.uses });
     }
 
-    /// Bytes of the chunks that are here.
+    /// The total size of the cached chunks.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_used_longest_ago_goes_first() {
+    fn evicts_least_recently_used() {
         let mut cache = ChunkCache::new(3);
         for number in 0..3 {
             cache.put(id(number), vec![number].into());
@@ -88,7 +88,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_never_holds_more_than_its_bound_and_never_another_chunk(
+        fn respects_size_limit_and_returns_correct_chunks(
             uses in proptest::collection::vec((0_u8..20, 0_usize..40, any::<bool>()), 0..200),
         ) {
             let mut cache = ChunkCache::new(100);

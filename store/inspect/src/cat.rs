@@ -1,4 +1,4 @@
-//! Bytes of a region, in order: decoded and checked on all cores, written by one.
+//! Streams a region's bytes in order. Several threads decode and verify; one writes.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -15,52 +15,53 @@ use crate::view::ChunkFault;
 /// Bytes that a thread decodes at a time.
 const PIECE_BYTES: u64 = limits::AHEAD_CHUNKS * CHUNK_BYTES as u64;
 
-/// Why bytes of a region can't be written.
+/// An error from [`cat`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CatError {
     /// The snapshot has no such region.
-    #[error("snapshot {snapshot} has no region {region}, but {known}")]
+    #[error("snapshot {snapshot} has no region {region} (regions: {known})")]
     NoRegion {
-        /// The beginning of the snapshot's id.
+        /// The snapshot's short id.
         snapshot: String,
-        /// What was asked for.
+        /// The requested region.
         region: RegionName,
-        /// The regions that it has, as a list.
+        /// The snapshot's regions, separated by commas.
         known: String,
     },
-    /// The region ends before.
-    #[error("region {region} has {bytes} bytes, so it has none from {} to {}", range.start, range.end)]
+    /// The range extends past the end of the region.
+    #[error("region {region} has {bytes} bytes; range {} to {} is out of bounds", range.start, range.end)]
     Outside {
         /// The region.
         region: RegionName,
         /// Its size.
         bytes: u64,
-        /// What was asked for.
+        /// The requested range.
         range: Range<u64>,
     },
-    /// A chunk can't be read.
+    /// A chunk cannot be read.
     #[error(transparent)]
     Read(#[from] ChunkFault),
-    /// What was read can't be written.
-    #[error("could not write what was read")]
+    /// Writing the output failed.
+    #[error("could not write the output")]
     Write(#[source] io::Error),
-    /// A thread can't be started, or died.
-    #[error("could not decode on threads of its own")]
+    /// A decoder thread could not be started, or exited early.
+    #[error("a decoder thread failed")]
     Thread(#[source] io::Error),
 }
 
-/// Some bytes of a region.
+/// A decoded range of a region.
 enum Piece {
     Zeros(usize),
     Data(Vec<u8>),
 }
 
-/// Writes a region's bytes: `length` of them from `offset` on, or all that follow. How many that were.
+/// Writes `length` bytes of a region starting at `offset`, or the rest of the region. Returns the number of bytes
+/// written.
 ///
 /// # Errors
-/// If there is no such region or range, a chunk can't be read or is not what its id says, or the writer fails. What was
-/// written until then is right.
+/// If the region or range does not exist, a chunk cannot be read or fails verification, or the writer fails. All
+/// output before the error is correct.
 pub fn cat(
     reader: &SnapshotReader,
     region: &RegionName,
@@ -84,8 +85,8 @@ pub fn cat(
         for number in 0..threads {
             let (sender, receiver) = sync_channel(limits::CAT_QUEUE_PIECES);
             let range = range.clone();
-            let own = (number as u64..pieces).step_by(threads).map(move |number| piece(&range, number));
-            let decode = move || decode(reader, region, own, &sender);
+            let assigned = (number as u64..pieces).step_by(threads).map(move |number| piece(&range, number));
+            let decode = move || decode(reader, region, assigned, &sender);
             thread::Builder::new()
                 .name("cat".to_owned())
                 .spawn_scoped(scope, decode)
@@ -101,7 +102,7 @@ pub fn cat(
     })
 }
 
-/// The range that was asked for, if the region has it.
+/// Validates the requested range against the region.
 fn range(
     reader: &SnapshotReader,
     region: &RegionName,
@@ -110,7 +111,7 @@ fn range(
 ) -> Result<Range<u64>, CatError> {
     let Some(found) = reader.regions().iter().find(|known| known.name == *region) else {
         let known: Vec<&str> = reader.regions().iter().map(|known| known.name.as_str()).collect();
-        let known = if known.is_empty() { "none at all".to_owned() } else { known.join(", ") };
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         return Err(CatError::NoRegion {
             snapshot: reader.snapshot().short(),
             region: region.clone(),
@@ -124,12 +125,12 @@ fn range(
     Ok(offset..end)
 }
 
-/// How many pieces a range has if it is cut at multiples of a piece's size.
+/// The number of pieces in a range that is split at multiples of [`PIECE_BYTES`].
 const fn piece_count(range: &Range<u64>) -> u64 {
     if range.start == range.end { 0 } else { range.end.div_ceil(PIECE_BYTES) - range.start / PIECE_BYTES }
 }
 
-/// One of them.
+/// The byte range of piece `number`.
 fn piece(range: &Range<u64>, number: u64) -> Range<u64> {
     let start = (range.start / PIECE_BYTES + number) * PIECE_BYTES;
     range.start.max(start)..range.end.min(start + PIECE_BYTES)
@@ -144,7 +145,7 @@ fn decode(
     for piece in pieces {
         let read = read(reader, region, piece);
         let failed = read.is_err();
-        // Nobody takes it any more when the writer has failed.
+        // The receiver is dropped when the writer fails.
         if sender.send(read).is_err() || failed {
             return;
         }
@@ -202,12 +203,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_cover_a_range_without_gaps_and_end_at_the_grid() {
+    fn pieces_are_contiguous_and_aligned() {
         assert_eq!(piece_count(&(5..5)), 0);
         let range = PIECE_BYTES - 1..3 * PIECE_BYTES + 1;
-        let cut: Vec<_> = (0..piece_count(&range)).map(|number| piece(&range, number)).collect();
-        assert_eq!(cut.len(), 4);
-        assert_eq!((cut[0].start, cut[0].end, cut[3].end), (range.start, PIECE_BYTES, range.end));
-        assert!(cut.windows(2).all(|pair| pair[0].end == pair[1].start));
+        let pieces: Vec<_> = (0..piece_count(&range)).map(|number| piece(&range, number)).collect();
+        assert_eq!(pieces.len(), 4);
+        assert_eq!((pieces[0].start, pieces[0].end, pieces[3].end), (range.start, PIECE_BYTES, range.end));
+        assert!(pieces.windows(2).all(|pair| pair[0].end == pair[1].start));
     }
 }

@@ -1,11 +1,11 @@
-//! The reader of ext4 as fuzzing calls it: an image in, nothing out, no panic. No interface for others.
+//! The fuzzing entry point for the ext4 parser. Not a stable interface.
 
 use crate::diff;
 use crate::diff::Span;
 use crate::ext4::{self, Bytes};
 use crate::view::ChunkFault;
 
-/// How large the image is said to be: what the file lacks is zero.
+/// The minimum size of the image; shorter input is padded with zeros.
 const IMAGE_BYTES: u64 = 8 << 20;
 
 struct Padded<'a>(&'a [u8]);
@@ -17,15 +17,15 @@ impl Bytes for Padded<'_> {
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), ChunkFault> {
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(self.0.len());
-        let there = &self.0[start..];
-        let read = there.len().min(buf.len());
-        buf[..read].copy_from_slice(&there[..read]);
+        let available = &self.0[start..];
+        let read = available.len().min(buf.len());
+        buf[..read].copy_from_slice(&available[..read]);
         buf[read..].fill(0);
         Ok(())
     }
 }
 
-/// Whose every block of an image is.
+/// Attributes every block of an image. Must not panic.
 pub fn ext4(image: &[u8]) {
     let image = Padded(image);
     let all = [Span { offset: 0, bytes: image.bytes() }];

@@ -1,8 +1,9 @@
-//! Looking into a store: its snapshots as files of a read-only file system, bytes of a region, and what differs
-//! between two snapshots, down to the files of an ext4 file system in a region.
+//! Read-only inspection of a store: mounting snapshots as files, streaming a region, and comparing two snapshots down
+//! to the files of an ext4 file system.
 //!
-//! Nothing here changes a store. Every byte that is handed out was checked against its chunk's id.
+//! Nothing here modifies a store. Every byte returned has been verified against its chunk id.
 
+#[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod limits;

@@ -1,99 +1,98 @@
-//! Bounds of looking into a store.
+//! Limits and timeouts of the inspection tools.
 
 use std::time::Duration;
 
-/// How often a snapshot's present id is looked up: each time a rebase has come between that and opening it, which takes
-/// milliseconds. A guess: even the second time is rare.
+/// Maximum attempts to resolve and open a snapshot while rebases rename it. The race window is milliseconds, so even
+/// a second attempt is rare. A guess.
 pub const CHOICES_MAX: u32 = 8;
 
-/// Most bytes of decoded chunks that a mount keeps: 512 chunks, so that programs which read a few files of a guest's
-/// file system find its tables again. A guess.
+/// Size of a mount's chunk cache: 512 chunks, enough to keep a guest file system's metadata cached while a few files
+/// are read. A guess.
 pub const CHUNK_CACHE_BYTES: usize = 32 << 20;
 
-/// Most snapshots that a mount has open at once. Each keeps its index in memory, about 80 bytes a chunk.
+/// Maximum snapshots that a mount has open. Each keeps its index in memory, about 80 bytes per chunk.
 pub const OPEN_SNAPSHOTS_MAX: usize = 64;
 
-/// Most snapshots that a mount keeps open though nobody has a file of theirs open.
+/// Maximum snapshots that stay open without an open file.
 pub const IDLE_SNAPSHOTS_MAX: usize = 8;
 
-/// How long such a snapshot stays open after its last use. An open one keeps its packs from being removed, so this is
-/// what a mount delays a rebase's freeing of space by.
+/// How long an idle snapshot stays open. An open snapshot pins its packs, so a mount delays the reclamation of space
+/// after a rebase by this long.
 pub const IDLE_SNAPSHOT: Duration = Duration::from_secs(5);
 
-/// How often a mount looks for snapshots to close.
+/// How often a mount closes idle snapshots.
 pub const JANITOR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Most files and folders of a mount that are open at once: as many as Linux lets a process open by default.
+/// Maximum open files and directories of a mount: Linux's default limit per process.
 pub const OPEN_FILES_MAX: usize = 1_024;
 
-/// Most inodes that the kernel may know of at once. It forgets the oldest when memory gets scarce; this bounds what
-/// they take here, some hundred bytes each.
+/// Maximum inodes that the kernel may reference. The kernel evicts them only under memory pressure, and each takes a
+/// few hundred bytes here.
 pub const INODES_MAX: usize = 1 << 18;
 
-/// How long the kernel may use what it was told of a name or a file. What is pushed or rebased meanwhile shows after
-/// that.
+/// How long the kernel may cache entries and attributes. Pushes and rebases become visible after this delay.
 pub const ENTRY_LIFE: Duration = Duration::from_secs(1);
 
-/// Threads that answer a mount's requests, at most one per processor.
+/// Maximum threads that serve a mount; also limited to one per processor.
 pub const MOUNT_THREADS_MAX: usize = 4;
 
-/// Chunks of which one thread reads ahead all that follow, when a file is read from front to back: up to the next
-/// multiple. As many as are compressed together, so that none is decompressed twice.
+/// A sequential read decodes ahead to the next multiple of this many chunks. It equals the number of chunks that are
+/// compressed together, so none is decompressed twice.
 pub const AHEAD_CHUNKS: u64 = 16;
 
-/// Locks that keep threads from decoding the same chunks at once. A guess.
+/// Number of striped locks that keep threads from decoding the same chunks concurrently. A guess.
 pub const DECODING_LOCKS: usize = 16;
 
-/// Damaged chunks that are remembered, so that each is told of once.
+/// Maximum errors remembered in order to log each only once.
 pub const DAMAGES_MAX: usize = 1_024;
 
-/// Most threads that decode for `cat` and for a comparison. Four of them are faster than a pipe's reader.
+/// Maximum decoder threads for `cat` and `diff`. Four outpace a pipe's reader.
 pub const CAT_THREADS_MAX: usize = 4;
 
-/// Decoded pieces of 1 MiB that wait for being written, for each thread.
+/// Decoded 1 MiB pieces that each thread may queue for the writer.
 pub const CAT_QUEUE_PIECES: usize = 2;
 
-/// Most groups of blocks of a file system that is looked into: 16 TiB of blocks of 4 KiB.
+/// Maximum block groups of a file system: 16 TiB with 4 KiB blocks.
 pub const EXT4_GROUPS_MAX: u64 = 1 << 17;
 
-/// Most nodes of one file's tree of extents: 300 extents each are a file of 2 TiB in pieces of 128 KiB.
+/// Maximum nodes in one extent tree: at 300 extents each, a 2 TiB file in extents of 128 KiB.
 pub const EXT4_EXTENT_NODES_MAX: usize = 1 << 16;
 
-/// Most blocks of a journal. The usual ones have up to 262,144.
+/// Maximum blocks in a journal. Typical journals have up to 262,144.
 pub const EXT4_JOURNAL_BLOCKS_MAX: u32 = 1 << 20;
 
-/// Most extents of all files together that are read: more are those of an image that is made to harm.
+/// Maximum extents read over all files. Only a malicious image has more.
 pub const EXT4_EXTENTS_MAX: u64 = 1 << 25;
 
-/// Most inodes that are looked at: a file system of 256 GiB has as many.
+/// Maximum inodes scanned: as many as a 256 GiB file system has.
 pub const EXT4_INODES_MAX: u64 = 1 << 24;
 
-/// Most blocks of folders that are read, 4 GiB.
+/// Maximum directory blocks read: 4 GiB.
 pub const EXT4_FOLDER_BLOCKS_MAX: u64 = 1 << 20;
 
-/// Most folders within one another, and so most names in a path.
+/// Maximum directory depth.
 pub const EXT4_DEPTH_MAX: usize = 256;
 
-/// Most folders that are looked into. Each is kept with its name, of at most 255 bytes.
+/// Maximum directories visited. Each is kept in memory with its name of up to 255 bytes.
 pub const EXT4_FOLDERS_MAX: usize = 1 << 19;
 
-/// Most bytes of all paths together. Files are listed without theirs past it.
+/// Maximum total length of all paths. Further files are listed without a path.
 pub const CHANGED_PATH_BYTES_MAX: usize = 64 << 20;
 
-/// Most files with changes that are listed with their path. What others have is summed up.
+/// Maximum changed files listed. Further changes are only summed.
 pub const CHANGED_FILES_MAX: usize = 1 << 17;
 
-/// Most ranges of all files together. Past it a file's bytes are counted, and where they are is left out.
+/// Maximum ranges over all files. Further files report only their number of changed bytes.
 pub const CHANGED_FILE_RANGES_MAX: usize = 1 << 20;
 
-/// Most ranges of a region that are told apart by pages, 64 MiB of them. Past it they are of whole chunks.
+/// Maximum page-granular ranges of a region, which take 64 MiB. Further ranges are widened to whole chunks.
 pub const CHANGED_RANGES_MAX: usize = 1 << 22;
 
 /// Chunks that a thread compares at a time.
 pub const COMPARE_CHUNKS: usize = 16;
 
-/// Things that could not be understood in a file system which are told one by one.
+/// Maximum parse problems reported per file system.
 pub const PROBLEMS_MAX: usize = 16;
 
-/// Bytes of decoded chunks that a look into a file system keeps.
+/// Size of the chunk cache used while parsing a file system.
 pub const EXT4_CACHE_BYTES: usize = 16 << 20;

@@ -1,4 +1,4 @@
-//! The snapshots that are open: each once, not too many, and none for long that nobody uses.
+//! A bounded table of open snapshots. Each is opened once and closed when idle.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,24 +16,24 @@ struct Open {
 }
 
 impl Open {
-    /// Whether nobody but the table has it.
+    /// Whether only the table holds the reader.
     fn is_idle(&self) -> bool {
         Arc::strong_count(&self.reader) == 1
     }
 }
 
-/// Why a snapshot can't be opened.
+/// A snapshot cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenFault {
-    /// The store says no.
+    /// The store returned an error.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// Files of too many others are open.
-    #[error("files of {} snapshots are open, which is the most at once", limits::OPEN_SNAPSHOTS_MAX)]
+    /// Too many other snapshots have open files.
+    #[error("too many snapshots have open files (limit {})", limits::OPEN_SNAPSHOTS_MAX)]
     TooMany,
 }
 
-/// Open snapshots by id. What is open pins its packs, so it stays readable through rebases.
+/// Open snapshots by id. An open snapshot pins its packs, so it stays readable across rebases.
 #[derive(Debug)]
 pub(crate) struct Readers {
     store: Store,
@@ -53,19 +53,19 @@ impl Readers {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The reader of a snapshot; of the one that has its contents now, if a rebase has renamed it.
+    /// The reader of a snapshot, or of its replacement if a rebase has renamed it.
     pub(crate) fn get(&self, id: SnapshotId, now: Instant) -> Result<Arc<SnapshotReader>, OpenFault> {
-        if let Some(reader) = self.known(id, now) {
+        if let Some(reader) = self.cached(id, now) {
             return Ok(reader);
         }
-        // Opening reads the index, which takes a while for a large one: others are not held up.
+        // Open without the lock: reading a large index is slow.
         let (mut current, mut tries) = (id, 1);
         let reader = loop {
             match self.store.open_snapshot(current) {
-                // A rebase has renamed it, maybe once more since that was looked up.
+                // A rebase renamed the snapshot, possibly again since the last lookup.
                 Err(ReadError::NotFound { .. }) if tries < limits::CHOICES_MAX => {
                     current = self.store.resolve(&id.to_string())?;
-                    if let Some(reader) = self.known(current, now) {
+                    if let Some(reader) = self.cached(current, now) {
                         return Ok(reader);
                     }
                     tries += 1;
@@ -75,7 +75,7 @@ impl Readers {
         };
         let reader = Arc::new(reader);
         let mut table = self.table();
-        // Another thread may have been faster.
+        // Another thread may have opened it in the meantime.
         let open = table.entry(reader.snapshot()).or_insert(Open { reader, used: now });
         open.used = now;
         let reader = open.reader.clone();
@@ -91,28 +91,28 @@ impl Readers {
         Ok(reader)
     }
 
-    fn known(&self, id: SnapshotId, now: Instant) -> Option<Arc<SnapshotReader>> {
+    fn cached(&self, id: SnapshotId, now: Instant) -> Option<Arc<SnapshotReader>> {
         let mut table = self.table();
         let open = table.get_mut(&id)?;
         open.used = now;
         Some(open.reader.clone())
     }
 
-    /// Closes what nobody has used for a while.
+    /// Closes snapshots that have been idle for [`limits::IDLE_SNAPSHOT`].
     pub(crate) fn expire(&self, now: Instant) {
         self.table().retain(|_, open| {
             !open.is_idle() || now.saturating_duration_since(open.used) < limits::IDLE_SNAPSHOT
         });
     }
 
-    /// How many are open.
+    /// The number of open snapshots.
     #[cfg(test)]
     pub(crate) fn count(&self) -> usize {
         self.table().len()
     }
 }
 
-/// Closes those that were used longest ago, until at most so many are left that nobody uses.
+/// Closes the least recently used idle snapshots until at most `idle_max` remain.
 fn close_idle(table: &mut BTreeMap<SnapshotId, Open>, idle_max: usize) {
     let mut idle: Vec<(Instant, SnapshotId)> =
         table.iter().filter(|(_, open)| open.is_idle()).map(|(id, open)| (open.used, *id)).collect();
@@ -129,10 +129,10 @@ mod tests {
     use sustain_store::{PushLineage, PushRequest, StoreOptions};
 
     #[test]
-    fn few_stay_open_that_nobody_uses_and_those_not_for_long() {
-        let folder = tempfile::tempdir().unwrap();
+    fn idle_snapshots_are_bounded_and_expire() {
+        let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
         let push = |time_ms| {
             let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([1; 32]), nonce: 1 };
             let request = PushRequest { service: ServiceName::new("s").unwrap(), lineage, time_ms };
@@ -145,7 +145,7 @@ mod tests {
         for id in &ids[1..] {
             readers.get(*id, now).unwrap();
         }
-        // The one that was asked for last is in use until it is handed out.
+        // The last snapshot counted as in use while it was being returned.
         assert_eq!(readers.count(), 1 + limits::IDLE_SNAPSHOTS_MAX + 1);
         readers.expire(now + limits::IDLE_SNAPSHOT / 2);
         assert_eq!(readers.count(), 1 + limits::IDLE_SNAPSHOTS_MAX + 1);

@@ -1,4 +1,4 @@
-//! Regions as files: any range of bytes, decoded chunk by chunk through a cache, and where data begins and ends.
+//! File-like access to a region: reads of any range through a chunk cache, and seeks to data and holes.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use crate::limits;
 /// Decoded chunks that several readers share.
 pub(crate) struct Chunks {
     cache: Mutex<ChunkCache>,
-    /// Whoever decodes a group of chunks holds its lock, so that others wait and find them.
+    /// A thread holds a group's lock while decoding it, so that others wait and then hit the cache.
     decoding: [Mutex<()>; limits::DECODING_LOCKS],
 }
 
@@ -24,7 +24,7 @@ impl fmt::Debug for Chunks {
 }
 
 impl Chunks {
-    /// None yet, and never more than so many bytes.
+    /// Creates an empty cache of at most `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             cache: Mutex::new(ChunkCache::new(bytes_max)),
@@ -32,7 +32,7 @@ impl Chunks {
         }
     }
 
-    /// Bytes that are kept at present.
+    /// The current size of the cache.
     pub(crate) fn bytes(&self) -> usize {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner).bytes()
     }
@@ -50,15 +50,15 @@ impl Chunks {
     }
 }
 
-/// Why a range can't be read.
+/// A chunk cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[error("chunk {position} of region {region} can't be read")]
+#[error("chunk {position} of region {region} cannot be read")]
 pub struct ChunkFault {
     /// The region.
     pub region: RegionName,
-    /// Where in it, in chunks.
+    /// The chunk's grid position.
     pub position: u64,
-    /// What is wrong.
+    /// The cause.
     pub source: ReadError,
 }
 
@@ -72,25 +72,25 @@ pub(crate) struct RegionView {
 }
 
 impl RegionView {
-    /// The region of this name; none if the snapshot has none such.
+    /// Opens a region; `None` if the snapshot has no such region.
     pub(crate) fn new(reader: Arc<SnapshotReader>, chunks: Arc<Chunks>, region: &RegionName) -> Option<Self> {
         let found = reader.regions().iter().find(|known| known.name == *region)?;
         let (region, bytes) = (found.name.clone(), found.bytes);
         Some(Self { reader, chunks, region, bytes })
     }
 
-    /// Bytes of the region.
+    /// The size of the region.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The snapshot that it is of.
+    /// The region's snapshot.
     pub(crate) fn reader(&self) -> &SnapshotReader {
         &self.reader
     }
 
-    /// Fills the buffer from an offset on, up to the region's end; how many bytes that are. With `ahead`, chunks that
-    /// follow are decoded along with those that are read.
+    /// Fills `buf` from `offset`, up to the end of the region, and returns the number of bytes read. With `ahead`,
+    /// also decodes the following chunks into the cache.
     pub(crate) fn read_at(&self, offset: u64, buf: &mut [u8], ahead: bool) -> Result<usize, ChunkFault> {
         let wanted = self.bytes.saturating_sub(offset).min(buf.len() as u64) as usize;
         let mut done = 0;
@@ -108,7 +108,7 @@ impl RegionView {
         Ok(wanted)
     }
 
-    /// The chunk at a position; none if it is zero.
+    /// The chunk at a position; `None` if it is zero.
     fn chunk(&self, position: u64, ahead: bool) -> Result<Option<Arc<[u8]>>, ChunkFault> {
         let Some(id) = self.reader.chunk_id(&self.region, position) else { return Ok(None) };
         if let Some(plain) = self.chunks.get(&id) {
@@ -132,7 +132,7 @@ impl RegionView {
         let fault = |source| ChunkFault { region: self.region.clone(), position, source };
         match self.reader.read_chunk(&self.region, position, &mut plain).map_err(fault)? {
             ChunkRead::Data => {}
-            // The index that named the chunk is the one that is read by.
+            // Not expected: the chunk id came from the same index.
             ChunkRead::Zero => plain.fill(0),
         }
         let plain: Arc<[u8]> = plain.into();
@@ -140,7 +140,7 @@ impl RegionView {
         Ok(plain)
     }
 
-    /// Whoever reads a chunk that can't be decoded is told then.
+    /// Reads ahead. Errors are ignored here and reported when the chunk is actually read.
     fn decode_until(&self, first: u64, end: u64) {
         let following =
             self.reader.chunks_from(&self.region, first).take_while(|(position, _)| *position < end);
@@ -151,13 +151,13 @@ impl RegionView {
         }
     }
 
-    /// Bytes of the chunks that are not zero.
+    /// The total size of the non-zero chunks.
     pub(crate) fn data_bytes(&self) -> u64 {
         let chunks = self.reader.chunks_from(&self.region, 0);
         chunks.map(|(position, _)| chunk_bytes_at(self.bytes, position) as u64).sum()
     }
 
-    /// The first offset from here on at which there is data; none if there is none.
+    /// The first offset of data at or after `offset`, if any.
     pub(crate) fn next_data(&self, offset: u64) -> Option<u64> {
         if offset >= self.bytes {
             return None;
@@ -166,7 +166,7 @@ impl RegionView {
         Some(offset.max(position * CHUNK_BYTES as u64))
     }
 
-    /// The first offset from here on at which there is a hole; the region's end is one. None past it.
+    /// The first offset of a hole at or after `offset`. The end of the region counts as a hole; `None` from there on.
     pub(crate) fn next_hole(&self, offset: u64) -> Option<u64> {
         if offset >= self.bytes {
             return None;

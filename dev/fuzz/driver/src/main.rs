@@ -1,4 +1,4 @@
-//! libFuzzer over one of the targets, which `SUSTAIN_FUZZ_TARGET` names.
+//! Runs libFuzzer on the target named by `SUSTAIN_FUZZ_TARGET`.
 
 #![no_main]
 
@@ -13,7 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
     let target = TARGET.get_or_init(|| {
         let name = std::env::var("SUSTAIN_FUZZ_TARGET").unwrap_or_default();
         let found = TARGETS.iter().find(|target| target.name == name);
-        *found.unwrap_or_else(|| panic!("SUSTAIN_FUZZ_TARGET names no target: {name:?}"))
+        *found.unwrap_or_else(|| panic!("unknown SUSTAIN_FUZZ_TARGET: {name:?}"))
     });
     (target.run)(bytes);
 });

@@ -1,64 +1,64 @@
-//! Whose the changed blocks of an ext4 file system are: of which files, of the journal, of the metadata, of nobody.
+//! Attributes the changed blocks of an ext4 file system to files, the journal, metadata or free space.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::paths::{self, TOP};
+use super::paths::{self, ROOT_INODE};
 use super::spans::{self, Span};
 use crate::ext4::{Bytes, Ext4Fault, Image, Inode, InodeKind, damaged};
 use crate::limits;
 
-/// What a changed file is.
+/// The type of a changed file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileKind {
-    /// A file with data.
+    /// A regular file.
     File,
-    /// A folder, whose data are names.
+    /// A directory.
     Folder,
     /// A symbolic link with a long target.
     Link,
 }
 
-/// A file of which blocks were written.
+/// A file with changed blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FileChange {
-    /// One of its paths; none if no folder has it.
+    /// One of its paths; `None` if none was found.
     pub path: Option<String>,
-    /// Its inode's number.
+    /// Its inode number.
     pub inode: u32,
-    /// What it is.
+    /// Its type.
     pub kind: FileKind,
-    /// Its bytes in the later snapshot.
+    /// Its size in the later snapshot.
     pub bytes: u64,
     /// Bytes in the pages that changed.
     pub bytes_changed: u64,
-    /// Where in the file. Empty if there are too many ranges in all.
+    /// The changed ranges within the file. Empty once [`limits::CHANGED_FILE_RANGES_MAX`] is reached.
     pub ranges: Vec<Span>,
 }
 
-/// Whose the changed pages of a region with an ext4 file system are, as the later snapshot has it.
+/// The changed pages of an ext4 region, attributed according to the later snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct FilesDiff {
-    /// Files and folders, those with the most changed bytes first.
+    /// Files and directories, by changed bytes in descending order.
     pub files: Vec<FileChange>,
-    /// Bytes of the journal.
+    /// Changed bytes in the journal.
     pub journal_bytes: u64,
-    /// Bytes of what describes files: tables, bitmaps, trees of extents.
+    /// Changed bytes in metadata: inode tables, bitmaps and extent trees.
     pub metadata_bytes: u64,
-    /// Bytes that belong to no file: of deleted files, say.
+    /// Changed bytes in free blocks, such as those of deleted files.
     pub free_bytes: u64,
-    /// Bytes behind the file system's end.
+    /// Changed bytes past the end of the file system.
     pub outside_bytes: u64,
-    /// Bytes of files that are too many to be listed.
+    /// Changed bytes in files beyond [`limits::CHANGED_FILES_MAX`].
     pub unlisted_bytes: u64,
-    /// What could not be understood; its blocks count as metadata.
+    /// Structures that could not be parsed; their blocks count as metadata.
     pub problems: Vec<String>,
 }
 
-/// The first inode of an ordinary file. Those before it are the file system's own, but for the top folder.
-const FIRST_ORDINARY: u32 = 11;
+/// The first non-reserved inode. Of the reserved ones, only the root directory is reported.
+const FIRST_UNRESERVED: u32 = 11;
 
 struct Mapping<'a, B> {
     image: &'a Image<B>,
@@ -70,7 +70,7 @@ struct Mapping<'a, B> {
     diff: FilesDiff,
 }
 
-/// Finds out whose the changed ranges of an image are.
+/// Attributes the changed ranges of an image.
 pub(crate) fn map<B: Bytes>(bytes: B, changed: &[Span]) -> Result<FilesDiff, Ext4Fault> {
     let image = Image::open(bytes)?;
     let mut mapping = Mapping {
@@ -83,7 +83,7 @@ pub(crate) fn map<B: Bytes>(bytes: B, changed: &[Span]) -> Result<FilesDiff, Ext
     };
     mapping.journal();
     mapping.inodes()?;
-    mapping.rest()?;
+    mapping.unowned_blocks()?;
     let Mapping { mut found, mut diff, .. } = mapping;
     paths::find(&image, &mut found, &mut diff.problems)?;
     diff.files = found.into_values().collect();
@@ -91,8 +91,8 @@ pub(crate) fn map<B: Bytes>(bytes: B, changed: &[Span]) -> Result<FilesDiff, Ext
     Ok(diff)
 }
 
-/// Notes what could not be understood. What can't be read at all ends the comparison.
-pub(super) fn survive(
+/// Records a parse error and continues. A read error aborts the comparison.
+pub(super) fn tolerate(
     problems: &mut Vec<String>,
     what: &str,
     outcome: Result<(), Ext4Fault>,
@@ -108,8 +108,8 @@ pub(super) fn survive(
 }
 
 impl<B: Bytes> Mapping<'_, B> {
-    fn survive(&mut self, what: &str, outcome: Result<(), Ext4Fault>) -> Result<(), Ext4Fault> {
-        survive(&mut self.diff.problems, what, outcome)
+    fn tolerate(&mut self, what: &str, outcome: Result<(), Ext4Fault>) -> Result<(), Ext4Fault> {
+        tolerate(&mut self.diff.problems, what, outcome)
     }
 
     fn journal(&mut self) {
@@ -126,22 +126,22 @@ impl<B: Bytes> Mapping<'_, B> {
         self.owned.extend(owned);
     }
 
-    /// Looks at all inodes in use for changed blocks.
+    /// Scans all allocated inodes for changed blocks.
     fn inodes(&mut self) -> Result<(), Ext4Fault> {
         let image = self.image;
         let journal = image.superblock().journal_inode;
         let mut left = limits::EXT4_INODES_MAX;
         for group in 0..image.superblock().groups() {
             let outcome = image.inodes_of_group(group, &mut |number, inode| {
-                left = left.checked_sub(1).ok_or_else(|| damaged("it has more inodes than are looked at"))?;
-                let reserved = number < FIRST_ORDINARY && number != TOP;
+                left = left.checked_sub(1).ok_or_else(|| damaged("too many inodes"))?;
+                let reserved = number < FIRST_UNRESERVED && number != ROOT_INODE;
                 if reserved || number == journal || inode.kind == InodeKind::Other {
                     return Ok(());
                 }
                 let outcome = self.inode(number, inode);
-                self.survive(&format!("inode {number}"), outcome)
+                self.tolerate(&format!("inode {number}"), outcome)
             });
-            self.survive(&format!("the inodes of group {group}"), outcome)?;
+            self.tolerate(&format!("the inodes of group {group}"), outcome)?;
             if left == 0 {
                 break;
             }
@@ -151,8 +151,8 @@ impl<B: Bytes> Mapping<'_, B> {
     }
 
     fn inode(&mut self, number: u32, inode: &Inode) -> Result<(), Ext4Fault> {
-        if inode.is_old() {
-            return Err(Ext4Fault::Unknown("a list of blocks as ext2 has it".to_owned()));
+        if inode.uses_block_map() {
+            return Err(Ext4Fault::Unsupported("ext2-style block maps".to_owned()));
         }
         let block_bytes = self.image.superblock().block_bytes;
         let (changed, mut ranges, mut owned) = (self.changed, Vec::new(), Vec::new());
@@ -160,16 +160,16 @@ impl<B: Bytes> Mapping<'_, B> {
             let start = extent.physical * block_bytes;
             for part in spans::within(changed, start..start + extent.blocks * block_bytes) {
                 let from = part.start - start + extent.logical * block_bytes;
-                // Of the last block, what is past the file's end is nobody's to miss.
+                // Ignore the part of the last block that lies past the end of the file.
                 let end = (from + (part.end - part.start)).min(inode.bytes.max(from));
                 spans::append(&mut ranges, from..end);
                 spans::append(&mut owned, part);
             }
         });
         if !owned.is_empty() {
-            self.note(number, inode, ranges);
+            self.record_change(number, inode, ranges);
             self.owned.extend(owned);
-            // They grow by one file at a time, which is bounded by the extents that are read.
+            // Coalesce to limit memory. One file adds no more than the bounded number of extents read.
             if self.owned.len() > limits::CHANGED_RANGES_MAX {
                 self.owned = spans::join(std::mem::take(&mut self.owned));
             }
@@ -177,7 +177,7 @@ impl<B: Bytes> Mapping<'_, B> {
         outcome
     }
 
-    fn note(&mut self, number: u32, inode: &Inode, mut ranges: Vec<Span>) {
+    fn record_change(&mut self, number: u32, inode: &Inode, mut ranges: Vec<Span>) {
         let bytes_changed = spans::total(&ranges);
         if self.found.len() >= limits::CHANGED_FILES_MAX {
             self.diff.unlisted_bytes += bytes_changed;
@@ -188,7 +188,7 @@ impl<B: Bytes> Mapping<'_, B> {
         }
         self.ranges += ranges.len();
         let kind = match inode.kind {
-            InodeKind::Folder => FileKind::Folder,
+            InodeKind::Directory => FileKind::Folder,
             InodeKind::Link => FileKind::Link,
             InodeKind::File | InodeKind::Other => FileKind::File,
         };
@@ -197,8 +197,8 @@ impl<B: Bytes> Mapping<'_, B> {
         self.found.insert(number, change);
     }
 
-    /// Sorts what no file has: into metadata, which is in use, and free blocks.
-    fn rest(&mut self) -> Result<(), Ext4Fault> {
+    /// Classifies the blocks that no file owns as metadata (allocated) or free.
+    fn unowned_blocks(&mut self) -> Result<(), Ext4Fault> {
         let superblock = self.image.superblock().clone();
         let (block_bytes, end) = (superblock.block_bytes, superblock.blocks * superblock.block_bytes);
         let group_bytes = superblock.blocks_per_group * block_bytes;
@@ -240,7 +240,7 @@ impl<B: Bytes> Mapping<'_, B> {
         Ok(())
     }
 
-    /// The bits of a group's blocks in use; none where none was ever used. One that is damaged says that all are.
+    /// A group's block bitmap; `None` if it is uninitialized. A damaged bitmap counts every block as allocated.
     fn bitmap(&mut self, group: u64) -> Result<Option<Vec<u8>>, Ext4Fault> {
         let read = self
             .image
@@ -249,7 +249,7 @@ impl<B: Bytes> Mapping<'_, B> {
         match read {
             Ok(bits) => Ok(bits),
             Err(fault) => {
-                self.survive(&format!("the bitmap of group {group}"), Err(fault))?;
+                self.tolerate(&format!("the bitmap of group {group}"), Err(fault))?;
                 Ok(Some(Vec::new()))
             }
         }

@@ -1,5 +1,4 @@
-//! What differs between two snapshots of a service: pages of regions and, where a region holds an ext4 file system,
-//! whose they are.
+//! Compares two snapshots of a service page by page, and attributes changes in ext4 regions to files.
 
 mod files;
 mod pages;
@@ -13,6 +12,7 @@ use serde::Serialize;
 use sustain_proto::{RegionName, ServiceName};
 use sustain_store::{Progress, ReadError, SnapshotReader};
 
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use self::files::map as fuzz_map;
 pub use self::files::{FileChange, FileKind, FilesDiff};
 use self::pages::Side;
@@ -21,62 +21,62 @@ use crate::ext4::{self, Bytes, Ext4Fault};
 use crate::limits;
 use crate::view::{ChunkFault, Chunks, RegionView};
 
-/// What differs in a region.
+/// The differences in one region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RegionDiff {
     /// The region.
     pub region: RegionName,
-    /// Its size in the earlier snapshot; none if that has no such region.
+    /// Its size in the earlier snapshot; `None` if it is absent there.
     pub bytes_before: Option<u64>,
-    /// Its size in the later one; none if that has no such region.
+    /// Its size in the later snapshot; `None` if it is absent there.
     pub bytes_after: Option<u64>,
-    /// Chunks that are not the same, as far as both go. Only these were decoded.
+    /// Chunks that differ within the common length. Only these were decoded.
     pub chunks_changed: u64,
-    /// Pages of 4 KiB that are not the same. What only one of the two has counts as changed.
+    /// Changed 4 KiB pages. Pages present in only one snapshot count as changed.
     pub pages_changed: u64,
     /// Bytes in those pages.
     pub bytes_changed: u64,
-    /// Where they are.
+    /// The changed byte ranges.
     pub ranges: Vec<Span>,
-    /// Whether there were so many ranges that some are of whole chunks.
+    /// Whether some ranges were widened to whole chunks because there were too many.
     pub coarse: bool,
-    /// Whose they are, if the later snapshot's region holds an ext4 file system.
+    /// The changes by file, if the region holds an ext4 file system in the later snapshot.
     pub ext4: Option<FilesDiff>,
-    /// Why it is not known whose they are although there is such a file system.
+    /// The reason why `ext4` is `None` although the region has an ext4 superblock.
     pub ext4_problem: Option<String>,
 }
 
-/// Why two snapshots can't be compared.
+/// An error from [`compare`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiffError {
-    /// They are of different services.
-    #[error("the snapshots are of two services, {before} and {after}")]
+    /// The snapshots belong to different services.
+    #[error("the snapshots belong to two services, {before} and {after}")]
     Services {
-        /// The first one's.
+        /// The service of the earlier snapshot.
         before: ServiceName,
-        /// The second one's.
+        /// The service of the later snapshot.
         after: ServiceName,
     },
-    /// A chunk can't be read.
+    /// A chunk cannot be read.
     #[error(transparent)]
     Read(#[from] ChunkFault),
-    /// A snapshot can't be opened.
+    /// A snapshot cannot be opened.
     #[error(transparent)]
     Open(#[from] ReadError),
-    /// A thread can't be started, or died.
-    #[error("could not compare on threads of its own")]
+    /// A worker thread could not be started, or panicked.
+    #[error("a comparison thread failed")]
     Thread(#[source] io::Error),
-    /// The caller wants no more.
+    /// The caller cancelled the comparison.
     #[error("interrupted")]
     Cancelled,
 }
 
-/// Compares two snapshots of a service, region by region: first those of the later one, then those that only the
-/// earlier one has.
+/// Compares two snapshots of a service region by region: first the regions of `after`, then those that only `before`
+/// has.
 ///
 /// # Errors
-/// If they are of different services, or a chunk that differs can't be read.
+/// If the snapshots belong to different services, or a changed chunk cannot be read.
 pub fn compare(
     before: &SnapshotReader,
     after: &Arc<SnapshotReader>,
@@ -90,9 +90,9 @@ pub fn compare(
         reader.regions().iter().find(|region| region.name == *name).map(|region| region.bytes)
     };
     let later = after.regions().iter().map(|region| region.name.clone());
-    let gone = before.regions().iter().map(|region| region.name.clone());
-    let gone = gone.filter(|name| bytes_in(after, name).is_none());
-    let names: Vec<RegionName> = later.chain(gone).collect();
+    let removed = before.regions().iter().map(|region| region.name.clone());
+    let removed = removed.filter(|name| bytes_in(after, name).is_none());
+    let names: Vec<RegionName> = later.chain(removed).collect();
     let mut diffs = Vec::new();
     for name in names {
         let sizes = (bytes_in(before, &name), bytes_in(after, &name));
@@ -112,15 +112,15 @@ pub fn compare(
             ext4_problem: None,
         };
         if diff.pages_changed > 0 && diff.bytes_after.is_some() {
-            look_into(after, &mut diff)?;
+            attribute_to_files(after, &mut diff)?;
         }
         diffs.push(diff);
     }
     Ok(diffs)
 }
 
-/// Says whose the changed pages are, if the region holds a file system.
-fn look_into(reader: &Arc<SnapshotReader>, diff: &mut RegionDiff) -> Result<(), DiffError> {
+/// Attributes the changed pages to files, if the region holds an ext4 file system.
+fn attribute_to_files(reader: &Arc<SnapshotReader>, diff: &mut RegionDiff) -> Result<(), DiffError> {
     let chunks = Arc::new(Chunks::new(limits::EXT4_CACHE_BYTES));
     let Some(view) = RegionView::new(reader.clone(), chunks, &diff.region) else { return Ok(()) };
     let mut superblock = [0; 1024];

@@ -1,4 +1,4 @@
-//! Which pages of a region differ: chunks of the same id are not looked at, others are decoded and compared.
+//! Finds the changed pages of a region. Chunks with equal ids are skipped; the others are decoded and compared.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,10 +15,10 @@ use super::spans::{self, Span};
 use crate::limits;
 use crate::view::ChunkFault;
 
-/// Bytes of a page: that of x86, and the unit in which most file systems write.
+/// The page size of x86, which is also the block size of most file systems.
 pub(crate) const PAGE_BYTES: u64 = 4_096;
 
-/// What differs in a region.
+/// The differences in one region.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
     pub(crate) chunks: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Side<'a> {
     pub(crate) bytes: u64,
 }
 
-/// Compares a region of two snapshots. What is past the end of the shorter one differs.
+/// Compares a region of two snapshots. Everything past the end of the shorter one counts as changed.
 pub(crate) fn compare(
     region: &RegionName,
     before: Side<'_>,
@@ -46,10 +46,10 @@ pub(crate) fn compare(
     let compare = Comparison { region, before, after, progress };
     let found = compare.run(&positions)?;
     let mut pages = Pages { chunks: positions.len() as u64, ..Pages::default() };
-    let both = before.bytes.min(after.bytes);
+    let common = before.bytes.min(after.bytes);
     for (position, bits) in positions.iter().zip(found.into_values().flatten()) {
         let start = position * CHUNK_BYTES as u64;
-        let end = both.min(start + CHUNK_BYTES as u64);
+        let end = common.min(start + CHUNK_BYTES as u64);
         pages.coarse |= pages.spans.len() >= limits::CHANGED_RANGES_MAX;
         for page in (0..16).filter(|page| bits & 1 << page != 0) {
             let from = start + page * PAGE_BYTES;
@@ -59,14 +59,14 @@ pub(crate) fn compare(
         }
     }
     let longer = before.bytes.max(after.bytes);
-    if longer > both {
-        pages.pages += longer.div_ceil(PAGE_BYTES) - both.div_ceil(PAGE_BYTES);
-        spans::append(&mut pages.spans, both..longer);
+    if longer > common {
+        pages.pages += longer.div_ceil(PAGE_BYTES) - common.div_ceil(PAGE_BYTES);
+        spans::append(&mut pages.spans, common..longer);
     }
     Ok(pages)
 }
 
-/// The positions of which the chunks differ, as far as both go.
+/// The positions of the chunks that differ within the common length.
 fn differing(region: &RegionName, before: Side<'_>, after: Side<'_>) -> Vec<u64> {
     let end = before.bytes.min(after.bytes).div_ceil(CHUNK_BYTES as u64);
     let chunks = |side: Side<'_>| {
@@ -98,7 +98,7 @@ struct Comparison<'a> {
     progress: &'a dyn Progress,
 }
 
-/// For each chunk of a batch, a bit for each page that differs.
+/// For each batch, a bitmap of changed pages per chunk.
 type Found = BTreeMap<usize, Vec<u16>>;
 
 impl Comparison<'_> {
@@ -124,7 +124,7 @@ impl Comparison<'_> {
             let others: Vec<_> = (1..threads).map(spawn).collect::<Result<_, _>>()?;
             let mut outcome = work();
             if outcome.is_err() {
-                // The others need not go on.
+                // Stop the other threads.
                 next.store(batches.len(), Ordering::Relaxed);
             }
             for other in others {
@@ -160,9 +160,9 @@ impl Comparison<'_> {
     }
 }
 
-/// A bit for each page that differs, as far as both go.
+/// A bitmap of the pages that differ within the common length.
 fn differing_pages(old: &[u8], new: &[u8]) -> u16 {
-    let both = old.len().min(new.len());
+    let common = old.len().min(new.len());
     let pages = |chunk: &'_ [u8]| -> Vec<Range<usize>> {
         let page = PAGE_BYTES as usize;
         (0..chunk.len().div_ceil(page))
@@ -170,7 +170,7 @@ fn differing_pages(old: &[u8], new: &[u8]) -> u16 {
             .collect()
     };
     let mut bits = 0;
-    for (number, page) in pages(&old[..both]).into_iter().enumerate() {
+    for (number, page) in pages(&old[..common]).into_iter().enumerate() {
         if old[page.clone()] != new[page] {
             bits |= 1 << number;
         }
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_page_that_differs_has_its_bit() {
+    fn changed_pages_set_their_bits() {
         let mut new = vec![0; CHUNK_BYTES];
         assert_eq!(differing_pages(&vec![0; CHUNK_BYTES], &new), 0);
         new[0] = 1;

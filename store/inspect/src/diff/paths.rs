@@ -1,78 +1,78 @@
-//! What changed files are called: the folders are walked from the top until each has a name.
+//! Finds the paths of changed files by a breadth-first walk from the root directory.
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::files::{FileChange, survive};
-use crate::ext4::{Bytes, Ext4Fault, Image, InodeKind, damaged, names};
+use super::files::{FileChange, tolerate};
+use crate::ext4::{Bytes, Ext4Fault, Image, InodeKind, damaged, entries};
 use crate::limits;
 
-/// The top folder's inode, by the format.
-pub(super) const TOP: u32 = 2;
+/// The inode number of the root directory.
+pub(super) const ROOT_INODE: u32 = 2;
 
-/// A folder that was found, or is to be looked into.
-struct Folder {
+/// A directory that was visited or is queued.
+struct Directory {
     inode: u32,
-    /// Where the one above is in the list; the top folder is above itself.
-    above: usize,
+    /// The parent's index in the list; the root is its own parent.
+    parent: usize,
     depth: usize,
     name: Box<[u8]>,
 }
 
-/// What is called with the inode and the name of each entry of a folder.
-type EachName<'a> = dyn FnMut(u32, &[u8]) -> Result<(), Ext4Fault> + 'a;
+/// A callback that receives the inode number and name of each directory entry.
+type EntryVisitor<'a> = dyn FnMut(u32, &[u8]) -> Result<(), Ext4Fault> + 'a;
 
-/// Gives each file a path, as far as there is one.
+/// Sets the path of every file in `found` that is reachable from the root.
 pub(super) fn find<B: Bytes>(
     image: &Image<B>,
     found: &mut BTreeMap<u32, FileChange>,
     problems: &mut Vec<String>,
 ) -> Result<(), Ext4Fault> {
     let mut missing = found.len();
-    if let Some(top) = found.get_mut(&TOP) {
-        top.path = Some("/".to_owned());
+    if let Some(root) = found.get_mut(&ROOT_INODE) {
+        root.path = Some("/".to_owned());
         missing -= 1;
     }
-    let mut folders = vec![Folder { inode: TOP, above: 0, depth: 0, name: Box::default() }];
-    let mut seen = HashSet::from([TOP]);
+    let mut directories = vec![Directory { inode: ROOT_INODE, parent: 0, depth: 0, name: Box::default() }];
+    let mut seen = HashSet::from([ROOT_INODE]);
     let (mut blocks_left, mut path_bytes) = (limits::EXT4_FOLDER_BLOCKS_MAX, 0);
     let mut next = 0;
-    while missing > 0 && next < folders.len() {
-        let (inode, depth) = (folders[next].inode, folders[next].depth);
-        let mut below = Vec::new();
-        let outcome = each_name(image, inode, &mut blocks_left, &mut |number, name| {
+    while missing > 0 && next < directories.len() {
+        let (inode, depth) = (directories[next].inode, directories[next].depth);
+        let mut children = Vec::new();
+        let outcome = for_each_entry(image, inode, &mut blocks_left, &mut |number, name| {
             if let Some(change) = found.get_mut(&number).filter(|change| change.path.is_none()) {
-                let path = path(&folders, next, name);
+                let path = path(&directories, next, name);
                 path_bytes += path.len();
                 if path_bytes <= limits::CHANGED_PATH_BYTES_MAX {
                     change.path = Some(path);
                     missing -= 1;
                 }
             }
-            if !seen.contains(&number) && is_folder(image, number)? {
+            if !seen.contains(&number) && is_directory(image, number)? {
                 if seen.len() >= limits::EXT4_FOLDERS_MAX || depth >= limits::EXT4_DEPTH_MAX {
-                    return Err(damaged("there are more folders, or deeper ones, than are looked into"));
+                    return Err(damaged("too many or too deeply nested directories"));
                 }
                 seen.insert(number);
-                below.push(Folder { inode: number, above: next, depth: depth + 1, name: name.into() });
+                children.push(Directory { inode: number, parent: next, depth: depth + 1, name: name.into() });
             }
             Ok(())
         });
-        folders.extend(below);
+        directories.extend(children);
         if let Err(fault) = outcome {
-            survive(problems, &format!("the folder {}", path(&folders, next, b"")), Err(fault))?;
+            tolerate(problems, &format!("directory {}", path(&directories, next, b"")), Err(fault))?;
         }
         next += 1;
     }
     Ok(())
 }
 
-/// The path of a name in a folder.
-fn path(folders: &[Folder], folder: usize, name: &[u8]) -> String {
+/// The path of `name` in the directory at index `directory`.
+fn path(directories: &[Directory], directory: usize, name: &[u8]) -> String {
     let mut parts = vec![name];
-    let mut at = folder;
-    while let Some(folder) = folders.get(at).filter(|folder| folder.inode != TOP) {
-        parts.push(&folder.name);
-        at = folder.above;
+    let mut at = directory;
+    while let Some(directory) = directories.get(at).filter(|directory| directory.inode != ROOT_INODE) {
+        parts.push(&directory.name);
+        at = directory.parent;
     }
     let mut path = String::new();
     for part in parts.iter().rev() {
@@ -82,25 +82,25 @@ fn path(folders: &[Folder], folder: usize, name: &[u8]) -> String {
     path
 }
 
-fn is_folder<B: Bytes>(image: &Image<B>, number: u32) -> Result<bool, Ext4Fault> {
+fn is_directory<B: Bytes>(image: &Image<B>, number: u32) -> Result<bool, Ext4Fault> {
     match image.inode(number) {
-        Ok(inode) => Ok(inode.is_some_and(|inode| inode.kind == InodeKind::Folder)),
+        Ok(inode) => Ok(inode.is_some_and(|inode| inode.kind == InodeKind::Directory)),
         Err(Ext4Fault::Read(fault)) => Err(Ext4Fault::Read(fault)),
-        // A name that leads nowhere is no folder.
+        // An entry with an invalid inode is not a directory.
         Err(_) => Ok(false),
     }
 }
 
-/// Calls `each` with the inodes and names in a folder.
-fn each_name<B: Bytes>(
+/// Calls `each` for every entry of a directory.
+fn for_each_entry<B: Bytes>(
     image: &Image<B>,
     number: u32,
     blocks_left: &mut u64,
-    each: &mut EachName<'_>,
+    each: &mut EntryVisitor<'_>,
 ) -> Result<(), Ext4Fault> {
     let Some(inode) = image.inode(number)? else { return Ok(()) };
-    if inode.inline || inode.is_old() {
-        return Err(Ext4Fault::Unknown("a folder without extents".to_owned()));
+    if inode.inline || inode.uses_block_map() {
+        return Err(Ext4Fault::Unsupported("directories without extents".to_owned()));
     }
     let end = inode.bytes.div_ceil(image.superblock().block_bytes);
     let mut blocks = Vec::new();
@@ -110,10 +110,10 @@ fn each_name<B: Bytes>(
     })?;
     for block in blocks.into_iter().flatten() {
         *blocks_left =
-            blocks_left.checked_sub(1).ok_or_else(|| damaged("it has more folders than are read"))?;
-        for name in names(&image.block(block)?) {
-            let name = name?;
-            each(name.inode, name.name)?;
+            blocks_left.checked_sub(1).ok_or_else(|| damaged("too many directory blocks"))?;
+        for entry in entries(&image.block(block)?) {
+            let entry = entry?;
+            each(entry.inode, entry.name)?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Logic: ranges of bytes, sorted and apart from one another.
+//! Logic: sets of sorted, disjoint byte ranges.
 
 use std::ops::Range;
 
@@ -7,21 +7,21 @@ use serde::Serialize;
 /// A range of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Span {
-    /// Where it begins.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// How long it is.
+    /// The length.
     pub bytes: u64,
 }
 
 impl Span {
-    /// Where it ends.
+    /// The offset just past the last byte.
     #[must_use]
     pub const fn end(&self) -> u64 {
         self.offset + self.bytes
     }
 }
 
-/// Adds a range that begins where the last one ends, or later.
+/// Appends a range that starts no earlier than the last span, merging the two if they touch.
 pub(crate) fn append(spans: &mut Vec<Span>, range: Range<u64>) {
     if range.is_empty() {
         return;
@@ -34,12 +34,12 @@ pub(crate) fn append(spans: &mut Vec<Span>, range: Range<u64>) {
     }
 }
 
-/// Bytes in all of them.
+/// The total length of the spans.
 pub(crate) fn total(spans: &[Span]) -> u64 {
     spans.iter().map(|span| span.bytes).sum()
 }
 
-/// What of a range lies in them.
+/// The intersection of `range` with the spans.
 pub(crate) fn within(spans: &[Span], range: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
     let first = spans.partition_point(|span| span.end() <= range.start);
     let end = range.end;
@@ -49,12 +49,12 @@ pub(crate) fn within(spans: &[Span], range: Range<u64>) -> impl Iterator<Item = 
         .map(move |span| span.offset.max(range.start)..span.end().min(end))
 }
 
-/// What of the first lies in none of the second.
-pub(crate) fn without(spans: &[Span], taken: &[Span]) -> Vec<Span> {
+/// The difference of two span sets.
+pub(crate) fn without(spans: &[Span], removed: &[Span]) -> Vec<Span> {
     let mut left = Vec::new();
     for span in spans {
         let mut from = span.offset;
-        for part in within(taken, span.offset..span.end()) {
+        for part in within(removed, span.offset..span.end()) {
             append(&mut left, from..part.start);
             from = part.end;
         }
@@ -63,7 +63,7 @@ pub(crate) fn without(spans: &[Span], taken: &[Span]) -> Vec<Span> {
     left
 }
 
-/// Sorts ranges that may overlap, and joins those that do.
+/// Sorts ranges and merges those that overlap or touch.
 pub(crate) fn join(mut ranges: Vec<Span>) -> Vec<Span> {
     ranges.sort_unstable_by_key(|span| span.offset);
     let mut spans = Vec::new();
@@ -89,15 +89,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_are_sets_of_bytes(first in any_spans(), second in any_spans(), range in 0_u64..70, len in 0_u64..9) {
+        fn spans_behave_like_byte_sets(first in any_spans(), second in any_spans(), range in 0_u64..70, len in 0_u64..9) {
             prop_assert!(first.windows(2).all(|pair| pair[0].end() < pair[1].offset));
             let set = bytes(&first);
             prop_assert_eq!(set.len() as u64, total(&first));
-            let cut: Vec<u64> = within(&first, range..range + len).flatten().collect();
+            let intersection: Vec<u64> = within(&first, range..range + len).flatten().collect();
             let expected: Vec<u64> = set.iter().copied().filter(|at| (range..range + len).contains(at)).collect();
-            prop_assert_eq!(cut, expected);
-            let taken = bytes(&second);
-            let expected: Vec<u64> = set.into_iter().filter(|at| !taken.contains(at)).collect();
+            prop_assert_eq!(intersection, expected);
+            let removed = bytes(&second);
+            let expected: Vec<u64> = set.into_iter().filter(|at| !removed.contains(at)).collect();
             prop_assert_eq!(bytes(&without(&first, &second)), expected);
         }
     }

@@ -1,4 +1,4 @@
-//! Where a file's bytes are: its tree of extents.
+//! Extent trees, which map a file's blocks to disk blocks.
 
 use super::fields::{le16, le32};
 use super::image::{Bytes, Image};
@@ -9,24 +9,24 @@ use crate::limits;
 const MAGIC: u16 = 0xF30A;
 const HEADER_BYTES: usize = 12;
 const ENTRY_BYTES: usize = 12;
-/// Most levels below the inode, by the format.
+/// The maximum tree depth that the format allows.
 const DEPTH_MAX: u16 = 5;
-/// A length above it is that of blocks that are the file's and were never written.
+/// A greater length marks an extent that is allocated but unwritten.
 const WRITTEN_BLOCKS_MAX: u16 = 32_768;
 
-/// Some blocks of a file that lie one after the other.
+/// A contiguous run of a file's blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// The first one's number in the file.
+    /// The first block's number in the file.
     pub(crate) logical: u64,
-    /// The first one's number on the disk.
+    /// The first block's number on the disk.
     pub(crate) physical: u64,
-    /// How many there are.
+    /// The length in blocks.
     pub(crate) blocks: u64,
 }
 
 impl<B: Bytes> Image<B> {
-    /// Calls `each` for every extent of a file, in the order of its bytes.
+    /// Calls `each` for every extent of a file, in logical order.
     pub(crate) fn extents(&self, inode: &Inode, each: &mut dyn FnMut(Extent)) -> Result<(), Ext4Fault> {
         if !inode.extents || inode.inline {
             return Ok(());
@@ -38,9 +38,9 @@ impl<B: Bytes> Image<B> {
 
 struct Walk<'a, B> {
     image: &'a Image<B>,
-    /// Nodes seen.
+    /// The number of nodes visited.
     nodes: usize,
-    /// The first block of the file that has not been seen. What goes backwards is damaged.
+    /// The first logical block not yet visited. An extent that starts before it is corrupt.
     next: u64,
     each: &'a mut dyn FnMut(Extent),
 }
@@ -49,7 +49,7 @@ impl<B: Bytes> Walk<'_, B> {
     fn node(&mut self, node: &[u8], expected_depth: Option<u16>) -> Result<(), Ext4Fault> {
         self.nodes += 1;
         if self.nodes > limits::EXT4_EXTENT_NODES_MAX {
-            return Err(damaged("a file has too large a tree of extents"));
+            return Err(damaged("extent tree is too large"));
         }
         let (magic, entries, depth) = (le16(node, 0), usize::from(le16(node, 2)), le16(node, 6));
         let fits = HEADER_BYTES + entries * ENTRY_BYTES <= node.len();
@@ -58,7 +58,7 @@ impl<B: Bytes> Walk<'_, B> {
             || depth > DEPTH_MAX
             || expected_depth.is_some_and(|expected| expected != depth)
         {
-            return Err(damaged("a node of extents is none"));
+            return Err(damaged("invalid extent tree node"));
         }
         for entry in node[HEADER_BYTES..].chunks_exact(ENTRY_BYTES).take(entries) {
             self.image.count_extent()?;
@@ -66,8 +66,8 @@ impl<B: Bytes> Walk<'_, B> {
                 self.leaf(entry)?;
             } else {
                 let block = u64::from(le32(entry, 4)) | u64::from(le16(entry, 8)) << 32;
-                let below = self.image.block(block)?;
-                self.node(&below, Some(depth - 1))?;
+                let child = self.image.block(block)?;
+                self.node(&child, Some(depth - 1))?;
             }
         }
         Ok(())
@@ -83,7 +83,7 @@ impl<B: Bytes> Walk<'_, B> {
         };
         let end = extent.physical + extent.blocks;
         if extent.logical < self.next || end > self.image.superblock().blocks {
-            return Err(damaged("an extent lies where none can be"));
+            return Err(damaged("extent is out of order or out of bounds"));
         }
         self.next = extent.logical + extent.blocks;
         (self.each)(extent);

@@ -1,4 +1,4 @@
-//! Logic: numbers at fixed places of a block. What lies past its end is zero, so a short block harms nobody.
+//! Logic: integer fields at fixed offsets of a block. Fields past the end read as zero, so short blocks are safe.
 
 fn bytes<const N: usize>(block: &[u8], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
@@ -28,7 +28,7 @@ pub(crate) fn be32(block: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(bytes(block, at))
 }
 
-/// A number of which the halves are in different places.
+/// Combines the high and low halves of a 64-bit field.
 pub(crate) fn joined(high: u32, low: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }

@@ -1,4 +1,4 @@
-//! A file system in an image: its blocks, as the journal has them, and its inodes.
+//! Access to the blocks and inodes of a file system image, with its journal applied.
 
 use std::cell::Cell;
 
@@ -11,12 +11,12 @@ use super::{Ext4Fault, Extent, damaged};
 use crate::limits;
 use crate::view::{ChunkFault, RegionView};
 
-/// An image that can be read anywhere.
+/// Random read access to an image.
 pub(crate) trait Bytes {
     /// Its size.
     fn bytes(&self) -> u64;
 
-    /// Fills the buffer from an offset on; what is past the end is zero.
+    /// Fills `buf` from `offset`; bytes past the end are zero.
     fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), ChunkFault>;
 }
 
@@ -32,19 +32,19 @@ impl Bytes for RegionView {
     }
 }
 
-/// A file system.
+/// An open file system.
 pub(crate) struct Image<B> {
     bytes: B,
     superblock: Superblock,
     /// The journal's blocks on the disk.
     journal: Vec<Extent>,
     log: Log,
-    /// How many more extents are read.
+    /// The remaining budget of extents to read.
     extents_left: Cell<u64>,
 }
 
 impl<B: Bytes> Image<B> {
-    /// Reads how it is laid out, and its journal.
+    /// Reads the superblock and the journal.
     pub(crate) fn open(bytes: B) -> Result<Self, Ext4Fault> {
         let mut head = vec![0; SUPERBLOCK_BYTES];
         bytes.read(SUPERBLOCK_AT, &mut head)?;
@@ -77,7 +77,7 @@ impl<B: Bytes> Image<B> {
         Ok(())
     }
 
-    /// Where a block of the journal is on the disk.
+    /// Maps a journal block to its disk block.
     fn journal_block(&self, number: u32) -> Result<u64, Ext4Fault> {
         let number = u64::from(number);
         let holds = |extent: &&Extent| (extent.logical..extent.logical + extent.blocks).contains(&number);
@@ -89,16 +89,16 @@ impl<B: Bytes> Image<B> {
         &self.superblock
     }
 
-    /// Where the journal is.
+    /// The journal's extents.
     pub(crate) fn journal(&self) -> &[Extent] {
         &self.journal
     }
 
-    /// Counts an extent, so that an image in which all files have all blocks ends some day.
+    /// Charges one extent to the budget, which bounds the work on a malicious image.
     pub(super) fn count_extent(&self) -> Result<(), Ext4Fault> {
         let left = self.extents_left.get();
         if left == 0 {
-            return Err(damaged("it has more extents than are read"));
+            return Err(damaged("too many extents"));
         }
         self.extents_left.set(left - 1);
         Ok(())
@@ -106,14 +106,14 @@ impl<B: Bytes> Image<B> {
 
     fn raw_block(&self, number: u64) -> Result<Vec<u8>, Ext4Fault> {
         if number >= self.superblock.blocks {
-            return Err(damaged(format!("block {number} of {}", self.superblock.blocks)));
+            return Err(damaged(format!("block {number} is out of range ({} blocks)", self.superblock.blocks)));
         }
         let mut block = vec![0; self.superblock.block_bytes as usize];
         self.bytes.read(number * self.superblock.block_bytes, &mut block)?;
         Ok(block)
     }
 
-    /// A block of metadata, the newest that there is.
+    /// Reads a metadata block, preferring the journal's version.
     pub(crate) fn block(&self, number: u64) -> Result<Vec<u8>, Ext4Fault> {
         let Some(logged) = self.log.get(&number) else { return self.raw_block(number) };
         let mut block = self.raw_block(self.journal_block(logged.block)?)?;
@@ -123,7 +123,7 @@ impl<B: Bytes> Image<B> {
         Ok(block)
     }
 
-    /// A group's description.
+    /// Reads a group descriptor.
     pub(crate) fn group(&self, number: u64) -> Result<Group, Ext4Fault> {
         let Superblock { block_bytes, descriptor_bytes, first_block, .. } = self.superblock;
         let at = number * descriptor_bytes;
@@ -133,10 +133,10 @@ impl<B: Bytes> Image<B> {
         Ok(Group::parse(bytes.unwrap_or_default(), &self.superblock))
     }
 
-    /// A file; none if nobody uses it.
+    /// Reads an inode; `None` if it is not in use.
     pub(crate) fn inode(&self, number: u32) -> Result<Option<Inode>, Ext4Fault> {
         if number == 0 || u64::from(number) > self.superblock.inodes {
-            return Err(damaged(format!("inode {number} of {}", self.superblock.inodes)));
+            return Err(damaged(format!("inode {number} is out of range ({} inodes)", self.superblock.inodes)));
         }
         let index = u64::from(number) - 1;
         let group = self.group(index / self.superblock.inodes_per_group)?;
@@ -157,13 +157,13 @@ impl<B: Bytes> Image<B> {
         let per_block = block_bytes / inode_bytes;
         for block in 0..group.inodes_used.div_ceil(per_block) {
             let content = self.block(group.inode_table.saturating_add(block))?;
-            for (place, bytes) in content.chunks_exact(inode_bytes as usize).enumerate() {
-                let within = block * per_block + place as u64;
+            for (slot, bytes) in content.chunks_exact(inode_bytes as usize).enumerate() {
+                let within = block * per_block + slot as u64;
                 let inode = number * inodes_per_group + within + 1;
                 if within >= group.inodes_used || inode > inodes {
                     return Ok(());
                 }
-                // Most are not in use.
+                // Most inodes are unused.
                 if le16(bytes, 0) == 0 && le32(bytes, 4) == 0 {
                     continue;
                 }

@@ -1,36 +1,36 @@
-//! Logic: inodes: what a file is, and the beginning of the list of its blocks.
+//! Logic: inodes: a file's type, its size and the root of its extent tree.
 
 use super::fields::{le16, le32};
 
 const EXTENTS: u32 = 0x8_0000;
 const INLINE: u32 = 0x1000_0000;
 
-/// What a file is.
+/// A file type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InodeKind {
     File,
-    Folder,
+    Directory,
     Link,
     /// Devices, pipes and sockets, which have no blocks.
     Other,
 }
 
-/// A file in use.
+/// An inode that is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Inode {
     pub(crate) kind: InodeKind,
-    /// Its bytes, as it says.
+    /// The size recorded in the inode.
     pub(crate) bytes: u64,
-    /// Whether its blocks are listed as extents.
+    /// Whether it uses an extent tree.
     pub(crate) extents: bool,
-    /// Whether its data are in the inode.
+    /// Whether its data is stored in the inode.
     pub(crate) inline: bool,
-    /// The first node of the tree of extents.
+    /// The root node of the extent tree.
     pub(crate) root: [u8; 60],
 }
 
 impl Inode {
-    /// From its bytes; none if it is not in use.
+    /// Parses an inode; `None` if it is not in use.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let (mode, links) = (le16(bytes, 0), le16(bytes, 0x1A));
         if mode == 0 || links == 0 {
@@ -38,27 +38,27 @@ impl Inode {
         }
         let kind = match mode & 0xF000 {
             0x8000 => InodeKind::File,
-            0x4000 => InodeKind::Folder,
+            0x4000 => InodeKind::Directory,
             0xA000 => InodeKind::Link,
             _ => InodeKind::Other,
         };
         let flags = le32(bytes, 0x20);
         let mut root = [0; 60];
         root.copy_from_slice(bytes.get(0x28..0x64)?);
-        let bytes_of_file = u64::from(le32(bytes, 0x4)) | u64::from(le32(bytes, 0x6C)) << 32;
-        // A short link's target is in the inode, in place of blocks.
-        let short = kind == InodeKind::Link && bytes_of_file < 60 && flags & EXTENTS == 0;
+        let file_bytes = u64::from(le32(bytes, 0x4)) | u64::from(le32(bytes, 0x6C)) << 32;
+        // A short symbolic link stores its target in the inode.
+        let short = kind == InodeKind::Link && file_bytes < 60 && flags & EXTENTS == 0;
         Some(Self {
             kind,
-            bytes: bytes_of_file,
+            bytes: file_bytes,
             extents: flags & EXTENTS != 0,
             inline: flags & INLINE != 0 || short,
             root,
         })
     }
 
-    /// Whether it has blocks that can't be found here: they are listed in the way of ext2 and ext3.
-    pub(crate) fn is_old(&self) -> bool {
+    /// Whether it uses an ext2/ext3 block map, which is not supported.
+    pub(crate) fn uses_block_map(&self) -> bool {
         !self.extents
             && !self.inline
             && self.kind != InodeKind::Other

@@ -1,8 +1,8 @@
-//! Logic: what a journal holds that is not in its place yet: for each such block of the disk, which of the journal's
-//! blocks has its contents.
+//! Logic: journal replay. Maps each disk block that is not yet checkpointed to the journal block with its contents.
 //!
-//! The kernel writes changes of metadata there first, and to their places seconds later. So a disk that was in use is
-//! only right together with its journal. Transactions count once their commit is there; checksums are not looked at.
+//! The kernel writes metadata to the journal first and to its final location seconds later, so a disk that was in use
+//! is consistent only with its journal applied. A transaction counts once it has a commit block. Checksums are not
+//! verified.
 
 use std::collections::HashMap;
 
@@ -21,9 +21,9 @@ const WIDE: u32 = 0x2;
 const CHECKSUMS_2: u32 = 0x8;
 const CHECKSUMS_3: u32 = 0x10;
 const FAST_COMMITS: u32 = 0x20;
-/// Revokes, 64 bits, commits without barriers, checksums, fast commits.
+/// Supported features: revoke records, 64-bit block numbers, asynchronous commits, checksums, fast commits.
 const KNOWN: u32 = 0x1 | WIDE | 0x4 | CHECKSUMS_2 | CHECKSUMS_3 | FAST_COMMITS;
-/// Blocks at a journal's end that fast commits take, if it does not say.
+/// The default size of the fast commit area at the end of the journal, in blocks.
 const FAST_COMMIT_BLOCKS: u32 = 256;
 
 const ESCAPED: u32 = 0x1;
@@ -31,12 +31,12 @@ const SAME_UUID: u32 = 0x2;
 const LAST: u32 = 0x8;
 const UUID_BYTES: usize = 16;
 
-/// Where the newest contents of a block are.
+/// The location of a block's newest contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Logged {
-    /// The number of the journal's block.
+    /// The block number within the journal.
     pub(crate) block: u32,
-    /// Whether its first four bytes were the journal's magic number, and are zero there.
+    /// Whether the block began with the journal's magic number, which the journal replaced with zeros.
     pub(crate) escaped: bool,
     sequence: u32,
 }
@@ -44,10 +44,10 @@ pub(crate) struct Logged {
 /// Blocks of the disk whose newest contents are in the journal.
 pub(crate) type Log = HashMap<u64, Logged>;
 
-/// The bytes with which an escaped block really begins.
+/// The original first bytes of an escaped block.
 pub(crate) const ESCAPED_BYTES: [u8; 4] = MAGIC.to_be_bytes();
 
-struct Head {
+struct Header {
     features: u32,
     first: u32,
     end: u32,
@@ -55,37 +55,37 @@ struct Head {
     sequence: u32,
 }
 
-/// Reads the journal with `read`, which fetches its blocks by number.
+/// Replays the journal; `read` fetches a journal block by number.
 pub(crate) fn replay(read: &mut dyn FnMut(u32) -> Result<Vec<u8>, Ext4Fault>) -> Result<Log, Ext4Fault> {
-    let head = head(&read(0)?)?;
-    if head.start == 0 {
+    let header = header(&read(0)?)?;
+    if header.start == 0 {
         return Ok(Log::new());
     }
-    if !(head.first..head.end).contains(&head.start) {
-        return Err(damaged("the journal begins outside of itself"));
+    if !(header.first..header.end).contains(&header.start) {
+        return Err(damaged("the journal's start block is out of range"));
     }
     let (mut log, mut revoked) = (Log::new(), HashMap::<u64, u32>::new());
     let (mut pending, mut revoking) = (Vec::new(), Vec::new());
-    let (mut at, mut sequence) = (head.start, head.sequence);
+    let (mut at, mut sequence) = (header.start, header.sequence);
     let after = |at: u32, steps: u32| {
-        let span = head.end - head.first;
-        head.first + ((at - head.first) + steps % span) % span
+        let span = header.end - header.first;
+        header.first + ((at - header.first) + steps % span) % span
     };
     let mut steps = 0;
-    while steps < head.end {
+    while steps < header.end {
         let block = read(at)?;
         if be32(&block, 0) != MAGIC || be32(&block, 8) != sequence {
             break;
         }
-        let mut taken = 1;
+        let mut consumed = 1;
         match be32(&block, 4) {
             DESCRIPTOR => {
-                for (number, escaped) in tags(&block, head.features) {
-                    pending.push((number, Logged { block: after(at, taken), escaped, sequence }));
-                    taken += 1;
+                for (number, escaped) in tags(&block, header.features) {
+                    pending.push((number, Logged { block: after(at, consumed), escaped, sequence }));
+                    consumed += 1;
                 }
             }
-            REVOKE => revoking.extend(revokes(&block, head.features)),
+            REVOKE => revoking.extend(revokes(&block, header.features)),
             COMMIT => {
                 log.extend(pending.drain(..));
                 revoked.extend(revoking.drain(..).map(|number| (number, sequence)));
@@ -94,30 +94,30 @@ pub(crate) fn replay(read: &mut dyn FnMut(u32) -> Result<Vec<u8>, Ext4Fault>) ->
             _ => break,
         }
         if pending.len() + revoking.len() + log.len() > limits::EXT4_JOURNAL_BLOCKS_MAX as usize * 2 {
-            return Err(damaged("the journal names more blocks than it can hold"));
+            return Err(damaged("the journal lists more blocks than it can hold"));
         }
-        at = after(at, taken);
-        steps += taken;
+        at = after(at, consumed);
+        steps += consumed;
     }
-    // What was revoked later is not to be put back. Numbers of transactions wrap around.
+    // Drop blocks that the same or a later transaction revoked. Sequence numbers wrap around.
     log.retain(|number, logged| {
         revoked.get(number).is_none_or(|by| (by.wrapping_sub(logged.sequence) as i32) < 0)
     });
     Ok(log)
 }
 
-fn head(block: &[u8]) -> Result<Head, Ext4Fault> {
+fn header(block: &[u8]) -> Result<Header, Ext4Fault> {
     let kind = be32(block, 4);
     if be32(block, 0) != MAGIC || !SUPERBLOCKS.contains(&kind) {
         return Err(damaged("the journal has no superblock"));
     }
     let features = if kind == SUPERBLOCKS[0] { 0 } else { be32(block, 0x28) };
     if features & !KNOWN != 0 {
-        return Err(Ext4Fault::Unknown(format!("features {:#x} of a journal", features & !KNOWN)));
+        return Err(Ext4Fault::Unsupported(format!("journal features {:#x}", features & !KNOWN)));
     }
     let blocks = be32(block, 0x10);
     if blocks > limits::EXT4_JOURNAL_BLOCKS_MAX {
-        return Err(damaged(format!("a journal of {blocks} blocks")));
+        return Err(damaged(format!("the journal is too large: {blocks} blocks")));
     }
     let fast = match (features & FAST_COMMITS != 0, be32(block, 0x54)) {
         (false, _) => 0,
@@ -126,28 +126,28 @@ fn head(block: &[u8]) -> Result<Head, Ext4Fault> {
     };
     let (first, end) = (be32(block, 0x14), blocks.saturating_sub(fast));
     if first == 0 || first >= end {
-        return Err(damaged("the journal has no room"));
+        return Err(damaged("the journal has no usable blocks"));
     }
-    Ok(Head { features, first, end, start: be32(block, 0x1C), sequence: be32(block, 0x18) })
+    Ok(Header { features, first, end, start: be32(block, 0x1C), sequence: be32(block, 0x18) })
 }
 
-/// The blocks that follow a descriptor: whose they are, and whether they were escaped.
+/// The tags of a descriptor block: the disk block number of each following block, and whether it is escaped.
 fn tags(block: &[u8], features: u32) -> Vec<(u64, bool)> {
     let wide = features & WIDE != 0;
-    let third = features & CHECKSUMS_3 != 0;
-    let bytes = match (third, features & CHECKSUMS_2 != 0, wide) {
+    let is_v3 = features & CHECKSUMS_3 != 0;
+    let bytes = match (is_v3, features & CHECKSUMS_2 != 0, wide) {
         (true, ..) => 16,
         (false, true, true) => 14,
         (false, true, false) => 10,
         (false, false, true) => 12,
         (false, false, false) => 8,
     };
-    // A checksum is at the end.
-    let end = if third || bytes % 4 != 0 { block.len().saturating_sub(4) } else { block.len() };
+    // The block ends with a checksum.
+    let end = if is_v3 || bytes % 4 != 0 { block.len().saturating_sub(4) } else { block.len() };
     let mut tags = Vec::new();
     let mut at = HEADER_BYTES;
     while at + bytes <= end {
-        let flags = if third { be32(block, at + 4) } else { u32::from(be16(block, at + 6)) };
+        let flags = if is_v3 { be32(block, at + 4) } else { u32::from(be16(block, at + 6)) };
         let high = if wide { be32(block, at + 8) } else { 0 };
         tags.push((joined(high, be32(block, at)), flags & ESCAPED != 0));
         if flags & LAST != 0 {
@@ -194,39 +194,39 @@ mod tests {
         block(DESCRIPTOR, sequence, &words)
     }
 
-    fn places(journal: &[Vec<u8>]) -> Vec<(u64, u32)> {
+    fn locations(journal: &[Vec<u8>]) -> Vec<(u64, u32)> {
         let mut read = |number: u32| Ok(journal[number as usize].clone());
-        let mut places: Vec<_> =
+        let mut locations: Vec<_> =
             replay(&mut read).unwrap().into_iter().map(|(number, logged)| (number, logged.block)).collect();
-        places.sort_unstable();
-        places
+        locations.sort_unstable();
+        locations
     }
 
     #[test]
-    fn only_what_was_committed_counts_and_the_newest_of_it() {
+    fn newest_committed_version_wins() {
         let data = || vec![7; 1024];
         let mut journal = vec![superblock(16, 2, 5), vec![0; 1024]];
         journal.extend([descriptor(5, &[100, 200]), data(), data(), block(COMMIT, 5, &[])]);
         journal.extend([descriptor(6, &[100]), data(), block(COMMIT, 6, &[])]);
         journal.extend([descriptor(7, &[300]), data()]);
         journal.resize(16, vec![0; 1024]);
-        assert_eq!(places(&journal), [(100, 7), (200, 4)]);
+        assert_eq!(locations(&journal), [(100, 7), (200, 4)]);
     }
 
     #[test]
-    fn a_journal_goes_on_at_its_beginning_and_what_is_revoked_stays_away() {
+    fn journal_wraps_around_and_honours_revokes() {
         let mut journal = vec![superblock(8, 6, 1)];
         journal.extend([block(COMMIT, 1, &[]), block(REVOKE, 2, &[20, 40]), block(COMMIT, 2, &[])]);
         journal.extend([vec![0; 1024], vec![0; 1024]]);
         journal.extend([descriptor(1, &[40]), vec![9; 1024]]);
-        assert_eq!(places(&journal), [], "block 40 was revoked by the next transaction");
+        assert_eq!(locations(&journal), [], "block 40 was revoked by the next transaction");
         journal[2] = block(REVOKE, 2, &[20, 41]);
-        assert_eq!(places(&journal), [(40, 7)]);
+        assert_eq!(locations(&journal), [(40, 7)]);
     }
 
     proptest! {
         #[test]
-        fn any_journal_ends(
+        fn replay_terminates_on_any_input(
             words in proptest::collection::vec(prop_oneof![Just(MAGIC), 0_u32..8, any::<u32>()], 60),
             start in 0_u32..9,
         ) {

@@ -1,14 +1,13 @@
-//! Reading an ext4 file system in an image: which blocks each file has, and what it is called. Only reading, only from
-//! what a snapshot holds; a file system that was in use is seen as its next mount would show it, with what its journal
-//! says. An image may be damaged or made to harm: every walk has a bound, and every number is checked before its use.
+//! A read-only ext4 parser that finds each file's blocks and name. It applies the journal, so a file system that was
+//! in use appears as it would after its next mount. Images are untrusted: every walk is bounded and every field is
+//! validated before use.
 //!
-//! Written for this because no library that only reads tells where on the disk a file's bytes are. The format is that
-//! of the kernel's documentation (`filesystems/ext4`). Features that change where things are and are not known here
-//! are refused by name.
+//! Existing read-only libraries do not expose a file's location on disk. The format follows the kernel documentation
+//! (`filesystems/ext4`). Unsupported features that affect the layout are rejected by name.
 
 mod extents;
 mod fields;
-mod folder;
+mod directory;
 mod group;
 mod image;
 mod inode;
@@ -16,28 +15,28 @@ mod journal;
 mod superblock;
 
 pub(crate) use extents::Extent;
-pub(crate) use folder::names;
+pub(crate) use directory::entries;
 pub(crate) use image::{Bytes, Image};
 pub(crate) use inode::{Inode, InodeKind};
 pub(crate) use superblock::holds_ext4;
 
 use crate::view::ChunkFault;
 
-/// Why an image, or a part of it, can't be understood.
+/// An error in parsing an image.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Ext4Fault {
-    /// The snapshot can't be read.
+    /// The snapshot cannot be read.
     #[error(transparent)]
     Read(#[from] ChunkFault),
-    /// It says what can't be.
+    /// The image is corrupt.
     #[error("{0}")]
     Damaged(String),
-    /// It is made in a way that is not known here.
-    #[error("it uses {0}, which is not understood here")]
-    Unknown(String),
+    /// The image uses an unsupported feature.
+    #[error("unsupported: {0}")]
+    Unsupported(String),
 }
 
-/// A fault of this kind with a text.
+/// Creates an [`Ext4Fault::Damaged`].
 pub(crate) fn damaged(what: impl Into<String>) -> Ext4Fault {
     Ext4Fault::Damaged(what.into())
 }

@@ -1,36 +1,36 @@
-//! Logic: the superblock, which says how a file system is laid out.
+//! Logic: the superblock, which describes the file system's layout.
 
 use super::fields::{joined, le16, le32};
 use super::{Ext4Fault, damaged};
 use crate::limits;
 
-/// Where the superblock is, and its size.
+/// The offset and size of the superblock.
 pub(crate) const SUPERBLOCK_AT: u64 = 1024;
 pub(crate) const SUPERBLOCK_BYTES: usize = 1024;
 
 const MAGIC: u16 = 0xEF53;
 
-/// Features that an image may have although a reader has to know them.
+/// Incompatible features, which a reader must understand.
 const RECOVER: u32 = 0x4;
 const WIDE: u32 = 0x80;
-/// File types in folders, recovery, extents, 64 bits, multiple mount protection, flexible groups, values of attributes
-/// in inodes, seeds of checksums, large folders, data in inodes, encryption, names without case.
+/// Supported: `filetype`, `needs_recovery`, `extent`, `64bit`, `mmp`, `flex_bg`, `ea_inode`, `metadata_csum_seed`,
+/// `large_dir`, `inline_data`, `encrypt` and `casefold`.
 const KNOWN: u32 =
     0x2 | RECOVER | 0x40 | WIDE | 0x100 | 0x200 | 0x400 | 0x2000 | 0x4000 | 0x8000 | 0x1_0000 | 0x2_0000;
-/// Names of those that are refused.
-const REFUSED: [(u32, &str); 4] = [
+/// Unsupported features and their names.
+const UNSUPPORTED: [(u32, &str); 4] = [
     (0x1, "compression"),
     (0x8, "a journal device"),
     (0x10, "meta block groups"),
-    (0x1000, "data in folders"),
+    (0x1000, "data in directory entries"),
 ];
 
-/// Features for writers, which are told apart because they change what a group's description means.
+/// Read-only compatible features that change the meaning of group descriptors.
 const GROUP_CHECKSUMS: u32 = 0x10;
 const CLUSTERS: u32 = 0x200;
 const METADATA_CHECKSUMS: u32 = 0x400;
 
-/// How a file system is laid out.
+/// The layout of a file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Superblock {
     pub(crate) block_bytes: u64,
@@ -42,32 +42,32 @@ pub(crate) struct Superblock {
     pub(crate) inode_bytes: u64,
     pub(crate) descriptor_bytes: u64,
     pub(crate) journal_inode: u32,
-    /// Whether the journal holds what is not in its place yet.
+    /// Whether the journal needs to be replayed.
     pub(crate) recover: bool,
-    /// Whether groups say which of their parts were never written.
-    pub(crate) groups_tell: bool,
+    /// Whether group descriptors flag their uninitialized parts.
+    pub(crate) has_group_flags: bool,
 }
 
-/// Whether an image may hold an ext4 file system: the magic number is in its place.
+/// Whether the superblock has the ext4 magic number.
 pub(crate) fn holds_ext4(superblock: &[u8]) -> bool {
     le16(superblock, 0x38) == MAGIC
 }
 
 impl Superblock {
-    /// From its bytes. `image_bytes` is what there is of the disk.
+    /// Parses and validates a superblock. `image_bytes` is the size of the disk.
     pub(crate) fn parse(bytes: &[u8], image_bytes: u64) -> Result<Self, Ext4Fault> {
         if !holds_ext4(bytes) {
             return Err(damaged("there is no ext4 superblock"));
         }
-        let (incompatible, writers) = (le32(bytes, 0x60), le32(bytes, 0x64));
-        refuse_unknown(incompatible, writers)?;
+        let (incompatible, ro_compatible) = (le32(bytes, 0x60), le32(bytes, 0x64));
+        check_features(incompatible, ro_compatible)?;
         let wide = incompatible & WIDE != 0;
         let shift = le32(bytes, 0x18);
         if shift > 6 {
-            return Err(damaged(format!("blocks of 2^{} bytes", u64::from(shift) + 10)));
+            return Err(damaged(format!("invalid block size of 2^{} bytes", u64::from(shift) + 10)));
         }
         let high = if wide { le32(bytes, 0x150) } else { 0 };
-        let old = le32(bytes, 0x4C) == 0;
+        let is_revision_0 = le32(bytes, 0x4C) == 0;
         let superblock = Self {
             block_bytes: 1024 << shift,
             blocks: joined(high, le32(bytes, 0x4)),
@@ -75,11 +75,11 @@ impl Superblock {
             blocks_per_group: u64::from(le32(bytes, 0x20)),
             inodes: u64::from(le32(bytes, 0)),
             inodes_per_group: u64::from(le32(bytes, 0x28)),
-            inode_bytes: if old { 128 } else { u64::from(le16(bytes, 0x58)) },
+            inode_bytes: if is_revision_0 { 128 } else { u64::from(le16(bytes, 0x58)) },
             descriptor_bytes: if wide { u64::from(le16(bytes, 0xFE)) } else { 32 },
             journal_inode: if le32(bytes, 0x5C) & 0x4 != 0 { le32(bytes, 0xE0) } else { 0 },
             recover: incompatible & RECOVER != 0,
-            groups_tell: writers & (GROUP_CHECKSUMS | METADATA_CHECKSUMS) != 0,
+            has_group_flags: ro_compatible & (GROUP_CHECKSUMS | METADATA_CHECKSUMS) != 0,
         };
         superblock.check(image_bytes)?;
         Ok(superblock)
@@ -87,11 +87,11 @@ impl Superblock {
 
     fn check(&self, image_bytes: u64) -> Result<(), Ext4Fault> {
         if self.blocks.checked_mul(self.block_bytes).is_none_or(|bytes| bytes > image_bytes) {
-            return Err(damaged(format!("{} blocks, more than the image has", self.blocks)));
+            return Err(damaged(format!("{} blocks do not fit in the image", self.blocks)));
         }
-        // A bitmap of one block describes a group.
+        // A group's bitmap is a single block.
         let per_group_max = self.block_bytes * 8;
-        let sound = self.first_block == u64::from(self.block_bytes == 1024)
+        let is_valid = self.first_block == u64::from(self.block_bytes == 1024)
             && (1..=per_group_max).contains(&self.blocks_per_group)
             && (1..=per_group_max).contains(&self.inodes_per_group)
             && self.inode_bytes.is_power_of_two()
@@ -99,34 +99,34 @@ impl Superblock {
             && self.descriptor_bytes.is_power_of_two()
             && (32..=self.block_bytes).contains(&self.descriptor_bytes)
             && self.blocks > self.first_block;
-        if !sound {
-            return Err(damaged("the superblock's numbers don't fit one another"));
+        if !is_valid {
+            return Err(damaged("the superblock is inconsistent"));
         }
         let groups = self.groups();
         if groups > limits::EXT4_GROUPS_MAX {
             return Err(damaged(format!(
-                "{groups} groups of blocks, at most {} are read",
+                "too many block groups: {groups} (limit {})",
                 limits::EXT4_GROUPS_MAX
             )));
         }
         Ok(())
     }
 
-    /// How many groups of blocks there are.
+    /// The number of block groups.
     pub(crate) fn groups(&self) -> u64 {
         (self.blocks - self.first_block).div_ceil(self.blocks_per_group)
     }
 }
 
-fn refuse_unknown(incompatible: u32, writers: u32) -> Result<(), Ext4Fault> {
-    if let Some((_, name)) = REFUSED.iter().find(|(bit, _)| incompatible & bit != 0) {
-        return Err(Ext4Fault::Unknown((*name).to_owned()));
+fn check_features(incompatible: u32, ro_compatible: u32) -> Result<(), Ext4Fault> {
+    if let Some((_, name)) = UNSUPPORTED.iter().find(|(bit, _)| incompatible & bit != 0) {
+        return Err(Ext4Fault::Unsupported((*name).to_owned()));
     }
     if incompatible & !KNOWN != 0 {
-        return Err(Ext4Fault::Unknown(format!("features {:#x}", incompatible & !KNOWN)));
+        return Err(Ext4Fault::Unsupported(format!("features {:#x}", incompatible & !KNOWN)));
     }
-    if writers & CLUSTERS != 0 {
-        return Err(Ext4Fault::Unknown("clusters of blocks (bigalloc)".to_owned()));
+    if ro_compatible & CLUSTERS != 0 {
+        return Err(Ext4Fault::Unsupported("block clusters (bigalloc)".to_owned()));
     }
     Ok(())
 }

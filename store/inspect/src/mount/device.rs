@@ -1,7 +1,6 @@
-//! The kernel's channel of a mount: got by mounting as root, or through the helper.
+//! Obtains a mount's FUSE channel, by mounting as root or through `fusermount3`.
 //!
-//! This is not left to the library that speaks over it, because its way of unmounting may take away what was mounted
-//! below ours when ours is gone already.
+//! `fuser` is not used for this, because its unmount can remove an underlying mount if ours is already gone.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -18,7 +17,7 @@ use super::point::SOURCE;
 
 const DEVICE: &str = "/dev/fuse";
 
-/// Mounts on a folder; the channel over which the kernel asks.
+/// Mounts on a directory and returns the FUSE channel.
 pub(crate) fn mount(path: &Path, allow_other: bool) -> Result<OwnedFd, MountError> {
     if !Path::new(DEVICE).exists() {
         return Err(MountError::NoDevice);
@@ -47,7 +46,7 @@ fn as_root(path: &Path, others: &str) -> io::Result<OwnedFd> {
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
     match rustix::mount::mount(SOURCE, path, "fuse.sustain", flags, Some(options.as_c_str())) {
         Ok(()) => Ok(device.into()),
-        // Some containers answer so to what they don't let through.
+        // Some containers return these for blocked system calls.
         Err(Errno::PERM | Errno::ACCESS) => Err(io::ErrorKind::PermissionDenied.into()),
         Err(errno) => Err(errno.into()),
     }

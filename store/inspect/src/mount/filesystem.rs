@@ -1,5 +1,4 @@
-//! Answering the kernel: the file system as FUSE asks for it. Everything else than looking is refused by the kernel
-//! itself, because the mount is read-only.
+//! The FUSE request handlers. The mount is read-only, so the kernel itself rejects all modifications.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -17,13 +16,13 @@ use sustain_store::{ErrorKind, ReadError, error_chain};
 
 use super::handles::{Handle, Handles};
 use super::inodes::{InodeFault, Inodes};
-use super::node::{Kind, Node, Shown};
+use super::node::{Kind, Node, MountedSnapshot};
 use super::tree;
 use crate::limits;
 use crate::readers::{OpenFault, Readers};
 use crate::view::{ChunkFault, Chunks, RegionView};
 
-/// Whose the files are, and who may read them.
+/// The ownership and permissions of all files.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Owner {
     pub(crate) uid: u32,
@@ -40,8 +39,8 @@ pub(crate) struct StoreFiles {
     owner: Owner,
     inodes: Mutex<Inodes>,
     handles: Handles,
-    /// Damaged chunks that were told of.
-    told: Mutex<HashSet<(SnapshotId, String)>>,
+    /// Errors that have already been logged.
+    logged: Mutex<HashSet<(SnapshotId, String)>>,
 }
 
 impl StoreFiles {
@@ -52,7 +51,7 @@ impl StoreFiles {
             owner,
             inodes: Mutex::default(),
             handles: Handles::default(),
-            told: Mutex::default(),
+            logged: Mutex::default(),
         }
     }
 
@@ -65,10 +64,10 @@ impl StoreFiles {
         let parent = self.node(parent)?;
         let name = name.to_str().ok_or(Errno::ENOENT)?;
         let found =
-            tree::lookup(self.readers.store(), &parent, name).map_err(|e| self.refusal(&parent, &e))?;
+            tree::lookup(self.readers.store(), &parent, name).map_err(|e| self.store_errno(&parent, &e))?;
         let node = found.ok_or(Errno::ENOENT)?;
-        let told = self.inodes.lock().unwrap_or_else(PoisonError::into_inner).tell(node);
-        let (number, node) = told.map_err(|fault| match fault {
+        let registered = self.inodes.lock().unwrap_or_else(PoisonError::into_inner).register(node);
+        let (number, node) = registered.map_err(|fault| match fault {
             InodeFault::TooMany => Errno::ENFILE,
             InodeFault::Collision => Errno::EIO,
         })?;
@@ -79,21 +78,21 @@ impl StoreFiles {
 
     fn attributes(&self, node: &Node) -> Result<FileAttr, Errno> {
         let store = self.readers.store();
-        let refusal = |error: ReadError| self.refusal(node, &error);
-        let changed = tree::changed(store, node).map_err(refusal)?;
+        let store_errno = |error: ReadError| self.store_errno(node, &error);
+        let modified = tree::modified(store, node).map_err(store_errno)?;
         let (size, blocks) = match node {
-            Node::Region(shown, number) => {
+            Node::Region(mounted, number) => {
                 let bytes = node.region().map_or(0, |region| region.bytes);
-                (bytes, self.data_bytes(shown, *number).unwrap_or(bytes).div_ceil(512))
+                (bytes, self.data_bytes(mounted, *number).unwrap_or(bytes).div_ceil(512))
             }
             Node::Manifest(_, text) => (text.len() as u64, (text.len() as u64).div_ceil(512)),
             Node::Latest(_) | Node::Alias(..) => {
-                (tree::target(store, node).map_err(refusal)?.map_or(0, |target| target.len() as u64), 0)
+                (tree::target(store, node).map_err(store_errno)?.map_or(0, |target| target.len() as u64), 0)
             }
             Node::Root | Node::Service(_) | Node::Snapshot(_) => (0, 0),
         };
-        let (kind, own, all) = match node.kind() {
-            Kind::Folder => (FileType::Directory, 0o500, 0o555),
+        let (kind, owner_mode, public_mode) = match node.kind() {
+            Kind::Directory => (FileType::Directory, 0o500, 0o555),
             Kind::File => (FileType::RegularFile, 0o400, 0o444),
             Kind::Link => (FileType::Symlink, 0o777, 0o777),
         };
@@ -101,13 +100,13 @@ impl StoreFiles {
             ino: INodeNo(node.number()),
             size,
             blocks,
-            atime: changed,
-            mtime: changed,
-            ctime: changed,
-            crtime: changed,
+            atime: modified,
+            mtime: modified,
+            ctime: modified,
+            crtime: modified,
             kind,
-            perm: if self.owner.open_to_all { all } else { own },
-            // One says of a folder that its subfolders are not counted.
+            perm: if self.owner.open_to_all { public_mode } else { owner_mode },
+            // For a directory, a link count of 1 means that subdirectories are not counted.
             nlink: 1,
             uid: self.owner.uid,
             gid: self.owner.gid,
@@ -117,26 +116,26 @@ impl StoreFiles {
         })
     }
 
-    /// Bytes of a region that are not zero; none if the snapshot can't be opened, which is told.
-    fn data_bytes(&self, shown: &Arc<Shown>, number: usize) -> Option<u64> {
-        if let Some(bytes) = shown.data_bytes.get() {
+    /// The size of a region's non-zero chunks. Logs an error and returns `None` if the snapshot cannot be opened.
+    fn data_bytes(&self, mounted: &Arc<MountedSnapshot>, number: usize) -> Option<u64> {
+        if let Some(bytes) = mounted.data_bytes.get() {
             return bytes.get(number).copied();
         }
-        let reader = self.readers.get(shown.id, Instant::now());
-        let reader = reader.map_err(|fault| self.open_refusal(shown.id, &fault)).ok()?;
-        let regions = &shown.manifest.regions;
+        let reader = self.readers.get(mounted.id, Instant::now());
+        let reader = reader.map_err(|fault| self.open_errno(mounted.id, &fault)).ok()?;
+        let regions = &mounted.manifest.regions;
         let view = |name| RegionView::new(reader.clone(), self.chunks.clone(), name);
         let bytes = regions.iter().map(|region| view(&region.name).map_or(0, |view| view.data_bytes()));
-        shown.data_bytes.get_or_init(|| bytes.collect()).get(number).copied()
+        mounted.data_bytes.get_or_init(|| bytes.collect()).get(number).copied()
     }
 
     fn open_file(&self, number: INodeNo) -> Result<u64, Errno> {
         let node = self.node(number)?;
         let handle = match &node {
             Node::Manifest(_, text) => Handle::Text(text.clone()),
-            Node::Region(shown, _) => {
-                let reader = self.readers.get(shown.id, Instant::now());
-                let reader = reader.map_err(|fault| self.open_refusal(shown.id, &fault))?;
+            Node::Region(mounted, _) => {
+                let reader = self.readers.get(mounted.id, Instant::now());
+                let reader = reader.map_err(|fault| self.open_errno(mounted.id, &fault))?;
                 let region = &node.region().ok_or(Errno::EIO)?.name;
                 let view = RegionView::new(reader, self.chunks.clone(), region).ok_or(Errno::EIO)?;
                 Handle::Region(view, AtomicU64::new(0))
@@ -146,23 +145,23 @@ impl StoreFiles {
         self.handles.add(handle).ok_or(Errno::ENFILE)
     }
 
-    fn open_folder(&self, number: INodeNo) -> Result<u64, Errno> {
+    fn open_directory(&self, number: INodeNo) -> Result<u64, Errno> {
         let node = self.node(number)?;
         let entries =
-            tree::entries(self.readers.store(), &node).map_err(|error| self.refusal(&node, &error))?;
-        self.handles.add(Handle::Folder(entries)).ok_or(Errno::ENFILE)
+            tree::entries(self.readers.store(), &node).map_err(|error| self.store_errno(&node, &error))?;
+        self.handles.add(Handle::Directory(entries)).ok_or(Errno::ENFILE)
     }
 
-    /// The answer to what the store can't do, and a line in the log that says why.
-    fn refusal(&self, node: &Node, error: &ReadError) -> Errno {
+    /// Maps a store error to an errno, and logs it unless it is "not found".
+    fn store_errno(&self, node: &Node, error: &ReadError) -> Errno {
         if error.kind() == ErrorKind::NotFound {
             return Errno::ENOENT;
         }
-        tracing::error!(path = node.path(), error = error_chain(error), "can't be shown");
+        tracing::error!(path = node.path(), error = error_chain(error), "cannot read the store");
         Errno::EIO
     }
 
-    fn open_refusal(&self, id: SnapshotId, fault: &OpenFault) -> Errno {
+    fn open_errno(&self, id: SnapshotId, fault: &OpenFault) -> Errno {
         match fault {
             OpenFault::Read(error) if error.kind() == ErrorKind::NotFound => return Errno::ENOENT,
             OpenFault::TooMany => {
@@ -172,29 +171,29 @@ impl StoreFiles {
             OpenFault::Read(_) => {}
         }
         let error = error_chain(fault);
-        if self.is_news(id, &error) {
-            tracing::error!(snapshot = %id, error, "the snapshot can't be opened");
+        if self.is_new_error(id, &error) {
+            tracing::error!(snapshot = %id, error, "cannot open the snapshot");
         }
         Errno::EIO
     }
 
-    fn read_refusal(&self, handle: &Handle, fault: &ChunkFault) -> Errno {
+    fn read_errno(&self, handle: &Handle, fault: &ChunkFault) -> Errno {
         if let Handle::Region(view, _) = handle {
             let (id, error) = (view.reader().snapshot(), error_chain(fault));
-            if self.is_news(id, &error) {
-                tracing::error!(snapshot = %id, error, "damaged: whoever reads it gets an error");
+            if self.is_new_error(id, &error) {
+                tracing::error!(snapshot = %id, error, "snapshot is damaged: reads will fail");
             }
         }
         Errno::EIO
     }
 
-    /// Whether this was not told yet. The kernel asks for the same again and again.
-    fn is_news(&self, id: SnapshotId, error: &str) -> bool {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.len() >= limits::DAMAGES_MAX {
-            told.clear();
+    /// Whether this error has not been logged yet. The kernel repeats failed requests.
+    fn is_new_error(&self, id: SnapshotId, error: &str) -> bool {
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.len() >= limits::DAMAGES_MAX {
+            logged.clear();
         }
-        told.insert((id, error.to_owned()))
+        logged.insert((id, error.to_owned()))
     }
 }
 
@@ -220,7 +219,7 @@ impl Filesystem for StoreFiles {
     fn readlink(&self, _: &Request, number: INodeNo, reply: ReplyData) {
         let target = self.node(number).and_then(|node| {
             let target = tree::target(self.readers.store(), &node);
-            target.map_err(|error| self.refusal(&node, &error))?.ok_or(Errno::ENOENT)
+            target.map_err(|error| self.store_errno(&node, &error))?.ok_or(Errno::ENOENT)
         });
         match target {
             Ok(target) => reply.data(target.as_bytes()),
@@ -230,7 +229,7 @@ impl Filesystem for StoreFiles {
 
     fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         match self.open_file(number) {
-            // A snapshot never changes, so what the kernel has of it stays right.
+            // A snapshot is immutable, so the kernel's page cache stays valid.
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::FOPEN_KEEP_CACHE),
             Err(errno) => reply.error(errno),
         }
@@ -248,10 +247,10 @@ impl Filesystem for StoreFiles {
         reply: ReplyData,
     ) {
         let Some(handle) = self.handles.get(handle.0) else { return reply.error(Errno::EBADF) };
-        // All or an error: the kernel takes what is missing at the end for zeros.
+        // Never return a short read on error: the kernel would fill the rest with zeros.
         match handle.read(offset, bytes as usize) {
             Ok(plain) => reply.data(&plain),
-            Err(fault) => reply.error(self.read_refusal(&handle, &fault)),
+            Err(fault) => reply.error(self.read_errno(&handle, &fault)),
         }
     }
 
@@ -270,7 +269,7 @@ impl Filesystem for StoreFiles {
     }
 
     fn opendir(&self, _: &Request, number: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.open_folder(number) {
+        match self.open_directory(number) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(errno) => reply.error(errno),
         }
@@ -278,11 +277,11 @@ impl Filesystem for StoreFiles {
 
     fn readdir(&self, _: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let handle = self.handles.get(handle.0);
-        let Some(Handle::Folder(entries)) = handle.as_deref() else { return reply.error(Errno::EBADF) };
+        let Some(Handle::Directory(entries)) = handle.as_deref() else { return reply.error(Errno::EBADF) };
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
         for (number, entry) in entries.iter().enumerate().skip(from) {
             let kind = match entry.kind {
-                Kind::Folder => FileType::Directory,
+                Kind::Directory => FileType::Directory,
                 Kind::Link => FileType::Symlink,
                 Kind::File => FileType::RegularFile,
             };
@@ -322,11 +321,11 @@ impl Filesystem for StoreFiles {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        // A view has no size of its own.
+        // The mount occupies no space of its own.
         reply.statfs(0, 0, 0, 0, 0, sustain_proto::limits::CHUNK_BYTES as u32, 255, 512);
     }
 }
 
-/// Linux's numbers for where a seek looks; the C library's headers have them, and no crate that is used here does.
+/// Linux's `lseek` constants, which none of the dependencies export.
 const SEEK_DATA: i32 = 3;
 const SEEK_HOLE: i32 = 4;

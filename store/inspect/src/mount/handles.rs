@@ -1,4 +1,4 @@
-//! Files and folders that programs have open.
+//! The table of open files and directories.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,27 +8,27 @@ use super::tree::Entry;
 use crate::limits;
 use crate::view::{ChunkFault, RegionView};
 
-/// Something open.
+/// An open file or directory.
 #[derive(Debug)]
 pub(crate) enum Handle {
-    /// A region, and where the last read of it ended.
+    /// A region, and the end offset of the last read.
     Region(RegionView, AtomicU64),
-    /// A file with a text.
+    /// A text file.
     Text(Arc<[u8]>),
-    /// A folder as it was when it was opened.
-    Folder(Vec<Entry>),
+    /// A directory's entries at the time it was opened.
+    Directory(Vec<Entry>),
 }
 
 impl Handle {
-    /// Reads from a file; what is past its end is left out.
+    /// Reads from a file, truncating the range at its end.
     pub(crate) fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, ChunkFault> {
         match self {
             Self::Region(view, last) => {
                 let wanted = view.bytes().saturating_sub(offset).min(bytes as u64) as usize;
                 let mut buf = vec![0; wanted];
-                // The kernel's reads may overtake one another a little.
-                let ended = last.swap(offset + wanted as u64, Ordering::Relaxed);
-                let ahead = ended != 0 && offset.abs_diff(ended) <= bytes as u64;
+                // The kernel may reorder sequential reads slightly.
+                let previous_end = last.swap(offset + wanted as u64, Ordering::Relaxed);
+                let ahead = previous_end != 0 && offset.abs_diff(previous_end) <= bytes as u64;
                 view.read_at(offset, &mut buf, ahead)?;
                 Ok(buf)
             }
@@ -37,19 +37,19 @@ impl Handle {
                 let end = from.saturating_add(bytes).min(text.len());
                 Ok(text[from..end].to_vec())
             }
-            Self::Folder(_) => Ok(Vec::new()),
+            Self::Directory(_) => Ok(Vec::new()),
         }
     }
 }
 
-/// Open files and folders by number.
+/// Open handles by number.
 #[derive(Debug, Default)]
 pub(crate) struct Handles {
     open: Mutex<(u64, BTreeMap<u64, Arc<Handle>>)>,
 }
 
 impl Handles {
-    /// Adds one; none if too many are open.
+    /// Registers a handle; `None` if too many are open.
     pub(crate) fn add(&self, handle: Handle) -> Option<u64> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let (last, handles) = &mut *open;
@@ -66,8 +66,8 @@ impl Handles {
     }
 
     pub(crate) fn remove(&self, number: u64) {
-        // Dropped after the lock is: closing a snapshot may remove its packs' files.
-        let gone = self.open.lock().unwrap_or_else(PoisonError::into_inner).1.remove(&number);
-        drop(gone);
+        // Drop the handle after releasing the lock: closing a snapshot may delete pack files.
+        let removed = self.open.lock().unwrap_or_else(PoisonError::into_inner).1.remove(&number);
+        drop(removed);
     }
 }

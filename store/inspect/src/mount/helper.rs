@@ -1,4 +1,4 @@
-//! The program that mounts for ordinary users: finding it, and receiving the kernel's channel from it.
+//! Mounts through `fusermount3`, the helper for unprivileged users.
 
 use std::io::{IoSliceMut, Read};
 use std::mem::MaybeUninit;
@@ -11,25 +11,25 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 
 use super::error::MountError;
 
-/// The helper of FUSE 3, and that of FUSE 2, which speaks the same way.
+/// The FUSE 3 helper, and the FUSE 2 helper, which uses the same protocol.
 const PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];
 
-/// Where it is told which of its open files is the socket for its answer.
+/// The environment variable that tells the helper which descriptor is its reply socket.
 const SOCKET_VARIABLE: &str = "_FUSE_COMMFD";
 
-/// The helper's name, if it is on the path.
+/// The helper's name, if it is in `PATH`.
 pub(crate) fn find() -> Option<&'static str> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders: Vec<_> = std::env::split_paths(&path).collect();
-    PROGRAMS.into_iter().find(|program| folders.iter().any(|folder| folder.join(program).is_file()))
+    let directories: Vec<_> = std::env::split_paths(&path).collect();
+    PROGRAMS.into_iter().find(|program| directories.iter().any(|directory| directory.join(program).is_file()))
 }
 
-/// Has the helper mount with these options; the kernel's channel.
+/// Runs the helper with these mount options and returns the FUSE channel.
 pub(crate) fn mount(path: &Path, options: &str) -> Result<OwnedFd, MountError> {
     let program = find().ok_or(MountError::NoHelper)?;
     let failed = |source| MountError::System { doing: "mount on", path: path.to_owned(), source };
     let (theirs, ours) = UnixStream::pair().map_err(failed)?;
-    // Its standard input is the one open file that it gets without further ado.
+    // Standard input is the simplest way to pass a descriptor to a child.
     let mut child = Command::new(program)
         .args(["-o", options, "--"])
         .arg(path)
@@ -41,25 +41,25 @@ pub(crate) fn mount(path: &Path, options: &str) -> Result<OwnedFd, MountError> {
         .map_err(failed)?;
     let received = receive(&ours);
     drop(ours);
-    let said = words(&mut child);
+    let message = wait_for_stderr(&mut child);
     match received {
         Some(channel) => Ok(channel),
-        None => Err(MountError::Helper { program, reason: said }),
+        None => Err(MountError::Helper { program, reason: message }),
     }
 }
 
-/// Waits for the helper's end; what it said.
-fn words(child: &mut Child) -> String {
-    let mut said = String::new();
+/// Waits for the helper to exit and returns its error output.
+fn wait_for_stderr(child: &mut Child) -> String {
+    let mut message = String::new();
     if let Some(mut stderr) = child.stderr.take() {
-        // What can't be read is not told.
-        let _ = stderr.read_to_string(&mut said);
+        // Unreadable output is omitted from the error.
+        let _ = stderr.read_to_string(&mut message);
     }
     let _ = child.wait();
-    said.trim().to_owned()
+    message.trim().to_owned()
 }
 
-/// The open file that comes over the socket; none if the helper ends without sending one.
+/// Receives a file descriptor; `None` if the helper exits without sending one.
 fn receive(socket: &UnixStream) -> Option<OwnedFd> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

@@ -1,4 +1,4 @@
-//! Logic: the inodes that the kernel knows of, each for as long as it does.
+//! Logic: the table of inodes that the kernel references, with their lookup counts.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use crate::limits;
 struct Known {
     node: Node,
     key: String,
-    /// How often the kernel was told of it and has not forgotten that yet.
+    /// The kernel's lookup count.
     lookups: u64,
 }
 
@@ -19,17 +19,17 @@ pub(crate) struct Inodes {
     known: HashMap<u64, Known>,
 }
 
-/// Why the kernel can't be told of an inode.
+/// An inode cannot be registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InodeFault {
-    /// It knows of too many.
+    /// The table is full.
     TooMany,
-    /// Another key has the same number, which happens once in the age of the universe.
+    /// Another key hashes to the same number, which is vanishingly unlikely.
     Collision,
 }
 
 impl Inodes {
-    /// What a number stands for.
+    /// The node with this inode number.
     pub(crate) fn get(&self, number: u64) -> Option<Node> {
         if number == ROOT {
             return Some(Node::Root);
@@ -37,8 +37,8 @@ impl Inodes {
         self.known.get(&number).map(|known| known.node.clone())
     }
 
-    /// Notes that the kernel is told of a node; its number, and what is known under it.
-    pub(crate) fn tell(&mut self, node: Node) -> Result<(u64, Node), InodeFault> {
+    /// Counts a lookup of `node`. Returns its number and the registered node.
+    pub(crate) fn register(&mut self, node: Node) -> Result<(u64, Node), InodeFault> {
         let (number, key) = (node.number(), node.key());
         if let Some(known) = self.known.get_mut(&number) {
             if known.key != key {
@@ -54,7 +54,7 @@ impl Inodes {
         Ok((number, node))
     }
 
-    /// The kernel forgets so many of the times that it was told.
+    /// Decrements the lookup count, and removes the inode when it reaches zero.
     pub(crate) fn forget(&mut self, number: u64, times: u64) {
         if let Some(known) = self.known.get_mut(&number) {
             known.lookups = known.lookups.saturating_sub(times);
@@ -72,11 +72,11 @@ mod tests {
     use sustain_proto::ServiceName;
 
     #[test]
-    fn an_inode_is_known_until_it_was_forgotten_as_often_as_told() {
+    fn inode_is_removed_when_lookup_count_reaches_zero() {
         let mut inodes = Inodes::default();
         let node = Node::Service(ServiceName::new("mail").unwrap());
-        let (number, _) = inodes.tell(node.clone()).unwrap();
-        assert_eq!(inodes.tell(node).unwrap().0, number);
+        let (number, _) = inodes.register(node.clone()).unwrap();
+        assert_eq!(inodes.register(node).unwrap().0, number);
         inodes.forget(number, 1);
         assert!(inodes.get(number).is_some());
         inodes.forget(number, 1);
@@ -86,13 +86,13 @@ mod tests {
         assert!(matches!(inodes.get(ROOT), Some(Node::Root)));
     }
 
-    /// A former id once stayed the folder that it had been, and showed a snapshot that was no longer in the store.
+    /// Regression: a former id kept its directory inode and showed a snapshot that was no longer in the store.
     #[test]
-    fn a_link_in_the_place_of_a_folder_is_another_inode() {
+    fn link_replacing_directory_gets_new_inode() {
         let service = ServiceName::new("mail").unwrap();
-        let (folder, link) = (Node::Latest(service.clone()), Node::Alias(service, LATEST.to_owned()));
-        assert_eq!(folder.path(), link.path());
-        assert_ne!(folder.number(), link.number());
+        let (directory, link) = (Node::Latest(service.clone()), Node::Alias(service, LATEST.to_owned()));
+        assert_eq!(directory.path(), link.path());
+        assert_ne!(directory.number(), link.number());
     }
 
     #[test]
@@ -100,9 +100,9 @@ mod tests {
         let mut inodes = Inodes::default();
         let alias = |number: usize| Node::Alias(ServiceName::new("s").unwrap(), format!("{number:08x}"));
         for number in 0..limits::INODES_MAX {
-            inodes.tell(alias(number)).unwrap();
+            inodes.register(alias(number)).unwrap();
         }
-        assert_eq!(inodes.tell(alias(limits::INODES_MAX)).unwrap_err(), InodeFault::TooMany);
-        inodes.tell(alias(0)).unwrap();
+        assert_eq!(inodes.register(alias(limits::INODES_MAX)).unwrap_err(), InodeFault::TooMany);
+        inodes.register(alias(0)).unwrap();
     }
 }

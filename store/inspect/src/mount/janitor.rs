@@ -1,4 +1,4 @@
-//! The janitor: a thread that closes snapshots which nobody reads any more, so that their packs can go.
+//! A thread that closes idle snapshots, so that their packs can be deleted.
 
 use std::io;
 use std::sync::Arc;
@@ -9,32 +9,32 @@ use std::time::Instant;
 use crate::limits;
 use crate::readers::Readers;
 
-/// The thread; it ends when this is dropped.
+/// The thread's handle. Dropping it stops the thread.
 #[derive(Debug)]
 pub(crate) struct Janitor {
     thread: Option<JoinHandle<()>>,
-    /// Closed to end it.
-    end: Option<SyncSender<()>>,
+    /// Dropped to stop the thread.
+    stop: Option<SyncSender<()>>,
 }
 
 impl Janitor {
-    /// Starts it.
+    /// Starts the thread.
     pub(crate) fn start(readers: Arc<Readers>) -> io::Result<Self> {
-        let (end, ended) = sync_channel::<()>(1);
+        let (stop, stopped) = sync_channel::<()>(1);
         let thread = Builder::new().name("mount-janitor".to_owned()).spawn(move || {
-            while ended.recv_timeout(limits::JANITOR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(limits::JANITOR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 readers.expire(Instant::now());
             }
         })?;
-        Ok(Self { thread: Some(thread), end: Some(end) })
+        Ok(Self { thread: Some(thread), stop: Some(stop) })
     }
 }
 
 impl Drop for Janitor {
     fn drop(&mut self) {
-        drop(self.end.take());
+        drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // A thread that panicked has said so.
+            // A panic has already been reported by the panic hook.
             let _ = thread.join();
         }
     }

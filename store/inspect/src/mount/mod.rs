@@ -1,8 +1,8 @@
-//! A store as a read-only file system: `SERVICE/SNAPSHOT/{manifest.json,ram,…}` and `SERVICE/latest`.
+//! A store as a read-only FUSE file system: `SERVICE/SNAPSHOT/{manifest.json,ram,…}` and `SERVICE/latest`.
 //!
-//! The kernel asks over its FUSE channel, some threads answer. What a file holds is decoded chunk by chunk as it is
-//! read, and checked; what can't be had is an input/output error and a line in the log, never wrong bytes. Folders
-//! follow the store, and what is open stays readable through rebases.
+//! Files are decoded and verified chunk by chunk as they are read. Unavailable or damaged data causes an I/O error
+//! and a log entry, never wrong bytes. Directories reflect the current store, and open files stay readable across
+//! rebases.
 
 mod device;
 mod error;
@@ -32,7 +32,7 @@ use crate::limits;
 use crate::readers::Readers;
 use crate::view::Chunks;
 
-/// A mounted store. Dropped without [`unmount`](Self::unmount) it is unmounted too, and nobody is told of errors.
+/// A mounted store. Dropping it also unmounts, but only logs errors; see [`unmount`](Self::unmount).
 #[derive(Debug)]
 pub struct Mount {
     path: PathBuf,
@@ -42,22 +42,23 @@ pub struct Mount {
     _janitor: Janitor,
 }
 
-/// How an unmount went.
+/// The outcome of an unmount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unmounted {
-    /// It is gone.
+    /// The file system is unmounted.
     Clean,
-    /// It is gone from the tree of files; some were open, and end with errors when this process ends.
+    /// The file system was detached because files were open. They fail once this process exits.
     Detached,
 }
 
 impl Mount {
-    /// Mounts a store on an empty folder. With `allow_other` all users may read, else only the one who mounts.
+    /// Mounts a store on an empty directory. With `allow_other` all users may read it, otherwise only the current
+    /// user.
     ///
     /// # Errors
-    /// If the folder can't be mounted on, or the system does not let this user mount.
-    pub fn new(store: Store, folder: &Path, allow_other: bool) -> Result<Self, MountError> {
-        let path = point::prepare(folder)?;
+    /// If the directory is not a usable mount point, or this user is not permitted to mount.
+    pub fn new(store: Store, directory: &Path, allow_other: bool) -> Result<Self, MountError> {
+        let path = point::prepare(directory)?;
         let failed = |source| MountError::System { doing: "mount on", path: path.clone(), source };
         let readers = Arc::new(Readers::new(store));
         let chunks = Arc::new(Chunks::new(limits::CHUNK_CACHE_BYTES));
@@ -70,10 +71,10 @@ impl Mount {
         let files = StoreFiles::new(readers, chunks.clone(), owner);
         let channel = device::mount(&path, allow_other)?;
         let mut mount = Self { path: path.clone(), session: None, watcher: None, chunks, _janitor: janitor };
-        // Without the watcher all works but the end by kill -9, which the next mount here sets right.
+        // The watcher only cleans up after SIGKILL. Without it, the next mount on this path does that.
         match Watcher::start(&path) {
             Ok(watcher) => mount.watcher = Some(watcher),
-            Err(error) => tracing::warn!(%error, "no watcher: a killed mount has to be unmounted by hand"),
+            Err(error) => tracing::warn!(%error, "cannot start the watcher: if this process is killed, unmount manually"),
         }
         let mut config = Config::default();
         config.n_threads = Some(
@@ -81,7 +82,7 @@ impl Mount {
                 .map_or(1, |cores| cores.get().min(limits::MOUNT_THREADS_MAX)),
         );
         config.clone_fd = true;
-        // Who may ask is the kernel's to decide, by the mount's options.
+        // The kernel enforces access according to the mount options.
         let session = Session::from_fd(files, channel, SessionACL::All, config).and_then(Session::spawn);
         match session {
             Ok(session) => {
@@ -92,33 +93,33 @@ impl Mount {
         }
     }
 
-    /// The folder, as a whole path.
+    /// The canonical path of the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether it is mounted still. Somebody may have unmounted it from outside.
+    /// Whether the store is still mounted. Another process may have unmounted it.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.session.as_ref().is_some_and(|session| !session.guard.is_finished())
     }
 
-    /// Bytes of decoded chunks that are kept at present.
+    /// The current size of the chunk cache.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
         self.chunks.bytes()
     }
 
-    /// Unmounts. Where files are open, it is taken out of the tree of files all the same.
+    /// Unmounts, or detaches the file system if files are open.
     ///
     /// # Errors
-    /// If the system does not let it go.
+    /// If the system refuses to unmount.
     pub fn unmount(mut self) -> Result<Unmounted, MountError> {
-        self.end()
+        self.shut_down()
     }
 
-    fn end(&mut self) -> Result<Unmounted, MountError> {
+    fn shut_down(&mut self) -> Result<Unmounted, MountError> {
         let alive = self.session.as_ref().is_none_or(|session| !session.guard.is_finished());
         let mut outcome = Ok(Unmounted::Clean);
         if alive {
@@ -135,10 +136,10 @@ impl Mount {
             }
         }
         if let (Some(session), Ok(Unmounted::Clean)) = (self.session.take(), &outcome) {
-            // The threads end with the mount. How they did matters to nobody any more.
-            let ended: io::Result<()> = session.join();
-            if let Err(error) = ended {
-                tracing::debug!(%error, "the mount's threads");
+            // The threads exit with the mount, and their result no longer matters.
+            let joined: io::Result<()> = session.join();
+            if let Err(error) = joined {
+                tracing::debug!(%error, "a FUSE thread failed");
             }
         }
         outcome
@@ -148,7 +149,7 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if self.session.is_some() || self.watcher.is_some() {
-            if let Err(error) = self.end() {
+            if let Err(error) = self.shut_down() {
                 tracing::warn!(error = sustain_store::error_chain(&error), "could not unmount");
             }
         }

@@ -1,50 +1,50 @@
-//! What a mount's inodes stand for, and their numbers.
+//! The kinds of node in a mount, and their inode numbers.
 
 use std::sync::{Arc, OnceLock};
 
 use sustain_proto::{Manifest, Region, ServiceName, SnapshotId};
 
-/// The number of the top folder; FUSE demands it.
+/// The inode number that FUSE requires for the root directory.
 pub(crate) const ROOT: u64 = 1;
 
 /// The name of the link to a service's newest snapshot.
 pub(crate) const LATEST: &str = "latest";
 
-/// The name of a snapshot's description.
+/// The name of a snapshot's manifest file.
 pub(crate) const MANIFEST: &str = "manifest.json";
 
-/// A snapshot that the kernel knows of.
+/// A snapshot that the kernel has looked up.
 #[derive(Debug)]
-pub(crate) struct Shown {
+pub(crate) struct MountedSnapshot {
     pub(crate) id: SnapshotId,
     pub(crate) manifest: Manifest,
-    /// Bytes of each region that are not zero, once somebody has asked.
+    /// The size of each region's non-zero chunks, computed on first use.
     pub(crate) data_bytes: OnceLock<Vec<u64>>,
 }
 
-/// What an inode stands for.
+/// The object behind an inode.
 #[derive(Debug, Clone)]
 pub(crate) enum Node {
-    /// The top folder: one folder a service.
+    /// The root, with one directory per service.
     Root,
-    /// A service: one folder a snapshot, and the link to the newest.
+    /// A service, with one directory per snapshot and a link to the newest.
     Service(ServiceName),
     /// The link to the newest snapshot.
     Latest(ServiceName),
-    /// The link from another name of a snapshot, a former id or the beginning of one.
+    /// A link from a snapshot's former id, or from an id prefix.
     Alias(ServiceName, String),
-    /// A snapshot: its description and its regions.
-    Snapshot(Arc<Shown>),
-    /// A snapshot's description, as text.
-    Manifest(Arc<Shown>, Arc<[u8]>),
-    /// A region, by its number.
-    Region(Arc<Shown>, usize),
+    /// A snapshot, with its manifest and regions.
+    Snapshot(Arc<MountedSnapshot>),
+    /// A snapshot's manifest as JSON.
+    Manifest(Arc<MountedSnapshot>, Arc<[u8]>),
+    /// A region, by its index in the manifest.
+    Region(Arc<MountedSnapshot>, usize),
 }
 
-/// The kinds of inodes that there are.
+/// The file type of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    Folder,
+    Directory,
     Link,
     File,
 }
@@ -52,35 +52,35 @@ pub(crate) enum Kind {
 impl Node {
     pub(crate) const fn kind(&self) -> Kind {
         match self {
-            Self::Root | Self::Service(_) | Self::Snapshot(_) => Kind::Folder,
+            Self::Root | Self::Service(_) | Self::Snapshot(_) => Kind::Directory,
             Self::Latest(_) | Self::Alias(..) => Kind::Link,
             Self::Manifest(..) | Self::Region(..) => Kind::File,
         }
     }
 
-    /// The region that it is, if it is one.
+    /// The region, if the node is one.
     pub(crate) fn region(&self) -> Option<&Region> {
         match self {
-            Self::Region(shown, number) => shown.manifest.regions.get(*number),
+            Self::Region(mounted, number) => mounted.manifest.regions.get(*number),
             _ => None,
         }
     }
 
     /// Its path below the mount point.
     pub(crate) fn path(&self) -> String {
-        let below = |shown: &Shown, name: &str| format!("{}/{}/{name}", shown.manifest.service, shown.id);
+        let child_path = |mounted: &MountedSnapshot, name: &str| format!("{}/{}/{name}", mounted.manifest.service, mounted.id);
         match self {
             Self::Root => String::new(),
             Self::Service(service) => service.to_string(),
             Self::Latest(service) => format!("{service}/{LATEST}"),
             Self::Alias(service, name) => format!("{service}/{name}"),
-            Self::Snapshot(shown) => format!("{}/{}", shown.manifest.service, shown.id),
-            Self::Manifest(shown, _) => below(shown, MANIFEST),
-            Self::Region(shown, _) => below(shown, self.region().map_or("", |region| region.name.as_str())),
+            Self::Snapshot(mounted) => format!("{}/{}", mounted.manifest.service, mounted.id),
+            Self::Manifest(mounted, _) => child_path(mounted, MANIFEST),
+            Self::Region(mounted, _) => child_path(mounted, self.region().map_or("", |region| region.name.as_str())),
         }
     }
 
-    /// What tells it from all others: its path, marked where a link is in the place of what was a folder.
+    /// A unique key: the path, with a suffix for an alias, which may replace a directory of the same name.
     pub(crate) fn key(&self) -> String {
         match self {
             Self::Alias(..) => self.path() + "@",
@@ -88,7 +88,7 @@ impl Node {
         }
     }
 
-    /// Its inode's number, the same in every mount: 63 bits of its key's hash.
+    /// The inode number: 63 bits of the key's hash, so it is the same in every mount.
     pub(crate) fn number(&self) -> u64 {
         match self {
             Self::Root => ROOT,
@@ -97,11 +97,11 @@ impl Node {
     }
 }
 
-/// The number of what has this key, which is not the top folder.
+/// The inode number for a key other than the root's.
 pub(crate) fn number_of(key: &str) -> u64 {
     let hash = blake3::hash(key.as_bytes());
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&hash.as_bytes()[..8]);
-    // Zero and one are taken, and some programs take numbers for signed.
+    // Zero and one are reserved, and some programs treat inode numbers as signed.
     (u64::from_le_bytes(bytes) >> 1).max(ROOT + 1)
 }

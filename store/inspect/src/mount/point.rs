@@ -1,4 +1,4 @@
-//! Mount points: looking at the folder before, and finding out what is mounted where.
+//! Validates mount points and looks up existing mounts.
 
 use std::fs;
 use std::io;
@@ -10,21 +10,21 @@ use rustix::io::Errno;
 use super::error::MountError;
 use super::unmount::unmount;
 
-/// What the kernel calls the source of our mounts, which is how they are told from others.
+/// The source name of our mounts, which distinguishes them from others.
 pub(crate) const SOURCE: &str = "sustain";
 
-/// Makes sure that a folder can be mounted on: it is there, is empty, and nothing of ours is mounted there. A mount of
-/// ours whose process was killed is taken away. The folder's whole path.
-pub(crate) fn prepare(folder: &Path) -> Result<PathBuf, MountError> {
-    let path = whole(folder).map_err(|source| MountError::NoFolder { path: folder.to_owned(), source })?;
-    let found = match look_at(&path) {
+/// Checks that `directory` exists, is empty and has no store mounted on it, and returns its canonical path. A stale
+/// mount left by a killed process of ours is removed.
+pub(crate) fn prepare(directory: &Path) -> Result<PathBuf, MountError> {
+    let path = canonicalize(directory).map_err(|source| MountError::NoFolder { path: directory.to_owned(), source })?;
+    let found = match stat(&path) {
         Err(error) if is_dead(&error) => {
             if source_at(&path).as_deref() != Some(SOURCE) {
                 return Err(MountError::Dead { path });
             }
-            tracing::warn!(folder = %path.display(), "taking away a mount whose process was killed");
+            tracing::warn!(folder = %path.display(), "removing a stale mount whose process was killed");
             unmount(&path, true)?;
-            look_at(&path)
+            stat(&path)
         }
         other => other,
     };
@@ -43,17 +43,17 @@ pub(crate) fn prepare(folder: &Path) -> Result<PathBuf, MountError> {
     Ok(path)
 }
 
-/// What is at a path. A mount's process is asked, even where the kernel remembers what it said.
-fn look_at(path: &Path) -> io::Result<fs::Metadata> {
+/// Reads a path's metadata. `statfs` reaches a mount's process even if the kernel has cached the attributes.
+fn stat(path: &Path) -> io::Result<fs::Metadata> {
     rustix::fs::statfs(path)?;
     fs::metadata(path)
 }
 
-/// A folder's whole path without links. Its last part can't be looked at where a mount is dead.
-fn whole(folder: &Path) -> io::Result<PathBuf> {
-    match folder.canonicalize() {
+/// Canonicalizes a path, even if its last component is a dead mount.
+fn canonicalize(directory: &Path) -> io::Result<PathBuf> {
+    match directory.canonicalize() {
         Err(error) if is_dead(&error) => {
-            let path = std::path::absolute(folder)?;
+            let path = std::path::absolute(directory)?;
             match (path.parent(), path.file_name()) {
                 (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
                 _ => Err(error),
@@ -63,19 +63,19 @@ fn whole(folder: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Whether an error is that of a mount whose process is gone.
+/// Whether the error comes from a mount whose process has exited.
 fn is_dead(error: &io::Error) -> bool {
     let codes = [Errno::NOTCONN, Errno::CONNABORTED].map(|errno| errno.raw_os_error());
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-/// The source of what is mounted at exactly this path; none if nothing is.
+/// The source of the file system mounted at exactly this path, if any.
 pub(crate) fn source_at(path: &Path) -> Option<String> {
     let mounts = fs::read("/proc/self/mountinfo").ok()?;
     source_in(&mounts, path)
 }
 
-/// The same, by the kernel's list of mounts. Of several at one path the last one hides the others.
+/// Finds the source in the contents of `mountinfo`. The last mount at a path hides the others.
 fn source_in(mounts: &[u8], path: &Path) -> Option<String> {
     let mut found = None;
     for line in mounts.split(|byte| *byte == b'\n') {
@@ -83,14 +83,14 @@ fn source_in(mounts: &[u8], path: &Path) -> Option<String> {
         if fields.nth(4).is_none_or(|at| unescape(at) != path.as_os_str().as_bytes()) {
             continue;
         }
-        // After a lone dash: the type, then the source.
+        // The file system type and the source follow the `-` separator.
         let source = fields.skip_while(|field| *field != b"-").nth(2);
         found = source.map(|source| String::from_utf8_lossy(&unescape(source)).into_owned());
     }
     found
 }
 
-/// Blanks, tabs, line ends and backslashes are written as a backslash and three octal digits.
+/// `mountinfo` escapes spaces, tabs, newlines and backslashes as a backslash and three octal digits.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_mount_at_a_path_counts_and_blanks_are_understood() {
+    fn last_mount_wins_and_escapes_are_decoded() {
         let mounts = b"22 1 0:21 / /mnt/a\\040b rw,nosuid shared:7 - tmpfs none rw\n\
             23 22 0:40 / /mnt/a\\040b ro,nosuid,nodev - fuse.sustain sustain ro,user_id=0\n\
             24 1 0:41 / /mnt rw - ext4 /dev/sda1 rw\n\
@@ -123,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn only_an_empty_folder_will_do() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+    fn mount_point_must_be_an_empty_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
         assert_eq!(prepare(path).unwrap(), path.canonicalize().unwrap());
         assert!(matches!(prepare(&path.join("absent")), Err(MountError::NoFolder { .. })));
         fs::write(path.join("file"), b"x").unwrap();

@@ -1,4 +1,4 @@
-//! Which files and folders there are: the store's snapshots, as they are at the moment of asking.
+//! The directory tree, computed from the store's current snapshots on each request.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -7,10 +7,10 @@ use serde::Serialize;
 use sustain_proto::{Manifest, ServiceName, SnapshotId};
 use sustain_store::{ReadError, SnapshotInfo, Store};
 
-use super::node::{Kind, LATEST, MANIFEST, Node, ROOT, Shown, number_of};
+use super::node::{Kind, LATEST, MANIFEST, Node, ROOT, MountedSnapshot, number_of};
 use crate::limits;
 
-/// An entry of a folder.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) number: u64,
@@ -18,17 +18,17 @@ pub(crate) struct Entry {
     pub(crate) name: String,
 }
 
-/// A manifest as its file shows it.
+/// The contents of `manifest.json`.
 #[derive(Serialize)]
-struct Described<'a> {
+struct ManifestFile<'a> {
     id: SnapshotId,
     #[serde(flatten)]
     manifest: &'a Manifest,
 }
 
-/// What has this name in a folder; none if nothing has, or it is no folder.
-pub(crate) fn lookup(store: &Store, folder: &Node, name: &str) -> Result<Option<Node>, ReadError> {
-    match folder {
+/// Looks up `name`; `None` if it does not exist or `directory` is not a directory.
+pub(crate) fn lookup(store: &Store, directory: &Node, name: &str) -> Result<Option<Node>, ReadError> {
+    match directory {
         Node::Root => {
             let Ok(service) = ServiceName::new(name) else { return Ok(None) };
             Ok(store.services()?.contains(&service).then_some(Node::Service(service)))
@@ -37,19 +37,19 @@ pub(crate) fn lookup(store: &Store, folder: &Node, name: &str) -> Result<Option<
             Ok(newest(store, service)?.map(|_| Node::Latest(service.clone())))
         }
         Node::Service(service) => snapshot(store, service, name),
-        Node::Snapshot(shown) if name == MANIFEST => Ok(Some(Node::Manifest(shown.clone(), describe(shown)))),
-        Node::Snapshot(shown) => {
-            let regions = &shown.manifest.regions;
+        Node::Snapshot(mounted) if name == MANIFEST => Ok(Some(Node::Manifest(mounted.clone(), manifest_json(mounted)))),
+        Node::Snapshot(mounted) => {
+            let regions = &mounted.manifest.regions;
             let number = regions.iter().position(|region| region.name.as_str() == name);
-            Ok(number.map(|number| Node::Region(shown.clone(), number)))
+            Ok(number.map(|number| Node::Region(mounted.clone(), number)))
         }
         _ => Ok(None),
     }
 }
 
-/// A snapshot by its id; by a former id or the beginning of one it is a link to that.
+/// Looks up a snapshot by id. A former id or an id prefix yields a link to the current id.
 fn snapshot(store: &Store, service: &ServiceName, name: &str) -> Result<Option<Node>, ReadError> {
-    // Names are looked up that were never meant as a snapshot's, such as `.git`; those with `@` are selectors.
+    // Reject unrelated names such as `.git`, and selectors, which contain `@`.
     if !name.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
         return Ok(None);
     }
@@ -57,7 +57,7 @@ fn snapshot(store: &Store, service: &ServiceName, name: &str) -> Result<Option<N
     let (id, manifest) = loop {
         let Ok(id) = store.resolve(name) else { return Ok(None) };
         match store.manifest(id) {
-            // A rebase came in between, and has renamed it.
+            // A concurrent rebase renamed the snapshot.
             Err(ReadError::NotFound { .. }) if tries < limits::CHOICES_MAX => tries += 1,
             Err(ReadError::NotFound { .. }) => return Ok(None),
             other => break (id, other?.0),
@@ -69,10 +69,10 @@ fn snapshot(store: &Store, service: &ServiceName, name: &str) -> Result<Option<N
     if id.to_string() != name {
         return Ok(Some(Node::Alias(service.clone(), name.to_owned())));
     }
-    Ok(Some(Node::Snapshot(Arc::new(Shown { id, manifest, data_bytes: OnceLock::new() }))))
+    Ok(Some(Node::Snapshot(Arc::new(MountedSnapshot { id, manifest, data_bytes: OnceLock::new() }))))
 }
 
-/// Where a link leads; none if it is none, or leads nowhere by now.
+/// The target of a link; `None` if the node is not a link or its snapshot is gone.
 pub(crate) fn target(store: &Store, link: &Node) -> Result<Option<String>, ReadError> {
     match link {
         Node::Latest(service) => Ok(newest(store, service)?.map(|newest| newest.id.to_string())),
@@ -85,53 +85,53 @@ pub(crate) fn target(store: &Store, link: &Node) -> Result<Option<String>, ReadE
     }
 }
 
-/// The entries of a folder.
-pub(crate) fn entries(store: &Store, folder: &Node) -> Result<Vec<Entry>, ReadError> {
-    let own = folder.number();
-    let (above, children) = match folder {
+/// The entries of a directory.
+pub(crate) fn entries(store: &Store, directory: &Node) -> Result<Vec<Entry>, ReadError> {
+    let own = directory.number();
+    let (parent, children) = match directory {
         Node::Root => {
             let services = store.services()?.into_iter();
-            (ROOT, services.map(|service| (service.to_string(), Kind::Folder)).collect())
+            (ROOT, services.map(|service| (service.to_string(), Kind::Directory)).collect())
         }
         Node::Service(service) => {
             let snapshots = store.snapshots(Some(service))?;
             let latest = (!snapshots.is_empty()).then(|| (LATEST.to_owned(), Kind::Link));
-            let folders = snapshots.iter().map(|snapshot| (snapshot.id.to_string(), Kind::Folder));
-            (ROOT, folders.chain(latest).collect())
+            let directories = snapshots.iter().map(|snapshot| (snapshot.id.to_string(), Kind::Directory));
+            (ROOT, directories.chain(latest).collect())
         }
-        Node::Snapshot(shown) => {
-            let regions = shown.manifest.regions.iter().map(|region| (region.name.to_string(), Kind::File));
-            let service = number_of(shown.manifest.service.as_str());
+        Node::Snapshot(mounted) => {
+            let regions = mounted.manifest.regions.iter().map(|region| (region.name.to_string(), Kind::File));
+            let service = number_of(mounted.manifest.service.as_str());
             (service, regions.chain([(MANIFEST.to_owned(), Kind::File)]).collect::<Vec<_>>())
         }
         _ => (own, Vec::new()),
     };
-    let path = folder.path();
+    let path = directory.path();
     let mut entries = vec![
-        Entry { number: own, kind: Kind::Folder, name: ".".to_owned() },
-        Entry { number: above, kind: Kind::Folder, name: "..".to_owned() },
+        Entry { number: own, kind: Kind::Directory, name: ".".to_owned() },
+        Entry { number: parent, kind: Kind::Directory, name: "..".to_owned() },
     ];
     for (name, kind) in children {
         if !is_plain(&name) {
-            tracing::error!(folder = path, name, "a name that is no file's name is left out");
+            tracing::error!(folder = path, name, "skipping an entry with an invalid file name");
             continue;
         }
-        let below = if path.is_empty() { name.clone() } else { format!("{path}/{name}") };
-        entries.push(Entry { number: number_of(&below), kind, name });
+        let child_path = if path.is_empty() { name.clone() } else { format!("{path}/{name}") };
+        entries.push(Entry { number: number_of(&child_path), kind, name });
     }
     Ok(entries)
 }
 
-/// Whether a name can be a file's. All names and ids of a store can: this is the second look.
+/// Whether `name` is a valid file name. Store names and ids always are; this is defence in depth.
 fn is_plain(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('.') && !name.contains(['/', '\0'])
 }
 
-/// When what a node shows was last changed: a snapshot's files and folder when it was taken, a service with its newest
-/// snapshot, and the top folder with the newest of all. Without any it is the beginning of 1970.
-pub(crate) fn changed(store: &Store, node: &Node) -> Result<SystemTime, ReadError> {
+/// A node's modification time: the creation time of its snapshot, or of the newest snapshot in its service or, for
+/// the root, in the store. The Unix epoch if there is none.
+pub(crate) fn modified(store: &Store, node: &Node) -> Result<SystemTime, ReadError> {
     let time_ms = match node {
-        Node::Snapshot(shown) | Node::Manifest(shown, _) | Node::Region(shown, _) => shown.manifest.time_ms,
+        Node::Snapshot(mounted) | Node::Manifest(mounted, _) | Node::Region(mounted, _) => mounted.manifest.time_ms,
         Node::Service(service) | Node::Latest(service) | Node::Alias(service, _) => {
             newest(store, service)?.map_or(0, |newest| newest.time_ms)
         }
@@ -140,20 +140,20 @@ pub(crate) fn changed(store: &Store, node: &Node) -> Result<SystemTime, ReadErro
             all.iter().map(|snapshot| snapshot.time_ms).max().unwrap_or(0)
         }
     };
-    // A manifest may say anything; what is past all calendars counts as their beginning.
+    // A manifest's time is untrusted; an unrepresentable one becomes the epoch.
     let since = Duration::from_millis(time_ms);
     Ok(SystemTime::UNIX_EPOCH.checked_add(since).unwrap_or(SystemTime::UNIX_EPOCH))
 }
 
-/// The newest snapshot of a service that is whole.
+/// The newest complete snapshot of a service.
 fn newest(store: &Store, service: &ServiceName) -> Result<Option<SnapshotInfo>, ReadError> {
     Ok(store.snapshots(Some(service))?.pop())
 }
 
-fn describe(shown: &Shown) -> Arc<[u8]> {
-    let described = Described { id: shown.id, manifest: &shown.manifest };
-    // Names and numbers only, which can always be written.
-    let mut text = serde_json::to_vec_pretty(&described).unwrap_or_default();
+fn manifest_json(mounted: &MountedSnapshot) -> Arc<[u8]> {
+    let file = ManifestFile { id: mounted.id, manifest: &mounted.manifest };
+    // Serialization cannot fail: a manifest has only names and numbers.
+    let mut text = serde_json::to_vec_pretty(&file).unwrap_or_default();
     text.push(b'\n');
     text.into()
 }

@@ -1,4 +1,4 @@
-//! Taking a mount away: as root by a system call, else through the helper.
+//! Unmounts with the system call as root, otherwise through the helper.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::mount::UnmountFlags;
 use super::error::MountError;
 use super::helper;
 
-/// Unmounts; with `lazily` also while files are open: they can be read as long as somebody answers for them.
+/// Unmounts. With `lazily`, detaches even if files are open; they stay readable while this process serves them.
 pub(crate) fn unmount(path: &Path, lazily: bool) -> Result<(), MountError> {
     let flags = if lazily { UnmountFlags::DETACH } else { UnmountFlags::empty() };
     let failed = |source: io::Error| MountError::System { doing: "unmount", path: path.to_owned(), source };
@@ -21,7 +21,7 @@ pub(crate) fn unmount(path: &Path, lazily: bool) -> Result<(), MountError> {
     }
 }
 
-/// Whether an error says that files are open.
+/// Whether the unmount failed because files are open.
 pub(crate) fn is_busy(error: &MountError) -> bool {
     matches!(error, MountError::System { source, .. } if source.kind() == io::ErrorKind::ResourceBusy)
 }
@@ -34,7 +34,7 @@ fn by_helper(path: &Path, lazily: bool) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let kind = if said.contains("busy") { io::ErrorKind::ResourceBusy } else { io::ErrorKind::Other };
-    Err(io::Error::new(kind, said))
+    let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let kind = if message.contains("busy") { io::ErrorKind::ResourceBusy } else { io::ErrorKind::Other };
+    Err(io::Error::new(kind, message))
 }

@@ -1,8 +1,7 @@
-//! The watcher: a small process that takes the mount away when this one was killed.
+//! The watcher: a small process that unmounts if this process is killed.
 //!
-//! It reads a pipe whose other end only this process has. A line means that all is done; the pipe's end without one
-//! means that nobody was left to unmount. It takes away only what answers no more, so that a mount which came
-//! after ours stays.
+//! It reads a pipe whose write end only this process holds. A line means a clean shutdown; end of file without one
+//! means that this process died. The watcher removes only an unresponsive mount, so it never removes a later one.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -11,10 +10,10 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use super::helper;
 
-/// It lists the folder, which the kernel must ask a living process about: a folder's attributes it would know by itself
-/// for a while after the process is dead, and its pipe is closed before its mount.
+/// The script lists the directory, which requires a live process. A `stat` would not do: the kernel caches attributes
+/// for a while, and a dying process closes the pipe before its FUSE channel.
 ///
-/// Argument: the mount point, then the command that unmounts. Signals of the terminal are for the one that is watched.
+/// Arguments: the mount point, then the unmount command. Terminal signals are meant for the parent and are ignored.
 const WATCH: &str = r#"
 trap '' HUP INT QUIT TERM
 cd /
@@ -32,7 +31,7 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// Starts it.
+    /// Starts the watcher process.
     pub(crate) fn start(path: &Path) -> io::Result<Self> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WATCH, "sustain-mount-watcher"]).arg(path);
@@ -42,17 +41,17 @@ impl Watcher {
             }
             _ => command.args(["umount", "-l", "--"]).arg(path),
         };
-        // In a group of its own, so that Ctrl-C on a terminal does not reach it.
+        // Use a separate process group, so that Ctrl-C does not reach it.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut process = command.spawn()?;
         let pipe = process.stdin.take();
         Ok(Self { process, pipe })
     }
 
-    /// Ends it, since the mount is gone.
+    /// Stops the watcher after a successful unmount.
     pub(crate) fn dismiss(mut self) {
         if let Some(mut pipe) = self.pipe.take() {
-            // If it is gone there is nobody to tell.
+            // The write fails only if the watcher has already exited.
             let _ = pipe.write_all(b"done\n");
         }
         let _ = self.process.wait();

@@ -1,10 +1,10 @@
-//! `cat`: exactly the bytes that were asked for.
+//! `cat` writes exactly the requested bytes.
 
 use proptest::prelude::*;
 use sustain_inspect::{CatError, cat};
 use sustain_proto::RegionName;
 
-use crate::support::{Bench, noise};
+use crate::support::{Fixture, noise};
 
 const MIB: usize = 1 << 20;
 
@@ -13,12 +13,12 @@ fn region(name: &str) -> RegionName {
 }
 
 #[test]
-fn any_range_is_what_was_pushed() {
-    let bench = Bench::new();
+fn any_range_matches_pushed_data() {
+    let fixture = Fixture::new();
     let mut bytes = noise(1, 5 * MIB + 777);
     bytes[MIB..3 * MIB + 5].fill(0);
-    let id = bench.push("s", &[("ram", &bytes)]);
-    let reader = bench.store.open_snapshot(id).unwrap();
+    let id = fixture.push("s", &[("ram", &bytes)]);
+    let reader = fixture.store.open_snapshot(id).unwrap();
     let check = |offset: usize, length: Option<usize>| {
         let mut out = Vec::new();
         let length_given = length.map(|length| length as u64);
@@ -36,44 +36,44 @@ fn any_range_is_what_was_pushed() {
 }
 
 #[test]
-fn what_is_not_there_is_refused_before_anything_is_written() {
-    let bench = Bench::new();
-    let id = bench.push("s", &[("ram", &[1; 100]), ("disk0", b"x")]);
-    let reader = bench.store.open_snapshot(id).unwrap();
+fn invalid_request_fails_before_any_output() {
+    let fixture = Fixture::new();
+    let id = fixture.push("s", &[("ram", &[1; 100]), ("disk0", b"x")]);
+    let reader = fixture.store.open_snapshot(id).unwrap();
     let mut out = Vec::new();
     for (offset, length) in
         [(101, None), (0, Some(101)), (100, Some(1)), (u64::MAX, Some(u64::MAX)), (u64::MAX, None)]
     {
-        let refused = cat(&reader, &region("ram"), offset, length, &mut out).unwrap_err();
-        assert!(matches!(refused, CatError::Outside { bytes: 100, .. }), "{refused:?}");
+        let failure = cat(&reader, &region("ram"), offset, length, &mut out).unwrap_err();
+        assert!(matches!(failure, CatError::Outside { bytes: 100, .. }), "{failure:?}");
     }
-    let refused = cat(&reader, &region("disk9"), 0, None, &mut out).unwrap_err().to_string();
-    assert!(refused.contains("has no region disk9, but ram, disk0"), "{refused}");
+    let failure = cat(&reader, &region("disk9"), 0, None, &mut out).unwrap_err().to_string();
+    assert!(failure.contains("has no region disk9 (regions: ram, disk0)"), "{failure}");
     assert_eq!(out, b"");
 }
 
 #[test]
-fn what_comes_before_the_damage_is_right() {
-    let bench = Bench::new();
+fn output_before_corruption_is_correct() {
+    let fixture = Fixture::new();
     let bytes = noise(1, 12 * MIB);
-    let id = bench.push("s", &[("ram", &bytes)]);
+    let id = fixture.push("s", &[("ram", &bytes)]);
     let pack =
-        bench.files("packs").into_iter().max_by_key(|file| std::fs::metadata(file).unwrap().len()).unwrap();
+        fixture.files("packs").into_iter().max_by_key(|file| std::fs::metadata(file).unwrap().len()).unwrap();
     let mut stored = std::fs::read(&pack).unwrap();
     let at = stored.len() * 3 / 4;
     stored[at] ^= 1;
     std::fs::write(&pack, stored).unwrap();
-    let reader = bench.store.open_snapshot(id).unwrap();
+    let reader = fixture.store.open_snapshot(id).unwrap();
     let mut out = Vec::new();
-    let refused = cat(&reader, &region("ram"), 0, None, &mut out).unwrap_err();
-    assert!(matches!(refused, CatError::Read(_)), "{refused:?}");
+    let failure = cat(&reader, &region("ram"), 0, None, &mut out).unwrap_err();
+    assert!(matches!(failure, CatError::Read(_)), "{failure:?}");
     assert!(bytes.starts_with(&out) && out.len() < bytes.len());
 }
 
-/// A writer that takes so many bytes and no more.
-struct Narrow(usize);
+/// A writer that fails after this many bytes.
+struct LimitedWriter(usize);
 
-impl std::io::Write for Narrow {
+impl std::io::Write for LimitedWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         if self.0 == 0 {
             return Err(std::io::ErrorKind::BrokenPipe.into());
@@ -88,12 +88,12 @@ impl std::io::Write for Narrow {
     }
 }
 
-/// Threads that decode must not wait for ever for a writer that has given up.
+/// Decoder threads must not block forever after the writer fails.
 #[test]
-fn a_reader_that_goes_away_ends_it() {
-    let bench = Bench::new();
-    let id = bench.push("s", &[("ram", &noise(1, 20 * MIB))]);
-    let reader = bench.store.open_snapshot(id).unwrap();
-    let refused = cat(&reader, &region("ram"), 0, None, &mut Narrow(MIB + 5)).unwrap_err();
-    assert!(matches!(refused, CatError::Write(error) if error.kind() == std::io::ErrorKind::BrokenPipe));
+fn broken_pipe_stops_decoding() {
+    let fixture = Fixture::new();
+    let id = fixture.push("s", &[("ram", &noise(1, 20 * MIB))]);
+    let reader = fixture.store.open_snapshot(id).unwrap();
+    let failure = cat(&reader, &region("ram"), 0, None, &mut LimitedWriter(MIB + 5)).unwrap_err();
+    assert!(matches!(failure, CatError::Write(error) if error.kind() == std::io::ErrorKind::BrokenPipe));
 }

@@ -1,4 +1,4 @@
-//! File systems in regions: read through a mount, and named in differences. Needs e2fsprogs.
+//! ext4 file systems in regions, read through a mount and attributed in diffs. Needs e2fsprogs.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,12 +9,12 @@ use sustain_inspect::{FileKind, FilesDiff, RegionDiff, Span, compare};
 use sustain_store::NoProgress;
 
 use crate::host::{Need, lacks, tool};
-use crate::support::{Bench, noise};
+use crate::support::{Fixture, noise};
 
 const PAGE: u64 = 4_096;
 const PAGE_BYTES: usize = 4_096;
 
-/// Runs one of e2fsprogs; none, and a word about it, where it is not installed.
+/// Runs an e2fsprogs tool. Reports a skip and returns `None` if it is not installed.
 fn e2fs(program: &str, arguments: &[&str]) -> Option<String> {
     if lacks(Need::E2fsprogs) {
         return None;
@@ -23,28 +23,28 @@ fn e2fs(program: &str, arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// A guest's files, and an image of them with these options of mkfs.ext4.
+/// A guest's files and an ext4 image of them.
 struct Disk {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Disk {
     fn new(options: &[&str]) -> Option<Self> {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().join("root");
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("root");
         for part in ["etc", "var/spool/mail", "var/empty"] {
             fs::create_dir_all(root.join(part)).unwrap();
         }
         fs::write(root.join("etc/hostname"), "guest\n").unwrap();
         fs::write(root.join("var/spool/mail/user1"), noise(1, 100_000)).unwrap();
         fs::write(root.join("var/spool/mail/user2"), noise(2, 50_000)).unwrap();
-        // So many pieces that they need a tree.
+        // Enough extents to need an extent tree with index nodes.
         let pieces = fs::File::create(root.join("var/pieces")).unwrap();
         for piece in 0..500 {
             std::os::unix::fs::FileExt::write_all_at(&pieces, &noise(piece, PAGE_BYTES), piece * 2 * PAGE)
                 .unwrap();
         }
-        let disk = Self { folder };
+        let disk = Self { directory };
         let image = disk.path("image");
         let mut arguments = vec!["-q", "-F", "-b", "4096", "-d", root.to_str().unwrap()];
         arguments.extend(options);
@@ -54,7 +54,7 @@ impl Disk {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -69,21 +69,21 @@ impl Disk {
             .unwrap();
     }
 
-    /// The number after a word in what debugfs says of a file.
+    /// A file's first disk block, according to debugfs.
     fn first_block(&self, path: &str) -> u64 {
-        let said = e2fs("debugfs", &["-R", &format!("blocks {path}"), self.path("image").to_str().unwrap()])
+        let output = e2fs("debugfs", &["-R", &format!("blocks {path}"), self.path("image").to_str().unwrap()])
             .unwrap();
-        said.split_whitespace().next().unwrap().parse().unwrap()
+        output.split_whitespace().next().unwrap().parse().unwrap()
     }
 }
 
-fn diff(bench: &Bench, before: &[u8], after: &[u8]) -> RegionDiff {
-    let ids = [before, after].map(|bytes| bench.push("s", &[("disk0", bytes)]));
-    let [before, after] = ids.map(|id| bench.store.open_snapshot(id).unwrap());
+fn diff(fixture: &Fixture, before: &[u8], after: &[u8]) -> RegionDiff {
+    let ids = [before, after].map(|bytes| fixture.push("s", &[("disk0", bytes)]));
+    let [before, after] = ids.map(|id| fixture.store.open_snapshot(id).unwrap());
     compare(&before, &Arc::new(after), &NoProgress).unwrap().remove(0)
 }
 
-/// What each file has, by path.
+/// The changed files, sorted by path.
 fn listed(files: &FilesDiff) -> Vec<(&str, FileKind, u64)> {
     let mut listed: Vec<_> = files
         .files
@@ -105,11 +105,11 @@ fn sum(diff: &RegionDiff) -> u64 {
 }
 
 #[test]
-fn a_guests_files_come_right_out_of_a_mounted_disk() {
+fn guest_files_are_readable_from_mounted_disk() {
     let Some(disk) = Disk::new(&[]) else { return };
-    let bench = Bench::new();
-    bench.push("s", &[("ram", b"x"), ("disk0", &disk.bytes())]);
-    let Some((_mount, point)) = bench.mount() else { return };
+    let fixture = Fixture::new();
+    fixture.push("s", &[("ram", b"x"), ("disk0", &disk.bytes())]);
+    let Some((_mount, point)) = fixture.mount() else { return };
     let image = point.join("s/latest/disk0");
     let debugfs = |request: &str| e2fs("debugfs", &["-R", request, image.to_str().unwrap()]).unwrap();
     assert_eq!(debugfs("cat /etc/hostname"), "guest\n");
@@ -121,9 +121,9 @@ fn a_guests_files_come_right_out_of_a_mounted_disk() {
 }
 
 #[test]
-fn a_changed_page_is_told_with_its_file_and_where_in_it() {
+fn changed_page_is_reported_with_file_and_offset() {
     let Some(disk) = Disk::new(&[]) else { return };
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let before = disk.bytes();
     let mut after = before.clone();
     let mut change = |file: Vec<u8>, page: usize| {
@@ -135,7 +135,7 @@ fn a_changed_page_is_told_with_its_file_and_where_in_it() {
     change(noise(1, 100_000), 4);
     change(noise(1, 100_000), 20);
     change(noise(377, PAGE_BYTES), 0);
-    let found = diff(&bench, &before, &after);
+    let found = diff(&fixture, &before, &after);
     let files = found.ext4.as_ref().unwrap();
     assert_eq!(
         listed(files),
@@ -151,14 +151,14 @@ fn a_changed_page_is_told_with_its_file_and_where_in_it() {
 }
 
 #[test]
-fn new_and_deleted_files_are_told_apart_from_metadata_and_free_space() {
+fn files_metadata_and_free_space_are_distinguished() {
     let Some(disk) = Disk::new(&[]) else { return };
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let before = disk.bytes();
     let source = disk.path("source");
     fs::write(&source, noise(9, 30_000)).unwrap();
     disk.change(&format!("rm /var/spool/mail/user2\nmkdir /srv\nwrite {} /srv/new\n", source.display()));
-    // A freed block that is written again belongs to nobody.
+    // A changed block that was freed belongs to no file.
     let mut after = disk.bytes();
     let freed = before
         .chunks(PAGE_BYTES)
@@ -171,25 +171,25 @@ fn new_and_deleted_files_are_told_apart_from_metadata_and_free_space() {
     });
     let free = last_free.unwrap();
     after[free * PAGE_BYTES] ^= 1;
-    let found = diff(&bench, &before, &after);
+    let found = diff(&fixture, &before, &after);
     let files = found.ext4.as_ref().unwrap();
-    let told = listed(files);
-    assert!(told.contains(&("/srv/new", FileKind::File, 30_000)), "{told:?}");
+    let reported = listed(files);
+    assert!(reported.contains(&("/srv/new", FileKind::File, 30_000)), "{reported:?}");
     assert!(
-        told.contains(&("/srv", FileKind::Folder, PAGE)) && told.contains(&("/", FileKind::Folder, PAGE)),
-        "{told:?}"
+        reported.contains(&("/srv", FileKind::Folder, PAGE)) && reported.contains(&("/", FileKind::Folder, PAGE)),
+        "{reported:?}"
     );
-    assert!(told.iter().any(|(path, ..)| *path == "/var/spool/mail"), "{told:?}");
+    assert!(reported.iter().any(|(path, ..)| *path == "/var/spool/mail"), "{reported:?}");
     assert!(files.metadata_bytes >= PAGE, "bitmaps and inodes");
     assert_eq!(files.free_bytes, PAGE, "{files:?}");
-    assert_eq!(sum(&found), found.bytes_changed, "each byte is somebody's");
+    assert_eq!(sum(&found), found.bytes_changed, "every byte is attributed");
 }
 
-/// A disk that was in use has its newest names in the journal only.
+/// On a disk that was in use, the newest directory entries are only in the journal.
 #[test]
-fn what_the_journal_holds_counts() {
+fn journal_is_replayed() {
     let Some(disk) = Disk::new(&["-O", "^metadata_csum"]) else { return };
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let before = disk.bytes();
     let block = disk.first_block("/var/spool/mail");
     let mut names = before[block as usize * PAGE_BYTES..][..PAGE_BYTES].to_vec();
@@ -202,54 +202,54 @@ fn what_the_journal_holds_counts() {
     let content = &noise(1, 100_000)[PAGE_BYTES..2 * PAGE_BYTES];
     let changed = before.chunks(PAGE_BYTES).position(|block| block == content).unwrap() * PAGE_BYTES;
     after[changed] ^= 1;
-    let found = diff(&bench, &before, &after);
+    let found = diff(&fixture, &before, &after);
     let files = found.ext4.as_ref().unwrap();
     assert_eq!(listed(files), [("/var/spool/mail/other", FileKind::File, PAGE)], "{files:?}");
     assert!(files.journal_bytes >= 3 * PAGE, "{files:?}");
-    // That is what the kernel and e2fsck would make of it.
+    // e2fsck, which replays the journal like the kernel, agrees.
     let image = disk.path("image");
     e2fs("e2fsck", &["-f", "-y", image.to_str().unwrap()]).unwrap();
-    let said = e2fs("debugfs", &["-R", "ls -p /var/spool/mail", image.to_str().unwrap()]).unwrap();
-    assert!(said.contains("/other/"), "{said}");
+    let output = e2fs("debugfs", &["-R", "ls -p /var/spool/mail", image.to_str().unwrap()]).unwrap();
+    assert!(output.contains("/other/"), "{output}");
 }
 
 #[test]
-fn blocks_of_1_kib_and_no_journal_are_understood() {
+fn supports_1_kib_blocks_and_no_journal() {
     for options in [&["-O", "^has_journal"][..], &["-O", "^64bit,^flex_bg"]] {
         let Some(disk) = small(options) else { return };
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let before = fs::read(disk.path().join("image")).unwrap();
         let mut after = before.clone();
         let at = before.chunks(1_024).position(|block| block == &noise(5, 20_000)[..1_024]).unwrap();
         after[at * 1_024] ^= 1;
-        let found = diff(&bench, &before, &after);
+        let found = diff(&fixture, &before, &after);
         let files = found.ext4.as_ref().unwrap();
-        // A page is four blocks: a neighbour may be told, too.
+        // A page spans four blocks, so a neighbouring file may be reported too.
         let change = files.files.iter().find(|change| change.path.as_deref() == Some("/folder/file"));
         assert_eq!(change.unwrap().ranges[0].offset, 0, "{options:?} {files:?}");
         assert_eq!(files.problems, [""; 0]);
     }
 }
 
-/// An image of 4 MiB with blocks of 1 KiB.
+/// A 4 MiB image with 1 KiB blocks.
 fn small(options: &[&str]) -> Option<tempfile::TempDir> {
-    let folder = tempfile::tempdir().unwrap();
-    let (root, image) = (folder.path().join("root"), folder.path().join("image"));
+    let directory = tempfile::tempdir().unwrap();
+    let (root, image) = (directory.path().join("root"), directory.path().join("image"));
     fs::create_dir_all(root.join("folder")).unwrap();
     fs::write(root.join("folder/file"), noise(5, 20_000)).unwrap();
     let mut arguments = vec!["-q", "-F", "-b", "1024", "-d", root.to_str().unwrap()];
     arguments.extend(options);
     arguments.extend([image.to_str().unwrap(), "4M"]);
     e2fs("mkfs.ext4", &arguments)?;
-    Some(folder)
+    Some(directory)
 }
 
 /// A guest may write anything to its disk.
 #[test]
 fn any_damage_to_a_file_system_ends_in_a_report() {
-    let Some(folder) = small(&[]) else { return };
-    let image = fs::read(folder.path().join("image")).unwrap();
-    let bench = Bench::new();
+    let Some(directory) = small(&[]) else { return };
+    let image = fs::read(directory.path().join("image")).unwrap();
+    let fixture = Fixture::new();
     let used: Vec<usize> = (0..image.len() / 1_024)
         .filter(|block| image[block * 1_024..][..1_024].iter().any(|byte| *byte != 0))
         .collect();
@@ -261,20 +261,20 @@ fn any_damage_to_a_file_system_ends_in_a_report() {
         for (block, at, byte) in damage {
             after[block * 1_024 + at] = byte;
         }
-        // The magic numbers stay, or there is nothing to look into.
+        // Keep the magic number, or the image would not be parsed at all.
         after[1_024 + 0x38..1_024 + 0x3A].copy_from_slice(&[0x53, 0xEF]);
-        let found = diff(&bench, &image, &after);
+        let found = diff(&fixture, &image, &after);
         prop_assert!(found.ext4.is_some() || found.ext4_problem.is_some() || found.pages_changed == 0);
     });
 }
 
 #[test]
-fn what_is_no_file_system_is_only_told_by_pages() {
-    let bench = Bench::new();
-    let found = diff(&bench, &noise(1, 100_000), &noise(2, 100_000));
+fn other_regions_are_reported_by_page_only() {
+    let fixture = Fixture::new();
+    let found = diff(&fixture, &noise(1, 100_000), &noise(2, 100_000));
     assert!(found.ext4.is_none() && found.ext4_problem.is_none() && found.pages_changed == 25);
-    let mut claims = vec![0; 100_000];
-    claims[1_024 + 0x38..1_024 + 0x3A].copy_from_slice(&[0x53, 0xEF]);
-    let found = diff(&bench, &noise(1, 100_000), &claims);
+    let mut magic_only = vec![0; 100_000];
+    magic_only[1_024 + 0x38..1_024 + 0x3A].copy_from_slice(&[0x53, 0xEF]);
+    let found = diff(&fixture, &noise(1, 100_000), &magic_only);
     assert!(found.ext4_problem.is_some(), "{found:?}");
 }

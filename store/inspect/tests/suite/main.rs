@@ -1,6 +1,6 @@
-//! Looking into stores as a user of the crate does: mounts, bytes, differences.
+//! Tests of the public API: mounting, `cat` and `diff`.
 //!
-//! Tests that mount need /dev/fuse and the right to mount; without them they say `skipped` and why.
+//! Mount tests need /dev/fuse and permission to mount; otherwise they print `skipped` and the reason.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail by panicking, too")]
 
@@ -14,7 +14,7 @@ mod support;
 #[path = "../../../../testdata/host.rs"]
 mod host;
 
-/// A file that nobody lists is a test that never runs.
+/// The tests of an unlisted file would never run.
 #[test]
 fn every_file_of_the_suite_is_a_module_of_it() {
     let listed = include_str!("main.rs");

@@ -1,4 +1,4 @@
-//! Reading mounted files: any range is right, memory is bounded, and damage is an error.
+//! Reads from mounted files: every range is correct, memory is bounded, and corruption is an error.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,11 +7,11 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use sustain_inspect::limits;
 
-use crate::support::{Bench, noise};
+use crate::support::{Fixture, noise};
 
 const CHUNK: usize = 65_536;
 
-/// Two snapshots, so that what is read comes from a base and a delta; zeros, noise, and text that compresses.
+/// Two versions of a region, for a base and a delta, with zeros, random bytes and compressible text.
 fn regions() -> [Vec<u8>; 2] {
     let mut first = noise(3, 40 * CHUNK + 1_234);
     first[5 * CHUNK..9 * CHUNK].fill(0);
@@ -24,20 +24,20 @@ fn regions() -> [Vec<u8>; 2] {
 }
 
 #[test]
-fn any_range_read_from_a_mounted_file_is_what_was_pushed() {
-    let bench = Bench::new();
+fn any_range_matches_pushed_data() {
+    let fixture = Fixture::new();
     let regions = regions();
-    let ids = regions.each_ref().map(|bytes| bench.push("s", &[("ram", bytes)]));
-    let Some((_mount, point)) = bench.mount() else { return };
+    let ids = regions.each_ref().map(|bytes| fixture.push("s", &[("ram", bytes)]));
+    let Some((_mount, point)) = fixture.mount() else { return };
     let files = ids.map(|id| point.join("s").join(id.to_string()).join("ram"));
     let range = (0..2_usize, 0..41 * CHUNK + 1_234, prop_oneof![0..300_usize, 0..3 * CHUNK], any::<bool>());
     let ranges = proptest::collection::vec(range, 1..12);
     let mut runner = TestRunner::new(Config { cases: 60, failure_persistence: None, ..Config::default() });
     let outcome = runner.run(&ranges, |ranges| {
-        for (number, offset, bytes, afresh) in ranges {
+        for (number, offset, bytes, uncached) in ranges {
             let file = File::open(&files[number]).unwrap();
-            if afresh {
-                // What the kernel has is asked for again.
+            if uncached {
+                // Drop the page cache, so that the read reaches the mount.
                 let all = rustix::fs::Advice::DontNeed;
                 rustix::fs::fadvise(&file, 0, None, all).unwrap();
             }
@@ -60,11 +60,11 @@ fn any_range_read_from_a_mounted_file_is_what_was_pushed() {
 }
 
 #[test]
-fn several_readers_at_once_get_what_was_pushed() {
-    let bench = Bench::new();
+fn concurrent_readers_get_pushed_data() {
+    let fixture = Fixture::new();
     let regions = regions();
-    let ids = regions.each_ref().map(|bytes| bench.push("s", &[("ram", bytes)]));
-    let Some((_mount, point)) = bench.mount() else { return };
+    let ids = regions.each_ref().map(|bytes| fixture.push("s", &[("ram", bytes)]));
+    let Some((_mount, point)) = fixture.mount() else { return };
     std::thread::scope(|scope| {
         for reader in 0..6 {
             let (number, point) = (reader % 2, &point);
@@ -76,10 +76,10 @@ fn several_readers_at_once_get_what_was_pushed() {
 
 #[test]
 fn the_cache_of_decoded_chunks_is_bounded() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let bytes = noise(9, limits::CHUNK_CACHE_BYTES + 8 * CHUNK);
-    bench.push("s", &[("ram", &bytes)]);
-    let Some((mount, point)) = bench.mount() else { return };
+    fixture.push("s", &[("ram", &bytes)]);
+    let Some((mount, point)) = fixture.mount() else { return };
     assert_eq!(mount.cached_bytes(), 0);
     assert!(fs::read(point.join("s/latest/ram")).unwrap() == bytes);
     let cached = mount.cached_bytes();
@@ -87,10 +87,10 @@ fn the_cache_of_decoded_chunks_is_bounded() {
 }
 
 #[test]
-fn only_what_is_read_is_decoded() {
-    let bench = Bench::new();
-    bench.push("s", &[("ram", &noise(9, 200 * CHUNK))]);
-    let Some((mount, point)) = bench.mount() else { return };
+fn random_reads_decode_only_their_chunks() {
+    let fixture = Fixture::new();
+    fixture.push("s", &[("ram", &noise(9, 200 * CHUNK))]);
+    let Some((mount, point)) = fixture.mount() else { return };
     let file = File::open(point.join("s/latest/ram")).unwrap();
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).unwrap();
     let mut page = [0; 4_096];
@@ -101,16 +101,16 @@ fn only_what_is_read_is_decoded() {
 }
 
 #[test]
-fn damage_is_an_error_where_it_is_and_nowhere_else() {
-    let bench = Bench::new();
+fn corruption_fails_only_affected_chunks() {
+    let fixture = Fixture::new();
     let bytes = noise(9, 200 * CHUNK);
-    bench.push("s", &[("ram", &bytes)]);
-    let pack = bench.files("packs").into_iter().max_by_key(|file| fs::metadata(file).unwrap().len()).unwrap();
+    fixture.push("s", &[("ram", &bytes)]);
+    let pack = fixture.files("packs").into_iter().max_by_key(|file| fs::metadata(file).unwrap().len()).unwrap();
     let mut stored = fs::read(&pack).unwrap();
     let middle = stored.len() / 2;
     stored[middle] ^= 1;
     fs::write(&pack, stored).unwrap();
-    let Some((_mount, point)) = bench.mount() else { return };
+    let Some((_mount, point)) = fixture.mount() else { return };
     let file = File::open(point.join("s/latest/ram")).unwrap();
     let (mut bad, mut page) = (Vec::new(), [0; 4_096]);
     for chunk in 0..200 {
@@ -124,18 +124,18 @@ fn damage_is_an_error_where_it_is_and_nowhere_else() {
             }
         }
     }
-    // As many as are compressed together.
+    // At most the chunks that are compressed together fail.
     assert!(!bad.is_empty() && bad.len() <= 16, "{bad:?}");
-    assert!(fs::read(point.join("s/latest/ram")).is_err(), "all of it can't be read");
+    assert!(fs::read(point.join("s/latest/ram")).is_err(), "reading the complete file fails");
 }
 
 #[test]
-fn no_more_files_are_opened_than_the_bounds_allow() {
-    let bench = Bench::new();
+fn open_snapshots_are_bounded() {
+    let fixture = Fixture::new();
     let ids: Vec<_> = (0..=limits::OPEN_SNAPSHOTS_MAX as u64)
-        .map(|number| bench.push("s", &[("ram", &number.to_le_bytes())]))
+        .map(|number| fixture.push("s", &[("ram", &number.to_le_bytes())]))
         .collect();
-    let Some((_mount, point)) = bench.mount() else { return };
+    let Some((_mount, point)) = fixture.mount() else { return };
     let path = |number: usize| point.join("s").join(ids[number].to_string()).join("ram");
     let mut open: Vec<File> =
         (0..limits::OPEN_SNAPSHOTS_MAX).map(|number| File::open(path(number)).unwrap()).collect();

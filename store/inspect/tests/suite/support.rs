@@ -1,4 +1,4 @@
-//! A store in a folder of its own, bytes that are known, and mounting it where that is possible.
+//! A temporary store, deterministic test data, and mounting where the host allows it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use sustain_store::{PushLineage, PushRequest, RegionSource, Store, StoreOptions}
 
 use crate::host::{Need, lacks};
 
-/// When the first snapshot is taken; each later one is a minute after the one before.
+/// The time of the first snapshot; later ones follow at intervals of a minute.
 pub(crate) const TIME_MS: u64 = 1_700_000_000_000;
 
-/// Bytes in memory as a region.
+/// An in-memory region.
 struct Memory<'a>(&'a [u8]);
 
 impl RegionSource for Memory<'_> {
@@ -27,18 +27,18 @@ impl RegionSource for Memory<'_> {
     }
 }
 
-/// A store.
-pub(crate) struct Bench {
-    pub(crate) folder: tempfile::TempDir,
+/// A store in a temporary directory.
+pub(crate) struct Fixture {
+    pub(crate) directory: tempfile::TempDir,
     pub(crate) store: Store,
 }
 
-impl Bench {
+impl Fixture {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
-        Self { folder, store }
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
+        Self { directory, store }
     }
 
     pub(crate) fn push(&self, service: &str, regions: &[(&str, &[u8])]) -> SnapshotId {
@@ -53,24 +53,24 @@ impl Bench {
         push.commit().unwrap().snapshot
     }
 
-    /// Mounts it; none, and a word about it, where this machine can't.
+    /// Mounts the store. Reports a skip and returns `None` if the host cannot mount.
     pub(crate) fn mount(&self) -> Option<(Mount, PathBuf)> {
         if lacks(Need::Fuse) {
             return None;
         }
-        let point = self.folder.path().join("mount");
+        let point = self.directory.path().join("mount");
         std::fs::create_dir_all(&point).unwrap();
         Some((Mount::new(self.store.clone(), &point, false).unwrap(), point))
     }
 
-    /// The store's files below a folder of it.
-    pub(crate) fn files(&self, below: &str) -> Vec<PathBuf> {
+    /// All files under a subdirectory of the store.
+    pub(crate) fn files(&self, subdirectory: &str) -> Vec<PathBuf> {
         let mut files = Vec::new();
-        let mut folders = vec![self.store.path().join(below)];
-        while let Some(folder) = folders.pop() {
-            for entry in std::fs::read_dir(folder).unwrap() {
+        let mut directories = vec![self.store.path().join(subdirectory)];
+        while let Some(directory) = directories.pop() {
+            for entry in std::fs::read_dir(directory).unwrap() {
                 let path = entry.unwrap().path();
-                if path.is_dir() { folders.push(path) } else { files.push(path) }
+                if path.is_dir() { directories.push(path) } else { files.push(path) }
             }
         }
         files
@@ -81,7 +81,7 @@ pub(crate) fn name(service: &str) -> ServiceName {
     ServiceName::new(service).unwrap()
 }
 
-/// Bytes that don't compress, from a seed: xorshift64*, Vigna 2016.
+/// Deterministic incompressible bytes.
 pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut noise = Vec::with_capacity(bytes + 8);
@@ -99,14 +99,14 @@ pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !holds() {
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// The names in a folder, sorted.
-pub(crate) fn names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).unwrap();
+/// The sorted names in a directory.
+pub(crate) fn names(directory: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(directory).unwrap();
     let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
