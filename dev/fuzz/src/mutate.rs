@@ -1,5 +1,8 @@
 //! A seeded mutator that works without a fuzzer: bit flips, boundary values, truncation and splicing.
 
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
 /// Boundary values that often break parsers.
 const BOUNDARY_VALUES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0x7fff_ffff, u64::MAX];
 
@@ -10,7 +13,7 @@ const ROUNDS_MAX: u64 = 4;
 #[derive(Debug)]
 pub struct Mutations<'a> {
     seeds: &'a [Vec<u8>],
-    state: u64,
+    rng: StdRng,
     bytes_max: usize,
 }
 
@@ -18,16 +21,12 @@ impl<'a> Mutations<'a> {
     /// Mutates `seeds`, truncating each result to `bytes_max`. Yields nothing if `seeds` is empty.
     #[must_use]
     pub fn new(seeds: &'a [Vec<u8>], seed: u64, bytes_max: usize) -> Self {
-        Self { seeds, state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1, bytes_max }
+        Self { seeds, rng: StdRng::seed_from_u64(seed), bytes_max }
     }
 
     /// A random number below `bound`, or 0 if `bound` is 0.
     fn below(&mut self, bound: usize) -> usize {
-        self.state ^= self.state >> 12;
-        self.state ^= self.state << 25;
-        self.state ^= self.state >> 27;
-        let random = self.state.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 11;
-        usize::try_from(random).unwrap_or(0).checked_rem(bound).unwrap_or(0)
+        if bound == 0 { 0 } else { self.rng.random_range(0..bound) }
     }
 
     fn mutate(&mut self, bytes: &mut Vec<u8>) {
@@ -40,7 +39,8 @@ impl<'a> Mutations<'a> {
             1 => bytes[at] = self.below(256) as u8,
             2 => {
                 // Write a boundary value of 1, 2, 4 or 8 bytes.
-                let (width, number) = (1 << self.below(4), BOUNDARY_VALUES[self.below(BOUNDARY_VALUES.len())]);
+                let (width, number) =
+                    (1 << self.below(4), BOUNDARY_VALUES[self.below(BOUNDARY_VALUES.len())]);
                 let end = bytes.len().min(at + width);
                 bytes[at..end].copy_from_slice(&number.to_le_bytes()[..end - at]);
             }

@@ -73,7 +73,11 @@ fn run(target: &Target, bytes: &[u8], what: &str) {
         let name = format!("{}-{}", target.name, &blake3::hash(bytes).to_hex()[..16]);
         let saved = std::env::temp_dir().join(name);
         fs::write(&saved, bytes).unwrap();
-        panic!("{} failed on {what}: {took:?}, {peak} bytes; the input is in {}", target.name, saved.display());
+        panic!(
+            "{} failed on {what}: {took:?}, {peak} bytes; the input is in {}",
+            target.name,
+            saved.display()
+        );
     }
 }
 

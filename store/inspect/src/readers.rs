@@ -1,9 +1,10 @@
 //! A bounded table of open snapshots. Each is opened once and closed when idle.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::SnapshotId;
 use sustain_store::{ReadError, SnapshotReader, Store};
 
@@ -50,7 +51,7 @@ impl Readers {
     }
 
     fn table(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// The reader of a snapshot, or of its replacement if a rebase has renamed it.

@@ -1,8 +1,9 @@
 //! File-like access to a region: reads of any range through a chunk cache, and seeks to data and holes.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, RegionName, chunk_bytes_at};
 use sustain_store::{ChunkRead, ReadError, SnapshotReader};
@@ -34,19 +35,19 @@ impl Chunks {
 
     /// The current size of the cache.
     pub(crate) fn bytes(&self) -> usize {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).bytes()
+        self.cache.lock().bytes()
     }
 
     fn get(&self, id: &ChunkId) -> Option<Arc<[u8]>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(id)
+        self.cache.lock().get(id)
     }
 
     fn has(&self, id: &ChunkId) -> bool {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).has(id)
+        self.cache.lock().has(id)
     }
 
     fn put(&self, id: ChunkId, plain: Arc<[u8]>) {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).put(id, plain);
+        self.cache.lock().put(id, plain);
     }
 }
 
@@ -116,7 +117,7 @@ impl RegionView {
         }
         let group = position / limits::AHEAD_CHUNKS;
         let lock = &self.chunks.decoding[group as usize % limits::DECODING_LOCKS];
-        let _decoding = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _decoding = lock.lock();
         let plain = match self.chunks.get(&id) {
             Some(plain) => plain,
             None => self.decode(position, id)?,

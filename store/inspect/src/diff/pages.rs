@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
+use parking_lot::Mutex;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{RegionName, chunk_bytes_at};
 use sustain_store::{Progress, SnapshotReader};
@@ -113,7 +113,7 @@ impl Comparison<'_> {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 let Some(batch) = batches.get(number) else { return Ok(()) };
                 let bits = self.batch(batch)?;
-                found.lock().unwrap_or_else(PoisonError::into_inner).insert(number, bits);
+                found.lock().insert(number, bits);
             }
         };
         thread::scope(|scope| {
@@ -133,7 +133,7 @@ impl Comparison<'_> {
             }
             outcome
         })?;
-        Ok(found.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Ok(found.into_inner())
     }
 
     fn batch(&self, positions: &[u64]) -> Result<Vec<u16>, DiffError> {

@@ -109,8 +109,7 @@ fn for_each_entry<B: Bytes>(
         blocks.push(extent.physical..extent.physical + used);
     })?;
     for block in blocks.into_iter().flatten() {
-        *blocks_left =
-            blocks_left.checked_sub(1).ok_or_else(|| damaged("too many directory blocks"))?;
+        *blocks_left = blocks_left.checked_sub(1).ok_or_else(|| damaged("too many directory blocks"))?;
         for entry in entries(&image.block(block)?) {
             let entry = entry?;
             each(entry.inode, entry.name)?;

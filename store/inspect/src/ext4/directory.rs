@@ -20,7 +20,11 @@ pub(crate) fn entries(block: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, Ex
         while rest.len() >= HEADER_BYTES {
             let (entry, inode, length) = (rest, le32(rest, 0), usize::from(le16(rest, 4)));
             // A length of 64 KiB does not fit in the field.
-            let length = if block_bytes == 1 << 16 && (length == 0 || length == 0xFFFF) { block_bytes } else { length };
+            let length = if block_bytes == 1 << 16 && (length == 0 || length == 0xFFFF) {
+                block_bytes
+            } else {
+                length
+            };
             let name =
                 HEADER_BYTES.checked_add(usize::from(entry[6])).and_then(|end| entry.get(HEADER_BYTES..end));
             if length < HEADER_BYTES || length % 4 != 0 || length > rest.len() {

@@ -106,7 +106,10 @@ impl<B: Bytes> Image<B> {
 
     fn raw_block(&self, number: u64) -> Result<Vec<u8>, Ext4Fault> {
         if number >= self.superblock.blocks {
-            return Err(damaged(format!("block {number} is out of range ({} blocks)", self.superblock.blocks)));
+            return Err(damaged(format!(
+                "block {number} is out of range ({} blocks)",
+                self.superblock.blocks
+            )));
         }
         let mut block = vec![0; self.superblock.block_bytes as usize];
         self.bytes.read(number * self.superblock.block_bytes, &mut block)?;
@@ -136,7 +139,10 @@ impl<B: Bytes> Image<B> {
     /// Reads an inode; `None` if it is not in use.
     pub(crate) fn inode(&self, number: u32) -> Result<Option<Inode>, Ext4Fault> {
         if number == 0 || u64::from(number) > self.superblock.inodes {
-            return Err(damaged(format!("inode {number} is out of range ({} inodes)", self.superblock.inodes)));
+            return Err(damaged(format!(
+                "inode {number} is out of range ({} inodes)",
+                self.superblock.inodes
+            )));
         }
         let index = u64::from(number) - 1;
         let group = self.group(index / self.superblock.inodes_per_group)?;

@@ -5,17 +5,17 @@
 //! Existing read-only libraries do not expose a file's location on disk. The format follows the kernel documentation
 //! (`filesystems/ext4`). Unsupported features that affect the layout are rejected by name.
 
+mod directory;
 mod extents;
 mod fields;
-mod directory;
 mod group;
 mod image;
 mod inode;
 mod journal;
 mod superblock;
 
-pub(crate) use extents::Extent;
 pub(crate) use directory::entries;
+pub(crate) use extents::Extent;
 pub(crate) use image::{Bytes, Image};
 pub(crate) use inode::{Inode, InodeKind};
 pub(crate) use superblock::holds_ext4;

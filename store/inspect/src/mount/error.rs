@@ -64,7 +64,9 @@ impl MountError {
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::NoFolder { path, .. } => format!("create an empty directory first: mkdir {}", path.display()),
+            Self::NoFolder { path, .. } => {
+                format!("create an empty directory first: mkdir {}", path.display())
+            }
             Self::NotEmpty { .. } => "use an empty directory: a mount hides the existing contents".to_owned(),
             Self::Mounted { path } => format!("use it there, or unmount it first: umount {}", path.display()),
             Self::Dead { path } => format!("unmount it first: umount -l {}", path.display()),

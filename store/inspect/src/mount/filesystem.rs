@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use fuser::{
@@ -11,12 +11,13 @@ use fuser::{
     ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs,
     Request,
 };
+use parking_lot::Mutex;
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, ReadError, error_chain};
 
 use super::handles::{Handle, Handles};
 use super::inodes::{InodeFault, Inodes};
-use super::node::{Kind, Node, MountedSnapshot};
+use super::node::{Kind, MountedSnapshot, Node};
 use super::tree;
 use crate::limits;
 use crate::readers::{OpenFault, Readers};
@@ -56,7 +57,7 @@ impl StoreFiles {
     }
 
     fn node(&self, number: INodeNo) -> Result<Node, Errno> {
-        let inodes = self.inodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let inodes = self.inodes.lock();
         inodes.get(number.0).ok_or(Errno::ESTALE)
     }
 
@@ -66,13 +67,13 @@ impl StoreFiles {
         let found =
             tree::lookup(self.readers.store(), &parent, name).map_err(|e| self.store_errno(&parent, &e))?;
         let node = found.ok_or(Errno::ENOENT)?;
-        let registered = self.inodes.lock().unwrap_or_else(PoisonError::into_inner).register(node);
+        let registered = self.inodes.lock().register(node);
         let (number, node) = registered.map_err(|fault| match fault {
             InodeFault::TooMany => Errno::ENFILE,
             InodeFault::Collision => Errno::EIO,
         })?;
         self.attributes(&node).inspect_err(|_| {
-            self.inodes.lock().unwrap_or_else(PoisonError::into_inner).forget(number, 1);
+            self.inodes.lock().forget(number, 1);
         })
     }
 
@@ -189,7 +190,7 @@ impl StoreFiles {
 
     /// Whether this error has not been logged yet. The kernel repeats failed requests.
     fn is_new_error(&self, id: SnapshotId, error: &str) -> bool {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.len() >= limits::DAMAGES_MAX {
             logged.clear();
         }
@@ -206,7 +207,7 @@ impl Filesystem for StoreFiles {
     }
 
     fn forget(&self, _: &Request, number: INodeNo, times: u64) {
-        self.inodes.lock().unwrap_or_else(PoisonError::into_inner).forget(number.0, times);
+        self.inodes.lock().forget(number.0, times);
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {

@@ -1,8 +1,10 @@
 //! The table of open files and directories.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::tree::Entry;
 use crate::limits;
@@ -51,7 +53,7 @@ pub(crate) struct Handles {
 impl Handles {
     /// Registers a handle; `None` if too many are open.
     pub(crate) fn add(&self, handle: Handle) -> Option<u64> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let (last, handles) = &mut *open;
         if handles.len() >= limits::OPEN_FILES_MAX {
             return None;
@@ -62,12 +64,12 @@ impl Handles {
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<Arc<Handle>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).1.get(&number).cloned()
+        self.open.lock().1.get(&number).cloned()
     }
 
     pub(crate) fn remove(&self, number: u64) {
         // Drop the handle after releasing the lock: closing a snapshot may delete pack files.
-        let removed = self.open.lock().unwrap_or_else(PoisonError::into_inner).1.remove(&number);
+        let removed = self.open.lock().1.remove(&number);
         drop(removed);
     }
 }

@@ -74,7 +74,9 @@ impl Mount {
         // The watcher only cleans up after SIGKILL. Without it, the next mount on this path does that.
         match Watcher::start(&path) {
             Ok(watcher) => mount.watcher = Some(watcher),
-            Err(error) => tracing::warn!(%error, "cannot start the watcher: if this process is killed, unmount manually"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start the watcher: if this process is killed, unmount manually")
+            }
         }
         let mut config = Config::default();
         config.n_threads = Some(

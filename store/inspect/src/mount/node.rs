@@ -68,7 +68,9 @@ impl Node {
 
     /// Its path below the mount point.
     pub(crate) fn path(&self) -> String {
-        let child_path = |mounted: &MountedSnapshot, name: &str| format!("{}/{}/{name}", mounted.manifest.service, mounted.id);
+        let child_path = |mounted: &MountedSnapshot, name: &str| {
+            format!("{}/{}/{name}", mounted.manifest.service, mounted.id)
+        };
         match self {
             Self::Root => String::new(),
             Self::Service(service) => service.to_string(),
@@ -76,7 +78,9 @@ impl Node {
             Self::Alias(service, name) => format!("{service}/{name}"),
             Self::Snapshot(mounted) => format!("{}/{}", mounted.manifest.service, mounted.id),
             Self::Manifest(mounted, _) => child_path(mounted, MANIFEST),
-            Self::Region(mounted, _) => child_path(mounted, self.region().map_or("", |region| region.name.as_str())),
+            Self::Region(mounted, _) => {
+                child_path(mounted, self.region().map_or("", |region| region.name.as_str()))
+            }
         }
     }
 

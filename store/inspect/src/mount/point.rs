@@ -16,7 +16,8 @@ pub(crate) const SOURCE: &str = "sustain";
 /// Checks that `directory` exists, is empty and has no store mounted on it, and returns its canonical path. A stale
 /// mount left by a killed process of ours is removed.
 pub(crate) fn prepare(directory: &Path) -> Result<PathBuf, MountError> {
-    let path = canonicalize(directory).map_err(|source| MountError::NoFolder { path: directory.to_owned(), source })?;
+    let path = canonicalize(directory)
+        .map_err(|source| MountError::NoFolder { path: directory.to_owned(), source })?;
     let found = match stat(&path) {
         Err(error) if is_dead(&error) => {
             if source_at(&path).as_deref() != Some(SOURCE) {

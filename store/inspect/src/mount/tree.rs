@@ -7,7 +7,7 @@ use serde::Serialize;
 use sustain_proto::{Manifest, ServiceName, SnapshotId};
 use sustain_store::{ReadError, SnapshotInfo, Store};
 
-use super::node::{Kind, LATEST, MANIFEST, Node, ROOT, MountedSnapshot, number_of};
+use super::node::{Kind, LATEST, MANIFEST, MountedSnapshot, Node, ROOT, number_of};
 use crate::limits;
 
 /// A directory entry.
@@ -37,7 +37,9 @@ pub(crate) fn lookup(store: &Store, directory: &Node, name: &str) -> Result<Opti
             Ok(newest(store, service)?.map(|_| Node::Latest(service.clone())))
         }
         Node::Service(service) => snapshot(store, service, name),
-        Node::Snapshot(mounted) if name == MANIFEST => Ok(Some(Node::Manifest(mounted.clone(), manifest_json(mounted)))),
+        Node::Snapshot(mounted) if name == MANIFEST => {
+            Ok(Some(Node::Manifest(mounted.clone(), manifest_json(mounted))))
+        }
         Node::Snapshot(mounted) => {
             let regions = &mounted.manifest.regions;
             let number = regions.iter().position(|region| region.name.as_str() == name);
@@ -131,7 +133,9 @@ fn is_plain(name: &str) -> bool {
 /// the root, in the store. The Unix epoch if there is none.
 pub(crate) fn modified(store: &Store, node: &Node) -> Result<SystemTime, ReadError> {
     let time_ms = match node {
-        Node::Snapshot(mounted) | Node::Manifest(mounted, _) | Node::Region(mounted, _) => mounted.manifest.time_ms,
+        Node::Snapshot(mounted) | Node::Manifest(mounted, _) | Node::Region(mounted, _) => {
+            mounted.manifest.time_ms
+        }
         Node::Service(service) | Node::Latest(service) | Node::Alias(service, _) => {
             newest(store, service)?.map_or(0, |newest| newest.time_ms)
         }

@@ -71,8 +71,9 @@ impl Disk {
 
     /// A file's first disk block, according to debugfs.
     fn first_block(&self, path: &str) -> u64 {
-        let output = e2fs("debugfs", &["-R", &format!("blocks {path}"), self.path("image").to_str().unwrap()])
-            .unwrap();
+        let output =
+            e2fs("debugfs", &["-R", &format!("blocks {path}"), self.path("image").to_str().unwrap()])
+                .unwrap();
         output.split_whitespace().next().unwrap().parse().unwrap()
     }
 }
@@ -176,7 +177,8 @@ fn files_metadata_and_free_space_are_distinguished() {
     let reported = listed(files);
     assert!(reported.contains(&("/srv/new", FileKind::File, 30_000)), "{reported:?}");
     assert!(
-        reported.contains(&("/srv", FileKind::Folder, PAGE)) && reported.contains(&("/", FileKind::Folder, PAGE)),
+        reported.contains(&("/srv", FileKind::Folder, PAGE))
+            && reported.contains(&("/", FileKind::Folder, PAGE)),
         "{reported:?}"
     );
     assert!(reported.iter().any(|(path, ..)| *path == "/var/spool/mail"), "{reported:?}");

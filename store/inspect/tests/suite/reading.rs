@@ -105,7 +105,8 @@ fn corruption_fails_only_affected_chunks() {
     let fixture = Fixture::new();
     let bytes = noise(9, 200 * CHUNK);
     fixture.push("s", &[("ram", &bytes)]);
-    let pack = fixture.files("packs").into_iter().max_by_key(|file| fs::metadata(file).unwrap().len()).unwrap();
+    let pack =
+        fixture.files("packs").into_iter().max_by_key(|file| fs::metadata(file).unwrap().len()).unwrap();
     let mut stored = fs::read(&pack).unwrap();
     let middle = stored.len() / 2;
     stored[middle] ^= 1;
