@@ -1,5 +1,5 @@
-//! Compiles the library that is preloaded into QEMU, so that it can be kept inside the binary: whoever
-//! installs `snapctl` installs one file.
+//! Compiles the library that is preloaded into QEMU. It is embedded in the binary, so that `snapctl` installs as a
+//! single file.
 
 use std::env;
 use std::error::Error;
@@ -21,9 +21,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         rustc.arg("-C").arg(option);
     }
     rustc.arg("-o").arg(&output).arg(sources.join("lib.rs"));
-    let status = rustc.status().map_err(|error| format!("can't run rustc: {error}"))?;
+    let status = rustc.status().map_err(|error| format!("cannot run rustc: {error}"))?;
     if !status.success() {
-        return Err(format!("rustc can't compile preload/src/lib.rs: {status}").into());
+        return Err(format!("cannot compile preload/src/lib.rs: {status}").into());
     }
     Ok(())
 }

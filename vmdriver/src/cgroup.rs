@@ -1,22 +1,22 @@
-//! What control groups leave of the memory: a container or a unit with a limit has less than its host. A guest's memory
-//! is charged to the group of whoever touches it first, and where the group has none left, the system kills.
+//! Memory available under cgroup limits. A container or systemd unit may have less memory than its host. Guest memory
+//! is charged to the cgroup that first touches it, and exceeding the limit triggers the OOM killer.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::limits::CGROUP_DEPTH_MAX;
 
-/// One of the two versions of control groups, as far as memory is concerned.
+/// The cgroup version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
-    /// A hierarchy for each controller.
+    /// One hierarchy per controller.
     V1,
-    /// One hierarchy for all.
+    /// A unified hierarchy.
     V2,
 }
 
 impl Version {
-    /// Files that hold a limit. At the second of version 2 the guest would be held up instead of killed, for ever.
+    /// Files that hold a limit. `memory.high` counts because it would throttle the guest indefinitely.
     fn limits(self) -> &'static [&'static str] {
         match self {
             Self::V1 => &["memory.limit_in_bytes"],
@@ -24,7 +24,7 @@ impl Version {
         }
     }
 
-    /// The file that says how much is used, all groups below included.
+    /// The file that reports usage, including descendants.
     fn usage(self) -> &'static str {
         match self {
             Self::V1 => "memory.usage_in_bytes",
@@ -32,7 +32,7 @@ impl Version {
         }
     }
 
-    /// Lines of `memory.stat` about what is used and can be had back: copies of what is in files.
+    /// The entries of `memory.stat` that count reclaimable page cache.
     fn reclaimable(self) -> [&'static str; 2] {
         match self {
             Self::V1 => ["total_inactive_file", "total_active_file"],
@@ -41,7 +41,7 @@ impl Version {
     }
 }
 
-/// A group's folder, and the folder of the hierarchy that it is in, or of what is seen of it from here.
+/// A cgroup's directory, and the root of the visible part of its hierarchy.
 #[derive(Debug, PartialEq, Eq)]
 struct Place {
     version: Version,
@@ -49,21 +49,21 @@ struct Place {
     folder: PathBuf,
 }
 
-/// Bytes that this process's control groups leave it; none if they set no limit.
+/// Bytes available under this process's cgroups, or `None` if they set no limit.
 pub(crate) fn memory_left() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     places(&groups, &mounts).iter().filter_map(left_at).min()
 }
 
-/// The least that the group and those above it leave.
+/// The minimum available across the cgroup and its ancestors.
 fn left_at(place: &Place) -> Option<u64> {
     let above = place.folder.ancestors().take_while(|folder| folder.starts_with(&place.top));
     above.take(CGROUP_DEPTH_MAX).filter_map(|folder| left_in(place.version, folder)).min()
 }
 
 fn left_in(version: Version, folder: &Path) -> Option<u64> {
-    // The top group has no such files, and a group without the controller has none either.
+    // The root cgroup and cgroups without the memory controller lack these files.
     let read = |name: &str| fs::read_to_string(folder.join(name)).ok();
     let limit = version.limits().iter().filter_map(|name| parse_bytes(&read(name)?)).min()?;
     let used = parse_bytes(&read(version.usage())?)?;
@@ -75,23 +75,23 @@ fn left(limit: u64, used: u64, reclaimable: u64) -> u64 {
     limit.saturating_sub(used.saturating_sub(reclaimable))
 }
 
-/// A number of bytes; none for `max`, which is no limit.
+/// Parses a byte count. Returns `None` for `max`, which means unlimited.
 fn parse_bytes(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
-/// The sum of some lines of `memory.stat`.
+/// Sums the named entries of `memory.stat`.
 fn parse_stat(text: &str, names: [&str; 2]) -> u64 {
     let pairs = text.lines().filter_map(|line| line.split_once(' '));
     let wanted = pairs.filter(|(name, _)| names.contains(name));
     wanted.filter_map(|(_, bytes)| parse_bytes(bytes)).fold(0, u64::saturating_add)
 }
 
-/// Where the limits of a process are, from its `/proc/PID/cgroup` and `/proc/PID/mountinfo`.
+/// Locates a process's memory cgroups from its `/proc/PID/cgroup` and `/proc/PID/mountinfo`.
 fn places(groups: &str, mounts: &str) -> Vec<Place> {
     let mut places = Vec::new();
     for line in groups.lines() {
-        // Number, controllers, path; the number 0 without controllers is version 2.
+        // The format is id:controllers:path. Id 0 without controllers denotes version 2.
         let mut fields = line.splitn(3, ':');
         let (Some(number), Some(controllers), Some(path)) = (fields.next(), fields.next(), fields.next())
         else {
@@ -107,7 +107,7 @@ fn places(groups: &str, mounts: &str) -> Vec<Place> {
     places
 }
 
-/// Where a group's path is below a mount, if the mount is of its hierarchy.
+/// Resolves a cgroup path under a mount, if the mount belongs to its hierarchy.
 fn place(version: Version, path: &Path, mount: &str) -> Option<Place> {
     // Two numbers, device, root, mount point, options, optional fields; then, after a dash, type, source, options.
     let (before, after) = mount.split_once(" - ")?;
@@ -122,7 +122,7 @@ fn place(version: Version, path: &Path, mount: &str) -> Option<Place> {
     if !fits {
         return None;
     }
-    // In a container, the mount begins at the container's own group, or the path at one that can't be seen.
+    // In a container, the mount may start at the container's cgroup, or the path may lie outside the visible part.
     let folder = match path.strip_prefix(&root) {
         Ok(rest) if !rest.starts_with("..") => point.join(rest),
         _ => point.clone(),
@@ -130,7 +130,7 @@ fn place(version: Version, path: &Path, mount: &str) -> Option<Place> {
     Some(Place { version, top: point, folder })
 }
 
-/// In that table, space and the like are written as `\040`.
+/// Decodes the octal escapes of `mountinfo`, such as `\040` for a space.
 fn unescape(text: &str) -> PathBuf {
     let names = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
     names.iter().fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain)).into()
@@ -154,13 +154,13 @@ mod tests {
         let unit = "0::/system.slice/sustain.service\n";
         let found = place_of(Version::V2, "/sys/fs/cgroup", "/sys/fs/cgroup/system.slice/sustain.service");
         assert_eq!(places(unit, V2), [found]);
-        // A container of version 1 sees its own part of the hierarchy, and both versions are mounted.
+        // A version 1 container sees its own subtree, and both versions are mounted.
         let both = "4:cpu,memory:/docker/ab/unit\n3:cpuset:/\n0::/\n";
         let memory = "/sys/fs/cgroup/memory x";
         let first = place_of(Version::V1, memory, "/sys/fs/cgroup/memory x/unit");
         let second = place_of(Version::V2, "/sys/fs/cgroup/unified", "/sys/fs/cgroup/unified");
         assert_eq!(places(both, V1), [first, second]);
-        // What is not below the mount is not seen: then the mount itself counts.
+        // A path outside the mount falls back to the mount point.
         let elsewhere = places("4:memory:/other\n0::/../beside\n", V1);
         let tops: Vec<_> = elsewhere.iter().map(|place| place.folder.clone()).collect();
         assert_eq!(tops, [memory, "/sys/fs/cgroup/unified"].map(PathBuf::from));
@@ -205,6 +205,6 @@ mod tests {
         let old = Place { version: Version::V1, ..place };
         write(&unit, "memory.limit_in_bytes", "9223372036854771712\n");
         write(&unit, "memory.usage_in_bytes", "4096\n");
-        assert!(left_at(&old).is_some_and(|left| left > 1 << 62), "no limit is a great one");
+        assert!(left_at(&old).is_some_and(|left| left > 1 << 62), "version 1 reports no limit as a huge one");
     }
 }

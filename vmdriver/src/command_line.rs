@@ -10,19 +10,19 @@ use crate::guest;
 use crate::limits::{NBD_RECONNECT_SECONDS, TCG_BUFFER_MIB};
 use crate::spec::{Accel, VmSpec};
 
-/// The guest memory's name inside QEMU; it also names the block in the device state.
+/// QEMU's id for guest memory. It also names the RAM block in the device state.
 const MEMORY_ID: &str = "ram0";
 
-/// The firmware's name inside QEMU.
+/// QEMU's id for the firmware.
 const FIRMWARE_ID: &str = "firmware0";
 
-/// What QEMU may not do: obsolete system calls, other rights, other programs, other priorities.
+/// The seccomp policy: no obsolete system calls, privilege changes, child processes or priority changes.
 pub(crate) const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 
 /// The guest's network address. QEMU's user network gives 10.0.2.0/24 and answers as 10.0.2.2.
 pub(crate) const GUEST_ADDRESS: &str = "10.0.2.15";
 
-/// The network card's address: fixed, because the guest's driver remembers it across a restore.
+/// The MAC address. It is fixed because the guest's driver caches it across a restore.
 const CARD_ADDRESS: &str = "52:54:00:12:34:56";
 
 /// Whether the guest boots, or waits for a state to be loaded.
@@ -32,8 +32,8 @@ pub(crate) enum Origin {
     Incoming,
 }
 
-/// The arguments, the program left out. QEMU's standard descriptors are: 0 the guest's memory file, 1 the
-/// control socket, 2 the log, which the guest's serial port shares.
+/// Builds the arguments, without the program name. QEMU's standard descriptors are: 0, the guest's memory file; 1,
+/// the QMP socket; 2, the log, shared with the guest's serial port.
 pub(crate) fn arguments(
     spec: &VmSpec,
     qemu: &QemuFeatures,
@@ -42,14 +42,14 @@ pub(crate) fn arguments(
     disk: Option<&Path>,
 ) -> Vec<OsString> {
     let mut line = Arguments::default();
-    // What a person sees in a list of processes.
+    // Shown in process listings.
     line.option("-name", format!("sustain:{}", spec.service));
     line.flag("-nodefaults").flag("-no-user-config");
     line.option("-display", "none");
     if qemu.sandbox {
         line.option("-sandbox", SANDBOX);
     }
-    // How states are saved and loaded leaves out their description and the configuration: see device_state.
+    // Saved states omit the description and configuration sections; see `device_state`.
     line.option(
         "-machine",
         format!("{},memory-backend={MEMORY_ID},pflash0={FIRMWARE_ID},suppress-vmdesc=on", spec.machine),
@@ -87,7 +87,7 @@ pub(crate) fn arguments(
     line.option("-serial", "chardev:console0");
     line.option("-chardev", "socket,id=control0,fd=1");
     line.option("-mon", "chardev=control0,mode=control");
-    // Standing, until the driver has seen that QEMU suits.
+    // Start paused, until the driver has checked that this QEMU is suitable.
     line.flag("-S");
     if origin == Origin::Incoming {
         line.option("-incoming", "defer");
@@ -95,7 +95,7 @@ pub(crate) fn arguments(
     line.0
 }
 
-/// As JSON, in which a path may have any character.
+/// Uses JSON syntax, so that the path may contain any character.
 fn firmware(qemu: &QemuFeatures) -> String {
     let filename = qemu.firmware.to_string_lossy();
     json!({ "driver": "file", "node-name": FIRMWARE_ID, "filename": filename, "read-only": true }).to_string()
@@ -108,8 +108,8 @@ fn accelerator(accel: Accel) -> String {
     }
 }
 
-/// Restricted, unless the spec says otherwise: the guest can be reached through the forwards, and reaches neither the
-/// host's own ports nor anything behind it.
+/// The network is restricted unless the spec allows outbound connections: the guest is reachable through the
+/// forwards, but cannot reach the host or anything beyond it.
 fn network(spec: &VmSpec) -> String {
     let mut text = format!("user,id=net0,restrict={}", if spec.outbound { "off" } else { "on" });
     for forward in &spec.forwards {
@@ -119,11 +119,11 @@ fn network(spec: &VmSpec) -> String {
     text
 }
 
-/// Errors stop the VM instead of reaching the guest: see [`crate::stall`]. After the network card, so that
-/// the card has the same place in a machine with a disk and in one without.
+/// I/O errors pause the VM instead of reaching the guest; see [`super::stall`]. The disk follows the network card, so
+/// that the card has the same slot with and without a disk.
 const DISK_DEVICE: &str = "virtio-blk-pci,drive=disk0,rerror=stop,werror=stop";
 
-/// The disk's server, for which QEMU waits a little if it is gone. As JSON, because a path may hold commas.
+/// The NBD backend. QEMU waits briefly for a restarting server. Uses JSON syntax because paths may contain commas.
 fn disk_backend(socket: &Path) -> String {
     let server = json!({ "type": "unix", "path": socket.to_string_lossy() });
     json!({

@@ -1,10 +1,10 @@
-//! Logic: the head of the region `device`: which machine its state belongs to, and whether another fits.
+//! Logic: the header of the `device` region, which describes the machine that the state was saved on.
 //!
 //! ```text
-//! magic (8) │ version (u32) │ bytes of the description (u32) │ description (JSON) │ QEMU's stream
+//! magic (8) │ version (u32) │ description length (u32) │ description (JSON) │ QEMU's stream
 //! ```
-//! QEMU finds most mismatches itself, but by ending in the middle of loading, or not at all: a guest that finds its
-//! processor poorer than it was crashes some time later. So what has to be the same is compared first.
+//! QEMU detects most mismatches only by exiting during the load, and misses others: a guest that loses a CPU feature
+//! crashes later. The driver therefore checks compatibility first.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ const MAGIC: [u8; 8] = *b"SUSTDEVC";
 /// The format's version.
 const VERSION: u32 = 1;
 
-/// Bytes before the description.
+/// Size of the fields before the description.
 const FIXED_BYTES: usize = 16;
 
 /// The machine that a state was saved on, or would be loaded into.
@@ -25,37 +25,37 @@ const FIXED_BYTES: usize = 16;
 pub(crate) struct MachineDescription {
     /// QEMU's machine type.
     pub(crate) machine: String,
-    /// The processor model, as it was asked for.
+    /// The requested CPU model.
     pub(crate) cpu: String,
-    /// How instructions are run.
+    /// The accelerator.
     pub(crate) accel: String,
-    /// Virtual processors.
+    /// Number of virtual CPUs.
     pub(crate) cpus: u32,
     /// Bytes of memory.
     pub(crate) memory_bytes: u64,
     /// QEMU's version.
     pub(crate) qemu: String,
-    /// What the guest finds its processor able to do.
+    /// The CPU features visible to the guest.
     pub(crate) features: Vec<FeatureWord>,
     /// The guest clock's history up to the snapshot. Earlier releases neither write nor read it.
     #[serde(default)]
     pub(crate) clock: ClockHistory,
 }
 
-/// One register of the processor's `CPUID` instruction.
+/// One result register of the `CPUID` instruction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeatureWord {
     /// The leaf.
     pub(crate) eax: u32,
-    /// The leaf's part, if it has any.
+    /// The subleaf, if any.
     pub(crate) ecx: Option<u32>,
     /// The register's name.
     pub(crate) register: String,
-    /// Its bits, one a feature.
+    /// The feature bits.
     pub(crate) bits: u32,
 }
 
-/// What does not fit.
+/// A difference between the saved machine and this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mismatch {
     pub(crate) what: &'static str,
@@ -63,25 +63,25 @@ pub(crate) struct Mismatch {
     pub(crate) here: String,
 }
 
-/// Why there is no description.
+/// Why a header cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HeaderError {
-    /// Something else, or nothing.
-    #[error("it does not begin as the state of a VM's devices does")]
+    /// The magic number is missing.
+    #[error("it does not start with a device state header")]
     NotOurs,
-    /// From the future, or the past.
-    #[error("it has format version {found}, this program reads version {VERSION}")]
+    /// The format version is unsupported.
+    #[error("it has format version {found}, but this program reads version {VERSION}")]
     Version {
         /// The version found.
         found: u32,
     },
-    /// Cut off, too long, or no JSON.
-    #[error("the description of its machine can't be read")]
+    /// The description is truncated, too long or not valid JSON.
+    #[error("its machine description is corrupt")]
     Damaged,
 }
 
 impl MachineDescription {
-    /// The head of a region: the stream follows it.
+    /// Encodes the header. QEMU's stream follows it.
     pub(crate) fn to_header(&self) -> Result<Vec<u8>, HeaderError> {
         let text = serde_json::to_vec(self).map_err(|_| HeaderError::Damaged)?;
         let bytes = u32::try_from(text.len()).map_err(|_| HeaderError::Damaged)?;
@@ -91,8 +91,8 @@ impl MachineDescription {
         Ok([MAGIC.as_slice(), &VERSION.to_le_bytes(), &bytes.to_le_bytes(), &text].concat())
     }
 
-    /// Reads the head from a region's first [`DEVICE_HEADER_BYTES_MAX`] bytes, or all if it has fewer. Also
-    /// returns where the stream begins.
+    /// Decodes the header from the first [`DEVICE_HEADER_BYTES_MAX`] bytes of a region, or all of a shorter one. Also
+    /// returns the offset of QEMU's stream.
     pub(crate) fn from_header(bytes: &[u8]) -> Result<(Self, u64), HeaderError> {
         let number = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
         if bytes.get(..8) != Some(&MAGIC) {
@@ -111,14 +111,14 @@ impl MachineDescription {
         Ok((description, (FIXED_BYTES + length) as u64))
     }
 
-    /// Whether a state that was saved on `self` can be loaded into another machine, as far as its spec tells.
-    /// The version of QEMU may differ, and the features are compared once they are known.
+    /// Checks that a state saved on `self` fits the spec of another machine. QEMU versions may differ, and CPU
+    /// features are checked separately once they are known.
     pub(crate) fn check_spec(&self, here: &Self) -> Result<(), Mismatch> {
         let rows = [
             ("machine type", self.machine.clone(), here.machine.clone()),
-            ("processor model", self.cpu.clone(), here.cpu.clone()),
+            ("CPU model", self.cpu.clone(), here.cpu.clone()),
             ("accelerator", self.accel.clone(), here.accel.clone()),
-            ("number of processors", self.cpus.to_string(), here.cpus.to_string()),
+            ("number of CPUs", self.cpus.to_string(), here.cpus.to_string()),
             ("memory size", self.memory_bytes.to_string(), here.memory_bytes.to_string()),
         ];
         match rows.into_iter().find(|(_, saved, here)| saved != here) {
@@ -127,8 +127,8 @@ impl MachineDescription {
         }
     }
 
-    /// Whether another processor can do all that this one could. More is no harm: the guest looked when it
-    /// booted.
+    /// Checks that another CPU has every feature of this one. Additional features are harmless, because the guest
+    /// detects features only at boot.
     pub(crate) fn check_features(&self, here: &[FeatureWord]) -> Result<(), Mismatch> {
         for saved in &self.features {
             let same = |word: &&FeatureWord| {
@@ -139,7 +139,7 @@ impl MachineDescription {
                 let leaf = format!("{:#x}", saved.eax);
                 let part = saved.ecx.map_or(String::new(), |ecx| format!(".{ecx}"));
                 let name = |bits: u32| format!("CPUID {leaf}{part} {} = {bits:#010x}", saved.register);
-                let (what, here) = ("processor with the features", name(found));
+                let (what, here) = ("CPU features", name(found));
                 return Err(Mismatch { what, saved: name(saved.bits), here });
             }
         }
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(read(b"QEVM\0\0\0\x03 and so on, as QEMU writes it"), HeaderError::NotOurs);
         let mut other = good.clone();
         other[8] = 9;
-        assert_eq!(read(&other).to_string(), "it has format version 9, this program reads version 1");
+        assert_eq!(read(&other).to_string(), "it has format version 9, but this program reads version 1");
         for length in 8..good.len() {
             assert_eq!(read(&good[..length]), HeaderError::Damaged, "{length} bytes");
         }
@@ -202,9 +202,9 @@ mod tests {
         type Change = fn(&mut MachineDescription);
         let changes: [(&str, Change); 5] = [
             ("machine type", |m| m.machine = "pc-q35-8.0".into()),
-            ("processor model", |m| m.cpu = "max".into()),
+            ("CPU model", |m| m.cpu = "max".into()),
             ("accelerator", |m| m.accel = "kvm".into()),
-            ("number of processors", |m| m.cpus = 1),
+            ("number of CPUs", |m| m.cpus = 1),
             ("memory size", |m| m.memory_bytes *= 2),
         ];
         for (what, change) in changes {
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!(mismatch.saved, "CPUID 0x1 EDX = 0x0000000b");
         assert_eq!(mismatch.here, "CPUID 0x1 EDX = 0x00000007");
         assert!(description().check_features(&[]).is_err());
-        // The part belongs to the name.
+        // The subleaf is part of a register's identity.
         here = description().features;
         here[0].ecx = Some(0);
         assert!(description().check_features(&here).is_err());

@@ -1,12 +1,12 @@
-//! Saving and loading the state of processors and devices, without the memory.
+//! Saves and loads CPU and device state, without guest memory.
 //!
-//! Saved by `xen-save-devices-state`: 80 KB in 1.3 to 2 ms, where a migration without memory takes 4 to 7 ms. Its
-//! stream is a migration's but for the configuration section in front and the description behind, so the
-//! QEMU that loads it by `migrate-incoming` is told to expect neither ([`crate::command_line`]). With
-//! `live: false`, as otherwise QEMU gives up the disks and takes 20 to 35 ms to have them back.
+//! `xen-save-devices-state` saves 80 KB in 1.3 to 2 ms, whereas a migration without memory takes 4 to 7 ms. Its
+//! output is a migration stream without the configuration and description sections, so the QEMU that loads it with
+//! `migrate-incoming` is told to expect neither (see [`super::command_line`]). `live: false` is required: otherwise
+//! QEMU releases the disks and needs 20 to 35 ms to reacquire them.
 //!
-//! It leaves out read-only memory, and a QEMU that waits for a state doesn't load its firmware's file either: a
-//! guest that was restored could not reboot. So the firmware comes as a flash device, which reads its own file.
+//! The stream omits read-only memory, and a QEMU that waits for a state does not load its firmware file, so a
+//! restored guest could not reboot. The firmware is therefore a flash device, which reads its own file.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -24,10 +24,10 @@ use crate::qmp::{Client, Event, Pending, QmpError};
 /// The descriptor's name inside QEMU.
 const DESCRIPTOR: &str = "sustain-device";
 
-/// The set of descriptors inside QEMU that holds the file states are saved to.
+/// QEMU's fdset for the state file.
 const DESCRIPTOR_SET: u64 = 1;
 
-/// Leaves shared memory out of all further migrations, and asks for events about them.
+/// Excludes shared memory from migrations, and enables migration events.
 pub(crate) fn configure(qmp: &mut Client) -> Result<(), QmpError> {
     let capabilities = json!([
         { "capability": "x-ignore-shared", "state": true },
@@ -37,38 +37,38 @@ pub(crate) fn configure(qmp: &mut Client) -> Result<(), QmpError> {
     qmp.execute("migrate-set-capabilities", arguments, QMP_COMMAND_TIMEOUT).map(drop)
 }
 
-/// The file that QEMU saves states to, handed over once.
+/// The file that QEMU saves device state to. It is passed to QEMU once.
 #[derive(Debug)]
 pub(crate) struct StateFile {
     /// For reading.
     file: File,
-    /// What QEMU has a copy of. Its position is QEMU's too.
+    /// The descriptor shared with QEMU, including its file position.
     writing: File,
 }
 
 impl StateFile {
-    /// Makes the file.
+    /// Creates the file.
     pub(crate) fn create() -> io::Result<Self> {
         let file = memory_file::create(DESCRIPTOR)?;
-        // QEMU takes a descriptor for writing only if it can't do more.
+        // QEMU accepts only a write-only descriptor for writing.
         let writing = File::options().write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         Ok(Self { file, writing })
     }
 
-    /// Hands it to QEMU.
+    /// Passes the file to QEMU.
     pub(crate) fn hand_over(&self, qmp: &mut Client) -> Result<(), QmpError> {
         let arguments = json!({ "fdset-id": DESCRIPTOR_SET });
         qmp.execute_with("add-fd", arguments, self.writing.as_fd(), QMP_COMMAND_TIMEOUT).map(drop)
     }
 
-    /// Makes ready for the next state: done before the guest is stopped.
+    /// Truncates the file for the next save. Called before the pause.
     pub(crate) fn rewind(&mut self) -> Result<(), SnapshotError> {
         let rewound = self.writing.set_len(0).and_then(|()| self.writing.seek(SeekFrom::Start(0)));
-        let doing = "make a memory file ready for the device state";
+        let doing = "reset the device state file";
         rewound.map(drop).map_err(|source| SnapshotError::MemoryFile { doing, source })
     }
 
-    /// What was saved, behind the description of its machine.
+    /// Returns the header followed by the saved state.
     pub(crate) fn region(&self, machine: &MachineDescription) -> Result<Vec<u8>, SnapshotError> {
         let failed = |source| SnapshotError::MemoryFile { doing: "read the saved device state", source };
         let bytes = self.file.metadata().map_err(failed)?.len();
@@ -85,15 +85,15 @@ impl StateFile {
     }
 }
 
-/// Begins to save the state of a VM that stands still, or will by then.
+/// Starts saving the state. The VM must be paused by the time QEMU executes the command.
 pub(crate) fn begin_save(qmp: &mut Client) -> Result<Pending, QmpError> {
     let arguments = json!({ "filename": format!("/dev/fdset/{DESCRIPTOR_SET}"), "live": false });
     qmp.begin("xen-save-devices-state", &arguments, limits::DEVICE_SAVE_TIMEOUT)
 }
 
-/// What the guest finds its first processor able to do.
+/// Queries the features of the guest's first CPU.
 pub(crate) fn features(qmp: &mut Client) -> Result<Vec<FeatureWord>, QmpError> {
-    const WRONG: QmpError = QmpError::Protocol { what: "features of a processor that can't be read" };
+    const WRONG: QmpError = QmpError::Protocol { what: "invalid CPU features" };
     let cpus = qmp.execute("query-cpus-fast", json!({}), QMP_COMMAND_TIMEOUT)?;
     let path = cpus.pointer("/0/qom-path").ok_or(WRONG)?.clone();
     let arguments = json!({ "path": path, "property": "feature-words" });
@@ -112,16 +112,16 @@ pub(crate) fn features(qmp: &mut Client) -> Result<Vec<FeatureWord>, QmpError> {
         return Err(WRONG);
     }
     let mut features = words.iter().map(read).collect::<Option<Vec<_>>>().ok_or(WRONG)?;
-    // Most of some twenty are empty, and what is not there is not compared.
+    // Most of the twenty or so registers are empty, and empty ones need no comparison.
     features.retain(|word| word.bits != 0);
     Ok(features)
 }
 
-/// What went wrong with a load.
+/// Why a load failed.
 pub(crate) enum LoadFailure {
-    /// QEMU says why.
+    /// QEMU rejected the state, with this reason.
     Refused(String),
-    /// QEMU went away or does not answer: it ends itself when it can't read a state.
+    /// QEMU exited or did not respond. It exits when it cannot parse a state.
     Qmp(QmpError),
 }
 
@@ -131,15 +131,14 @@ impl From<QmpError> for LoadFailure {
     }
 }
 
-/// Loads a saved state, which begins at this offset, into a QEMU that waits for one. The VM still stands
-/// afterwards.
+/// Loads the state at offset `start` into a waiting QEMU. The VM remains paused.
 pub(crate) fn load(qmp: &mut Client, mut file: &File, start: u64) -> Result<(), LoadFailure> {
-    // The descriptor that QEMU gets shares its position with ours.
+    // QEMU's copy of the descriptor shares the file position.
     let sought = file.seek(SeekFrom::Start(start));
     sought.map_err(|error| LoadFailure::Refused(error.to_string()))?;
     let name = json!({ "fdname": DESCRIPTOR });
     qmp.execute_with("getfd", name, file.as_fd(), QMP_COMMAND_TIMEOUT)?;
-    // `fd:` is the one kind of address that QEMU 7.2 and all later ones take for a file.
+    // `fd:` is the only file address that QEMU 7.2 and all later versions accept.
     let address = json!({ "uri": format!("fd:{DESCRIPTOR}") });
     qmp.execute("migrate-incoming", address, QMP_COMMAND_TIMEOUT)?;
     let event = qmp.wait_for_event("device state loaded", limits::DEVICE_LOAD_TIMEOUT, is_end)?;
@@ -153,10 +152,10 @@ fn is_end(event: &Event) -> bool {
     event.name == "MIGRATION" && matches!(event.text("status"), Some("completed" | "failed" | "cancelled"))
 }
 
-/// QEMU's own words about the migration that failed.
+/// QEMU's description of the failed migration.
 fn migration_error(qmp: &mut Client) -> String {
     let answer = qmp.execute("query-migrate", json!({}), QMP_COMMAND_TIMEOUT);
     let text = answer.ok().and_then(|info| Some(info.get("error-desc")?.as_str()?.to_owned()));
-    // QEMU 7.2 tells its log only.
-    text.unwrap_or_else(|| "its log has the reason".to_owned())
+    // QEMU 7.2 only logs the reason.
+    text.unwrap_or_else(|| "see QEMU's log for the reason".to_owned())
 }

@@ -1,4 +1,4 @@
-//! The seam: what a node asks of whatever runs its VMs.
+//! The interface between a node and a VM driver: traits, and the types in their signatures.
 
 use std::error::Error;
 use std::fmt;
@@ -19,120 +19,118 @@ use crate::spec::{Accel, PortForward, VmSpec};
 /// The region that holds the guest's memory.
 pub const REGION_RAM: &str = "ram";
 
-/// The region that holds the state of processors and devices.
+/// The region that holds CPU and device state.
 pub const REGION_DEVICE: &str = "device";
 
-/// The region that holds the guest's disk, where it has one.
+/// The region that holds the guest's disk, if it has one.
 pub const REGION_DISK: &str = "disk0";
 
 /// Starts and restores VMs.
 pub trait VmDriver: Send + Sync {
-    /// Whether a VM of this spec could be restored here and now, and whether it could be booted: what only a boot
-    /// needs is no error, but [`CheckReport::boot_problem`].
+    /// Checks whether this host can currently restore a VM with this spec. A problem that affects only booting is not
+    /// an error; it is reported in [`CheckReport::boot_problem`].
     ///
     /// # Errors
-    /// Says what is missing.
+    /// Names the unmet requirement.
     fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError>;
 
-    /// Boots a VM. It belongs to this process: it ends with the handle, and also if this process is
-    /// killed. `run_dir` gets its console log.
+    /// Boots a VM, with its console log in `run_dir`. The VM is killed when the handle is dropped or this process
+    /// dies.
     ///
     /// # Errors
-    /// If the spec is impossible, the host lacks something, or the VM doesn't come up.
+    /// If the spec is invalid, the host lacks a requirement, or the VM fails to start.
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError>;
 
-    /// The regions of such a VM's snapshots that a restored VM runs without: their chunks come when it needs them, by
-    /// [`PreparedVm::set_disk`]. A driver that has no such leaves this as it is.
+    /// The regions that a restored VM loads on demand, through [`PreparedVm::set_disk`]. None by default.
     fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {
         let _ = spec;
         Vec::new()
     }
 
-    /// The regions that every snapshot of its VMs has; none are named where programs of the user's choose them.
+    /// The regions present in every snapshot. Empty if user-supplied programs choose the regions.
     fn regions(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Makes the files that a snapshot is restored into. What can be started of the VM starts while they are
-    /// filled; it goes on by [`PreparedVm::resume`], or ends with the handle.
+    /// Creates the files that a snapshot is restored into, and starts as much of the VM as possible while they are
+    /// filled. [`PreparedVm::resume`] completes the restore; dropping the handle aborts it.
     ///
     /// # Errors
     /// As for [`VmDriver::start`].
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError>;
 }
 
-/// A VM about to be restored.
+/// A VM that is being restored.
 pub trait PreparedVm: Send + Sync {
-    /// Where the store writes the snapshot's regions to.
+    /// The target that the store writes the snapshot's regions to.
     fn target(&self) -> &dyn RestoreTarget;
 
-    /// Hands over who has the blocks of the guest's disk. The VM's target leaves the region
-    /// [`REGION_DISK`] out; the disk fetches each block from here when the guest needs it, and the rest
-    /// meanwhile. Needed before [`PreparedVm::resume`] where the snapshot has that region, and best right
-    /// away, because QEMU starts with it.
+    /// Sets the source of the disk's chunks. The target omits [`REGION_DISK`]; the disk fetches chunks on demand and
+    /// prefetches the rest. If the snapshot has a disk, call this before [`PreparedVm::resume`], and as early as
+    /// possible, because QEMU cannot start without it.
     fn set_disk(&mut self, source: Arc<dyn BlockSource>) {
         drop(source);
     }
 
-    /// Lets the VM go on from the snapshot, after the store filled all regions.
+    /// Resumes the VM from the snapshot, after the store has filled all regions.
     ///
     /// # Errors
-    /// If a region is missing or has the wrong size, or QEMU refuses the state.
+    /// If a region is missing or has the wrong size, or QEMU rejects the state.
     fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError>;
 }
 
 /// A VM. Dropping it kills it.
 pub trait Vm: Send {
-    /// Its process.
+    /// The process id.
     fn pid(&self) -> u32;
 
-    /// The forwarded ports, with those filled in that the system picked.
+    /// The port forwards, with automatically assigned ports filled in.
     fn forwards(&self) -> &[PortForward];
 
-    /// What it is doing.
+    /// Polls the VM's state.
     fn state(&mut self) -> VmState;
 
-    /// How long each step took of the restore that this VM came from; none if it was booted.
+    /// Timings of the restore that produced this VM, or `None` if it was booted.
     fn resume_timings(&self) -> Option<ResumeTimings> {
         None
     }
 
-    /// Takes a snapshot of one instant: pauses, saves the devices, offers what is asked for of each region
-    /// to the sink, and lets the VM go on, whatever the sink did.
+    /// Takes a consistent snapshot: pauses the VM, saves the device state, passes the requested parts of each region
+    /// to the sink, and resumes the VM even if the sink fails.
     ///
     /// # Errors
-    /// If the VM is gone or can't be paused, saved or resumed, or if the sink failed.
+    /// If the VM has exited, cannot be paused, saved or resumed, or if the sink fails.
     fn snapshot(
         &mut self,
         scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError>;
 
-    /// With `true`, the VM stands still after its next snapshot: nothing that it did is missing there. With `false` it
-    /// goes on, now and after those that come.
+    /// With `true`, the VM stays paused after its next snapshot, so that the snapshot contains its final state. With
+    /// `false`, it resumes now and after later snapshots.
     ///
     /// # Errors
-    /// If the VM is gone, or does not go on.
+    /// If the VM has exited or cannot be resumed.
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError>;
 
-    /// Tells that the last snapshot is stored: from its instant on, changes are counted for the next. As
-    /// long as this is not called, the next [`SnapshotScope::Changes`] has that snapshot's changes too.
+    /// Records that the last snapshot is stored, which makes it the baseline for change tracking. Without this call,
+    /// the next [`SnapshotScope::Changes`] snapshot also includes that snapshot's changes.
     fn committed(&mut self);
 
-    /// The way to run programs inside the guest. It is a handle of its own, so that the VM can be saved
-    /// and looked after while a program runs.
+    /// Returns a handle for running programs in the guest. It is separate from the VM, so that snapshots and
+    /// monitoring continue while a program runs.
     ///
     /// # Errors
-    /// If this VM has no such way, or nobody in the guest listens yet.
+    /// If the driver does not support this, or no agent is running in the guest yet.
     fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError>;
 
-    /// The channel on which the guest asks questions; none if this VM has no channel, or it was taken.
+    /// Takes the guest channel. Returns `None` if the VM has none or it was already taken.
     fn take_channel(&mut self) -> Option<ChannelEnd> {
         None
     }
 
-    /// What the guest was told right after its restore; none if the VM was not restored, while that is
-    /// still under way, and once it was taken.
+    /// Takes the result of the post-restore steps. Returns `None` if the VM was not restored, the steps are still
+    /// running, or the result was already taken.
     fn take_wake_report(&mut self) -> Option<WakeReport> {
         None
     }
@@ -153,34 +151,34 @@ pub trait Vm: Send {
         Ok(host_ms)
     }
 
-    /// Ends the VM at once, as if its plug were pulled. After this its process is gone.
+    /// Stops the VM immediately, like a power cut, and waits for its process to exit.
     ///
     /// # Errors
-    /// If the process can't be ended.
+    /// If the process cannot be killed.
     fn stop(self: Box<Self>) -> Result<(), StopError>;
 }
 
-/// How much of a VM a snapshot offers to its sink.
+/// How much data a snapshot passes to its sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotScope {
-    /// All of every region.
+    /// Every region in full.
     Whole,
-    /// What changed since the last snapshot that was [`committed`](Vm::committed), or since the snapshot
-    /// that the VM was restored from. A driver that can't tell offers all.
+    /// The changes since the last [`committed`](Vm::committed) snapshot, or since the snapshot that the VM was
+    /// restored from. A driver that does not track changes passes everything.
     Changes,
 }
 
-/// Takes a snapshot's regions.
+/// Receives a snapshot's regions.
 pub trait SnapshotSink {
-    /// Takes what changed of a region, before returning: the source's bytes are good only until then.
+    /// Stores a region or part of it. The source is valid only during the call.
     ///
-    /// With `changed`, that is the grid positions ([`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES)) that
-    /// these byte ranges touch, and the rest is as in an earlier call for this region or, where there was
-    /// none, in the snapshot that this one continues. Without, it is the whole region. A position given
-    /// again counts as given last.
+    /// With `changed`, only the chunks ([`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES)) that overlap those byte
+    /// ranges are stored. Other chunks keep their content from an earlier call for this region, or else from the
+    /// parent snapshot. Without `changed`, the entire region is stored. If a chunk is passed more than once, the last
+    /// version wins.
     ///
     /// # Errors
-    /// Whatever keeps the sink from taking it; the snapshot fails with it.
+    /// Any error fails the snapshot.
     fn region(
         &mut self,
         name: &RegionName,
@@ -188,72 +186,71 @@ pub trait SnapshotSink {
         changed: Option<&[Range<u64>]>,
     ) -> Result<(), Box<dyn Error + Send + Sync>>;
 
-    /// Whether the snapshot is wanted no more, because the VM is to end. A driver that waits for long asks this.
+    /// Whether the snapshot has been cancelled because the VM is stopping. Drivers poll this during long waits.
     fn is_cancelled(&self) -> bool {
         false
     }
 }
 
-/// What a check found.
+/// The result of [`VmDriver::check`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckReport {
     /// The QEMU program.
     pub qemu: PathBuf,
-    /// Its version, as it says it.
+    /// The version string that it reports.
     pub qemu_version: String,
-    /// How instructions will be run: never [`Accel::Auto`].
+    /// The accelerator that will be used. QEMU's driver never reports [`Accel::Auto`].
     pub accel: Accel,
-    /// Bytes of memory that the host has left, or that the control group leaves of it that this runs in.
+    /// Memory available on the host, or under this process's cgroup limit if that is less.
     pub memory_available_bytes: u64,
-    /// How writes to guest memory will be found; none where there is none to be looked at.
+    /// How writes to guest memory will be tracked, or `None` if the driver has no guest memory.
     pub tracking: Option<TrackingReport>,
-    /// Why the VM could only be restored from a snapshot here, and not begun; none if it could be begun.
+    /// Why this host can restore the VM but not boot it, or `None` if it can do both.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub boot_problem: Option<String>,
 }
 
-/// How a host finds out what a guest wrote to its memory.
+/// The method of tracking writes to guest memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TrackingReport {
-    /// The kernel notes each write: pauses are short.
+    /// The kernel tracks writes, which keeps pauses short.
     Kernel,
-    /// All memory is compared with a copy of it, which takes as much again and makes pauses longer.
+    /// All memory is compared with a copy, which doubles memory use and lengthens pauses.
     Comparison {
-        /// Why the kernel does not note writes.
+        /// Why kernel tracking is unavailable.
         reason: String,
-        /// What to set so that it does.
+        /// How to enable it.
         hint: String,
     },
 }
 
-/// What a VM is doing.
+/// The state of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VmState {
-    /// The guest runs.
+    /// The guest is running.
     Running,
-    /// The guest stands still.
+    /// The guest is paused.
     Paused,
-    /// The guest stands still because its disk can't be read or written now. It goes on by itself: asking
-    /// for the state is what tries it again, at growing intervals.
+    /// The guest is paused by a disk I/O error. Calls of [`Vm::state`] retry the I/O, with exponential backoff.
     Stalled,
-    /// The process is there, and has not answered for this long: it will not do so any more.
+    /// The process exists but is permanently unresponsive.
     Hung {
-        /// How long.
+        /// How long it has not responded.
         silent: Duration,
     },
-    /// The process has ended.
+    /// The process has exited.
     Exited(ExitReport),
 }
 
-/// How a process ended.
+/// The exit status of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExitReport {
-    /// Its exit code; none if a signal ended it.
+    /// The exit code, or `None` if a signal terminated the process.
     pub code: Option<i32>,
-    /// The signal that ended it.
+    /// The terminating signal.
     pub signal: Option<i32>,
-    /// The last that it and the guest's console said, a few lines.
+    /// The last few lines of its output, including the guest's console.
     pub output_tail: String,
 }
 
@@ -264,38 +261,38 @@ impl fmt::Display for ExitReport {
             (None, Some(signal)) => write!(f, "signal {signal}")?,
             (None, None) => write!(f, "no exit code")?,
         }
-        if self.output_tail.is_empty() { Ok(()) } else { write!(f, "; it said: {}", self.output_tail) }
+        if self.output_tail.is_empty() { Ok(()) } else { write!(f, "; output: {}", self.output_tail) }
     }
 }
 
 /// How long each step of a snapshot took.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct SnapshotTimings {
-    /// The guest's standstill, by QEMU's own time stamps of stop and resume.
+    /// The guest's pause, measured by QEMU's stop and resume timestamps.
     pub pause_ms: f64,
-    /// Before the pause: finding and handing over what changed, the sink's work included.
+    /// Before the pause: finding and copying changes, including time in the sink.
     pub before_ms: f64,
-    /// Asking for the standstill.
+    /// Pausing the guest.
     pub stop_ms: f64,
-    /// In the pause: finding and copying what was written last.
+    /// During the pause: finding and copying the last written pages.
     pub memory_ms: f64,
-    /// In the pause: saving the devices, at the same time.
+    /// During the pause: saving device state, concurrently.
     pub device_ms: f64,
-    /// In the pause: freezing the disk, at the same time.
+    /// During the pause: freezing the disk, concurrently.
     pub freeze_ms: f64,
-    /// Letting the guest go on.
+    /// Resuming the guest.
     pub resume_ms: f64,
-    /// After the pause: handing over the rest, the sink's work included.
+    /// After the pause: passing the remaining data to the sink, including time in the sink.
     pub after_ms: f64,
 }
 
 /// How long each step of [`PreparedVm::resume`] took.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct ResumeTimings {
-    /// Waiting for QEMU, which starts while memory is filled, until it has answered what it is asked first.
+    /// Waiting for QEMU, which starts while memory is filled, to answer its setup commands.
     pub start_ms: f64,
-    /// Loading the devices.
+    /// Loading device state.
     pub load_ms: f64,
-    /// Letting the guest go on.
+    /// Resuming the guest.
     pub resume_ms: f64,
 }

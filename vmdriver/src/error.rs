@@ -1,4 +1,4 @@
-//! What can go wrong, one type per operation. Messages say what was being done; causes are in `source`.
+//! Error types, one per operation. A message names the failed action; its cause is in `source`.
 
 use std::error::Error;
 use std::io;
@@ -13,302 +13,304 @@ use crate::driver::ExitReport;
 use crate::qmp::QmpError;
 use crate::spec::SpecError;
 
-/// What kind of failure it is, for exit codes and hints.
+/// The category of an error, which determines exit codes and hints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The spec can't be fulfilled anywhere: it has to be changed.
+    /// The spec is invalid on any host.
     Invalid,
-    /// A program or file is missing on this host: `make setup` or the config has to be looked at.
+    /// A program or file is missing on this host; check the installation and the configuration.
     Missing,
-    /// The host has too little memory left.
+    /// The host has too little free memory.
     NoMemory,
-    /// The snapshot's regions don't fit the VM.
+    /// The snapshot's regions do not match the VM.
     Corrupt,
-    /// The VM has ended.
+    /// The VM has exited.
     Gone,
-    /// Not now: something earlier is not done yet.
+    /// An earlier operation is still in progress.
     Busy,
-    /// The VM can't do this.
+    /// The VM does not support the operation.
     Unsupported,
     /// Anything else.
     Failed,
 }
 
-/// Why a VM could not be started here.
+/// Why a VM cannot start on this host.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckError {
-    /// The spec itself.
-    #[error("the VM of service {service} can't be built as described")]
+    /// The spec is invalid.
+    #[error("invalid VM configuration for service {service}")]
     Spec {
-        /// Whose.
+        /// The service.
         service: ServiceName,
-        /// Which rule is broken.
+        /// The violated rule.
         source: SpecError,
     },
-    /// A file that the VM boots from.
-    #[error("can't read the guest's {what} {}", path.display())]
+    /// A file needed for booting cannot be read.
+    #[error("cannot read the guest's {what} {}", path.display())]
     GuestFile {
-        /// Kernel or initramfs.
+        /// The kind of file: kernel, initramfs or disk.
         what: &'static str,
-        /// Where.
+        /// The path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// No usable QEMU.
-    #[error("can't run {}, the program that runs VMs", path.display())]
+    /// QEMU cannot be run.
+    #[error("cannot run QEMU ({})", path.display())]
     Qemu {
-        /// Which program.
+        /// The program.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Not a QEMU, or one that is too old.
-    #[error("{} says {found:?}: QEMU {oldest} or newer is needed", path.display())]
+    /// The program is not QEMU, or is too old.
+    #[error("{} reports {found:?}: QEMU {oldest} or newer is needed", path.display())]
     QemuVersion {
-        /// Which program.
+        /// The program.
         path: PathBuf,
-        /// What it answered to `--version`.
+        /// Its output for `--version`.
         found: String,
-        /// The oldest that works.
+        /// The oldest supported version.
         oldest: &'static str,
     },
-    /// KVM was demanded and doesn't work.
-    #[error("KVM is demanded, but runs nothing on this host; accel = \"auto\" takes emulation instead")]
+    /// The spec requires KVM, which does not work on this host.
+    #[error("KVM is required but does not work on this host; set accel = \"auto\" to fall back to emulation")]
     NoKvm,
-    /// The command driver's programs.
-    #[error("service {service} can't be run by its programs")]
+    /// A program of the command driver is missing or failed.
+    #[error("cannot run service {service} with its programs")]
     Program {
-        /// Whose.
+        /// The service.
         service: ServiceName,
-        /// Why.
+        /// The underlying error.
         source: ProgramError,
     },
-    /// Too little memory left. Starting anyway would end in the system killing processes.
+    /// There is too little free memory. Starting anyway would trigger the OOM killer.
     #[error(
-        "service {service} needs {} of memory, QEMU's own included; the host, or the control group that this runs in, \
-         has {} left",
+        "service {service} needs {} of memory, including QEMU's overhead, but only {} is available on the host or \
+         in this cgroup",
         Size(*needed_bytes),
         Size(*available_bytes)
     )]
     Memory {
-        /// Whose VM.
+        /// The service.
         service: ServiceName,
-        /// Guest memory and QEMU's own.
+        /// Guest memory plus overhead.
         needed_bytes: u64,
-        /// What the host has, or a control group leaves of it.
+        /// Memory available on the host or under the cgroup limit.
         available_bytes: u64,
     },
-    /// The host's memory can't be looked up.
-    #[error("can't look up the host's free memory in /proc/meminfo")]
+    /// The host's free memory cannot be determined.
+    #[error("cannot read the host's free memory from /proc/meminfo")]
     HostMemory {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Why a VM did not start, or did not go on from its snapshot.
+/// Why a VM did not boot or resume from a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// It was not even tried.
+    /// A preliminary check failed.
     #[error(transparent)]
     Check(#[from] CheckError),
-    /// The folder for the VM's log.
-    #[error("can't use {} for the VM's console log", path.display())]
+    /// The console log cannot be created.
+    #[error("cannot use {} for the VM's console log", path.display())]
     RunDir {
-        /// Where.
+        /// The path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The shared file that is the guest's memory.
-    #[error("can't make a memory file of {bytes} bytes for {what}")]
+    /// A memory file cannot be created.
+    #[error("cannot create a memory file of {bytes} bytes for {what}")]
     MemoryFile {
-        /// Its use.
+        /// Its purpose.
         what: &'static str,
         /// Its size.
         bytes: u64,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// No process, thread or socket to be had.
-    #[error("can't start QEMU's process")]
+    /// A process, thread or socket cannot be created.
+    #[error("cannot start QEMU's process")]
     Spawn {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It started, and ended too soon.
-    #[error("QEMU ended while {doing}: {report}")]
+    /// QEMU exited during startup.
+    #[error("QEMU exited while {doing}: {report}")]
     Exited {
-        /// What it should have done.
+        /// The operation.
         doing: &'static str,
-        /// How it ended.
+        /// Its exit status.
         report: Box<ExitReport>,
     },
-    /// It doesn't do as told.
-    #[error("QEMU failed at {doing}")]
+    /// A QMP command failed.
+    #[error("QEMU failed while {doing}")]
     Qmp {
-        /// What it should have done.
+        /// The operation.
         doing: &'static str,
-        /// What it answered.
+        /// The QMP error.
         source: QmpError,
     },
-    /// The guest's disk.
-    #[error("can't make the guest's disk")]
+    /// The guest's disk cannot be created.
+    #[error("cannot create the guest's disk")]
     Disk {
-        /// Why.
+        /// The underlying error.
         source: DiskError,
     },
-    /// A region was not filled.
-    #[error("the snapshot has no region {name}, without which no VM goes on")]
+    /// A required region was not restored.
+    #[error("the snapshot has no region {name}, which the VM requires")]
     RegionMissing {
-        /// Which.
+        /// The region.
         name: &'static str,
     },
-    /// A region has another size than the VM needs.
-    #[error("the snapshot's region {name} has {found_bytes} bytes, the VM as described has {expected_bytes}")]
+    /// A region's size does not match the VM.
+    #[error(
+        "the snapshot's region {name} has {found_bytes} bytes, but the configured VM has {expected_bytes}"
+    )]
     RegionSize {
-        /// Which.
+        /// The region.
         name: &'static str,
-        /// By the spec.
+        /// The size in the spec.
         expected_bytes: u64,
-        /// By the snapshot.
+        /// The size in the snapshot.
         found_bytes: u64,
     },
-    /// The snapshot was taken on another machine than this spec and host make.
-    #[error("the snapshot is of a VM with {what} {saved}, it can't go on with {here}")]
+    /// The snapshot was taken on an incompatible machine.
+    #[error("the snapshot was taken with {what} {saved} and cannot be restored with {here}")]
     Incompatible {
-        /// What differs.
+        /// The property that differs.
         what: &'static str,
-        /// By the snapshot.
+        /// Its value in the snapshot.
         saved: String,
-        /// Here.
+        /// Its value on this host.
         here: String,
     },
-    /// The region of the devices' state is something else.
-    #[error("can't read the snapshot's device state: {reason}")]
+    /// The header of the device region is invalid.
+    #[error("cannot read the snapshot's device state: {reason}")]
     DeviceHeader {
-        /// What is wrong with it.
+        /// The problem.
         reason: String,
     },
-    /// A program of the command driver.
-    #[error("the service can't be started by its programs")]
+    /// A program of the command driver failed.
+    #[error("cannot start the service with its programs")]
     Program {
-        /// Why.
+        /// The underlying error.
         source: ProgramError,
     },
-    /// QEMU refuses the devices' state.
-    #[error("QEMU can't load the snapshot's device state: {reason}")]
+    /// QEMU rejected the device state.
+    #[error("QEMU cannot load the snapshot's device state: {reason}")]
     Load {
-        /// What QEMU says, and the last of its messages.
+        /// QEMU's error and its last output.
         reason: String,
     },
 }
 
-/// Why a snapshot was not taken. Unless said otherwise the VM runs on.
+/// Why a snapshot failed. The VM keeps running unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// The VM has ended.
-    #[error("QEMU ended while {doing}: {report}")]
+    /// The VM has exited.
+    #[error("QEMU exited while {doing}: {report}")]
     Exited {
-        /// What it should have done.
+        /// The operation.
         doing: &'static str,
-        /// How it ended.
+        /// Its exit status.
         report: Box<ExitReport>,
     },
-    /// It doesn't do as told.
-    #[error("QEMU failed at {doing}")]
+    /// A QMP command failed.
+    #[error("QEMU failed while {doing}")]
     Qmp {
-        /// What it should have done.
+        /// The operation.
         doing: &'static str,
-        /// What it answered.
+        /// The QMP error.
         source: QmpError,
     },
-    /// The devices' state can't be saved.
-    #[error("QEMU can't save the device state: {reason}")]
+    /// The device state cannot be saved.
+    #[error("QEMU cannot save the device state: {reason}")]
     Save {
-        /// What QEMU says.
+        /// QEMU's error.
         reason: String,
     },
-    /// More device state than is believable.
-    #[error("the device state has {bytes} bytes, where at most {bytes_max} are expected")]
+    /// The device state is empty or implausibly large.
+    #[error("the device state has {bytes} bytes; expected 1 to {bytes_max}")]
     DeviceSize {
-        /// What was saved.
+        /// Its size.
         bytes: u64,
         /// The limit.
         bytes_max: u64,
     },
-    /// It can't be found out what the guest wrote.
-    #[error("can't find out which memory the guest wrote to")]
+    /// Write tracking failed.
+    #[error("cannot track writes to guest memory")]
     Track {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A program of the command driver.
-    #[error("the service's programs took no snapshot")]
+    /// A program of the command driver failed.
+    #[error("the service's programs failed to take a snapshot")]
     Program {
-        /// Why.
+        /// The underlying error.
         source: ProgramError,
     },
-    /// A memory file can't be made or read.
-    #[error("can't {doing}")]
+    /// A memory file cannot be created or read.
+    #[error("cannot {doing}")]
     MemoryFile {
-        /// What was tried.
+        /// The operation.
         doing: &'static str,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The store is behind: the disk's frozen layers of earlier snapshots are not folded yet.
-    #[error("the disk holds as many unfinished snapshots as it may: this one is left out")]
+    /// The store is lagging: the frozen disk layers of earlier snapshots are not folded yet.
+    #[error("snapshot skipped: the disk has too many unfinished snapshots")]
     Busy,
-    /// The VM stands because its disk can't be read or written now.
-    #[error("the VM stands, waiting for its disk: no snapshot is taken of it")]
+    /// The VM is paused by a disk I/O error.
+    #[error("snapshot skipped: the VM is paused, waiting for its disk")]
     Stalled,
-    /// The guest reads blocks of its disk that can't be had now: it would stand until they are.
-    #[error("the guest waits for blocks of its disk that are out of reach: no snapshot is taken meanwhile")]
+    /// The guest is reading unavailable disk chunks, so the pause would last until they arrive.
+    #[error("snapshot skipped: the guest is waiting for unavailable disk blocks")]
     Unreachable,
-    /// The guest's disk.
-    #[error("can't take the guest's disk")]
+    /// The guest's disk cannot be snapshotted.
+    #[error("cannot snapshot the guest's disk")]
     Disk {
-        /// Why.
+        /// The underlying error.
         source: DiskError,
     },
-    /// The sink did not take a region.
-    #[error("region {region} of the snapshot was not taken")]
+    /// The sink failed to store a region.
+    #[error("cannot store region {region} of the snapshot")]
     Sink {
-        /// Which.
+        /// The region.
         region: RegionName,
-        /// Why.
+        /// The underlying error.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The VM does not go on: it stands still.
-    #[error("the VM stands still: QEMU does not resume it after a snapshot")]
+    /// The VM could not be resumed and remains paused.
+    #[error("the VM remains paused: QEMU did not resume it after a snapshot")]
     Resume {
-        /// What it answered.
+        /// The QMP error.
         source: QmpError,
     },
 }
 
-/// Why a VM was not ended.
+/// Why a VM could not be stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopError {
-    /// The system refuses to kill it, or it does not die.
-    #[error("can't end QEMU's process {pid}")]
+    /// The process cannot be killed, or does not exit.
+    #[error("cannot kill QEMU's process {pid}")]
     Kill {
         /// The process.
         pid: u32,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl CheckError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -324,7 +326,7 @@ impl CheckError {
 }
 
 impl StartError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -344,7 +346,7 @@ impl StartError {
 }
 
 impl SnapshotError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -359,7 +361,7 @@ impl SnapshotError {
 }
 
 impl StopError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Failed

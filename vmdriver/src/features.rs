@@ -1,4 +1,4 @@
-//! What a QEMU program comes with: its firmware, and whether it can fence itself in.
+//! Probes a QEMU binary for its firmware and its seccomp sandbox.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,10 +11,10 @@ use crate::error::CheckError;
 use crate::limits;
 use crate::process::run_for_output;
 
-/// SeaBIOS, in the size that all machine types since QEMU 1.7 take.
+/// SeaBIOS, in the size used by all machine types since QEMU 1.7.
 const FIRMWARE: &str = "bios-256k.bin";
 
-/// What one QEMU program has.
+/// The features of one QEMU binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct QemuFeatures {
     /// The PC firmware.
@@ -23,10 +23,10 @@ pub(crate) struct QemuFeatures {
     pub(crate) sandbox: bool,
 }
 
-/// What was found out, for as long as this process lives.
+/// Probe results, cached for the life of this process.
 static FOUND: Mutex<BTreeMap<PathBuf, QemuFeatures>> = Mutex::new(BTreeMap::new());
 
-/// What this QEMU has. Asks once: it takes some 50 ms.
+/// Returns the features of this QEMU. The first call takes about 50 ms.
 pub(crate) fn of(qemu: &Path) -> Result<QemuFeatures, CheckError> {
     let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(known) = found.get(qemu) {

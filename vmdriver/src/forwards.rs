@@ -1,16 +1,14 @@
-//! Which host ports QEMU really listens on, where the system was to pick them.
+//! Finds the host ports that QEMU assigned to forwards with port 0.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::spec::PortForward;
 
-/// Fills in the ports that were left to the system, from QEMU's table of its user network.
-///
-/// None if the table lacks one of them.
+/// Fills in the assigned ports from QEMU's `info usernet` table. Returns `None` if one is missing.
 pub(crate) fn resolve(wanted: &[PortForward], table: &str) -> Option<Vec<PortForward>> {
     let mut listening: Vec<PortForward> = table.lines().filter_map(parse_row).collect();
-    // Ports that were asked for by number are not up for choice.
+    // Explicitly requested ports are not candidates.
     let fixed: BTreeSet<SocketAddr> =
         wanted.iter().filter(|forward| forward.host.port() != 0).map(|forward| forward.host).collect();
     listening.retain(|row| !fixed.contains(&row.host));

@@ -1,4 +1,4 @@
-//! What the host has: memory, a QEMU, its version.
+//! Checks the host's requirements for a VM: a QEMU binary, its version, the guest's files and free memory.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -12,28 +12,29 @@ use crate::limits;
 use crate::process::run_for_output;
 use crate::spec::VmSpec;
 
-/// The program that is looked for on the path.
+/// The default program, looked up in `PATH`.
 const QEMU_DEFAULT: &str = "qemu-system-x86_64";
 
-/// The oldest QEMU that this was measured with.
+/// The oldest supported QEMU version.
 const QEMU_OLDEST: (u64, u64) = (7, 2);
 pub(crate) const QEMU_OLDEST_TEXT: &str = "7.2";
 
-/// The QEMU that the spec asks for, as a path that leads to a program.
+/// Resolves the spec's QEMU to an executable path.
 pub(crate) fn find_qemu(spec: &VmSpec) -> Result<PathBuf, CheckError> {
     let wanted = spec.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = find_program(&wanted, &path).map_err(|source| CheckError::Qemu { path: wanted, source })?;
-    // The kernel hides the descriptors of such a process from itself: guest memory is handed over as one.
+    // A process whose executable is unreadable cannot open its own descriptors through /proc, as guest memory
+    // requires.
     fs::File::open(&found).map_err(|error| {
         let source =
-            io::Error::new(error.kind(), "this user may run it, but has to be allowed to read it, too");
+            io::Error::new(error.kind(), "this user needs read permission as well as execute permission");
         CheckError::Qemu { path: found.clone(), source }
     })?;
     Ok(found)
 }
 
-/// Looks a bare name up in the folders of a search path; anything else has to be a path itself.
+/// Looks up a bare name in the search path. Any other value is used as a path.
 fn find_program(wanted: &Path, search_path: &OsStr) -> io::Result<PathBuf> {
     let is_bare = wanted.components().count() == 1 && !wanted.has_root();
     let candidates: Vec<PathBuf> = if is_bare {
@@ -42,7 +43,7 @@ fn find_program(wanted: &Path, search_path: &OsStr) -> io::Result<PathBuf> {
         vec![wanted.to_owned()]
     };
     candidates.into_iter().find(|candidate| is_program(candidate)).ok_or_else(|| {
-        let place = if is_bare { "no such program on the path" } else { "no such program" };
+        let place = if is_bare { "no such program in PATH" } else { "no such program" };
         io::Error::new(io::ErrorKind::NotFound, place)
     })
 }
@@ -51,7 +52,7 @@ pub(crate) fn is_program(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
 }
 
-/// Whether a version is one that this driver knows how to use.
+/// Whether this QEMU version is supported.
 pub(crate) fn is_recent(major: u64, minor: u64) -> bool {
     (major, minor) >= QEMU_OLDEST
 }
@@ -75,24 +76,23 @@ fn parse_version(line: &str) -> Option<(u64, u64)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// Checks that the files that the guest boots from can be opened.
-/// The image of the disk is needed for a boot only: a restore has the disk from the snapshot.
+/// Checks that the guest's boot files can be opened. The disk image is needed only for booting, because a restore
+/// takes the disk from the snapshot.
 pub(crate) fn check_guest_files(spec: &VmSpec, boots: bool) -> Result<(), CheckError> {
     let disk = spec.disk.as_ref().filter(|_| boots).map(|disk| &disk.image);
     let files = [("kernel", spec.kernel.as_ref()), ("initramfs", spec.initramfs.as_ref()), ("disk", disk)];
     for (what, path) in files.into_iter().filter_map(|(what, path)| Some((what, path?))) {
         let opened = fs::File::open(path).and_then(|file| file.metadata());
         let checked = opened.and_then(|metadata| {
-            if metadata.is_file() { Ok(()) } else { Err(io::Error::other("this is no plain file")) }
+            if metadata.is_file() { Ok(()) } else { Err(io::Error::other("not a regular file")) }
         });
         checked.map_err(|source| CheckError::GuestFile { what, path: path.clone(), source })?;
     }
     Ok(())
 }
 
-/// Checks that the host has the memory for the VM, and returns how much it has left. Guest memory is a
-/// shared file: where there is none left for it, the guest is not refused a page but killed. Snapshots need
-/// `copy_bytes` on top.
+/// Checks that the host has enough memory for the VM plus `copy_bytes` for snapshots, and returns the available
+/// amount. Guest memory is allocated on demand, so a later shortage would kill the guest.
 pub(crate) fn check_memory(spec: &VmSpec, copy_bytes: u64) -> Result<u64, CheckError> {
     let available_bytes = memory_available()?;
     let needed_bytes =
@@ -103,11 +103,11 @@ pub(crate) fn check_memory(spec: &VmSpec, copy_bytes: u64) -> Result<u64, CheckE
     Ok(available_bytes)
 }
 
-/// Bytes of memory that the host has left for this process and what it starts.
+/// Bytes of memory available to this process and its children.
 pub(crate) fn memory_available() -> Result<u64, CheckError> {
     let text = fs::read_to_string("/proc/meminfo").map_err(|source| CheckError::HostMemory { source })?;
     let on_host = parse_available(&text).ok_or_else(|| {
-        let source = io::Error::new(io::ErrorKind::InvalidData, "there is no line MemAvailable");
+        let source = io::Error::new(io::ErrorKind::InvalidData, "MemAvailable is missing");
         CheckError::HostMemory { source }
     })?;
     Ok(cgroup::memory_left().map_or(on_host, |in_group| in_group.min(on_host)))
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn a_vm_larger_than_the_host_is_refused() {
         let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/nowhere/vmlinuz");
-        assert!(check_memory(&spec, 0).is_ok(), "the machine that tests has 256 MiB to spare");
+        assert!(check_memory(&spec, 0).is_ok(), "the test host must have 256 MiB free");
         spec.memory_bytes = 1 << 50;
         let error = check_memory(&spec, 0).unwrap_err();
         assert!(
@@ -172,7 +172,7 @@ mod tests {
         let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/nowhere/vmlinuz");
         assert!(check_guest_files(&spec, true).unwrap_err().to_string().contains("kernel /nowhere/vmlinuz"));
         spec.kernel = Some("/".into());
-        assert!(check_guest_files(&spec, true).is_err(), "a folder is no kernel");
+        assert!(check_guest_files(&spec, true).is_err(), "a directory is not a kernel");
         let error = qemu_version(Path::new("/nowhere/qemu")).unwrap_err();
         assert!(error.to_string().contains("/nowhere/qemu"), "{error}");
         let error = qemu_version(Path::new("/bin/true")).unwrap_err();

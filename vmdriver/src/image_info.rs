@@ -1,8 +1,8 @@
-//! What a disk image given by a user is, found out without trusting it.
+//! Inspects an untrusted disk image.
 //!
-//! An image may be hostile: a qcow2 can name other files of the host, which its guest would then read. The
-//! header is read here, before any other program opens the image, and whatever names a file is refused.
-//! Only then is `qemu-img` asked, with little memory, little time, and told the format.
+//! A qcow2 image can refer to other host files, which its guest could then read. The header is therefore parsed here
+//! before any other program opens the image, and any such reference is rejected. Only then does `qemu-img` run, with
+//! an explicit format and limits on memory and time.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,13 +17,13 @@ use crate::error::ErrorKind;
 use crate::limits;
 use crate::process::run_with_input;
 
-/// How an image is laid out.
+/// The format of a disk image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ImageFormat {
-    /// The disk's bytes, one after the other.
+    /// A plain copy of the disk's bytes.
     Raw,
-    /// QEMU's own.
+    /// QEMU's copy-on-write format.
     Qcow2,
 }
 
@@ -38,71 +38,71 @@ impl ImageFormat {
     }
 }
 
-/// What an image is.
+/// The properties of a disk image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ImageInfo {
     /// Its format.
     pub format: ImageFormat,
-    /// Bytes of the disk that the guest sees.
+    /// The disk size that the guest sees.
     pub virtual_bytes: u64,
-    /// Bytes that the file takes here.
+    /// The space that the file occupies on the host.
     pub allocated_bytes: u64,
 }
 
-/// Why an image can't be a service's disk.
+/// Why an image cannot be used as a service's disk.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImageError {
-    /// It can't be read.
-    #[error("can't read the disk image {}", path.display())]
+    /// The image cannot be read.
+    #[error("cannot read the disk image {}", path.display())]
     Read {
         /// The image.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It is in another format.
-    #[error("the disk image {} is in the format {format}: raw and qcow2 are possible", path.display())]
+    /// The format is unsupported.
+    #[error("the disk image {} has format {format}: only raw and qcow2 are supported", path.display())]
     Format {
         /// The image.
         path: PathBuf,
-        /// What its first bytes say.
+        /// The detected format.
         format: &'static str,
     },
-    /// It names another file.
+    /// The image refers to another file.
     #[error("the disk image {} refers to another file (a {what}): its guest would read that file", path.display())]
     Reference {
         /// The image.
         path: PathBuf,
-        /// As what.
+        /// The kind of reference.
         what: &'static str,
     },
-    /// It is encrypted.
-    #[error("the disk image {} is encrypted, and nobody could give its key after a restore", path.display())]
+    /// The image is encrypted.
+    #[error("the disk image {} is encrypted, and its key could not be supplied after a restore", path.display())]
     Encrypted {
         /// The image.
         path: PathBuf,
     },
-    /// No disk has this size.
-    #[error("the disk image {} has {bytes} bytes: it must be whole sectors of 512, and at least one", path.display())]
+    /// The size is not a positive multiple of the sector size.
+    #[error("the disk image {} has {bytes} bytes: the size must be a positive multiple of 512", path.display())]
     Size {
         /// The image.
         path: PathBuf,
-        /// What it has.
+        /// Its size.
         bytes: u64,
     },
-    /// `qemu-img` finds fault with it, or is not there.
-    #[error("`qemu-img info` can't make sense of the disk image {}", path.display())]
+    /// `qemu-img` rejected the image, or is missing.
+    #[error("`qemu-img info` cannot read the disk image {}", path.display())]
     Info {
         /// The image.
         path: PathBuf,
-        /// What it says.
+        /// Its error.
         source: io::Error,
     },
 }
 
 impl ImageError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -112,7 +112,7 @@ impl ImageError {
     }
 }
 
-/// First bytes of formats that would otherwise pass for a raw disk full of nonsense.
+/// Magic numbers of formats that would otherwise be mistaken for raw images.
 const OTHER_FORMATS: [(&[u8], &str); 7] = [
     (b"KDMV", "vmdk"),
     (b"COWD", "vmdk"),
@@ -125,34 +125,34 @@ const OTHER_FORMATS: [(&[u8], &str); 7] = [
 
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
-/// What `qemu-img` is told to open: its standard input, so that no name is looked up again, as qcow2, and
-/// without whatever the header says that lies below it.
+/// The image argument for `qemu-img`: standard input, so that the path is not resolved again, as qcow2, and with no
+/// backing file whatever the header says.
 pub(crate) const QCOW2_ON_STDIN: &str =
     r#"json:{"driver":"qcow2","backing":null,"file":{"driver":"file","filename":"/proc/self/fd/0"}}"#;
 
-/// Looks at an image.
+/// Inspects an image.
 ///
 /// # Errors
-/// If it can't be read, is in another format, or refers to other files.
+/// If it is unreadable, has an unsupported format, or refers to other files.
 pub fn inspect_image(path: &Path) -> Result<ImageInfo, ImageError> {
     let file = open_image(path)?;
     inspect_open(&file, path)
 }
 
-/// Opens an image to read it.
+/// Opens an image for reading.
 pub(crate) fn open_image(path: &Path) -> Result<File, ImageError> {
-    // Opening a pipe without a writer must not wait for one.
+    // Do not block on a FIFO that has no writer.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let opened = rustix::fs::open(path, flags, Mode::empty());
     opened.map(File::from).map_err(|error| ImageError::Read { path: path.to_owned(), source: error.into() })
 }
 
-/// Looks at an image that is open already, so that what is used is what was looked at. The path is for messages.
+/// Inspects an open image, so that the caller uses the file that was checked. The path is only for messages.
 pub(crate) fn inspect_open(file: &File, path: &Path) -> Result<ImageInfo, ImageError> {
     let failed = |source| ImageError::Read { path: path.to_owned(), source };
     let metadata = file.metadata().map_err(failed)?;
     if !metadata.is_file() {
-        return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "it is no plain file")));
+        return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")));
     }
     let mut header = [0; 112];
     let length = read_up_to(file, &mut header).map_err(failed)?;
@@ -179,7 +179,7 @@ fn read_up_to(file: &File, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(length)
 }
 
-/// Reads what decides of a header. For qcow2: `docs/interop/qcow2.txt` of QEMU.
+/// Detects the format and rejects unsafe headers. QEMU's `docs/interop/qcow2.txt` specifies qcow2.
 pub(crate) fn check_header(header: &[u8], path: &Path) -> Result<ImageFormat, ImageError> {
     if let Some((_, format)) = OTHER_FORMATS.iter().find(|(magic, _)| header.starts_with(magic)) {
         return Err(ImageError::Format { path: path.to_owned(), format });
@@ -197,7 +197,7 @@ pub(crate) fn check_header(header: &[u8], path: &Path) -> Result<ImageFormat, Im
     if !(2..=3).contains(&version) {
         return Err(ImageError::Format { path: path.to_owned(), format: "qcow2 of an unknown version" });
     }
-    // A header that is cut off is left to qemu-img to refuse.
+    // qemu-img rejects a truncated header later.
     if number(8, 8).unwrap_or(0) != 0 {
         return Err(refused("backing file"));
     }
@@ -211,7 +211,7 @@ pub(crate) fn check_header(header: &[u8], path: &Path) -> Result<ImageFormat, Im
     Ok(ImageFormat::Qcow2)
 }
 
-/// What is of interest in the answer of `qemu-img info`.
+/// The relevant fields of `qemu-img info`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct Answer {
@@ -266,7 +266,7 @@ mod tests {
         let found = inspect_image(Path::new(&path("a.qcow2"))).unwrap();
         assert_eq!((found.format, found.virtual_bytes), (ImageFormat::Qcow2, 64 << 20));
         assert!(found.allocated_bytes < 1 << 20);
-        // With a comma and a colon: neither an option nor a protocol.
+        // The comma and colon must not be parsed as an option or a protocol.
         File::create(path("nbd:a,b=c.raw")).unwrap().set_len(3 << 20).unwrap();
         let found = inspect_image(Path::new(&path("nbd:a,b=c.raw"))).unwrap();
         assert_eq!((found.format, found.virtual_bytes), (ImageFormat::Raw, 3 << 20));
@@ -280,7 +280,7 @@ mod tests {
         let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
         qemu_img(&["create", "-q", "-f", "raw", &path("base"), "1M"]);
         qemu_img(&["create", "-q", "-f", "qcow2", "-b", &path("base"), "-F", "raw", &path("backed")]);
-        // So that opening it would fail, and the refusal is not qemu-img's.
+        // Opening the backing file would now fail, so the expected error cannot come from qemu-img.
         fs::remove_file(path("base")).unwrap();
         let error = inspect_image(Path::new(&path("backed"))).unwrap_err();
         assert!(matches!(error, ImageError::Reference { what: "backing file", .. }), "{error}");
@@ -307,7 +307,7 @@ mod tests {
         assert!(
             inspect_image(Path::new("/nowhere/image")).unwrap_err().to_string().contains("/nowhere/image")
         );
-        // A sound header with lengths that would take all memory.
+        // A valid header whose lengths would exhaust memory.
         let mut header = b"QFI\xfb\0\0\0\x02".to_vec();
         header.resize(20, 0);
         header.extend([0, 0, 0, 21]);

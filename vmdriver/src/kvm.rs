@@ -1,9 +1,8 @@
-//! Whether KVM really works here: found out by running a short loop with it, against the clock.
+//! Probes whether KVM works, by timing a short loop.
 //!
-//! That `/dev/kvm` opens proves little, and that code runs proves not much more: inside some virtual
-//! machines KVM emulates a booting guest instruction by instruction, thousands of times too slowly, so
-//! that nothing ever boots. So a ROM is run that counts to five million and then has QEMU exit with a code
-//! of ours. A processor does that in 2 ms; there it took over 30 s.
+//! Opening `/dev/kvm`, or even executing code, proves little: in some nested environments KVM emulates a booting
+//! guest one instruction at a time, thousands of times too slowly. The probe runs a ROM that counts to five million
+//! and then makes QEMU exit with a known code. Hardware takes 2 ms; such an environment took over 30 s.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,22 +19,22 @@ use crate::memory_file;
 use crate::process::{Launch, Process};
 use crate::qmp::{Client, QmpError};
 
-/// Least size of a firmware image on a PC.
+/// Minimum size of a PC firmware image.
 const ROM_BYTES: usize = 64 * 1024;
 
-/// Where a PC starts: the last 16 bytes of the firmware.
+/// The reset vector: the last 16 bytes of the firmware.
 const RESET_OFFSET: usize = ROM_BYTES - 16;
 
 /// The port of QEMU's `isa-debug-exit` device.
 const EXIT_PORT: u8 = 0xf4;
 
-/// What the ROM writes to that port. QEMU then exits with twice that and one.
+/// The value that the ROM writes to that port. QEMU exits with twice the value plus one.
 const EXIT_VALUE: u8 = 0x2a;
 
-/// How often the loop runs.
+/// Number of loop iterations.
 const LOOPS: u32 = 5_000_000;
 
-/// The ROM's code, in 16-bit mode: count down, tell the exit device, halt.
+/// The ROM's 16-bit code: count down, write to the exit device, halt.
 fn program() -> Vec<u8> {
     let mut code = vec![0x66, 0xb9]; // mov ecx, LOOPS
     code.extend(LOOPS.to_le_bytes());
@@ -46,10 +45,10 @@ fn program() -> Vec<u8> {
     code
 }
 
-/// What was found out, per QEMU and processor model, for as long as this process lives.
+/// Probe results per QEMU binary and CPU model, cached for the life of this process.
 static FOUND: Mutex<BTreeMap<(PathBuf, String), bool>> = Mutex::new(BTreeMap::new());
 
-/// Whether this QEMU runs code of this processor model with KVM. Asks once; others wait for the answer.
+/// Whether this QEMU can run this CPU model with KVM. Probes once; concurrent callers wait for the result.
 pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
     let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
     let key = (qemu.to_owned(), cpu.to_owned());
@@ -59,7 +58,7 @@ pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
     let works = match probe(qemu, "kvm", cpu) {
         Ok(works) => works,
         Err(error) => {
-            tracing::debug!(%error, "can't check KVM, so it is not used");
+            tracing::debug!(%error, "the KVM probe failed, so KVM is not used");
             false
         }
     };
@@ -68,7 +67,7 @@ pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
     works
 }
 
-/// Runs the ROM with an accelerator and sees whether it comes to its end in time.
+/// Returns whether the ROM finishes in time under this accelerator.
 fn probe(qemu: &Path, accel: &str, cpu: &str) -> io::Result<bool> {
     if accel == "kvm" && File::options().read(true).write(true).open("/dev/kvm").is_err() {
         return Ok(false);
@@ -81,7 +80,7 @@ fn probe(qemu: &Path, accel: &str, cpu: &str) -> io::Result<bool> {
         console: None,
     };
     let process = Process::start(launch)?;
-    // How long QEMU itself takes to start says nothing: the clock runs from here.
+    // QEMU's startup time is irrelevant, so the probe's timeout starts only after it.
     let begun = Client::connect(ours, limits::QEMU_START_TIMEOUT)
         .and_then(|mut qmp| qmp.execute("cont", json!({}), limits::KVM_PROBE_TIMEOUT).map(|_| qmp));
     match &begun {
@@ -123,7 +122,6 @@ fn command_line(qemu: &Path, accel: &str, cpu: &str) -> Vec<OsString> {
 mod tests {
     use super::*;
 
-    /// The same ROM under emulation, which works everywhere: so a "no" is KVM's, not the ROM's.
     #[test]
     fn the_program_fits_before_the_end_of_the_rom() {
         assert!(RESET_OFFSET + program().len() <= ROM_BYTES);

@@ -1,4 +1,5 @@
-//! From a checked spec to a QEMU that answers, in two steps: what takes QEMU a while to start can be used by a restore.
+//! Starts QEMU from a checked spec. Launching and connecting are separate steps, so that a restore can fill memory
+//! while QEMU starts.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -27,20 +28,20 @@ use crate::qmp::{Client, QmpError};
 use crate::spec::{Accel, PortForward, VmSpec};
 use crate::tracking::{self, Announcement, PageSet};
 
-/// A QEMU that answers, and the memory that it shares with us.
+/// A running QEMU, with its connections and its disk.
 pub(crate) struct Machine {
     pub(crate) spec: VmSpec,
     pub(crate) process: Process,
     pub(crate) qmp: Client,
     pub(crate) forwards: Vec<PortForward>,
-    /// Where it saves the state of its devices.
+    /// The file that QEMU saves device state to.
     pub(crate) state_file: StateFile,
-    /// Ends after the process that uses it.
+    /// Declared after `process`, so that it is dropped after QEMU exits.
     pub(crate) disk: Option<Disk>,
     pub(crate) guest: Guest,
 }
 
-/// A spec that passed all checks, and where and how to run it.
+/// A checked spec, and the resolved settings for running it.
 pub(crate) struct Plan {
     pub(crate) spec: VmSpec,
     pub(crate) qemu: PathBuf,
@@ -50,19 +51,19 @@ pub(crate) struct Plan {
     pub(crate) run_dir: PathBuf,
 }
 
-/// A QEMU that is on its way. Dropping it ends it.
+/// A QEMU that is starting. Dropping it kills the process.
 pub(crate) struct Launched {
     process: Process,
     control: UnixStream,
     announcement: Option<Announcement>,
     origin: Origin,
     memory: File,
-    /// Ends after the process that uses it.
+    /// Declared after `process`, so that it is dropped after QEMU exits.
     disk: Option<Disk>,
 }
 
 impl Plan {
-    /// Starts QEMU on this memory, which has its full size, and waits for nothing.
+    /// Starts QEMU without waiting for it. The memory file must already have its full size.
     pub(crate) fn launch(
         &self,
         origin: Origin,
@@ -87,7 +88,7 @@ impl Plan {
         Ok(Launched { process, control, announcement, origin, memory, disk })
     }
 
-    /// Waits until QEMU answers. The guest does not run yet, and a restored one's memory is filled by now.
+    /// Waits for QEMU and configures it. The guest stays paused. For a restore, memory must be filled by now.
     pub(crate) fn join(&self, launched: Launched) -> Result<(Machine, GuestMemory), StartError> {
         let Launched { process, control, announcement, origin, memory, disk } = launched;
         let doing = "starting";
@@ -101,7 +102,7 @@ impl Plan {
         state_file.hand_over(&mut qmp).map_err(explain)?;
         let forwards = find_forwards(&mut qmp, &self.spec.forwards).map_err(explain)?;
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
-        // A guest that boots has nothing stored yet, one that is restored has everything but what is found now.
+        // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
         let mut unsaved = PageSet::empty(self.spec.memory_bytes);
         if origin == Origin::Boot {
             unsaved.fill();
@@ -119,7 +120,7 @@ impl Plan {
         Announcement::new(memory).map_err(|obstacle| obstacle.warn_once()).ok()
     }
 
-    /// The machine that this plan makes, but for the features of its processor.
+    /// Describes the planned machine, without its CPU features.
     pub(crate) fn description(&self, qemu: String) -> MachineDescription {
         MachineDescription {
             machine: self.spec.machine.clone(),
@@ -133,12 +134,12 @@ impl Plan {
         }
     }
 
-    /// The same, of a QEMU that answers.
+    /// Describes a running machine, including its CPU features.
     pub(crate) fn describe(&self, machine: &mut Machine) -> Result<MachineDescription, StartError> {
         let (major, minor, micro) = machine.qmp.version();
         let mut description = self.description(format!("{major}.{minor}.{micro}"));
         description.features = device_state::features(&mut machine.qmp)
-            .map_err(|source| start_failure(&machine.process, "describing its processor", source))?;
+            .map_err(|source| start_failure(&machine.process, "querying CPU features", source))?;
         Ok(description)
     }
 
@@ -163,10 +164,10 @@ fn find_forwards(qmp: &mut Client, wanted: &[PortForward]) -> Result<Vec<PortFor
         .ok_or(QmpError::Protocol { what: "no row for a forwarded port" })
 }
 
-/// How long a QEMU whose connection has closed may take to be gone.
+/// How long QEMU may take to exit after closing its control connection.
 pub(crate) const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How QEMU ended, if that is why it does not do as told.
+/// Returns QEMU's exit status if its exit caused this error.
 pub(crate) fn ending(process: &Process, error: &QmpError) -> Option<Box<ExitReport>> {
     let patience = match error {
         QmpError::Closed | QmpError::Io { .. } => ENDING_TIMEOUT,
@@ -175,7 +176,7 @@ pub(crate) fn ending(process: &Process, error: &QmpError) -> Option<Box<ExitRepo
     process.wait(patience).map(Box::new)
 }
 
-/// The error of a start that QEMU failed at.
+/// Converts a QMP error during startup.
 pub(crate) fn start_failure(process: &Process, doing: &'static str, source: QmpError) -> StartError {
     match ending(process, &source) {
         Some(report) => StartError::Exited { doing, report },

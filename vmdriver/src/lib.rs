@@ -1,26 +1,28 @@
-//! Starts, snapshots, restores and stops VMs: one trait, and QEMU behind it.
+//! Starts, snapshots, restores and stops VMs. [`VmDriver`] is the interface; [`QemuDriver`] and [`CommandDriver`]
+//! implement it.
 //!
-//! Guest memory is a shared memory file that this process holds too, and the kernel notes which of its pages the
-//! guest writes to. A snapshot hands nearly all that changed to the sink while the guest runs; in the pause, of 2 to
-//! 3 ms, QEMU saves the small state of its devices while the pages that were written last are copied; they are handed
-//! over when the guest runs again. A restore fills a new memory file while QEMU starts, then loads the devices' state.
-//! See `ARCHITECTURE.md` for the measurements behind this choice.
+//! With QEMU, guest memory is a memory file shared with this process, and the kernel tracks which pages the guest
+//! writes. A snapshot copies nearly all changes while the guest runs. During a pause of 2 to 3 ms, QEMU saves the
+//! device state while the driver copies the last written pages; the sink receives them after the guest resumes. A
+//! restore fills a new memory file while QEMU starts, then loads the device state. `docs/design/vm.md` gives the
+//! reasons for this design.
 //!
-//! ```text
-//! driver ........ the traits                   qemu ......... QemuDriver: checks and launches
-//! spec .......... what a VM is made of         vm ........... a running one: snapshot, state, stop
-//! command_line .. spec → arguments             prepared ..... one about to be restored
-//! command ....... a driver that calls programs of the user's own instead
-//! qmp ........... QEMU's control protocol      device_state . saving and loading the devices
-//! precopy ....... memory in a snapshot         standstill ... the pause
-//! tracking ...... what was written to it       staging ...... copies of what was
-//! process ....... a child that dies with us    kvm, host .... what this machine can do
-//! disk .......... the guest's disk, a process  vm_disk ...... the disk as part of a VM
-//! guest ......... the agent and the channel inside it
-//! ```
+//! Each layer imports only those above it in this table.
 //!
-//! Synchronous throughout: callers with an async runtime use a thread for blocking work. Requirement
-//! numbers (P1–P41) refer to `docs/paper.md`.
+//! | layer | role |
+//! |---|---|
+//! | `limits`, `spec`, `error` | bounds, the description of a VM, error types |
+//! | `driver` | the traits, and the types in their signatures |
+//! | `sys` | child processes, memory files, host resources |
+//! | `qmp` | QEMU's control protocol |
+//! | `disk` | the guest's layered disk and its NBD server |
+//! | `guest` | the guest agent, channel and clock |
+//! | `memory` | write tracking and pre-copy of guest memory |
+//! | `command` | the driver that calls user-supplied programs |
+//! | `qemu` | the QEMU driver |
+//! | `run_dir` | cleanup after a killed node, for both drivers |
+//!
+//! The API is synchronous. Callers in an async runtime use a blocking thread.
 
 #[doc(hidden)]
 pub mod fuzzing;

@@ -1,35 +1,35 @@
-//! Cuts a stream of bytes into lines of bounded length.
+//! Splits a byte stream into lines of bounded length.
 
-/// A line had more bytes than it may have. It is passed over; the next one is found again.
+/// A line exceeded the limit. It is skipped, and reading continues with the next line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LineTooLong;
 
-/// Bytes received and not yet taken.
+/// A buffer of received bytes.
 #[derive(Debug)]
 pub(crate) struct Lines {
     pending: Vec<u8>,
-    /// How much of `pending` is known to hold no line end, so that nothing is searched twice.
+    /// Length of the prefix of `pending` already searched for a line terminator.
     searched: usize,
     line_bytes_max: usize,
-    /// Inside a line that is too long: what comes is dropped up to its end.
+    /// Whether the rest of an oversized line is being discarded.
     skipping: bool,
 }
 
 impl Lines {
-    /// For lines of at most so many bytes, the end not counted.
+    /// The limit excludes the line terminator.
     pub(crate) fn new(line_bytes_max: usize) -> Self {
         Self { pending: Vec::new(), searched: 0, line_bytes_max, skipping: false }
     }
 
-    /// Adds what was received.
+    /// Appends received bytes.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.pending.extend_from_slice(bytes);
     }
 
-    /// Takes the next whole line that is not empty, without its end.
+    /// Takes the next complete, non-empty line, without its terminator.
     ///
     /// # Errors
-    /// If the line under way is too long; said once for each such line.
+    /// Once for each line that is too long.
     pub(crate) fn next(&mut self) -> Result<Option<Vec<u8>>, LineTooLong> {
         loop {
             let Some(end) = self.pending[self.searched..].iter().position(|byte| *byte == b'\n') else {
@@ -53,7 +53,7 @@ impl Lines {
         }
     }
 
-    /// Nothing whole is there.
+    /// Handles a buffer without a complete line.
     fn without_end(&mut self) -> Result<Option<Vec<u8>>, LineTooLong> {
         if self.skipping {
             self.pending.clear();
@@ -101,12 +101,12 @@ mod tests {
                     match lines.next() {
                         Ok(Some(line)) => found.push(String::from_utf8(line).unwrap()),
                         Ok(None) => break,
-                        Err(LineTooLong) => found.push("too long".to_owned()),
+                        Err(LineTooLong) => found.push("timed out".to_owned()),
                     }
                 }
                 assert!(lines.pending.len() <= 8 + step);
             }
-            assert_eq!(found, ["12345678", "too long", "after"], "in steps of {step} bytes");
+            assert_eq!(found, ["12345678", "timed out", "after"], "in steps of {step} bytes");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Files on disk without a name, for what is too much for memory and nobody else's to read.
+//! Unlinked files on disk, for private data that is too large for memory.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,10 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Makes an empty file in a folder that goes when it is closed, or with this process.
+/// Creates an empty file in a directory and unlinks it, so that it disappears when closed.
 ///
 /// # Errors
-/// As the system says.
+/// If the file cannot be created or unlinked.
 pub fn nameless_file(folder: &Path) -> io::Result<File> {
     static FILES: AtomicU64 = AtomicU64::new(0);
     let number = FILES.fetch_add(1, Ordering::Relaxed);

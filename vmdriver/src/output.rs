@@ -1,4 +1,4 @@
-//! What QEMU and the guest's serial port say: a log file of bounded size, and the last lines for errors.
+//! Captures a child's output in a log file of bounded size, and keeps the last lines for error messages.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::limits::{CONSOLE_FILE_BYTES_MAX, OUTPUT_TAIL_BYTES_MAX};
 
-/// The name of the console log in a VM's folder. A full one is renamed to `console.log.1`.
+/// The name of the console log in a VM's directory. A full log is rotated to `console.log.1`.
 pub const CONSOLE_FILE: &str = "console.log";
 
-/// The last bytes of an output, shared with whoever writes an error message.
+/// A shared buffer with the last bytes of an output.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tail(Arc<Mutex<VecDeque<u8>>>);
 
-/// Lines of the tail that fit an error message.
+/// Maximum lines of output in an error message.
 const TAIL_LINES_MAX: usize = 6;
 
 impl Tail {
@@ -26,7 +26,7 @@ impl Tail {
         kept.drain(..excess);
     }
 
-    /// The last lines as one line of printable text: a guest must not write to the reader's terminal.
+    /// Joins the last lines. Control characters are stripped, so that a guest cannot control the user's terminal.
     pub(crate) fn text(&self) -> String {
         let kept: Vec<u8> = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
         let text = String::from_utf8_lossy(&kept);
@@ -36,7 +36,7 @@ impl Tail {
     }
 }
 
-/// The log, renamed to `console.log.1` whenever it is full.
+/// A log file that is rotated when full.
 #[derive(Debug)]
 pub(crate) struct ConsoleFile {
     path: PathBuf,
@@ -45,18 +45,12 @@ pub(crate) struct ConsoleFile {
 }
 
 impl ConsoleFile {
-    /// Makes the folder if need be and begins a new log in it.
-    ///
-    /// # Errors
-    /// If either can't be made.
+    /// Starts a new console log, creating the directory if necessary.
     pub(crate) fn create(run_dir: &Path) -> io::Result<Self> {
         Self::create_named(run_dir, CONSOLE_FILE)
     }
 
-    /// The same, with a name of its own.
-    ///
-    /// # Errors
-    /// If the folder or the file can't be made.
+    /// Starts a new log with this file name.
     pub(crate) fn create_named(run_dir: &Path, name: &str) -> io::Result<Self> {
         fs::create_dir_all(run_dir)?;
         let path = run_dir.join(name);
@@ -76,8 +70,8 @@ impl ConsoleFile {
     }
 }
 
-/// Copies an output to the log and the tail until it ends. A log that can't be written (a full disk)
-/// must not stop the guest, whose serial port would block if nobody read on.
+/// Copies an output to the log and the tail until end of file. Reading continues if the log cannot be written, for
+/// example on a full disk, because the guest's serial port would otherwise block.
 pub(crate) fn pump(mut output: impl Read, mut console: Option<ConsoleFile>, tail: &Tail) {
     let mut buffer = [0_u8; 8 * 1024];
     loop {
@@ -86,14 +80,14 @@ pub(crate) fn pump(mut output: impl Read, mut console: Option<ConsoleFile>, tail
             Ok(bytes) => &buffer[..bytes],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
-                tracing::warn!(%error, "can't read a VM's output any more");
+                tracing::warn!(%error, "cannot read a child process's output");
                 return;
             }
         };
         tail.push(bytes);
         let Some(file) = &mut console else { continue };
         if let Err(error) = file.write(bytes) {
-            tracing::warn!(%error, path = %file.path.display(), "a VM's console log ends here");
+            tracing::warn!(%error, path = %file.path.display(), "cannot write the console log; logging stops");
             console = None;
         }
     }

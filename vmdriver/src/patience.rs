@@ -1,19 +1,19 @@
-//! A wait that ends after a time in which this process could have acted.
+//! A timeout that counts only the time during which this process was able to run.
 //!
-//! When a whole host is stalled (suspended, swapping, out of processor time), this process and the one that it waits
-//! for stand still together. A plain deadline would then have passed before the other could answer. So time
-//! is counted in short steps, and a step that took far longer than it should have counts as a short one.
+//! When the host stalls (suspend, swapping, CPU starvation), this process and the one that it waits for stall
+//! together. A plain deadline would expire before the other could respond. Time is therefore counted in short steps,
+//! and each step's contribution is capped.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How long one step of waiting may be.
+/// Maximum length of one wait.
 pub(crate) const STEP: Duration = Duration::from_millis(250);
 
-/// Most that the time between two looks counts: a step, and as much again for a busy host.
+/// Maximum time counted between two checks: one step, and as much again for a busy host.
 const COUNTED_MAX: Duration = Duration::from_millis(500);
 
-/// What is left of a wait.
+/// The remaining time of a wait.
 #[derive(Debug)]
 pub(crate) struct Patience {
     left: Cell<Duration>,
@@ -21,12 +21,12 @@ pub(crate) struct Patience {
 }
 
 impl Patience {
-    /// A wait of this length, from now on.
+    /// Starts the timeout.
     pub(crate) fn new(timeout: Duration, now: Instant) -> Self {
         Self { left: Cell::new(timeout), looked: Cell::new(now) }
     }
 
-    /// What is left. To be asked at least once in each [`STEP`].
+    /// Returns the remaining time. Must be called at least once per [`STEP`].
     pub(crate) fn left(&self, now: Instant) -> Duration {
         let passed = now.saturating_duration_since(self.looked.replace(now)).min(COUNTED_MAX);
         self.left.set(self.left.get().saturating_sub(passed));
@@ -44,13 +44,13 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let patience = Patience::new(Duration::from_secs(10), start);
         assert_eq!(patience.left(at(250)), Duration::from_millis(9_750));
-        // An hour of standing still.
+        // A stall of one hour.
         assert_eq!(patience.left(at(3_600_250)), Duration::from_millis(9_250));
         for step in 1..=37 {
             assert!(patience.left(at(3_600_250 + step * 250)) > Duration::ZERO || step == 37);
         }
         assert_eq!(patience.left(at(3_600_250 + 37 * 250)), Duration::ZERO);
-        // The clock of `Instant` never goes back; two looks may be at the same moment.
+        // An earlier instant counts as no elapsed time.
         assert_eq!(patience.left(start), Duration::ZERO);
     }
 }

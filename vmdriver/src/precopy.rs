@@ -1,15 +1,15 @@
-//! The guest's memory in a snapshot: as much as possible is taken before the pause, and in it only what was written
-//! since.
+//! Snapshots guest memory by pre-copy: most data is copied while the guest runs, and only the last writes during the
+//! pause.
 //!
 //! ```text
-//! guest runs     look · offer what changed, from the memory itself      } while it is too much to be staged
-//!                look · stage what was written                          } until it is little
-//! guest stands   look · stage what was written
-//! guest runs     offer what was staged
+//! running   scan · pass dirty chunks directly to the sink   } while too many to stage
+//!           scan · stage dirty pages                        } until few remain
+//! paused    scan · stage dirty pages
+//! running   pass the staged chunks to the sink
 //! ```
-//! A page that is written while it is read may be torn, but then the next look finds it, and it is taken again; the
-//! last look finds what no later one has to. Where looks compare all memory with a copy, the copy is what is
-//! offered after the pause, and a look while the guest runs only saves the one in the pause from copying.
+//! A page that is written while it is read may be torn, but the next scan reports it and it is copied again. The last
+//! scan happens during the pause, so it leaves no torn pages. With the comparing tracker, the sink reads the
+//! tracker's copy after the pause, and the scan before the pause only reduces the copying during it.
 
 use std::fs::File;
 use std::ops::Range;
@@ -25,23 +25,23 @@ use crate::limits::{self, DIRECT_ROUNDS_MAX, PAUSE_RESERVE_CHUNKS, STAGE_PAGES_F
 use crate::staging::Staging;
 use crate::tracking::{CHUNK_BYTES, PageSet, Tracker};
 
-/// The guest's memory, and what of it is not stored yet.
+/// Guest memory and its dirty pages.
 pub(crate) struct GuestMemory {
     file: File,
     tracker: Box<dyn Tracker>,
     staging: Staging,
-    /// Written since the last snapshot that was stored. The sets below are parts of it.
+    /// Pages written since the last committed snapshot. The sets below are subsets.
     unsaved: PageSet,
-    /// What the last look found.
+    /// Pages reported by the last scan.
     late: PageSet,
-    /// Of this snapshot: what has to be offered after the pause.
+    /// Pages staged for the current snapshot, which the sink receives after the pause.
     rest: PageSet,
-    /// Whether everything in `unsaved` is in a snapshot that was taken.
+    /// Whether the last snapshot included all of `unsaved`.
     taken: bool,
 }
 
 impl GuestMemory {
-    /// A memory of which these pages were written since it was stored.
+    /// `unsaved` holds the pages that differ from the stored snapshot.
     pub(crate) fn new(file: File, tracker: Box<dyn Tracker>, unsaved: PageSet, run_dir: &Path) -> Self {
         let bytes = unsaved.bytes();
         let empty = || PageSet::empty(bytes);
@@ -56,9 +56,9 @@ impl GuestMemory {
         }
     }
 
-    /// What was taken last is stored.
+    /// Records that the last snapshot is stored.
     pub(crate) fn committed(&mut self) {
-        // Looks are part of snapshots only, so nothing was found since.
+        // Scans happen only during snapshots, so `unsaved` has not grown since.
         if std::mem::take(&mut self.taken) {
             self.unsaved.clear();
         }
@@ -72,7 +72,7 @@ impl GuestMemory {
                 Ok(())
             }
             Err(source) => {
-                // What it found before it failed is protected again and not found another time.
+                // The failed scan may have re-protected pages without reporting them.
                 self.unsaved.fill();
                 Err(SnapshotError::Track { source })
             }
@@ -85,7 +85,7 @@ impl GuestMemory {
         staged.map_err(|source| SnapshotError::MemoryFile { doing: "copy the guest's memory", source })
     }
 
-    /// While the guest runs: takes nearly everything.
+    /// Copies nearly all changes while the guest runs.
     pub(crate) fn before_pause(
         &mut self,
         scope: SnapshotScope,
@@ -126,20 +126,20 @@ impl GuestMemory {
         Ok(())
     }
 
-    /// While it stands: takes what was written meanwhile.
+    /// Copies the remaining dirty pages while the guest is paused.
     pub(crate) fn in_pause(&mut self) -> Result<(), SnapshotError> {
         self.look()?;
         if self.tracker.is_still() { Ok(()) } else { self.stage_late() }
     }
 
-    /// When it runs again: hands over what is left.
+    /// Passes the remaining data to the sink after the guest has resumed.
     pub(crate) fn after_pause(
         &mut self,
         scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
         if !self.tracker.is_still() {
-            // Also if nothing is left: a region that is never offered would not be part of the snapshot.
+            // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
             offer(sink, REGION_RAM, &self.staging, Some(&self.rest.chunk_ranges()))?;
         } else if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
@@ -150,7 +150,7 @@ impl GuestMemory {
         Ok(())
     }
 
-    /// All of it, for tests that compare.
+    /// Reads all memory, for tests to compare with.
     pub(crate) fn read_whole(&self) -> Result<Vec<u8>, SnapshotError> {
         let mut bytes = vec![0; usize::try_from(self.unsaved.bytes()).unwrap_or(usize::MAX)];
         let read = self.file.read_exact_at(&mut bytes, 0);
@@ -159,7 +159,7 @@ impl GuestMemory {
     }
 }
 
-/// Hands a region, or what changed of it, to the sink.
+/// Passes a region, or its changed ranges, to the sink.
 pub(crate) fn offer(
     sink: &mut dyn SnapshotSink,
     name: &str,

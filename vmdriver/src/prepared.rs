@@ -1,12 +1,12 @@
-//! A VM about to be restored: memory files to fill, while the QEMU starts that goes on from them.
+//! Restores a QEMU VM. The store fills the memory files while QEMU starts.
 //!
 //! ```text
-//! prepare ── set_disk (with a disk) ── the store fills memory ─────── resume: check · load · go on
+//! prepare ── set_disk (with a disk) ── the store fills memory ─────── resume: check · load · run
 //!        └──────────┴─ QEMU starts, maps the memory and waits ────────┘
 //! ```
-//! The kernel notes QEMU's writes from the moment it maps the memory. What the store writes meanwhile goes to the
-//! file and not through that mapping, so it does not count as written by the guest. The file must not shrink under
-//! QEMU's feet, so it has its size from the first.
+//! Write tracking starts when QEMU maps the memory. The store writes to the file and not through QEMU's mapping, so
+//! its writes are not counted as guest writes. The file must not shrink while it is mapped, so it has its final size
+//! from the start.
 
 use std::fmt;
 use std::fs::File;
@@ -35,9 +35,9 @@ use crate::vm_disk;
 #[derive(Debug)]
 struct Slot {
     file: File,
-    /// Whether it was ever opened.
+    /// Whether the file was ever opened.
     used: AtomicBool,
-    /// Whether it was, and the restore not given up.
+    /// Whether it was opened by a restore that has not been abandoned.
     opened: AtomicBool,
 }
 
@@ -51,18 +51,18 @@ impl Slot {
         Ok(Self { file, used: AtomicBool::new(false), opened: AtomicBool::new(false) })
     }
 
-    /// Once: what an earlier restore left must not show through the holes of the next.
+    /// Succeeds only once, so that data from an earlier restore cannot show through the holes of the next.
     fn open(&self, name: &str) -> io::Result<File> {
         let file = self.file.try_clone()?;
         if self.used.swap(true, Ordering::SeqCst) {
-            let message = format!("the VM's region {name} was filled before: prepare another VM");
+            let message = format!("the VM's region {name} was already restored: prepare another VM");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
         self.opened.store(true, Ordering::SeqCst);
         Ok(file)
     }
 
-    /// The size to which it was filled.
+    /// The size of the restored region.
     fn filled_bytes(&self, name: &'static str) -> Result<u64, StartError> {
         if !self.opened.load(Ordering::SeqCst) {
             return Err(StartError::RegionMissing { name });
@@ -73,13 +73,13 @@ impl Slot {
     }
 }
 
-/// The regions of a VM as files to restore into.
+/// The files that a VM's regions are restored into.
 #[derive(Debug)]
 struct MemoryTarget {
     ram: Slot,
     ram_bytes: u64,
     device: Slot,
-    /// Bytes of the disk that the snapshot has and that is left out here.
+    /// Size of the snapshot's disk region, which is not restored here.
     disk_bytes: AtomicU64,
     has_disk: bool,
 }
@@ -90,7 +90,7 @@ impl RestoreTarget for MemoryTarget {
     }
 
     fn open(&self, region: &Region) -> io::Result<Option<File>> {
-        // Refused before anything is written: a snapshot of another VM may not fill this host's memory.
+        // Check before writing anything, so that a snapshot of another VM cannot exhaust this host's memory.
         let (slot, fits) = match region.name.as_str() {
             REGION_RAM => (&self.ram, region.bytes == self.ram_bytes),
             REGION_DEVICE => (&self.device, region.bytes <= limits::DEVICE_BYTES_MAX),
@@ -99,7 +99,7 @@ impl RestoreTarget for MemoryTarget {
                 return Ok(None);
             }
             name => {
-                let message = format!("the VM as described has no region {name}");
+                let message = format!("the configured VM has no region {name}");
                 return Err(io::Error::new(io::ErrorKind::NotFound, message));
             }
         };
@@ -109,10 +109,10 @@ impl RestoreTarget for MemoryTarget {
         let (name, found) = (&region.name, region.bytes);
         let expected = match region.name.as_str() {
             REGION_RAM => format!("has {}", self.ram_bytes),
-            _ => format!("takes at most {}", limits::DEVICE_BYTES_MAX),
+            _ => format!("accepts at most {}", limits::DEVICE_BYTES_MAX),
         };
         let message =
-            format!("the snapshot's region {name} has {found} bytes, the VM as described {expected}");
+            format!("the snapshot's region {name} has {found} bytes, but the configured VM {expected}");
         Err(io::Error::new(io::ErrorKind::InvalidInput, message))
     }
 
@@ -126,11 +126,11 @@ impl RestoreTarget for MemoryTarget {
 /// A QEMU that starts while its memory is filled.
 pub(crate) struct PreparedQemu {
     plan: Plan,
-    /// None before its disk is known, without which QEMU does not start.
+    /// `None` until the disk is set, because QEMU cannot start without it.
     launched: Option<Result<Launched, StartError>>,
     target: MemoryTarget,
     disk_options: DiskOptions,
-    /// Size of the disk that was handed over.
+    /// Size of the disk passed to `set_disk`.
     disk_bytes: u64,
 }
 
@@ -157,8 +157,8 @@ impl PreparedQemu {
         self.plan.launch(Origin::Incoming, memory, disk.transpose()?)
     }
 
-    /// Checks that the store filled what the VM needs, to the size that it needs, and that the state is of
-    /// a machine like this one. Also returns where QEMU's own bytes begin.
+    /// Checks that the required regions were restored with the right sizes, and that the saved machine is compatible.
+    /// Returns its description and the offset of QEMU's stream.
     fn check_regions(&self) -> Result<(MachineDescription, u64), StartError> {
         let found_bytes = self.target.ram.filled_bytes(REGION_RAM)?;
         if found_bytes != self.target.ram_bytes {
@@ -172,7 +172,7 @@ impl PreparedQemu {
         read.map_err(|source| StartError::MemoryFile { what: REGION_DEVICE, bytes: device_bytes, source })?;
         let (saved, start) = MachineDescription::from_header(&head)
             .map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
-        // The version and the features are known when QEMU answers.
+        // The QEMU version and CPU features are not known yet.
         saved.check_spec(&self.plan.description(String::new())).map_err(incompatible)?;
         Ok((saved, start))
     }
@@ -184,7 +184,7 @@ fn incompatible(mismatch: Mismatch) -> StartError {
 }
 
 impl PreparedQemu {
-    /// Checks that the disk's blocks and the snapshot belong together, if the VM has a disk.
+    /// Checks that the block source matches the snapshot, if the VM has a disk.
     fn check_disk(&self) -> Result<(), StartError> {
         if self.plan.spec.disk.is_none() {
             return Ok(());
@@ -214,7 +214,7 @@ impl PreparedVm for PreparedQemu {
     fn set_disk(&mut self, source: Arc<dyn BlockSource>) {
         if self.plan.spec.disk.is_some() {
             self.disk_bytes = source.bytes();
-            // Another QEMU that was given another disk ends first: it has the folder.
+            // Stop any QEMU started with an earlier source first, because it uses the same directory.
             self.launched = None;
             self.launched = Some(self.launch(Some(source)));
         }
@@ -232,7 +232,7 @@ impl PreparedVm for PreparedQemu {
         let service = &plan.spec.service;
         if saved.qemu != here.qemu {
             let (saved, here) = (&saved.qemu, &here.qemu);
-            tracing::warn!(%service, saved, here, "the snapshot is of another version of QEMU");
+            tracing::warn!(%service, saved, here, "the snapshot was taken with a different QEMU version");
         }
         let start_ms = clock.lap_ms();
         device_state::load(&mut machine.qmp, &target.device.file, start)
@@ -253,11 +253,11 @@ impl PreparedVm for PreparedQemu {
     }
 }
 
-/// A QEMU that can't read a state ends itself, with the reason among its last words.
+/// Converts a load failure. A QEMU that cannot parse a state exits, with the reason in its last output.
 fn load_failure(machine: &Machine, failure: LoadFailure) -> StartError {
     match failure {
         LoadFailure::Refused(reason) => {
-            StartError::Load { reason: format!("{reason}; it said: {}", machine.process.tail()) }
+            StartError::Load { reason: format!("{reason}; output: {}", machine.process.tail()) }
         }
         LoadFailure::Qmp(source) => match ending(&machine.process, &source) {
             Some(report) if report.signal.is_none() => StartError::Load { reason: report.to_string() },

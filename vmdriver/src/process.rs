@@ -1,12 +1,12 @@
-//! A child process that never outlives this one, nor its handle.
+//! A child process that outlives neither this process nor its handle.
 //!
 //! ```text
-//! handle ── thread ── setpriv --pdeathsig KILL ── sh (is the parent still there?) ── env ── QEMU
+//! handle ── thread ── setpriv --pdeathsig KILL ── sh (checks the parent) ── env ── QEMU
 //! ```
-//! The kernel kills QEMU when the *thread* that started it ends, so each process has a thread of its own,
-//! which then waits for its end; another one carries its output to the log. `setpriv`, `sh` and `env` replace
-//! themselves: in the end there is one process, with one id. All that QEMU needs from here comes through
-//! its three standard descriptors, so no name in any file system refers to it.
+//! The kernel sends the death signal when the *thread* that started the child exits, so each child has a dedicated
+//! thread that waits for it. A second thread copies its output to the log. `setpriv`, `sh` and `env` each exec the
+//! next program, so there is a single process id. QEMU receives everything through its three standard descriptors, so
+//! no file names are involved.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -31,14 +31,14 @@ use crate::limits;
 use crate::memory_file;
 use crate::output::{ConsoleFile, Tail, pump};
 
-/// Between our fork and setpriv's request to be killed this process may already be gone: then the new
-/// parent has another id, and nothing is started.
+/// This process may die between the fork and setpriv's `prctl`. The parent id then differs, and the script exits.
 ///
-/// What ends the node by its name, its terminal or its control group, as service managers do, reaches this process,
-/// too: it is for the node, which first saves what runs here. QEMU handles such signals, but leaves blocked what is.
+/// Signals sent to the node by name, terminal or cgroup, as by a service manager, also reach the child. They are
+/// blocked so that the node can take a final snapshot first. QEMU installs handlers for them but does not unblock
+/// them.
 const STARTER: &str = r#"[ "$PPID" = "$1" ] || exit 1; shift; exec env --block-signal=HUP,INT,TERM -- "$@""#;
 
-/// What to start, and its standard descriptors.
+/// A command line and its standard descriptors.
 pub(crate) struct Launch {
     /// The program and its arguments.
     pub(crate) command_line: Vec<OsString>,
@@ -50,18 +50,18 @@ pub(crate) struct Launch {
     pub(crate) console: Option<ConsoleFile>,
 }
 
-/// How the process ended, once it has.
+/// The exit status, once the process has exited.
 #[derive(Debug, Default)]
 struct Ending {
     status: Mutex<Option<ExitStatus>>,
     changed: Condvar,
 }
 
-/// A running or ended process. Dropping it kills the process and waits for its end.
+/// A child process. Dropping it kills the process and waits for its exit.
 #[derive(Debug)]
 pub(crate) struct Process {
     pid: u32,
-    /// Names the process even after its id is used again.
+    /// A pidfd, which stays valid even if the process id is reused.
     descriptor: OwnedFd,
     ending: Arc<Ending>,
     tail: Tail,
@@ -72,7 +72,7 @@ impl Process {
     /// Starts the process.
     ///
     /// # Errors
-    /// If no thread or process can be had, or `setpriv` is missing.
+    /// If a thread or process cannot be created, or `setpriv` is missing.
     pub(crate) fn start(launch: Launch) -> io::Result<Self> {
         let ending = Arc::new(Ending::default());
         let tail = Tail::default();
@@ -85,7 +85,8 @@ impl Process {
             let spawned = spawn(&command_line, stdin, stdout);
             supervisor.run(spawned, &started);
         })?;
-        let (pid, descriptor) = result.recv().map_err(|_| io::Error::other("the supervisor ended"))??;
+        let (pid, descriptor) =
+            result.recv().map_err(|_| io::Error::other("the supervisor thread exited"))??;
         Ok(Self { pid, descriptor, ending, tail, thread: Some(thread) })
     }
 
@@ -93,13 +94,13 @@ impl Process {
         self.pid
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub(crate) fn exited(&self) -> Option<ExitReport> {
         let status = *self.ending.status.lock().unwrap_or_else(PoisonError::into_inner);
         status.map(|status| self.report(status))
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub(crate) fn wait(&self, timeout: Duration) -> Option<ExitReport> {
         let deadline = Instant::now() + timeout;
         let mut status = self.ending.status.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,10 +117,7 @@ impl Process {
         }
     }
 
-    /// Ends it by force; without effect if it has ended.
-    ///
-    /// # Errors
-    /// If the system refuses.
+    /// Kills the process. Has no effect if it has exited.
     pub(crate) fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(&self.descriptor, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
@@ -127,7 +125,7 @@ impl Process {
         }
     }
 
-    /// The last that it said.
+    /// The last lines of its output.
     pub(crate) fn tail(&self) -> String {
         self.tail.text()
     }
@@ -140,12 +138,12 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Err(error) = self.kill() {
-            // Waiting for it could last for ever.
-            tracing::error!(pid = self.pid, %error, "can't kill a VM's process");
+            // Waiting could block forever.
+            tracing::error!(pid = self.pid, %error, "cannot kill a child process");
             return;
         }
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!(pid = self.pid, "the supervisor of a VM's process failed");
+            tracing::error!(pid = self.pid, "the supervisor thread of a child process panicked");
         }
     }
 }
@@ -154,7 +152,7 @@ fn spawn(command_line: &[OsString], stdin: OwnedFd, stdout: OwnedFd) -> io::Resu
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "--", "/bin/sh", "-c", STARTER, "sh"]);
     command.arg(std::process::id().to_string()).args(command_line);
-    // A group of its own: Ctrl-C at a terminal is for the node, which then ends its VMs in its own order.
+    // A separate process group keeps Ctrl-C from the child; the node stops its VMs itself.
     command.process_group(0);
     command.stdin(stdin).stdout(stdout).stderr(Stdio::piped());
     command.spawn().map_err(|error| match error.kind() {
@@ -163,7 +161,7 @@ fn spawn(command_line: &[OsString], stdin: OwnedFd, stdout: OwnedFd) -> io::Resu
     })
 }
 
-/// The half that runs on the thread.
+/// The part that runs on the child's thread.
 struct Supervisor {
     ending: Arc<Ending>,
     tail: Tail,
@@ -191,14 +189,14 @@ impl Supervisor {
                 return;
             }
         };
-        // If nobody waits for the answer any more, the handle's drop never comes: nothing to supervise.
+        // If the receiver is gone, no handle exists to kill the child later.
         if started.send(Ok((child.id(), descriptor))).is_err() {
             let _ = child.kill();
         }
         let pumped = child.stderr.take().map(|output| pump_aside(output, self.console, &self.tail));
         let ended = end_of(&mut child);
         if let Some(pumped) = pumped {
-            // Its last words. A child that it left behind may hold the pipe open for ever.
+            // Wait for the last output, but not forever: an orphaned child may hold the pipe open.
             let _ = pumped.done.recv_timeout(limits::OUTPUT_END_TIMEOUT);
         }
         match ended {
@@ -206,31 +204,31 @@ impl Supervisor {
                 *self.ending.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
                 self.ending.changed.notify_all();
             }
-            Err(error) => tracing::error!(pid = child.id(), %error, "can't wait for a VM's process"),
+            Err(error) => tracing::error!(pid = child.id(), %error, "cannot wait for a child process"),
         }
     }
 }
 
-/// Waits for its end, and kills what it left behind in its group: a script around QEMU may not have waited for it.
+/// Waits for the exit and kills the rest of the process group, because a wrapper script may not wait for QEMU.
 fn end_of(child: &mut Child) -> io::Result<ExitStatus> {
     let group = pid_of(child)?;
     let only_look = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
     while let Err(Errno::INTR) = waitid(WaitId::Pid(group), only_look) {}
-    // Not reaped yet, so the group's id is still its own.
+    // The child is not reaped yet, so the group id cannot have been reused.
     if let Err(error) = kill_process_group(group, Signal::KILL) {
-        tracing::debug!(pid = child.id(), %error, "nothing of its group was left");
+        tracing::debug!(pid = child.id(), %error, "the process group is already empty");
     }
     child.wait()
 }
 
-/// The copying of an output. It ends with the output, or with this.
+/// A thread that copies output until end of file or until this is dropped.
 struct Pumping {
-    /// Closed at its end.
+    /// Disconnects when the thread exits.
     done: mpsc::Receiver<()>,
     _stop: Option<OwnedFd>,
 }
 
-/// An output that also ends when the other end of a pipe is closed: whoever keeps it open for ever is left alone.
+/// A reader that reports end of file once the `stopped` pipe closes, even if the output is still open.
 struct UntilStopped {
     output: ChildStderr,
     stopped: OwnedFd,
@@ -245,14 +243,14 @@ impl Read for UntilStopped {
     }
 }
 
-/// Copies an output on a thread of its own.
+/// Copies an output on a new thread.
 fn pump_aside(output: ChildStderr, console: Option<ConsoleFile>, tail: &Tail) -> Pumping {
     let (sender, receiver) = mpsc::sync_channel(1);
     let tail = tail.clone();
     let (stopped, stop) = match rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC) {
         Ok(ends) => ends,
         Err(error) => {
-            tracing::warn!(%error, "nobody reads a VM's output");
+            tracing::warn!(%error, "cannot start reading a child process's output");
             return Pumping { done: receiver, _stop: None };
         }
     };
@@ -263,8 +261,8 @@ fn pump_aside(output: ChildStderr, console: Option<ConsoleFile>, tail: &Tail) ->
         drop(sender);
     };
     if let Err(error) = thread.spawn(pumping) {
-        // The pipe is closed with the closure: whoever writes to it is told.
-        tracing::warn!(%error, "nobody reads a VM's output");
+        // Dropping the closure closes the pipe, so writers get an error instead of blocking.
+        tracing::warn!(%error, "cannot start reading a child process's output");
     }
     Pumping { done: receiver, _stop: Some(stop) }
 }
@@ -275,22 +273,18 @@ fn descriptor_of(child: &Child) -> io::Result<OwnedFd> {
 
 fn pid_of(child: &Child) -> io::Result<Pid> {
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| io::Error::other("the system gave an impossible process id"))
+    pid.ok_or_else(|| io::Error::other("invalid process id"))
 }
 
-/// Runs a program to its end and returns what it wrote to its standard output, at most
-/// [`OUTPUT_BYTES_MAX`].
+/// Runs a program to completion and returns up to [`OUTPUT_BYTES_MAX`] of its standard output.
 ///
 /// # Errors
-/// If it can't be started, takes too long, or fails.
+/// If it cannot be started, times out or fails.
 pub(crate) fn run_for_output(command_line: &[OsString], timeout: Duration) -> io::Result<String> {
     run_with_input(command_line, File::open("/dev/null")?, timeout)
 }
 
-/// The same with another standard input.
-///
-/// # Errors
-/// As for [`run_for_output`].
+/// Like [`run_for_output`], with the given standard input.
 pub(crate) fn run_with_input(
     command_line: &[OsString],
     stdin: File,
@@ -307,7 +301,7 @@ pub(crate) fn run_with_input(
     match process.wait(timeout) {
         Some(report) if report.code == Some(0) => {}
         Some(report) => return Err(io::Error::other(report.to_string())),
-        None => return Err(io::Error::new(io::ErrorKind::TimedOut, "it takes too long")),
+        None => return Err(io::Error::new(io::ErrorKind::TimedOut, "the fetch timed out")),
     }
     let mut bytes = vec![0; OUTPUT_BYTES_MAX];
     let count = stdout.read_at(&mut bytes, 0)?;
@@ -315,7 +309,7 @@ pub(crate) fn run_with_input(
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Most bytes that are read of a program's output.
+/// Maximum bytes read from a program's output.
 const OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
 #[cfg(test)]
@@ -333,12 +327,12 @@ mod tests {
         let process = start("echo out of luck >&2; exit 7");
         let report = process.wait(Duration::from_secs(10)).unwrap();
         assert_eq!((report.code, report.signal), (Some(7), None));
-        assert_eq!(report.to_string(), "exit code 7; it said: out of luck");
+        assert_eq!(report.to_string(), "exit code 7; output: out of luck");
         assert_eq!(process.exited(), Some(report));
         process.kill().unwrap();
     }
 
-    /// A service manager ended node and guest together, and what the guest had done since its last snapshot was lost.
+    /// Regression: a service manager stopped node and guest together, losing all changes since the last snapshot.
     #[test]
     fn signals_that_ask_the_node_to_end_do_not_reach_its_children() {
         let process = start("exec sleep 600");
@@ -366,7 +360,7 @@ mod tests {
         let folder = format!("/proc/{}", process.pid());
         assert!(std::path::Path::new(&folder).exists());
         drop(process);
-        assert!(!std::path::Path::new(&folder).exists(), "ended, and waited for");
+        assert!(!std::path::Path::new(&folder).exists(), "the process is killed and reaped");
     }
 
     #[test]
@@ -376,7 +370,7 @@ mod tests {
         let process = start(&format!("sleep 600 & echo $! > {0}.new; mv {0}.new {0}; wait", file.display()));
         let deadline = Instant::now() + Duration::from_secs(20);
         while !file.exists() {
-            assert!(Instant::now() < deadline, "the script did not begin");
+            assert!(Instant::now() < deadline, "the script did not start");
             std::thread::sleep(Duration::from_millis(5));
         }
         let line = format!("/proc/{}/cmdline", std::fs::read_to_string(&file).unwrap().trim());
@@ -384,12 +378,12 @@ mod tests {
         assert!(sleeps());
         drop(process);
         while sleeps() {
-            assert!(Instant::now() < deadline, "it was left behind");
+            assert!(Instant::now() < deadline, "the child survived");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Each of a service's snapshots by such a program left a thread behind.
+    /// Regression: each snapshot by such a program leaked a thread.
     #[test]
     fn an_output_that_something_keeps_open_is_let_go() {
         let mut child = Command::new("sleep").arg("600").stderr(Stdio::piped()).spawn().unwrap();

@@ -1,4 +1,4 @@
-//! The driver for QEMU: looks whether a VM can run here, then launches it.
+//! [`QemuDriver`]: checks whether a VM can run on this host, then launches it.
 
 use std::path::{Path, PathBuf};
 
@@ -20,48 +20,47 @@ use crate::spec::{Accel, VmSpec};
 use crate::vm::QemuVm;
 use crate::{host, kvm, tracking, vm_disk};
 
-/// Runs VMs by QEMU, 7.2 or newer.
+/// Runs VMs with QEMU 7.2 or newer.
 ///
-/// The first look whether KVM works takes about a second where it does not, and is remembered for
-/// as long as the process lives: a node calls [`VmDriver::check`] when it starts, so that a take-over
-/// need not wait for it.
+/// The first KVM probe takes about a second where KVM does not work, and its result is cached for the life of the
+/// process. A node calls [`VmDriver::check`] at startup, so that a takeover does not wait for the probe.
 #[derive(Debug, Clone, Default)]
 pub struct QemuDriver {
     settings: Settings,
     disk: DiskOptions,
 }
 
-/// How a driver was made.
+/// Options of a driver.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Settings {
-    /// Find writes to guest memory by comparing all of it, even where the kernel would note them.
+    /// Track writes by comparison, even if kernel tracking is available.
     pub(crate) compare: bool,
     /// Copy all memory in each pause, so that a test can compare.
     pub(crate) witness: bool,
 }
 
 impl QemuDriver {
-    /// A driver that makes the best of what the host has.
+    /// Creates a driver that uses the best methods available on the host.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Finds writes to guest memory by comparing all of it, as is done where the kernel can't note them.
+    /// Tracks writes to guest memory by comparison, the fallback for hosts without kernel tracking.
     #[must_use]
     pub fn comparing(mut self) -> Self {
         self.settings.compare = true;
         self
     }
 
-    /// Serves the guests' disks like this, instead of by this program with the argument `disk-server`.
+    /// Sets the disk server options. The default runs the current executable with the argument `disk-server`.
     #[must_use]
     pub fn with_disks(mut self, disk: DiskOptions) -> Self {
         self.disk = disk;
         self
     }
 
-    /// For tests: copies all memory in each pause, and offers it after all else, as a region called `witness`.
+    /// For tests: copies all memory during each pause, and passes it to the sink last, as the region `witness`.
     #[doc(hidden)]
     #[must_use]
     pub fn with_witness(mut self) -> Self {
@@ -70,7 +69,7 @@ impl QemuDriver {
     }
 }
 
-/// What a start needs to know after its checks.
+/// The results of the checks before a start.
 struct Checked {
     qemu: PathBuf,
     features: QemuFeatures,
@@ -97,7 +96,7 @@ impl QemuDriver {
 
     fn tracking(&self, qemu: &Path, features: &QemuFeatures) -> TrackingReport {
         if self.settings.compare {
-            let (reason, hint) = ("this driver was told to".to_owned(), String::new());
+            let (reason, hint) = ("the driver is configured to compare".to_owned(), String::new());
             return TrackingReport::Comparison { reason, hint };
         }
         match tracking::probe(qemu, features) {
@@ -136,12 +135,11 @@ impl VmDriver for QemuDriver {
         let disk = vm_disk::for_boot(spec, &plan.run_dir, &self.disk)?;
         let (mut machine, memory) = plan.join(plan.launch(Origin::Boot, memory, disk)?)?;
         let description = plan.describe(&mut machine)?;
-        // Only now is the guest let go: it was started standing, so that a QEMU that does not suit never
-        // runs it.
+        // QEMU was started paused, so that an unsuitable QEMU never runs the guest.
         machine
             .qmp
             .execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)
-            .map_err(|source| start_failure(&machine.process, "letting the guest go", source))?;
+            .map_err(|source| start_failure(&machine.process, "starting the guest", source))?;
         let accel = accel.as_str();
         tracing::info!(service = %spec.service, pid = machine.process.pid(), accel, "VM started");
         machine.guest.booted();

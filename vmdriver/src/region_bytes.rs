@@ -1,4 +1,4 @@
-//! A region that is at hand.
+//! A region held in memory.
 
 use std::io;
 

@@ -15,7 +15,7 @@ const SHARE_DIVISOR: u64 = 8;
 /// Freed in addition to the size of a write, for partial blocks and metadata.
 const SLACK_BYTES: u64 = 32 << 10;
 
-/// A reserve in one folder. Its file has no name, so the space returns when the process ends. All methods block.
+/// A reserve in one directory. Its file is unlinked, so the space is freed when the process exits. All methods block.
 #[derive(Debug)]
 pub struct SpaceReserve {
     folder: PathBuf,
@@ -29,13 +29,13 @@ impl SpaceReserve {
         Self { folder, file: Mutex::new(None) }
     }
 
-    /// The folder.
+    /// The directory.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The space that this process can still use in the folder; none if the file system does not report it.
+    /// The space that this process can still use in the directory, or `None` if the file system does not report it.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
         let found = rustix::fs::statvfs(&self.folder).ok().filter(|found| found.f_blocks > 0)?;

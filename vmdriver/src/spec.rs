@@ -1,4 +1,4 @@
-//! What a VM is made of, and the rules that make it a possible one.
+//! The description of a VM, and its validation.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,31 +10,31 @@ use sustain_proto::human::Size;
 
 use crate::limits;
 
-/// The machine type: pinned, because a snapshot's device state fits only the type it was saved on. This
-/// one exists in QEMU 7.2 and all later ones.
+/// The default machine type. It is pinned because device state fits only the type that it was saved on. This type
+/// exists in QEMU 7.2 and all later versions.
 pub const MACHINE_DEFAULT: &str = "pc-q35-7.2";
 
-/// The processor model: the plainest one, which every host can run or emulate.
+/// The default CPU model: the most basic one, which every host can run or emulate.
 pub const CPU_DEFAULT: &str = "qemu64";
 
-/// Guest memory unless said otherwise.
+/// The default size of guest memory.
 pub const MEMORY_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// Kernel arguments that suit the test guest: console on the serial port, stable names, and a quick boot:
-/// leaving out the kernel's tests of its own ciphers alone saves a third of it under emulation.
+/// Default kernel arguments, suited to the test guest: a serial console, stable interface names and a fast boot.
+/// Skipping the kernel's crypto self-tests alone saves a third of the boot time under emulation.
 pub const KERNEL_ARGS_DEFAULT: &str = "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on \
                                        nokaslr mitigations=off no_timer_check tsc=reliable cryptomgr.notests";
 
-/// How the guest's instructions are run.
+/// The accelerator that executes the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Accel {
-    /// KVM where it really works, else TCG.
+    /// KVM if it works, otherwise TCG.
     #[default]
     Auto,
-    /// The processor's own virtualisation.
+    /// Hardware virtualization.
     Kvm,
-    /// Emulation in software: slower, works everywhere.
+    /// Software emulation, which is slower but works everywhere.
     Tcg,
 }
 
@@ -50,19 +50,19 @@ impl Accel {
     }
 }
 
-/// A TCP port of the host whose connections reach a port of the guest.
+/// Forwards a host TCP port to a guest port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortForward {
-    /// Where the host listens (IPv4). With port 0 the system picks a free one: see
+    /// The host's IPv4 listen address. With port 0 the system picks a free port; see
     /// [`Vm::forwards`](crate::Vm::forwards).
     pub host: SocketAddr,
     /// The port inside the guest.
     pub guest_port: u16,
 }
 
-/// Everything needed to start a VM. Restoring takes the same spec as starting did, but for the forwards,
-/// which are the host's own affair.
+/// Everything needed to start a VM. A restore needs the spec that the VM was booted with, except that the forwards
+/// may differ per host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
@@ -71,13 +71,13 @@ pub struct VmSpec {
     /// Bytes of guest memory.
     #[serde(default = "memory_bytes_default")]
     pub memory_bytes: u64,
-    /// Virtual processors.
+    /// Number of virtual CPUs.
     #[serde(default = "cpus_default")]
     pub cpus: u32,
     /// The guest's kernel. Without one the machine's firmware boots from the disk.
     #[serde(default)]
     pub kernel: Option<PathBuf>,
-    /// Its first file system.
+    /// The initramfs.
     #[serde(default)]
     pub initramfs: Option<PathBuf>,
     /// The kernel's command line.
@@ -86,27 +86,27 @@ pub struct VmSpec {
     /// QEMU's machine type, with its version.
     #[serde(default = "machine_default")]
     pub machine: String,
-    /// QEMU's processor model.
+    /// QEMU's CPU model.
     #[serde(default = "cpu_default")]
     pub cpu: String,
-    /// How instructions are run.
+    /// The accelerator.
     #[serde(default)]
     pub accel: Accel,
-    /// The QEMU program; `qemu-system-x86_64` from the path if none is given.
+    /// The QEMU program. Defaults to `qemu-system-x86_64` from `PATH`.
     #[serde(default)]
     pub qemu: Option<PathBuf>,
     /// The guest's disk.
     #[serde(default)]
     pub disk: Option<DiskSpec>,
-    /// Ports of the host that lead into the guest.
+    /// Host ports forwarded to the guest.
     #[serde(default)]
     pub forwards: Vec<PortForward>,
-    /// Whether the guest may open connections: to what the host reaches, and to the host's own ports.
+    /// Whether the guest may open connections, both to the host's network and to the host itself.
     #[serde(default)]
     pub outbound: bool,
 }
 
-/// A disk, as it is before the service's first snapshot.
+/// The initial content of a guest's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskSpec {
@@ -130,65 +130,65 @@ fn cpu_default() -> String {
     CPU_DEFAULT.to_owned()
 }
 
-/// Why no VM can be made from a spec.
+/// Why a spec is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpecError {
-    /// Too little or too much memory, or not a whole number of MiB.
-    #[error("memory of {} is not possible: it must be whole MiB, from {} to {}", Size(*found), Size(*min), Size(*max))]
+    /// The memory size is out of range or not a multiple of 1 MiB.
+    #[error("memory of {} is invalid: it must be a whole number of MiB, from {} to {}", Size(*found), Size(*min), Size(*max))]
     Memory {
-        /// Bytes asked for.
+        /// The requested size.
         found: u64,
-        /// Least.
+        /// The minimum.
         min: u64,
-        /// Most.
+        /// The maximum.
         max: u64,
     },
-    /// No processor, or too many.
+    /// The number of CPUs is out of range.
     #[error("cpus is {found}: it must be from 1 to {max}")]
     Cpus {
-        /// Processors asked for.
+        /// The requested number.
         found: u32,
-        /// Most.
+        /// The maximum.
         max: u32,
     },
     /// A name that would change the meaning of QEMU's arguments.
-    #[error("{field} {found:?} is not a name that QEMU could have: letters, digits and {also} only")]
+    #[error("{field} {found:?} is not a valid QEMU name: only letters, digits and {also} are allowed")]
     Model {
-        /// Which field.
+        /// The field.
         field: &'static str,
-        /// What it says.
+        /// Its value.
         found: String,
-        /// Further characters allowed.
+        /// The permitted punctuation.
         also: &'static str,
     },
-    /// The kernel would cut or misread its command line.
-    #[error("kernel_args has {bytes} bytes: it may have at most {max}, without line breaks and NUL")]
+    /// The kernel would truncate or misparse its command line.
+    #[error("kernel_args has {bytes} bytes: it may have at most {max}, and no line breaks or NUL")]
     KernelArgs {
-        /// Bytes found.
+        /// Its length.
         bytes: usize,
-        /// Most.
+        /// The maximum.
         max: usize,
     },
     /// Neither a kernel nor a disk.
-    #[error("there is neither a kernel nor a disk to start from")]
+    #[error("there is neither a kernel nor a disk to boot from")]
     NothingToBoot,
     /// Too many forwards.
-    #[error("{found} forwards, where at most {max} are allowed")]
+    #[error("{found} forwards are configured, but at most {max} are allowed")]
     Forwards {
-        /// Found.
+        /// Their number.
         found: usize,
-        /// Most.
+        /// The maximum.
         max: usize,
     },
-    /// A forward that QEMU's user network can't do.
-    #[error("the forward from {host} to guest port {guest_port}: {reason}")]
+    /// A forward that QEMU's user network does not support.
+    #[error("invalid forward from {host} to guest port {guest_port}: {reason}")]
     Forward {
-        /// The host's side.
+        /// The host address.
         host: SocketAddr,
-        /// The guest's side.
+        /// The guest port.
         guest_port: u16,
-        /// Why not.
+        /// The reason.
         reason: &'static str,
     },
 }
@@ -214,10 +214,10 @@ impl VmSpec {
         }
     }
 
-    /// Checks the rules that need no look at the host.
+    /// Performs the checks that do not depend on the host.
     ///
     /// # Errors
-    /// Names the first field that breaks one.
+    /// Names the first invalid field.
     pub fn validate(&self) -> Result<(), SpecError> {
         let max = sustain_proto::limits::REGION_BYTES_MAX;
         let min = limits::MEMORY_BYTES_MIN;
@@ -228,7 +228,7 @@ impl VmSpec {
         if self.cpus == 0 || self.cpus > limits::CPUS_MAX {
             return Err(SpecError::Cpus { found: self.cpus, max: limits::CPUS_MAX });
         }
-        // A comma would begin another property of the machine; processor flags are given by commas.
+        // A comma would start another machine property. The CPU model needs commas for its flags.
         check_model("machine", &self.machine, "._-")?;
         check_model("cpu", &self.cpu, "._-,+=")?;
         let arguments = &self.kernel_args;
@@ -261,9 +261,9 @@ fn check_forwards(forwards: &[PortForward]) -> Result<(), SpecError> {
         let reason = if !forward.host.is_ipv4() {
             "QEMU's user network listens on IPv4 only"
         } else if forward.guest_port == 0 {
-            "a guest has no port 0"
+            "the guest port must not be 0"
         } else if forward.host.port() != 0 && !hosts.insert(forward.host) {
-            "the host's side is given twice"
+            "the host address is used twice"
         } else {
             continue;
         };
@@ -325,7 +325,7 @@ mod tests {
             assert!(matches!(refused(|s| s.memory_bytes = bytes), SpecError::Memory { .. }), "{bytes}");
         }
         let said = refused(|s| s.memory_bytes = 4 << 20).to_string();
-        assert!(said.starts_with("memory of 4.0 MiB is not possible"), "people don't read bytes: {said}");
+        assert!(said.starts_with("memory of 4.0 MiB is invalid"), "sizes must be human-readable: {said}");
         for cpus in [0, u32::MAX] {
             assert!(matches!(refused(|s| s.cpus = cpus), SpecError::Cpus { .. }), "{cpus}");
         }

@@ -1,4 +1,4 @@
-//! Chunks of the guest's memory, copied out of it so that they can be stored while the guest goes on.
+//! Copies of guest memory chunks, which the sink can read while the guest runs.
 
 use std::fs::File;
 use std::io;
@@ -12,22 +12,22 @@ use crate::tracking::{CHUNK_BYTES, PageSet, runs};
 
 const CHUNK: usize = CHUNK_BYTES as usize;
 
-/// Marks a chunk that is not here.
+/// Marks a chunk that is not staged.
 const ABSENT: u32 = u32::MAX;
 
-/// Copies of some chunks of a memory, whole. Beyond a limit they go to a file without a name, which is slower and
-/// does not take memory that the host may not have.
+/// Complete copies of some chunks. Beyond a limit they spill to an unlinked file, which is slower but bounds memory
+/// use.
 ///
-/// Pages are read by `pread`, at 1.4 to 2 µs each (13 for a whole chunk). Measured beside it: a copy from a mapping
-/// of ours takes 0.8 (9) where it was touched before, and 4 to 5 (17) where not. That would gain some 0.1 ms
-/// in a pause, for unsafe code over memory that changes under it and makes pages where the guest has none.
+/// Pages are read with `pread`, at 1.4 to 2 µs each (13 µs per chunk). A copy from a mapping takes 0.8 µs (9) for a
+/// page that was mapped before and 4 to 5 µs (17) otherwise, and would allocate the holes in a chunk. For the few
+/// pages of a pause, it would gain only about 0.1 ms.
 #[derive(Debug)]
 pub(crate) struct Staging {
-    /// For each chunk of the memory, its place in the buffer.
+    /// The slot of each chunk of memory, or [`ABSENT`].
     places: Vec<u32>,
     buffer: Vec<u8>,
     used: usize,
-    /// Places in the buffer; those from there on are in the file.
+    /// Number of slots in the buffer. Higher slots are in the file.
     buffered_max: usize,
     folder: PathBuf,
     file: Option<File>,
@@ -35,7 +35,7 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    /// Nothing of a memory of this size. The file for what is more than `buffer_bytes_max` is made in this folder.
+    /// Creates an empty staging area. Data beyond `buffer_bytes_max` spills to a file in `dir`.
     pub(crate) fn new(memory_bytes: u64, buffer_bytes_max: u64, folder: &Path) -> Self {
         let chunks = |bytes: u64| usize::try_from(bytes / CHUNK_BYTES).unwrap_or(usize::MAX);
         Self {
@@ -49,7 +49,7 @@ impl Staging {
         }
     }
 
-    /// Forgets all chunks, and keeps the memory for the next ones, up to so many bytes.
+    /// Discards all chunks, and keeps up to `keep_bytes` of the buffer allocated.
     pub(crate) fn clear(&mut self, keep_bytes: usize) {
         self.places.fill(ABSENT);
         self.used = 0;
@@ -60,21 +60,17 @@ impl Staging {
         }
     }
 
-    /// Makes room for so many more chunks, with memory behind it, so that a copy in the pause has to wait for
-    /// none.
+    /// Allocates and touches space for this many more chunks, so that copies during the pause cause no page faults.
     pub(crate) fn reserve(&mut self, chunks: u64) {
         let places = self.used.saturating_add(usize::try_from(chunks).unwrap_or(usize::MAX));
         let bytes = places.min(self.buffered_max) * CHUNK;
         if bytes > self.buffer.len() {
-            // Not zero: the allocator would hand out zeros without memory behind them.
+            // Fill with a non-zero value, because the allocator provides zeros lazily.
             self.buffer.resize(bytes, 0xff);
         }
     }
 
-    /// Copies these pages, and all of a chunk that is not here yet.
-    ///
-    /// # Errors
-    /// If the memory can't be read.
+    /// Copies these pages. A chunk that is not staged yet is copied in full.
     pub(crate) fn stage(&mut self, memory: &File, pages: &PageSet) -> io::Result<()> {
         for (chunk, mask) in pages.chunks() {
             let position = usize::try_from(chunk).unwrap_or(usize::MAX);
@@ -96,7 +92,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Copies a part of the chunk at this offset to its place.
+    /// Copies part of the chunk at offset `at` to its slot.
     fn copy(&mut self, memory: &File, at: u64, place: usize, part: Range<u64>) -> io::Result<()> {
         let (from, to) = (part.start as usize, part.end as usize);
         if place < self.buffered_max {
@@ -121,7 +117,7 @@ impl Staging {
         (place - self.buffered_max) as u64 * CHUNK_BYTES
     }
 
-    /// Reads from the copy of one chunk, from this offset on and not beyond the chunk.
+    /// Reads from one staged chunk. The range must not cross a chunk boundary.
     fn read_within(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let position = usize::try_from(offset / CHUNK_BYTES).unwrap_or(usize::MAX);
         let within = offset % CHUNK_BYTES;
@@ -138,7 +134,7 @@ impl Staging {
     }
 }
 
-/// A file that is gone when it is closed.
+/// Creates an unlinked file.
 fn unnamed_file(folder: &Path) -> io::Result<File> {
     let path = folder.join(format!("staging.{}", std::process::id()));
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -151,7 +147,7 @@ impl RegionSource for Staging {
         self.memory_bytes
     }
 
-    /// Fails where nothing was staged: a reader that goes beyond what was offered gets no made-up bytes.
+    /// Fails on chunks that were not staged, so that a reader never gets invented data.
     fn read_at(&self, mut offset: u64, mut buf: &mut [u8]) -> io::Result<()> {
         while !buf.is_empty() {
             let rest = CHUNK - (offset % CHUNK_BYTES) as usize;
@@ -164,7 +160,7 @@ impl RegionSource for Staging {
 }
 
 #[cfg(test)]
-#[expect(clippy::single_range_in_vec_init, reason = "lists of ranges are what is tested")]
+#[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
     use super::*;
     use crate::memory_file;
@@ -238,13 +234,13 @@ mod tests {
             staging.reserve(100);
             compare(&staging);
         }
-        // A page of a chunk in memory, and one of a chunk in the file.
+        // One page of a buffered chunk and one of a spilled chunk.
         for at in [CHUNK_BYTES + 2 * PAGE_BYTES, 9 * CHUNK_BYTES + 5 * PAGE_BYTES] {
             memory.write_all_at(b"changed", at).unwrap();
             staging.stage(&memory, &pages(&[at..at + 1])).unwrap();
             compare(&staging);
         }
         assert_eq!(staging.buffer.len(), 3 * CHUNK);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the file has no name");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the file is unlinked");
     }
 }

@@ -1,32 +1,32 @@
-//! Logic: a VM that stands because its disk can't be read or written now, and when it is let go on.
+//! Logic: when to resume a VM that a disk I/O error has paused.
 //!
-//! QEMU stops the VM at such an error and keeps the request; when the VM goes on, the request is tried
-//! again, and the guest never learns of it. A try that fails stops the VM again.
+//! QEMU pauses the VM on such an error and retries the request on resume, so the guest never sees the error. A failed
+//! retry pauses the VM again.
 
 use std::time::Duration;
 
 use crate::limits::{IO_RETRY_MAX, IO_RETRY_MIN};
 
-/// What is known about the VM's standstills. Times are since any fixed moment.
+/// The backoff state. Times are relative to an arbitrary fixed instant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stall {
-    /// When the VM is to go on, if it stands.
+    /// When to resume the VM, if it is stalled.
     due: Option<Duration>,
-    /// When it last went on, and after what pause.
+    /// When it was last resumed, and after what delay.
     went_on: Option<Duration>,
     pause: Duration,
 }
 
 impl Stall {
-    /// All is well.
+    /// The initial state, without errors.
     pub(crate) fn none() -> Self {
         Self { due: None, went_on: None, pause: IO_RETRY_MIN }
     }
 
-    /// The VM was stopped by an error of its disk.
+    /// Records that a disk error paused the VM.
     pub(crate) fn stopped(&mut self, now: Duration) {
         if self.due.is_some() {
-            // Several requests fail at once; the first has said it all.
+            // Several requests can fail together; only the first counts.
             return;
         }
         let is_new = self.went_on.is_none_or(|at| now.saturating_sub(at) > 2 * IO_RETRY_MAX);
@@ -34,17 +34,17 @@ impl Stall {
         self.due = Some(now + self.pause);
     }
 
-    /// Whether the VM stands because of its disk.
+    /// Whether a disk error has paused the VM.
     pub(crate) fn stands(&self) -> bool {
         self.due.is_some()
     }
 
-    /// Whether it is time to let it go on.
+    /// Whether it is time to resume.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
         self.due.is_some_and(|due| now >= due)
     }
 
-    /// It was let go on.
+    /// Records that the VM was resumed.
     pub(crate) fn goes_on(&mut self, now: Duration) {
         self.due = None;
         self.went_on = Some(now);

@@ -1,4 +1,4 @@
-//! The guest standing still: as short as can be, and never for good.
+//! The snapshot pause. It is kept as short as possible, and the guest is resumed on every error path.
 
 use std::time::Duration;
 
@@ -9,35 +9,34 @@ use crate::error::SnapshotError;
 use crate::limits::QMP_COMMAND_TIMEOUT;
 use crate::qmp::{Client, Event, Pending};
 
-/// The guest standing still. Dropping it lets the guest go on, so that not even a panic leaves a service
-/// standing.
+/// A guard for a paused guest. Dropping it resumes the guest, so that not even a panic leaves a service paused.
 pub(crate) struct Standstill<'a> {
     qmp: &'a mut Client,
     paused: &'a mut bool,
     saving: Option<Pending>,
     stays: bool,
-    /// When it began, by QEMU's clock.
+    /// The start of the pause, by QEMU's clock.
     pub(crate) since: Duration,
 }
 
 impl<'a> Standstill<'a> {
-    /// Stops the guest, and has QEMU save the devices' state from then on, while we see to the memory. Both commands
-    /// are sent at once, so that QEMU need not wait for us between them.
+    /// Pauses the guest and makes QEMU save the device state while the caller copies memory. The two commands are
+    /// pipelined, so that QEMU does not wait between them.
     ///
     /// # Errors
-    /// If the guest can't be stopped, or its disk fails it.
+    /// If the guest cannot be paused, or a disk request fails during the pause.
     pub(crate) fn begin(qmp: &'a mut Client, paused: &'a mut bool) -> Result<Self, SnapshotError> {
         let failed = |source| SnapshotError::Qmp { doing: "pausing the guest", source };
-        // Made before the command is sent: should its answer stay out, the drop undoes it all the same.
+        // Create the guard before sending, so that the guest is resumed even if the response is lost.
         let mut standstill = Self { qmp, paused, saving: None, stays: false, since: Duration::ZERO };
         *standstill.paused = true;
         let qmp = &mut *standstill.qmp;
         let stopping = qmp.begin("stop", &json!({}), QMP_COMMAND_TIMEOUT).map_err(failed)?;
         standstill.saving = Some(device_state::begin_save(qmp).map_err(failed)?);
-        // The event comes before what was under way on disks has ended; the answer comes after it.
+        // The STOP event precedes the completion of pending disk requests; the response follows it.
         standstill.qmp.finish(stopping).map_err(failed)?;
         if standstill.qmp.has_event(Event::stops_for_disk) {
-            // What the guest waits for is kept by QEMU, and tried again as it goes on.
+            // QEMU keeps the failed request and retries it on resume.
             return Err(SnapshotError::Unreachable);
         }
         let stopped =
@@ -46,26 +45,20 @@ impl<'a> Standstill<'a> {
         Ok(standstill)
     }
 
-    /// Waits until the devices' state is saved.
-    ///
-    /// # Errors
-    /// If QEMU can't save it.
+    /// Waits until the device state is saved.
     pub(crate) fn finish_save(&mut self) -> Result<(), SnapshotError> {
         let Some(saving) = self.saving.take() else { return Ok(()) };
         let failed = |source| SnapshotError::Qmp { doing: "saving the device state", source };
         self.qmp.finish(saving).map(drop).map_err(failed)
     }
 
-    /// Leaves the guest as it is; returns since when it stands still, by QEMU's clock.
+    /// Leaves the guest paused. Returns the start of the pause, by QEMU's clock.
     pub(crate) fn stay(mut self) -> Duration {
         self.stays = true;
         self.since
     }
 
-    /// Lets the guest go on; returns when it did, by QEMU's clock.
-    ///
-    /// # Errors
-    /// If QEMU does not: then the guest stands still.
+    /// Resumes the guest and returns the time, by QEMU's clock. On error the guest remains paused.
     pub(crate) fn end(self) -> Result<Duration, SnapshotError> {
         let resumed = resume(self.qmp)?;
         *self.paused = false;
@@ -78,16 +71,13 @@ impl Drop for Standstill<'_> {
         if *self.paused && !self.stays {
             match resume(self.qmp) {
                 Ok(_) => *self.paused = false,
-                Err(error) => tracing::error!(%error, "a VM stands still after a snapshot that failed"),
+                Err(error) => tracing::error!(%error, "cannot resume the VM after a failed snapshot"),
             }
         }
     }
 }
 
-/// Lets the guest go on; returns when it did, by QEMU's clock.
-///
-/// # Errors
-/// If QEMU does not.
+/// Resumes the guest and returns the time, by QEMU's clock.
 pub(crate) fn resume(qmp: &mut Client) -> Result<Duration, SnapshotError> {
     let failed = |source| SnapshotError::Resume { source };
     qmp.execute("cont", json!({}), QMP_COMMAND_TIMEOUT).map_err(failed)?;

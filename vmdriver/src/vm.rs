@@ -1,4 +1,4 @@
-//! A running QEMU: snapshots, state, end.
+//! A running QEMU VM: snapshots, state and shutdown.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::standstill::{Standstill, resume};
 use crate::vm_disk;
 use crate::watch::Watch;
 
-/// The region in which a driver for tests hands over all memory, as it was in the pause.
+/// The region in which a test driver passes all memory as of the pause.
 const REGION_WITNESS: &str = "witness";
 
 /// A VM in a QEMU process.
@@ -31,12 +31,12 @@ pub(crate) struct QemuVm {
     machine: Machine,
     memory: GuestMemory,
     description: MachineDescription,
-    /// Whether the guest stands still, by the last event about it.
+    /// Whether the guest is paused, according to the last event.
     paused: bool,
-    /// Whether it does so because of its disk.
+    /// Whether a disk error has paused it.
     stall: Stall,
     born: Instant,
-    /// Whether it is to do so after its next snapshot.
+    /// Whether it stays paused after its next snapshot.
     stays: bool,
     /// Whether each pause copies all memory, so that a test can compare.
     witness: bool,
@@ -44,10 +44,10 @@ pub(crate) struct QemuVm {
     watch: Watch,
 }
 
-/// What a pause leaves: the disk's frozen layer, and a copy of all memory, where there are such.
+/// The results of a pause: the frozen disk layer and the witness copy of memory, where applicable.
 type InPause = (Option<u64>, Option<Vec<u8>>);
 
-/// Time since the last look.
+/// Measures consecutive intervals.
 pub(crate) struct Lap(Instant);
 
 impl Lap {
@@ -62,7 +62,7 @@ impl Lap {
 }
 
 impl QemuVm {
-    /// Takes over a machine whose guest was booted and runs.
+    /// Wraps a machine whose guest is running.
     pub(crate) fn new(
         machine: Machine,
         memory: GuestMemory,
@@ -74,19 +74,19 @@ impl QemuVm {
         Self { machine, memory, description, paused, stays, stall, born, witness, resumed: None, watch }
     }
 
-    /// The same, whose guest was restored.
+    /// Attaches the timings of the restore.
     pub(crate) fn restored(self, timings: ResumeTimings) -> Self {
         Self { resumed: Some(timings), ..self }
     }
 
-    /// Takes in what QEMU tells of its own accord.
+    /// Processes QEMU's pending events.
     fn note_events(&mut self) -> Result<(), QmpError> {
         let now = self.born.elapsed();
         for event in self.machine.qmp.take_events()? {
             match event.name.as_str() {
                 _ if event.stops_for_disk() => {
                     if !self.stall.stands() {
-                        tracing::warn!(service = %self.machine.spec.service, "the VM waits for its disk");
+                        tracing::warn!(service = %self.machine.spec.service, "the VM is paused, waiting for its disk");
                     }
                     self.stall.stopped(now);
                 }
@@ -104,13 +104,13 @@ impl QemuVm {
         guest.update_clock(qmp, &spec.service, self.paused || self.stall.stands());
     }
 
-    /// Lets a VM that stands because of its disk go on, when it is time to try.
+    /// Resumes a VM that a disk error paused, once its backoff has elapsed.
     fn go_on_after_stall(&mut self) -> Result<(), QmpError> {
         let now = self.born.elapsed();
         if self.stall.is_due(now) {
             self.stall.goes_on(now);
             self.machine.qmp.execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)?;
-            // An error of the first request after it comes as another event.
+            // If the retried request fails, QEMU sends another event.
             self.note_events()?;
         }
         Ok(())
@@ -122,8 +122,8 @@ impl QemuVm {
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
         let mut timings = SnapshotTimings::default();
-        // What is left from before, so that the stop found below is this snapshot's.
-        self.note_events().map_err(|source| SnapshotError::Qmp { doing: "listening", source })?;
+        // Drain old events, so that the STOP event awaited below belongs to this snapshot.
+        self.note_events().map_err(|source| SnapshotError::Qmp { doing: "reporting events", source })?;
         if self.stall.stands() {
             return Err(SnapshotError::Stalled);
         }
@@ -138,7 +138,7 @@ impl QemuVm {
         let started = Instant::now();
         self.memory.before_pause(scope, sink)?;
         self.machine.state_file.rewind()?;
-        // Again, because what comes before the pause may take long.
+        // Check again, because pre-copy may have taken long.
         if let Some(disk) = &self.machine.disk {
             vm_disk::before_pause(disk)?;
         }
@@ -161,7 +161,7 @@ impl QemuVm {
         Ok(timings)
     }
 
-    /// Stops the guest, takes what changed last and lets it go on.
+    /// Pauses the guest, captures the last changes and resumes it.
     fn pause(&mut self, timings: &mut SnapshotTimings) -> Result<InPause, SnapshotError> {
         let started = Instant::now();
         let mut standstill = Standstill::begin(&mut self.machine.qmp, &mut self.paused)?;
@@ -178,7 +178,7 @@ impl QemuVm {
         let taken = taken
             .and_then(|frozen| Ok((frozen, self.witness.then(|| self.memory.read_whole()).transpose()?)));
         let resuming = Instant::now();
-        // Before the result is looked at: the guest goes on whatever became of the snapshot, unless it is its last.
+        // Resume before checking the result. The guest stays paused only after a successful final snapshot.
         let resumed = if self.stays && taken.is_ok() { Ok(standstill.stay()) } else { standstill.end() };
         timings.stop_ms = milliseconds(stopped - started);
         timings.memory_ms = milliseconds(copied - stopped);
@@ -186,7 +186,7 @@ impl QemuVm {
         timings.device_ms = milliseconds(saved - stopped);
         timings.resume_ms = milliseconds(resuming.elapsed());
         if let (Err(error), Err(_)) = (&taken, &resumed) {
-            tracing::error!(%error, "a snapshot failed, and then the VM did not go on");
+            tracing::error!(%error, "a snapshot failed, and the VM could not be resumed");
         }
         timings.pause_ms = milliseconds(resumed?.saturating_sub(stopped_at));
         taken
@@ -210,13 +210,13 @@ impl Vm for QemuVm {
         if let Some(report) = self.machine.process.exited() {
             return VmState::Exited(report);
         }
-        // Asked first: with its answer comes what a QEMU has to tell that was silent for a while.
+        // Check liveness first, because the response also delivers the events of a QEMU that was unresponsive.
         let hung = self.watch.hung(&mut self.machine.qmp);
         if let Err(error) = self.note_events().and_then(|()| self.go_on_after_stall()) {
             if let Some(report) = ending(&self.machine.process, &error) {
                 return VmState::Exited(*report);
             }
-            tracing::warn!(%error, "a VM's control connection fails, its process is there");
+            tracing::warn!(%error, "the VM's control connection failed, but its process is running");
         }
         if let Some(silent) = hung {
             return VmState::Hung { silent };
@@ -241,7 +241,7 @@ impl Vm for QemuVm {
                 Some(report) => SnapshotError::Exited { doing: "resuming the guest", report },
                 None => SnapshotError::Resume { source },
             },
-            // The memory of a process that is gone can't be looked at.
+            // Scanning fails if the process has exited.
             SnapshotError::Track { source } => match self.machine.process.wait(ENDING_TIMEOUT) {
                 Some(report) => {
                     SnapshotError::Exited { doing: "taking a snapshot", report: Box::new(report) }
@@ -293,7 +293,7 @@ impl Vm for QemuVm {
         let Machine { process, mut qmp, .. } = self.machine;
         let pid = process.pid();
         let failed = |source| StopError::Kill { pid, source };
-        // Asked first, so that QEMU can close what it has open; refusing or being gone already is fine.
+        // Ask first, so that QEMU can close its files. A refusal or an earlier exit is fine.
         let asked = qmp.execute("quit", json!({}), limits::QUIT_TIMEOUT);
         let ended = match asked {
             Ok(_) | Err(QmpError::Closed) => process.wait(limits::QUIT_TIMEOUT),

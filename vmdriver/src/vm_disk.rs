@@ -1,4 +1,4 @@
-//! The guest's disk as part of a VM: made for a boot or a restore, frozen and offered for a snapshot.
+//! The disk of a QEMU VM: created for a boot or restore, and frozen and passed to the sink for a snapshot.
 
 use std::io;
 use std::path::Path;
@@ -16,12 +16,12 @@ use crate::image_info::inspect_image;
 use crate::limits::{DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL};
 use crate::spec::VmSpec;
 
-/// The disk's folder in the VM's.
+/// The disk's directory, inside the VM's.
 const FOLDER: &str = "disk";
-/// Where converted images are kept.
+/// The directory for converted images.
 const IMAGES: &str = "images";
 
-/// Makes the disk that a VM first boots from, if it has one.
+/// Creates the disk for a first boot, if the VM has one.
 pub(crate) fn for_boot(
     spec: &VmSpec,
     run_dir: &Path,
@@ -41,13 +41,13 @@ pub(crate) fn for_boot(
     Disk::create(&run_dir.join(FOLDER), DiskOrigin::Image(image), options).map(Some).map_err(failed)
 }
 
-/// Why no VM could be booted from its image now, if so. A restore has the disk from the snapshot.
+/// Why the VM cannot currently boot from its image. A restore does not need the image.
 pub(crate) fn boot_problem(spec: &VmSpec) -> Option<String> {
     let disk = spec.disk.as_ref()?;
     inspect_image(&disk.image).err().map(|error| sustain_store::error_chain(&error))
 }
 
-/// Makes the disk of a VM that is restored.
+/// Creates the disk of a restored VM.
 pub(crate) fn for_restore(
     source: Arc<dyn BlockSource>,
     run_dir: &Path,
@@ -57,16 +57,16 @@ pub(crate) fn for_restore(
         .map_err(|source| StartError::Disk { source })
 }
 
-/// Removes the disk, or the state of a service run by programs, that a killed node left, before its next VM would: that
-/// may run on another node for ever. To be called while no VM runs in this folder.
+/// Removes the disk or command-driver state that a killed node left in `run_dir`. The next VM would remove it too,
+/// but the service may never run on this node again. No VM may be running in the directory.
 ///
 /// # Errors
-/// If they can't be removed.
+/// If the files cannot be removed.
 pub fn remove_left_behind(run_dir: &Path) -> io::Result<()> {
     remove_folder(&run_dir.join(FOLDER)).and(crate::command::remove_left_behind(run_dir))
 }
 
-/// Whether the disk can be frozen, asked before the VM is paused for nothing.
+/// Checks that the disk can be frozen, to avoid a pointless pause.
 pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
     disk.settle();
     disk.check_image().map_err(|source| SnapshotError::Disk { source })?;
@@ -74,9 +74,9 @@ pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
     if status.frozen.len() >= FROZEN_LAYERS_MAX { Err(SnapshotError::Busy) } else { still(disk).map(drop) }
 }
 
-/// Waits for a moment in which no read waits for a block of a restored disk: QEMU pauses a VM only when all requests
-/// to its disk are done, and the guest would stand for as long as the block takes. Where reads come all the
-/// time, those count that take longer than a fetch does that goes well.
+/// Waits until no read is waiting for a chunk of a restored disk. QEMU completes a pause only after all disk
+/// requests, so the guest would stay paused until the chunk arrives. If reads never cease, only those slower than a
+/// successful fetch fail the snapshot.
 fn still(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
     let began = Instant::now();
     loop {
@@ -90,7 +90,7 @@ fn still(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
     }
 }
 
-/// The last thing before the VM is paused: as [`check`] does, and no read that comes now holds the pause up.
+/// Called just before the pause. Waits for pending reads like [`check`], and shortens the timeout of new ones.
 pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
     let status = still(disk)?;
     if status.chunks_here < status.chunks {
@@ -99,7 +99,7 @@ pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Freezes the disk, while the VM stands still.
+/// Freezes the disk while the VM is paused.
 pub(crate) fn freeze(disk: &mut Disk) -> Result<u64, SnapshotError> {
     disk.freeze().map_err(|error| match error {
         DiskError::Busy => SnapshotError::Busy,
@@ -107,7 +107,7 @@ pub(crate) fn freeze(disk: &mut Disk) -> Result<u64, SnapshotError> {
     })
 }
 
-/// Offers what was frozen to the sink, while the VM runs again.
+/// Passes the frozen disk to the sink after the VM has resumed.
 pub(crate) fn offer(
     disk: &mut Disk,
     layer: u64,
@@ -115,7 +115,7 @@ pub(crate) fn offer(
     sink: &mut dyn SnapshotSink,
 ) -> Result<(), SnapshotError> {
     let offered = offer_frozen(disk, layer, scope, sink);
-    // Whatever became of it: nobody reads the layer any more, and what changed is remembered.
+    // Release the layer even on error. Its changed ranges are remembered.
     disk.taken(layer);
     offered
 }
@@ -135,7 +135,7 @@ fn offer_frozen(
     };
     sink.region(&region, frozen.source(), changed)
         .map_err(|source| SnapshotError::Sink { region, source })?;
-    // What was just read of it may have been another's.
+    // The image may have been modified while it was read.
     disk.check_image().map_err(|source| SnapshotError::Disk { source })
 }
 
@@ -148,7 +148,7 @@ mod tests {
     use crate::qemu::QemuDriver;
     use crate::spec::{Accel, DiskSpec};
 
-    /// A node without the image stood in no election, although nobody reads the image once there is a snapshot.
+    /// Regression: a node without the image never ran for election, although a restore does not need the image.
     #[test]
     fn a_node_without_the_image_can_restore_and_says_that_it_can_not_boot() {
         let folder = tempfile::tempdir().unwrap();
@@ -159,7 +159,7 @@ mod tests {
         let check = || QemuDriver::new().comparing().check(&spec).unwrap().boot_problem;
         let problem = check().unwrap();
         assert!(problem.contains(&image.display().to_string()), "{problem}");
-        // It is looked at anew each time.
+        // The result is not cached.
         std::fs::write(&image, [1; 512]).unwrap();
         assert_eq!(check(), None);
         std::fs::write(&image, b"KDMV").unwrap();

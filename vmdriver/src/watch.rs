@@ -1,9 +1,8 @@
-//! Whether a QEMU that is there still answers.
+//! Detects a QEMU that is running but no longer responds.
 //!
-//! A command that is not answered in time makes a QEMU *silent*; it is asked once more then, and if that stays
-//! without an answer too, it counts as hung. So a VM is given up only after two waits in a row without a single
-//! word from it. Time in which this process stood still itself does not count (see [`crate::patience`]): a host
-//! that was stalled as a whole must not lose its VMs for it.
+//! After a command times out, the watchdog sends one more. If that also times out, QEMU counts as hung, so a VM is
+//! abandoned only after two consecutive timeouts with no message in between. Time during which this process was
+//! stalled does not count (see [`crate::sys::timeout`]), so that a stalled host does not lose its VMs.
 
 use std::time::{Duration, Instant};
 
@@ -12,20 +11,20 @@ use serde_json::json;
 use crate::limits::{QMP_WATCH_INTERVAL, QMP_WATCH_TIMEOUT};
 use crate::qmp::{Client, QmpError};
 
-/// Asks now and then.
+/// Sends periodic liveness checks.
 #[derive(Debug)]
 pub(crate) struct Watch {
     asked: Instant,
 }
 
 impl Watch {
-    /// Begins with a QEMU that has just answered.
+    /// Starts watching a QEMU that has just responded.
     pub(crate) fn new() -> Self {
         Self { asked: Instant::now() }
     }
 
-    /// How long QEMU has been silent, once it counts as hung. Asks it if it is time, or if it was silent
-    /// before.
+    /// Returns how long QEMU has been unresponsive, if it counts as hung. Sends a check if one is due or the last
+    /// command timed out.
     pub(crate) fn hung(&mut self, qmp: &mut Client) -> Option<Duration> {
         let before = qmp.silent();
         if before.is_none() && self.asked.elapsed() < QMP_WATCH_INTERVAL {
@@ -33,7 +32,7 @@ impl Watch {
         }
         let asked = qmp.execute("query-status", json!({}), QMP_WATCH_TIMEOUT);
         self.asked = Instant::now();
-        // A refusal is an answer, and an end is seen by the process.
+        // An error response proves liveness, and an exit is detected through the process handle.
         match (asked, before) {
             (Err(QmpError::Timeout { timeout, .. }), Some(before)) => Some(before + timeout),
             _ => None,

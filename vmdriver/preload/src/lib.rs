@@ -1,18 +1,18 @@
-//! Preloaded into QEMU: wraps `mmap`, and has the kernel note every write to the guest's memory.
+//! A library preloaded into QEMU. It wraps `mmap` and makes the kernel track writes to guest memory.
 //!
 //! ```text
-//! loaded ─▶ reads SUSTAIN_TRACK
-//! mmap of the announced file, shared and whole ─▶ connects to the driver's socket ─▶ userfaultfd over it
-//!                                              ─▶ descriptor and address to the driver
-//! any other mmap ─▶ as ever
+//! load ─▶ read SUSTAIN_TRACK
+//! shared mmap of the entire announced file ─▶ connect to the driver's socket ─▶ register with userfaultfd
+//!                                          ─▶ send the descriptor and the address to the driver
+//! any other mmap ─▶ pass through
 //! ```
-//! Only whoever maps the file connects, and the environment stays as it is: scripts around QEMU, such as Debian's
-//! `kvm`, load the library as well, and pass it on.
+//! Only the process that maps the file connects, and the environment is left unchanged, because wrapper scripts such
+//! as Debian's `kvm` also load the library and must pass it on.
 //!
-//! QEMU is not disturbed, whatever happens: the mapping that it asked for is what it gets, `errno` included.
-//! The descriptor is not kept: the driver's copy keeps the protection up, so that dropping it ends the tracking.
+//! QEMU always gets the mapping and the `errno` that it would get without the library. The library does not keep the
+//! userfaultfd: the driver's copy maintains the write protection, so closing that copy ends tracking.
 
-#![allow(unsafe_code, reason = "a wrapper of a C function is called by C and calls C")]
+#![allow(unsafe_code, reason = "overrides a C function and calls the C library")]
 
 mod libc;
 mod message;
@@ -30,15 +30,15 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use message::{REPORT_BYTES, Report, Step, VARIABLE};
 
-/// The announced file: 0 bytes if there is none.
+/// Identity of the announced file. The size is 0 if no file was announced.
 static BYTES: AtomicU64 = AtomicU64::new(0);
 static DEVICE: AtomicU64 = AtomicU64::new(0);
 static INODE: AtomicU64 = AtomicU64::new(0);
 
-/// The driver's socket, until it was connected to.
+/// The driver's socket address, until the library has connected to it.
 static SOCKET: Mutex<Option<SocketAddr>> = Mutex::new(None);
 
-/// Called by the dynamic loader before `main`, while there is one thread only.
+/// Called by the dynamic loader before `main`, while the process is single-threaded.
 // SAFETY: entries of .init_array are pointers to functions of the C calling convention.
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -50,7 +50,7 @@ extern "C" fn on_load() {
     }
 }
 
-/// Keeps what was announced.
+/// Parses and stores the value of [`VARIABLE`].
 fn announced(text: &str) -> Option<()> {
     let mut parts = text.splitn(4, ':');
     let mut number = || parts.next()?.parse::<u64>().ok();
@@ -62,11 +62,11 @@ fn announced(text: &str) -> Option<()> {
     Some(())
 }
 
-/// The C library's `mmap`, and a look at what was mapped.
+/// Replaces the C library's `mmap`, and inspects each new mapping.
 ///
 /// # Safety
 /// As for `mmap(2)`.
-// SAFETY: the name is taken on purpose; the function has the C library's signature and does what it does.
+// SAFETY: the symbol is overridden on purpose, with the signature and behaviour of the C library's function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mmap(
     address: *mut c_void,
@@ -76,7 +76,7 @@ pub unsafe extern "C" fn mmap(
     descriptor: c_int,
     offset: i64,
 ) -> *mut c_void {
-    // SAFETY: the caller's own arguments, passed on as they are: it answers for them, as ever.
+    // SAFETY: the arguments are passed on unchanged, and the caller is responsible for them.
     let result =
         unsafe { libc::syscall(libc::SYS_MMAP, address, bytes, protection, flags, descriptor, offset) };
     let mapped = result as *mut c_void;
@@ -89,11 +89,11 @@ pub unsafe extern "C" fn mmap(
     mapped
 }
 
-/// The same under its other name, which QEMU uses.
+/// The alias of `mmap` that QEMU calls.
 ///
 /// # Safety
 /// As for `mmap(2)`.
-// SAFETY: as for `mmap`: on 64-bit systems the two are one.
+// SAFETY: as for `mmap`; the two are identical on 64-bit systems.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mmap64(
     address: *mut c_void,
@@ -103,22 +103,21 @@ pub unsafe extern "C" fn mmap64(
     descriptor: c_int,
     offset: i64,
 ) -> *mut c_void {
-    // SAFETY: the caller's own arguments.
+    // SAFETY: the arguments are passed on unchanged.
     unsafe { mmap(address, bytes, protection, flags, descriptor, offset) }
 }
 
-/// Protects the mapping if it is the announced file's, and reports. Happens once.
+/// If the mapping is of the announced file, write-protects it and reports to the driver. Does so at most once.
 fn look_at(mapped: *mut c_void, bytes: usize, descriptor: c_int) {
-    // SAFETY: the caller of mmap has this descriptor open; it is only looked at, and never closed here.
+    // SAFETY: the caller of mmap holds this descriptor open, and it is never closed here.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
     let Ok(metadata) = file.metadata() else { return };
     if metadata.dev() != DEVICE.load(SeqCst) || metadata.ino() != INODE.load(SeqCst) {
         return;
     }
-    // Its bytes are looked at before anything else, so that no other mapping gets here: a lock that is held can
-    // only be another thread's.
+    // The caller checks the size first, so unrelated mappings never reach this lock and it cannot be re-entered.
     let Some(socket) = SOCKET.lock().ok().and_then(|mut socket| socket.take()) else { return };
-    // Nobody listens any more if somebody else has reported.
+    // The driver has stopped listening if another process has already reported.
     let Ok(connection) = UnixStream::connect_addr(&socket) else { return };
     let protected = protect::protect(mapped, bytes);
     let (step, errno) = match &protected {
@@ -127,10 +126,10 @@ fn look_at(mapped: *mut c_void, bytes: usize, descriptor: c_int) {
     };
     let report = Report { step, errno, address: mapped as u64, bytes: bytes as u64 };
     send(&connection, report, protected.as_ref().ok());
-    // What is not sent is closed here, and the protection ends with it.
+    // If the descriptor could not be sent, closing it here ends the write protection.
 }
 
-/// One message, with the descriptor if there is one. If it can't be sent, the driver finds none and says so.
+/// Sends the report, with the descriptor if there is one. The driver detects and reports a failure to send.
 fn send(connection: &UnixStream, report: Report, descriptor: Option<&OwnedFd>) {
     let mut text: [u8; REPORT_BYTES] = report.to_bytes();
     let mut slice = libc::IoSlice { base: text.as_mut_ptr().cast(), bytes: text.len() };
@@ -153,10 +152,10 @@ fn send(connection: &UnixStream, report: Report, descriptor: Option<&OwnedFd>) {
         control_bytes,
         flags: 0,
     };
-    // SAFETY: every pointer in the message leads to a value that lives until the call returns, and each
-    // count is that value's own.
+    // SAFETY: every pointer in the message refers to a value that outlives the call, and every length is that value's
+    // size.
     unsafe { libc::sendmsg(connection.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) };
 }
 
-// A call of this many arguments has to have the width that the kernel expects.
+// The variadic `syscall` needs arguments of the width that the kernel expects.
 const _: () = assert!(size_of::<c_long>() == 8 && size_of::<usize>() == 8);

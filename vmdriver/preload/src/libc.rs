@@ -1,14 +1,13 @@
-//! The few functions and numbers of the C library and the kernel that are needed, declared here so that
-//! the library depends on nothing else.
+//! Declarations from the C library and the kernel, repeated here so that the library has no dependencies.
 
 #![allow(unsafe_code, reason = "declarations of C functions")]
 
 use std::ffi::{c_int, c_long, c_uint, c_ulong, c_void};
 
 #[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
-compile_error!("the layouts and numbers here are those of 64-bit Linux");
+compile_error!("these layouts and constants are specific to 64-bit Linux");
 
-// SAFETY: these are the C library's own declarations, on every 64-bit Linux.
+// SAFETY: these match the C library's declarations on every 64-bit Linux.
 unsafe extern "C" {
     pub(crate) fn syscall(number: c_long, ...) -> c_long;
     pub(crate) fn ioctl(descriptor: c_int, request: c_ulong, ...) -> c_int;
@@ -51,7 +50,7 @@ pub(crate) struct MessageHeader {
     pub(crate) flags: c_int,
 }
 
-/// `struct cmsghdr` with room for one descriptor, padded as `CMSG_SPACE` does.
+/// `struct cmsghdr` with space for one descriptor, padded as by `CMSG_SPACE`.
 #[repr(C, align(8))]
 pub(crate) struct OneDescriptor {
     pub(crate) bytes: usize,
@@ -60,7 +59,7 @@ pub(crate) struct OneDescriptor {
     pub(crate) descriptor: c_int,
 }
 
-/// `CMSG_LEN(sizeof(int))`: what is in a [`OneDescriptor`] without its padding.
+/// `CMSG_LEN(sizeof(int))`: the size of a [`OneDescriptor`] without padding.
 pub(crate) const ONE_DESCRIPTOR_BYTES: usize = 20;
 
 /// This thread's `errno`.
@@ -69,8 +68,8 @@ pub(crate) fn errno() -> c_int {
     unsafe { *__errno_location() }
 }
 
-/// Puts it back.
+/// Sets this thread's `errno`.
 pub(crate) fn set_errno(value: c_int) {
-    // SAFETY: as for `errno`; nobody else writes this thread's errno.
+    // SAFETY: as for `errno`; no other thread writes this thread's errno.
     unsafe { *__errno_location() = value }
 }

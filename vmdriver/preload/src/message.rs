@@ -1,47 +1,47 @@
-//! What the library tells the driver, once. Both crates compile this file.
+//! The single report that the library sends to the driver. Both crates compile this file.
 
 /// First bytes of a report; the last digit is the format's version.
 const MAGIC: [u8; 8] = *b"SUSTWP01";
 
-/// Bytes of a report.
+/// Size of an encoded report.
 pub(crate) const REPORT_BYTES: usize = 32;
 
-/// The environment variable by which the driver announces the guest's memory file:
-/// `bytes:device:inode:socket`, the socket in the abstract namespace.
+/// The environment variable in which the driver announces the guest's memory file, as `bytes:device:inode:socket`.
+/// The socket is in the abstract namespace.
 pub(crate) const VARIABLE: &str = "SUSTAIN_TRACK";
 
-/// How far the library came.
+/// The step at which setup ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Step {
-    /// All is done: the descriptor comes along, and every write from now on is noted.
+    /// Setup succeeded: the descriptor is attached, and all further writes are tracked.
     Done = 0,
-    /// Making a userfaultfd failed.
+    /// Creating the userfaultfd failed.
     Open = 1,
-    /// Agreeing on features failed: the kernel is too old.
+    /// Feature negotiation failed: the kernel is too old.
     Features = 2,
     /// Registering the memory failed.
     Register = 3,
-    /// Protecting the memory failed.
+    /// Write-protecting the memory failed.
     Protect = 4,
 }
 
-/// What became of the guest's memory.
+/// The result of setting up write tracking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Report {
-    /// The step that failed, or that all are done.
+    /// The step that failed, or [`Step::Done`].
     pub(crate) step: Step,
-    /// Why it failed; 0 if nothing did.
+    /// The error number; 0 on success.
     pub(crate) errno: i32,
-    /// Where QEMU has the memory.
+    /// The address of guest memory in QEMU.
     pub(crate) address: u64,
-    /// Its size.
+    /// The size of guest memory.
     pub(crate) bytes: u64,
 }
 
 #[allow(dead_code, reason = "the library only writes reports, the driver only reads them")]
 impl Report {
-    /// As it is sent.
+    /// Encodes the report.
     #[must_use]
     pub(crate) fn to_bytes(self) -> [u8; REPORT_BYTES] {
         let mut bytes = [0; REPORT_BYTES];
@@ -53,7 +53,7 @@ impl Report {
         bytes
     }
 
-    /// As it was received; none if it is no report.
+    /// Decodes a report. Returns `None` if it is invalid.
     #[must_use]
     pub(crate) fn from_bytes(bytes: &[u8; REPORT_BYTES]) -> Option<Self> {
         let four = |at: usize| [bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]];

@@ -1,11 +1,10 @@
-//! Has the kernel note which pages of a mapping are written to, by userfaultfd in its asynchronous
-//! write-protect mode: the first write to a protected page lifts its protection and goes on, and nobody is
-//! asked. Which pages have lost theirs is read from outside, by `PAGEMAP_SCAN`.
+//! Tracks writes to a mapping with userfaultfd in asynchronous write-protect mode. The kernel unprotects a page on
+//! its first write without notifying anyone; the driver finds unprotected pages with `PAGEMAP_SCAN`.
 //!
-//! Needs Linux 6.7 and no right at all: a descriptor for faults of user mode only is given to everybody, and the
-//! restriction does not matter, because asynchronous faults are resolved by the kernel wherever they come from.
+//! This needs Linux 6.7 but no privileges. Any user may create a userfaultfd for user-mode faults, and that
+//! restriction has no effect here because the kernel resolves asynchronous faults from either mode.
 
-#![allow(unsafe_code, reason = "system calls that no safe wrapper is at hand for")]
+#![allow(unsafe_code, reason = "these system calls have no safe wrapper")]
 
 use std::ffi::{c_int, c_long, c_ulong, c_void};
 use std::fs::File;
@@ -51,13 +50,13 @@ struct WriteProtect {
     mode: u64,
 }
 
-/// What failed, and the `errno` of it.
+/// The step that failed, and its `errno`.
 pub(crate) struct Failure {
     pub(crate) step: Step,
     pub(crate) errno: c_int,
 }
 
-/// Protects all of a mapping. Whoever holds the descriptor keeps the protection up.
+/// Write-protects an entire mapping. The protection lasts while the returned descriptor is open.
 pub(crate) fn protect(address: *mut c_void, bytes: usize) -> Result<OwnedFd, Failure> {
     let descriptor = open().map_err(|errno| Failure { step: Step::Open, errno })?;
     let (start, bytes) = (address as u64, bytes as u64);
@@ -65,20 +64,20 @@ pub(crate) fn protect(address: *mut c_void, bytes: usize) -> Result<OwnedFd, Fai
     call(&descriptor, UFFDIO_API, Step::Features, Api { api: UFFD_API, features, ioctls: 0 })?;
     let register = Register { start, bytes, mode: REGISTER_MODE_WP, ioctls: 0 };
     call(&descriptor, UFFDIO_REGISTER, Step::Register, register)?;
-    // Pages that aren't there yet too: what is reported later is what was written from here on.
+    // Includes unpopulated pages, so that later scans report exactly the writes made from now on.
     let all = WriteProtect { start, bytes, mode: WRITEPROTECT_MODE_WP };
     call(&descriptor, UFFDIO_WRITEPROTECT, Step::Protect, all)?;
     Ok(descriptor)
 }
 
 fn call<T>(descriptor: &OwnedFd, request: c_ulong, step: Step, mut argument: T) -> Result<(), Failure> {
-    // SAFETY: each request above goes with the structure of its own layout and size, which lives until the
-    // call returns; the kernel writes nothing beyond it.
+    // SAFETY: each request is paired with its own structure, which outlives the call. The kernel writes nothing
+    // beyond it.
     let result = unsafe { libc::ioctl(descriptor.as_raw_fd(), request, &raw mut argument) };
     if result == 0 { Ok(()) } else { Err(Failure { step, errno: libc::errno() }) }
 }
 
-/// The system call with all rights, the one for user mode only, and the device with whatever rights it has.
+/// Creates a userfaultfd. Tries the privileged system call, the user-mode-only variant, then `/dev/userfaultfd`.
 fn open() -> Result<OwnedFd, c_int> {
     let plain = O_CLOEXEC | O_NONBLOCK;
     for flags in [plain, plain | UFFD_USER_MODE_ONLY] {
@@ -88,7 +87,7 @@ fn open() -> Result<OwnedFd, c_int> {
             return Ok(descriptor);
         }
     }
-    // The reason that counts: the device is a way around it.
+    // Report the system call's error; the device is only a fallback.
     let errno = libc::errno();
     let device = File::options().read(true).write(true).open("/dev/userfaultfd").map_err(|_| errno)?;
     // SAFETY: the request takes flags and touches no memory.
@@ -98,6 +97,6 @@ fn open() -> Result<OwnedFd, c_int> {
 
 fn own(result: c_long) -> Option<OwnedFd> {
     let number = c_int::try_from(result).ok().filter(|number| *number >= 0)?;
-    // SAFETY: the kernel has just made this descriptor for us; nobody else knows of it.
+    // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }

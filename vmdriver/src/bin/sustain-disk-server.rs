@@ -1,4 +1,4 @@
-//! The disk's process by itself, for tests: the same as `snapctl disk-server FOLDER`.
+//! A stand-alone disk server for tests, equivalent to `snapctl disk-server`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Programs beside a service of the command driver: what programs in the guest are to a VM.
+//! Runs programs next to a command-driver service, as the guest agent does inside a VM.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -11,7 +11,7 @@ use crate::guest::{GuestAgent, GuestCommand, GuestError, GuestExit};
 use crate::limits;
 use crate::nameless::nameless_file;
 
-/// The user's program `run-in-guest`.
+/// A [`GuestAgent`] that calls the user's `run-in-guest` program.
 #[derive(Debug)]
 pub(super) struct Beside {
     pub(super) call: Call,
@@ -32,7 +32,7 @@ impl GuestAgent for Beside {
             return Err(GuestError::Input { source: io::ErrorKind::FileTooLarge.into() });
         }
         let mut call = self.call.clone();
-        // Opened anew by that name, it is read from its beginning.
+        // Reopening the file through /proc resets the read position.
         call.input = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();
         for (name, value) in &command.environment {
             call = call.with(name, value);
@@ -44,7 +44,7 @@ impl GuestAgent for Beside {
             StreamError::Output(source) => GuestError::Output { source },
             StreamError::Program(ProgramError::TimedOut { .. }) => GuestError::Deadline { deadline },
             StreamError::Program(error) => {
-                GuestError::Failed { doing: "running a program beside the service", source: error.into() }
+                GuestError::Failed { doing: "running `run-in-guest`", source: error.into() }
             }
         })?;
         let Streamed { report, output_bytes, stderr: stderr_tail } = streamed;

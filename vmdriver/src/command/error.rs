@@ -1,4 +1,4 @@
-//! What can go wrong with a user's program.
+//! Errors of the command driver.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,122 +7,122 @@ use std::time::Duration;
 use crate::driver::ExitReport;
 use crate::error::ErrorKind;
 
-/// Why a program of the user's own did not do what it is for.
+/// A failure of a user-supplied program.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProgramError {
-    /// It is needed, and not there.
-    #[error("there is no program {}, or it may not be executed", path.display())]
+    /// A required program is missing.
+    #[error("program {} is missing or not executable", path.display())]
     Missing {
-        /// Where it should be.
+        /// The expected path.
         path: PathBuf,
     },
-    /// No process, pipe or file to be had.
-    #[error("can't start {}", path.display())]
+    /// A process, pipe or file could not be created.
+    #[error("cannot start {}", path.display())]
     Start {
         /// The program.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It was killed because it took too long.
-    #[error("{} was killed: it was not done after {} s", path.display(), patience.as_secs_f64())]
+    /// The program timed out and was killed.
+    #[error("{} timed out after {} s and was killed", path.display(), patience.as_secs_f64())]
     TimedOut {
         /// The program.
         path: PathBuf,
-        /// How long it had.
+        /// The timeout.
         patience: Duration,
     },
-    /// It failed.
+    /// The program exited unsuccessfully.
     #[error("{} failed: {report}", path.display())]
     Failed {
         /// The program.
         path: PathBuf,
-        /// How it ended.
+        /// Its exit status.
         report: Box<ExitReport>,
     },
-    /// It is not needed any more.
-    #[error("it was given up: the service is to end")]
+    /// The call was cancelled because the service is stopping.
+    #[error("cancelled because the service is stopping")]
     Cancelled,
-    /// The service ended beside it.
-    #[error("the service ended: {report}")]
+    /// The service exited during the call.
+    #[error("the service exited: {report}")]
     Gone {
-        /// How it ended.
+        /// Its exit status.
         report: Box<ExitReport>,
     },
-    /// It said that all is well, and did nothing.
+    /// `snapshot` reported success without writing anything.
     #[error(
-        "`snapshot` ended with 0 and wrote to no file in {}: what is there is of an earlier call. \
-         If nothing has changed, it has to `touch` one",
+        "`snapshot` exited with 0 but wrote no file in {}, so the files are from an earlier call. If nothing has \
+         changed, it must `touch` a file",
         path.display()
     )]
     Untouched {
-        /// The folder.
+        /// The snapshot directory.
         path: PathBuf,
     },
-    /// The service ended before it was alive.
-    #[error("the service ended before it was alive: {report}")]
+    /// The service exited before `alive` succeeded.
+    #[error("the service exited before it was alive: {report}")]
     Ended {
-        /// How it ended.
+        /// Its exit status.
         report: Box<ExitReport>,
     },
-    /// The service never answered.
+    /// `alive` did not succeed within the start timeout.
     #[error("the service was not alive after {} s: {last}", patience.as_secs_f64())]
     NotAlive {
-        /// How long it had.
+        /// The timeout.
         patience: Duration,
-        /// What `alive` did last.
+        /// The last error from `alive`.
         last: String,
     },
-    /// A folder can't be used.
-    #[error("can't {doing} {}", path.display())]
+    /// A directory operation failed.
+    #[error("cannot {doing} {}", path.display())]
     Folder {
-        /// What was tried.
+        /// The operation.
         doing: &'static str,
-        /// Where.
+        /// The path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What `snapshot` left is no snapshot.
-    #[error("{} is no region of a snapshot: {reason}", path.display())]
+    /// A file written by `snapshot` is not a valid region.
+    #[error("{} is not a valid snapshot region: {reason}", path.display())]
     Region {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// `snapshot` left nothing, or too much.
-    #[error("`snapshot` left {found} files in {}: there must be from 1 to {max}", path.display())]
+    /// `snapshot` wrote no files, or too many.
+    #[error("`snapshot` left {found} files in {}: expected 1 to {max}", path.display())]
     Regions {
-        /// The folder.
+        /// The snapshot directory.
         path: PathBuf,
-        /// How many.
+        /// The number of files.
         found: usize,
-        /// Most.
+        /// The limit.
         max: usize,
     },
-    /// The regions to restore are not complete.
-    #[error("the snapshot is not restored whole: the service is not started from it")]
+    /// Not all regions were restored.
+    #[error("cannot start the service from an incompletely restored snapshot")]
     Incomplete,
-    /// The service's processes take no signal.
-    #[error("can't have the service stand still, or go on")]
+    /// The service's processes could not be signalled.
+    #[error("cannot pause or resume the service")]
     Signal {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// No free port.
-    #[error("can't find a free port for guest port {guest_port}")]
+    /// No free port was found.
+    #[error("cannot find a free port for guest port {guest_port}")]
     Port {
-        /// The guest's side.
+        /// The guest port.
         guest_port: u16,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl ProgramError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

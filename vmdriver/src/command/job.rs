@@ -1,10 +1,10 @@
-//! One program of the user's own, and everything that it starts in its process group.
+//! Runs a user-supplied program in its own process group.
 //!
-//! The kernel ends the program with this process (see `process`), but not the program's children. So there is a
-//! *watcher*, which reads a pipe whose other end only this process holds: when that closes, be it because the handle
-//! is dropped or because this process was killed, the watcher kills the group. It is in a session of its own, as a
-//! snapshot may have the whole group stand still at that moment. A child that it leaves in the group, and does not
-//! wait for, keeps the group's number from being used again before that.
+//! The kernel kills the program when this process dies (see `sys::process`), but not the program's children. A
+//! *watcher* therefore reads from a pipe whose write end only this process holds, and kills the group when the pipe
+//! closes, whether the handle was dropped or this process was killed. The watcher has its own session because a
+//! snapshot may have stopped the entire group at that moment. It leaves an unreaped child in the group, which
+//! prevents reuse of the group id until then.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -24,8 +24,8 @@ use crate::limits;
 use crate::output::ConsoleFile;
 use crate::process::{Launch, Process};
 
-/// Arguments: the folder to work in, the file that is its input, `log` or `answer`, then the program.
-/// The program begins once the watcher is out of its group.
+/// Arguments: the working directory, the input file, `log` or `answer`, then the program. The program starts once the
+/// watcher has left its group.
 const STARTER: &str = r#"
 cd "$1" || exit 1
 exec 3<&0 <"$2" || exit 1
@@ -42,42 +42,42 @@ exec 3<&-
 exec "$@"
 "#;
 
-/// A program, and how it is to be called.
+/// A program invocation.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
     pub(super) program: PathBuf,
     pub(super) arguments: Vec<OsString>,
-    /// All of its environment.
+    /// The complete environment.
     pub(super) environment: Vec<(String, OsString)>,
-    /// Where it works.
+    /// The working directory.
     pub(super) folder: PathBuf,
-    /// The file that is its standard input.
+    /// The file to use as standard input.
     pub(super) input: PathBuf,
-    /// The folder and the name of the file that takes its standard error.
+    /// The directory and name of the log file for standard error.
     pub(super) log: Option<(PathBuf, String)>,
-    /// Whether a process that left its group was found to keep its output. Shared by all calls of a service.
+    /// Whether a process that left the group has held an output pipe open. Shared by all calls of a service.
     pub(super) kept: Arc<AtomicBool>,
 }
 
-/// What a program left that ended well.
+/// The output of a successful program.
 #[derive(Debug)]
 pub(super) struct Finished {
     pub(super) stdout: Vec<u8>,
-    /// When it said `paused` and `resumed`.
+    /// When the program printed `paused` and `resumed`.
     pub(super) paused: Option<Instant>,
     pub(super) resumed: Option<Instant>,
 }
 
-/// A program that runs. Dropping it ends all of its group.
+/// A running program. Dropping it kills its process group.
 #[derive(Debug)]
 pub(super) struct Job {
     process: Process,
-    /// Held, never written to: see above.
+    /// The write end of the watcher's pipe. It is never written to.
     _alive: OwnedFd,
 }
 
 impl Call {
-    /// Adds to its environment.
+    /// Adds an environment variable.
     pub(super) fn with(mut self, name: &str, value: impl Into<OsString>) -> Self {
         self.environment.push((name.to_owned(), value.into()));
         self
@@ -87,7 +87,7 @@ impl Call {
         let mut line: Vec<OsString> = ["/bin/sh", "-c", STARTER, "sh"].map(OsString::from).to_vec();
         line.extend([self.folder.clone().into(), self.input.clone().into()]);
         line.push(if answers { "answer" } else { "log" }.into());
-        // Nothing of the node's own environment gets through.
+        // Do not leak the node's environment.
         line.extend(["env".into(), "-i".into()]);
         for (name, value) in &self.environment {
             let mut pair = OsString::from(name);
@@ -111,18 +111,18 @@ impl Call {
         Ok(Job { process, _alive: alive })
     }
 
-    /// Starts it for as long as it runs; its standard output goes where its standard error goes.
+    /// Starts a long-running program, with standard output redirected to standard error.
     pub(super) fn start(&self) -> Result<Job, ProgramError> {
         let started = File::open("/dev/null").and_then(|null| self.launch(null.into(), false));
         started.map_err(|source| ProgramError::Start { path: self.program.clone(), source })
     }
 
-    /// Runs it to its end. Whatever happens, nothing of its group is left.
+    /// Runs the program to completion. Its process group is always killed afterwards.
     pub(super) fn run(&self, patience: Duration) -> Result<Finished, ProgramError> {
         self.run_unless(patience, &mut || None)
     }
 
-    /// The same, unless something else comes up meanwhile that makes it pointless: then that is the error.
+    /// Like [`Call::run`], but aborts as soon as `abort` returns an error.
     pub(super) fn run_unless(
         &self,
         patience: Duration,
@@ -156,8 +156,8 @@ impl Call {
         Err(ProgramError::Failed { path: self.program.clone(), report: Box::new(report) })
     }
 
-    /// Takes what is left in a pipe after the program and its group have ended. Only something that left the group
-    /// can keep it open now: that is waited for and said the first time, and then no more.
+    /// Drains a pipe after the program and its group have exited. Only a process that left the group can still hold
+    /// it open. The first such case waits for the timeout and logs a warning; later calls do not wait.
     pub(super) fn take_rest(&self, take: &mut dyn FnMut(Duration) -> Option<usize>) {
         let patience =
             if self.kept.load(Ordering::Relaxed) { Duration::ZERO } else { limits::OUTPUT_END_TIMEOUT };
@@ -168,7 +168,7 @@ impl Call {
             if room == 0 || (bytes == 0 && Instant::now() >= end) {
                 if !self.kept.swap(true, Ordering::Relaxed) {
                     let program = self.program.display();
-                    tracing::warn!(%program, "a process that it left behind, outside its group, keeps its output");
+                    tracing::warn!(%program, "a process that left the program's group is holding its output open");
                 }
                 return;
             }
@@ -181,38 +181,38 @@ impl Job {
         self.process.pid()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the program has exited.
     pub(super) fn exited(&self) -> Option<ExitReport> {
         self.process.exited()
     }
 
-    /// Waits for its end.
+    /// Waits for the program to exit.
     pub(super) fn wait(&self, patience: Duration) -> Option<ExitReport> {
         self.process.wait(patience)
     }
 
-    /// The last of its standard error.
+    /// The last lines of standard error.
     pub(super) fn tail(&self) -> String {
         self.process.tail()
     }
 
-    /// Has the group stand still.
+    /// Pauses the process group.
     pub(super) fn stand_still(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets a group go on that was left standing.
+    /// Resumes the process group.
     pub(super) fn go_on(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Ends the group by force.
+    /// Kills the process group.
     pub(super) fn kill(&self) -> io::Result<()> {
         self.signal(Signal::KILL)?;
         self.process.kill()
     }
 
-    /// Signals the group while its first process is there: its number is certainly ours that long.
+    /// Signals the group only while its leader is alive, because the group id may be reused afterwards.
     fn signal(&self, signal: Signal) -> io::Result<()> {
         let group = i32::try_from(self.pid()).ok().and_then(Pid::from_raw);
         match (self.process.exited(), group) {
@@ -228,12 +228,12 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         if let Err(error) = self.kill() {
-            tracing::error!(pid = self.pid(), %error, "can't kill a service's processes");
+            tracing::error!(pid = self.pid(), %error, "cannot kill the service's processes");
         }
     }
 }
 
-/// A pipe whose ends no child gets but on purpose: the one to read from, the one to write to.
+/// Creates a close-on-exec pipe. Returns the read end and the write end.
 pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?)
 }
@@ -243,27 +243,27 @@ struct Answer {
     stdout: Vec<u8>,
     paused: Option<Instant>,
     resumed: Option<Instant>,
-    /// The beginning of a line that is not whole yet.
+    /// The start of the current, incomplete line.
     line: Vec<u8>,
 }
 
 impl Answer {
-    /// Waits at most so long for more, and keeps what matters: how many bytes came, none once there will be no more.
+    /// Waits for output and records it. Returns the number of bytes read, or `None` at end of file.
     fn take(&mut self, output: &mut Output, patience: Duration) -> Option<usize> {
         let mut buffer = [0_u8; 8 * 1024];
-        // What can't be read any more has ended.
+        // Treat a read error as end of file.
         let bytes = output.read(&mut buffer, patience).ok().flatten()?;
         self.note(&buffer[..bytes], Instant::now());
         Some(bytes)
     }
 
-    /// Keeps the beginning, and when the words were said that matter.
+    /// Stores the start of the output, and the times of the `paused` and `resumed` lines.
     fn note(&mut self, bytes: &[u8], now: Instant) {
         let room = limits::COMMAND_OUTPUT_BYTES_MAX.saturating_sub(self.stdout.len());
         self.stdout.extend_from_slice(&bytes[..bytes.len().min(room)]);
         for byte in bytes {
             if *byte != b'\n' {
-                // Longer lines are none of the words.
+                // A longer line cannot be a keyword.
                 if self.line.len() <= 16 {
                     self.line.push(*byte);
                 }
@@ -279,12 +279,12 @@ impl Answer {
     }
 }
 
-/// An environment's value of the node that programs can't do without.
+/// Reads one of the node's environment variables that programs need.
 pub(super) fn inherited(name: &str) -> Option<(String, OsString)> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| (name.to_owned(), value))
 }
 
-/// A call without anything but a program, for tests and for what has no folders.
+/// A call with no arguments, no log and a minimal environment.
 pub(super) fn bare(program: &Path, folder: &Path) -> Call {
     let environment = ["PATH", "HOME"].into_iter().filter_map(inherited).collect();
     Call {

@@ -1,4 +1,4 @@
-//! Programs that end, fail, hang and leave others behind.
+//! Programs that exit, fail, hang or leave children behind.
 
 use super::*;
 
@@ -43,19 +43,19 @@ fn only_what_is_given_is_in_the_environment_and_standard_input_is_empty() {
 #[test]
 fn a_failure_and_a_program_that_takes_too_long_are_named() {
     let error = shell("echo out of luck >&2; exit 3").run(Duration::from_secs(20)).unwrap_err();
-    assert_eq!(error.to_string(), "/bin/sh failed: exit code 3; it said: out of luck");
+    assert_eq!(error.to_string(), "/bin/sh failed: exit code 3; output: out of luck");
     let error = shell("sleep 600").run(Duration::from_millis(100)).unwrap_err();
     assert!(matches!(error, ProgramError::TimedOut { .. }), "{error}");
     let missing = bare(Path::new("/nowhere/start"), Path::new("/")).run(Duration::from_secs(20));
     assert!(matches!(missing, Err(ProgramError::Failed { .. })));
 }
 
-/// A child that its program leaves behind holds the output open, and would outlive it.
+/// An orphaned child would hold the output open and outlive the program.
 #[test]
 fn children_end_with_their_program_however_it_ends() {
     let finished = shell("sleep 600 & echo $!").run(Duration::from_secs(20)).unwrap();
     let child = String::from_utf8(finished.stdout).unwrap();
-    wait_until("the child of a program that ended is gone", || !is_there(&child));
+    wait_until("the child of an exited program is killed", || !is_there(&child));
 
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("child");
@@ -65,7 +65,7 @@ fn children_end_with_their_program_however_it_ends() {
     let child = std::fs::read_to_string(&file).unwrap();
     assert!(is_there(&child));
     drop(job);
-    wait_until("the child of a dropped job is gone", || !is_there(&child));
+    wait_until("the child of a dropped job is killed", || !is_there(&child));
 }
 
 #[test]
@@ -76,32 +76,32 @@ fn a_group_that_stands_still_goes_on_when_told_and_dies_when_dropped() {
         status.contains("State:\tT")
     };
     job.signal(Signal::STOP).unwrap();
-    wait_until("the stop", || stands(&job));
+    wait_until("the group pauses", || stands(&job));
     job.go_on().unwrap();
-    wait_until("the going on", || !stands(&job));
+    wait_until("the group resumes", || !stands(&job));
     job.signal(Signal::STOP).unwrap();
     let pid = job.pid().to_string();
     drop(job);
     assert!(!is_there(&pid));
 }
 
-/// Each snapshot by such a program cost a thread, a descriptor and a second, for as long as the service lived.
+/// Regression: each snapshot by such a program leaked a thread and a descriptor, and took an extra second.
 #[test]
 fn a_child_that_left_the_group_and_keeps_the_output_holds_up_one_call_only() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("child");
-    // It has left the group before the program ends, which ends the group.
+    // The child must leave the group before the program exits, because the group is killed then.
     let script =
         "setsid sh -c 'echo $$ > FILE; exec sleep 600' & until [ -s FILE ]; do sleep 0.01; done; echo paused";
     let call = shell(&script.replace("FILE", &file.display().to_string()));
     let finished = call.run(Duration::from_secs(20)).unwrap();
     assert_eq!(finished.stdout, b"paused\n");
-    assert!(call.kept.load(Ordering::Relaxed), "it is found out, and not waited for again");
+    assert!(call.kept.load(Ordering::Relaxed), "the open pipe is detected, so later calls do not wait");
     let child = std::fs::read_to_string(&file).unwrap();
     assert!(is_there(&child));
     let again = shell("echo paused; echo resumed");
     let finished = Call { kept: Arc::clone(&call.kept), ..again }.run(Duration::from_secs(20)).unwrap();
-    assert!(finished.resumed.is_some(), "all that was written is taken all the same");
+    assert!(finished.resumed.is_some(), "all output is still read");
     assert!(std::process::Command::new("kill").args(["-KILL", child.trim()]).status().unwrap().success());
 }
 

@@ -1,16 +1,13 @@
-//! The command driver: a service that is started, snapshotted, restored and stopped by programs of the
-//! user's own, so that any other monitor, a container or a plain process can be sustained.
+//! The command driver: user-supplied programs start, snapshot, restore and stop the service. This supports other
+//! hypervisors, containers and plain processes. `docs/reference/command-driver.md` defines the contract.
 //!
-//! The contract with the programs is in `docs/command-driver.md`.
-//!
-//! ```text
-//! programs ... which verbs there are, and what each is told
-//! job ........ one program: run it to its end, or for as long as the service lives
-//! output ..... what a program writes
-//! regions .... the files of a snapshot, as regions
-//! prepared ... a service about to be restored
-//! vm ......... a running one
-//! ```
+//! | module | role |
+//! |---|---|
+//! | `output`, `job`, `stream` | run one program and read its output |
+//! | `programs` | the verbs, and the environment of each |
+//! | `regions` | snapshot files as regions |
+//! | `agent` | `run-in-guest` |
+//! | `vm`, `prepared` | a running service, and one being restored |
 
 mod beside;
 mod error;
@@ -37,27 +34,27 @@ use prepared::PreparedCommand;
 use programs::Programs;
 use vm::CommandVm;
 
-/// What the driver is told about the programs.
+/// Configuration of the command driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandSettings {
-    /// Folder with one program for each verb.
+    /// The directory that contains one program per verb.
     pub folder: PathBuf,
-    /// How long `snapshot` may take.
+    /// Timeout of `snapshot`.
     pub snapshot_timeout: Duration,
-    /// How long `restore` may take, and how long a started service until it is `alive`.
+    /// Timeout of `restore`, and for a started service to become `alive`.
     pub start_timeout: Duration,
-    /// Between two calls of `alive` while the service runs.
+    /// Interval between calls of `alive` while the service runs.
     pub alive_interval: Duration,
 }
 
-/// Runs a service by programs of the user's own.
+/// Runs a service through user-supplied programs.
 #[derive(Debug, Clone)]
 pub struct CommandDriver {
     settings: CommandSettings,
 }
 
 impl CommandDriver {
-    /// A driver for one service.
+    /// Creates a driver for one service.
     #[must_use]
     pub fn new(settings: CommandSettings) -> Self {
         Self { settings }
@@ -73,7 +70,7 @@ impl VmDriver for CommandDriver {
     fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
         let programs = self.programs(spec)?;
         let failed = |source| CheckError::Program { service: spec.service.clone(), source };
-        // It has no folders yet: a check must not touch those of a service that runs.
+        // No directories are set up: a check must not touch those of a running service.
         let said = match programs.call(Verb::Check) {
             Some(call) => call.run(limits::COMMAND_CHECK_TIMEOUT).map_err(failed)?.stdout,
             None => Vec::new(),
@@ -82,8 +79,8 @@ impl VmDriver for CommandDriver {
         let line: String = said.lines().next().unwrap_or_default().chars().take(200).collect();
         Ok(CheckReport {
             qemu: self.settings.folder.clone(),
-            qemu_version: if line.is_empty() { "programs of the user's own".to_owned() } else { line },
-            // It is the programs' own affair how they run what they run.
+            qemu_version: if line.is_empty() { "user-supplied programs".to_owned() } else { line },
+            // Acceleration is up to the programs.
             accel: Accel::Auto,
             memory_available_bytes: host::memory_available()?,
             tracking: None,

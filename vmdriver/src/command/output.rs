@@ -1,4 +1,4 @@
-//! What a program writes to its standard output, read without a thread that could outlive it.
+//! Reads a program's standard output without a thread, which could outlive the program.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// The end of a pipe that is read from.
+/// The read end of a pipe.
 #[derive(Debug)]
 pub(super) struct Output {
-    /// None once the last writer is gone.
+    /// `None` once the last writer has closed the pipe.
     pipe: Option<File>,
 }
 
@@ -20,8 +20,7 @@ impl Output {
         Ok(Self { pipe: Some(File::from(pipe)) })
     }
 
-    /// Waits at most so long for something to be there, and reads it: how many bytes, 0 if nothing came. None once
-    /// there will be no more.
+    /// Waits for data and reads it. Returns the number of bytes, 0 on timeout, or `None` at end of file.
     pub(super) fn read(&mut self, buffer: &mut [u8], patience: Duration) -> io::Result<Option<usize>> {
         let Some(pipe) = &mut self.pipe else { return Ok(None) };
         let timeout = Timespec::try_from(patience).map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! A service about to be restored.
+//! A command-driver service that is being restored.
 
 use sustain_store::RestoreTarget;
 
@@ -9,7 +9,7 @@ use super::vm::CommandVm;
 use crate::driver::{PreparedVm, Vm};
 use crate::error::StartError;
 
-/// Folders that wait for a snapshot's files.
+/// The directories that a snapshot is restored into.
 #[derive(Debug)]
 pub(super) struct PreparedCommand {
     programs: Programs,

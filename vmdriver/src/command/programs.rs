@@ -1,4 +1,4 @@
-//! Which programs there are, and what each is told.
+//! Locates a service's programs and builds their environments.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,26 +16,26 @@ use super::job::{Call, bare};
 use crate::host;
 use crate::spec::PortForward;
 
-/// Version of the contract in `docs/command-driver.md`.
+/// Version of the contract in `docs/reference/command-driver.md`.
 const CONTRACT_VERSION: &str = "1";
 
-/// What a program is for; also its name in the folder.
+/// The role of a program, which is also its file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Verb {
-    /// Says whether the service could be started here.
+    /// Checks whether the service can start on this host.
     Check,
     /// Runs the service, in the foreground.
     Start,
-    /// Says whether the service answers.
+    /// Checks whether the service responds.
     Alive,
-    /// Puts its state into files.
+    /// Saves the service's state to files.
     Snapshot,
-    /// Gets its state from files.
+    /// Restores the service's state from files.
     Restore,
-    /// Ends it in good order.
+    /// Stops the service cleanly.
     Stop,
-    /// Runs a program beside or inside it.
+    /// Runs a program next to or inside the service.
     RunInGuest,
 }
 
@@ -58,7 +58,7 @@ impl Verb {
         }
     }
 
-    /// Whether nothing goes without it.
+    /// Whether the program is required.
     #[must_use]
     pub const fn is_needed(self) -> bool {
         matches!(self, Self::Start | Self::Snapshot | Self::Restore)
@@ -76,7 +76,7 @@ pub(crate) struct Programs {
     kept: Arc<AtomicBool>,
 }
 
-/// The folders of one life of a service; those with its state go with it.
+/// The directories of one run of a service. Dropping this removes the state and snapshot directories.
 #[derive(Debug)]
 struct Folders {
     run: PathBuf,
@@ -97,19 +97,19 @@ impl Folders {
 impl Drop for Folders {
     fn drop(&mut self) {
         if let Err(error) = self.remove_state() {
-            tracing::warn!(folder = %self.run.display(), %error, "a service's state stays behind");
+            tracing::warn!(folder = %self.run.display(), %error, "cannot remove the service's state");
         }
     }
 }
 
-/// Removes the state of a service whose node was killed, of which `run_dir` was the folder.
+/// Removes the service state that a killed node left in `run_dir`.
 pub(crate) fn remove_left_behind(run_dir: &Path) -> std::io::Result<()> {
-    // Dropping it would do it too, but without telling.
+    // Dropping would also remove it, but would not return the error.
     Folders::new(run_dir.to_owned()).remove_state()
 }
 
 impl Programs {
-    /// Looks whether those are there without which nothing goes.
+    /// Checks that the required programs exist.
     pub(super) fn find(settings: &CommandSettings, service: &ServiceName) -> Result<Self, ProgramError> {
         for verb in Verb::ALL.into_iter().filter(|verb| verb.is_needed()) {
             let path = settings.folder.join(verb.as_str());
@@ -121,16 +121,16 @@ impl Programs {
         Ok(Self { settings, service, folders: None, forwards: Vec::new(), kept: Arc::default() })
     }
 
-    /// Makes its folders anew, empty and for this user alone. What an earlier life left in them is gone:
-    /// a service begins from nothing or from a snapshot.
+    /// Recreates the directories, empty and private to this user. State from an earlier run is discarded: a service
+    /// starts either from scratch or from a snapshot.
     pub(super) fn with_folders(mut self, run_dir: &Path) -> Result<Self, ProgramError> {
         let failed = |doing, path: &Path| {
             let path = path.to_owned();
             move |source| ProgramError::Folder { doing, path, source }
         };
-        let run = std::path::absolute(run_dir).map_err(failed("find", run_dir))?;
+        let run = std::path::absolute(run_dir).map_err(failed("resolve", run_dir))?;
         let folders = Folders::new(run);
-        fs::create_dir_all(&folders.run).map_err(failed("make", &folders.run))?;
+        fs::create_dir_all(&folders.run).map_err(failed("create", &folders.run))?;
         for folder in [&folders.state, &folders.snapshot] {
             empty(folder).map_err(failed("empty", folder))?;
         }
@@ -138,10 +138,10 @@ impl Programs {
         Ok(self)
     }
 
-    /// Finds a free port for each that is left to the system. Nobody holds it until the service does, so
-    /// another program could take it first; then the service does not come up, and is tried again elsewhere.
+    /// Picks a free port for each forward with port 0. Another program could take the port before the service binds
+    /// it; the start then fails and is retried elsewhere.
     pub(super) fn with_ports(mut self, wanted: &[PortForward]) -> Result<Self, ProgramError> {
-        // Held until all are found, so that no two are the same.
+        // Hold the listeners until all ports are picked, so that the ports are distinct.
         let mut held = Vec::new();
         for forward in wanted {
             let failed = |source| ProgramError::Port { guest_port: forward.guest_port, source };
@@ -168,25 +168,25 @@ impl Programs {
         &self.forwards
     }
 
-    /// The folder of the snapshot's files.
+    /// The directory for snapshot files.
     pub(super) fn snapshot_folder(&self) -> Result<&Path, ProgramError> {
         self.folders.as_ref().map(|folders| folders.snapshot.as_path()).ok_or(ProgramError::Incomplete)
     }
 
-    /// Makes the folder of the snapshot's files empty again.
+    /// Empties the snapshot directory.
     pub(super) fn empty_snapshot_folder(&self) -> Result<(), ProgramError> {
         let path = self.snapshot_folder()?;
         let failed = |source| ProgramError::Folder { doing: "empty", path: path.to_owned(), source };
         empty(path).map_err(failed)
     }
 
-    /// Makes that folder anew if it is none any more: a program may have removed it, or put a link in its place.
+    /// Recreates the snapshot directory if a program removed it or replaced it with a symlink.
     pub(super) fn ready_snapshot_folder(&self) -> Result<(), ProgramError> {
         let is_folder = fs::symlink_metadata(self.snapshot_folder()?).is_ok_and(|found| found.is_dir());
         if is_folder { Ok(()) } else { self.empty_snapshot_folder() }
     }
 
-    /// How the program of this verb is called; none if it is left out.
+    /// Builds the call for a verb. Returns `None` if the program is absent.
     pub(super) fn call(&self, verb: Verb) -> Option<Call> {
         let program = self.settings.folder.join(verb.as_str());
         if !host::is_program(&program) {
@@ -217,13 +217,13 @@ fn text(address: SocketAddr) -> OsString {
     address.to_string().into()
 }
 
-/// An empty folder of mode 0700, whatever was there.
+/// Replaces whatever is at the path with an empty directory of mode 0700.
 fn empty(folder: &Path) -> std::io::Result<()> {
     remove(folder)?;
     fs::DirBuilder::new().mode(0o700).create(folder)
 }
 
-/// No folder, whatever was there. A link is removed, and not what it leads to.
+/// Removes whatever is at the path, without following a symlink.
 fn remove(folder: &Path) -> std::io::Result<()> {
     match fs::symlink_metadata(folder) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(folder),

@@ -1,4 +1,4 @@
-//! The files of a snapshot, as regions.
+//! Maps the files of a command-driver snapshot to regions.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -36,29 +36,32 @@ impl RegionFile {
         let source = file.try_clone().and_then(FileSource::from_file);
         let source = source.map_err(|error| refused(error.to_string()))?;
         if source.bytes() > REGION_BYTES_MAX {
-            return Err(refused(format!("it has {} bytes, at most {REGION_BYTES_MAX} fit", source.bytes())));
+            return Err(refused(format!(
+                "it has {} bytes, but may have at most {REGION_BYTES_MAX}",
+                source.bytes()
+            )));
         }
         Ok(Self { name, source, path, file, stamp })
     }
 
-    /// After it was read: whether it was the same file with the same bytes all the time.
+    /// Verifies, after reading, that the file has not changed since it was opened.
     pub(super) fn check_unchanged(&self) -> Result<(), ProgramError> {
         match self.file.metadata() {
             Ok(metadata) if Stamp::of(&metadata) == self.stamp => Ok(()),
             _ => {
-                let reason = "it changed while it was read, after `snapshot` had ended".to_owned();
+                let reason = "it changed while it was read, after `snapshot` had exited".to_owned();
                 Err(ProgramError::Region { path: self.path.clone(), reason })
             }
         }
     }
 }
 
-/// The files in a snapshot's folder, in order. Anything but plain files with names of regions in a folder is refused:
-/// a link could lead to a file of the host that is nobody's business.
+/// Opens the files in a snapshot directory, sorted by name. Accepts only regular files with valid region names,
+/// because a symlink could expose an unrelated host file.
 pub(super) fn list(folder: &Path) -> Result<Vec<RegionFile>, ProgramError> {
     let unreadable =
         |source: io::Error| ProgramError::Folder { doing: "read", path: folder.to_owned(), source };
-    // Held open, so that all are of one folder.
+    // Hold the directory open, so that all entries come from the same directory.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let held = rustix::fs::open(folder, flags, Mode::empty()).map_err(|error| unreadable(error.into()))?;
     let mut regions = Vec::new();
@@ -83,7 +86,7 @@ pub(super) fn list(folder: &Path) -> Result<Vec<RegionFile>, ProgramError> {
     Ok(regions)
 }
 
-/// The error with the name by which the user knows the file.
+/// Replaces the /proc path in an error with the path that the user knows.
 fn named(error: ProgramError, folder: &Path) -> ProgramError {
     match error {
         ProgramError::Region { path, reason } => {
@@ -94,16 +97,16 @@ fn named(error: ProgramError, folder: &Path) -> ProgramError {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    // Opening a pipe without a writer must not wait for one.
+    // Do not block on a FIFO that has no writer.
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is no plain file"));
+        return Err(io::Error::other("not a regular file"));
     }
     Ok(file)
 }
 
-/// What is in the folder, and when each file was touched last; the same again if no file was.
+/// The identity and change time of every file in a directory. Two values are equal if no file was touched.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Marks(BTreeMap<OsString, (u64, u64, i64, i64)>);
 
@@ -111,7 +114,7 @@ impl Marks {
     pub(super) fn of(folder: &Path) -> Result<Self, ProgramError> {
         let unreadable = |source| ProgramError::Folder { doing: "read", path: folder.to_owned(), source };
         let mut marks = BTreeMap::new();
-        // One more than may be there is one more than is looked at.
+        // One entry beyond the limit is enough to detect an excess.
         for entry in fs::read_dir(folder).map_err(unreadable)?.take(REGIONS_MAX + 1) {
             let entry = entry.map_err(unreadable)?;
             let found = entry.metadata().map_err(unreadable)?;
@@ -121,7 +124,7 @@ impl Marks {
     }
 }
 
-/// The folder that a snapshot is restored into.
+/// The directory that a snapshot is restored into.
 #[derive(Debug)]
 pub(super) struct FolderTarget {
     folder: PathBuf,
@@ -129,12 +132,12 @@ pub(super) struct FolderTarget {
 }
 
 impl FolderTarget {
-    /// Restores into this folder, which is there and empty.
+    /// The directory must exist and be empty.
     pub(super) fn new(folder: PathBuf) -> Self {
         Self { folder, complete: AtomicBool::new(false) }
     }
 
-    /// Whether all regions are there.
+    /// Whether all regions have been restored.
     pub(super) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
     }
@@ -143,7 +146,7 @@ impl FolderTarget {
 impl RestoreTarget for FolderTarget {
     fn open(&self, region: &Region) -> io::Result<Option<File>> {
         self.complete.store(false, Ordering::Release);
-        // Not synced ever: should this machine fail, the snapshot is restored on another one.
+        // The files are never synced: if this host fails, the snapshot is restored on another.
         let path = self.folder.join(region.name.as_str());
         File::options().read(true).write(true).create(true).truncate(true).open(path).map(Some)
     }
@@ -184,10 +187,10 @@ mod tests {
 
         let link = folder.path().join("linked");
         std::os::unix::fs::symlink(folder.path(), &link).unwrap();
-        assert!(list(&link).is_err(), "a link to a folder is none");
+        assert!(list(&link).is_err(), "a symlink to a directory is rejected");
         fs::remove_file(link).unwrap();
         assert!(refusal(|at| fs::write(at.join("State"), b"").unwrap()).contains("'S' is not allowed"));
-        assert!(refusal(|at| fs::create_dir(at.join("folder")).unwrap()).contains("no plain file"));
+        assert!(refusal(|at| fs::create_dir(at.join("folder")).unwrap()).contains("not a regular file"));
         assert!(
             refusal(|at| std::os::unix::fs::symlink("/etc/passwd", at.join("link")).unwrap())
                 .contains("link")
@@ -195,13 +198,13 @@ mod tests {
         let pipe = |at: &Path| {
             rustix::fs::mknodat(rustix::fs::CWD, at.join("pipe"), rustix::fs::FileType::Fifo, Mode::RWXU, 0)
         };
-        assert!(refusal(|at| pipe(at).unwrap()).contains("no plain file"));
+        assert!(refusal(|at| pipe(at).unwrap()).contains("not a regular file"));
         let many =
             |at: &Path| (0..REGIONS_MAX).for_each(|n| fs::write(at.join(format!("r{n}")), b"").unwrap());
         assert!(refusal(many).contains("left 33 files"));
         let large = |at: &Path| File::create(at.join("large")).unwrap().set_len(REGION_BYTES_MAX + 1);
         let folder = tempfile::tempdir().unwrap();
-        // Not every file system has files that large.
+        // Not every file system supports files that large.
         if large(folder.path()).is_ok() {
             assert!(refusal(|at| large(at).unwrap()).contains("at most"));
         }

@@ -1,4 +1,4 @@
-//! A program whose output is handed over while it runs, however much it is.
+//! Runs a program and streams its output, which may be of any size.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -9,27 +9,27 @@ use super::output::Output;
 use crate::driver::ExitReport;
 use crate::limits::{self, COMMAND_PART_BYTES};
 
-/// How a program ended whose output was handed over.
+/// The result of a streamed program.
 #[derive(Debug)]
 pub(super) struct Streamed {
     pub(super) report: ExitReport,
     pub(super) output_bytes: u64,
-    /// The last of its standard error.
+    /// The last lines of standard error.
     pub(super) stderr: String,
 }
 
-/// Why it was not, or not all of it.
+/// Why streaming failed.
 #[derive(Debug)]
 pub(super) enum StreamError {
-    /// The program.
+    /// The program could not start, or timed out.
     Program(ProgramError),
-    /// Nobody takes its output any more.
+    /// The output could not be written.
     Output(io::Error),
 }
 
 impl Call {
-    /// Runs it to its end, whatever its exit code is, and hands over what it writes to its standard output. A
-    /// program that writes faster than that is taken waits. Whatever happens, nothing of its group is left.
+    /// Runs the program to completion, whatever its exit code, and copies its standard output to `output`. A slow
+    /// writer blocks the program. The process group is always killed afterwards.
     pub(super) fn stream(&self, patience: Duration, output: &mut dyn Write) -> Result<Streamed, StreamError> {
         let failed =
             |source| StreamError::Program(ProgramError::Start { path: self.program.clone(), source });
@@ -53,7 +53,7 @@ impl Call {
             }
         };
         let stderr = job.tail();
-        // Ends those of its group that still hold the output.
+        // Kills group members that still hold the pipe open.
         drop(job);
         let mut failure = None;
         self.take_rest(&mut |patience| match hand_over(&mut pipe, patience, output) {
@@ -74,14 +74,14 @@ fn left(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now())
 }
 
-/// Waits for one part and hands it over: how many bytes, none once there will be no more.
+/// Copies one read from the pipe. Returns the number of bytes, or `None` at end of file.
 fn hand_over(
     pipe: &mut Output,
     patience: Duration,
     output: &mut dyn Write,
 ) -> Result<Option<usize>, StreamError> {
     let mut part = vec![0; COMMAND_PART_BYTES];
-    // What can't be read any more has ended.
+    // Treat a read error as end of file.
     let Some(bytes) = pipe.read(&mut part, patience).ok().flatten() else { return Ok(None) };
     output.write_all(&part[..bytes]).map_err(StreamError::Output)?;
     Ok(Some(bytes))

@@ -14,18 +14,18 @@ use crate::guest::{GuestAgent, GuestError};
 use crate::limits;
 use crate::spec::PortForward;
 
-/// A service that its `start` program runs.
+/// A service run by its `start` program.
 #[derive(Debug)]
 pub(super) struct CommandVm {
-    /// Before the programs, with which its folders go: dropping it ends its processes.
+    /// Declared before `programs`, so that the processes are killed before their directories are removed.
     job: Job,
     programs: Programs,
-    /// When `alive` was last asked, and how often in a row it said no since.
+    /// The time of the last `alive` call, and the number of consecutive failures.
     asked: Instant,
     failures: u32,
-    /// When the files of the last snapshot were there.
+    /// When the files of the last snapshot were listed.
     listed: Option<Instant>,
-    /// Whether the service is to stand still after its next snapshot.
+    /// Whether the service stays paused after its next snapshot.
     stays: bool,
 }
 
@@ -44,7 +44,7 @@ impl CommandVm {
         Ok(vm)
     }
 
-    /// A program that is told about the running service.
+    /// Builds a call that includes the service's process id.
     fn call(&self, verb: Verb) -> Option<Call> {
         self.programs.call(verb).map(|call| call.with("SUSTAIN_PID", self.job.pid().to_string()))
     }
@@ -55,7 +55,7 @@ impl CommandVm {
         let Some(alive) = self.call(Verb::Alive) else { return Ok(()) };
         loop {
             let last = alive.run(limits::COMMAND_ALIVE_TIMEOUT);
-            // Looked at first: `alive` may have asked whoever holds the port of a service that is gone.
+            // Check this first: if the service has exited, `alive` may have reached another process on its port.
             if let Some(report) = self.job.wait(Duration::ZERO) {
                 return Err(ProgramError::Ended { report: Box::new(report) });
             }
@@ -69,7 +69,7 @@ impl CommandVm {
         }
     }
 
-    /// Whether `alive` has said no too often in a row. It is asked now and then.
+    /// Calls `alive` if it is due, and returns whether it has failed too many times in a row.
     fn is_hung(&mut self) -> bool {
         if self.stays || self.asked.elapsed() < self.programs.settings().alive_interval {
             return false;
@@ -79,7 +79,7 @@ impl CommandVm {
         self.failures = failures_after(self.failures, &asked);
         if let Err(error) = asked {
             let error = sustain_store::error_chain(&error);
-            tracing::warn!(service = %self.programs.service(), error, failures = self.failures, "not alive");
+            tracing::warn!(service = %self.programs.service(), error, failures = self.failures, "the service's `alive` check failed");
         }
         self.asked = Instant::now();
         self.failures >= limits::COMMAND_ALIVE_FAILURES
@@ -97,7 +97,7 @@ impl CommandVm {
         }
         self.programs.ready_snapshot_folder()?;
         let folder = self.programs.snapshot_folder()?;
-        // What is written now must not have the time of what was written for the last one.
+        // New files must get a different timestamp from those of the last snapshot.
         if let Some(listed) = self.listed {
             std::thread::sleep(limits::FILE_TIME_GRAIN.saturating_sub(listed.elapsed()));
         }
@@ -108,7 +108,7 @@ impl CommandVm {
             self.job.exited().map(gone).or_else(|| sink.is_cancelled().then_some(ProgramError::Cancelled))
         };
         let finished = call.run_unless(self.programs.settings().snapshot_timeout, &mut pointless)?;
-        // What it does not say is taken to have lasted all the time.
+        // Without the keywords, assume that the service was paused for the entire call.
         let paused = finished.paused.unwrap_or(started);
         let resumed = finished.resumed.unwrap_or_else(Instant::now);
         timings.pause_ms = milliseconds(resumed.saturating_duration_since(paused));
@@ -153,16 +153,16 @@ impl Vm for CommandVm {
         let files = match self.take(&mut timings, sink) {
             Ok(files) => files,
             Err(error) => {
-                // It may have been killed halfway, with the service standing still.
+                // The program may have been killed while the service was paused.
                 if let Err(error) = self.job.go_on() {
-                    tracing::error!(service = %self.programs.service(), %error, "can't let a service go on");
+                    tracing::error!(service = %self.programs.service(), %error, "cannot resume the service");
                 }
                 self.programs.empty_snapshot_folder()?;
                 return Err(error.into());
             }
         };
         if self.stays {
-            // Whether or not the program has left it so.
+            // The program may or may not have left the service paused.
             self.job.stand_still().map_err(|source| ProgramError::Signal { source })?;
         }
         self.listed = Some(Instant::now());
@@ -184,7 +184,7 @@ impl Vm for CommandVm {
         Ok(())
     }
 
-    // Every snapshot offers everything: what changed is found by comparing chunks.
+    // Every snapshot includes all data; the store finds changes by comparing chunks.
     fn committed(&mut self) {}
 
     fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
@@ -195,14 +195,14 @@ impl Vm for CommandVm {
     fn stop(self: Box<Self>) -> Result<(), StopError> {
         let pid = self.job.pid();
         let failed = |source| StopError::Kill { pid, source };
-        // One that has stood still since its last snapshot has nothing left to put in order.
+        // A service that has been paused since its last snapshot needs no clean shutdown.
         let stop = self.call(Verb::Stop).filter(|_| !self.stays);
         if let (Some(stop), None) = (stop, self.job.exited()) {
             match stop.run(limits::QUIT_TIMEOUT) {
-                // What was to end in good order has a moment to do so.
+                // Give the service time to exit.
                 Ok(_) => drop(self.job.wait(limits::QUIT_TIMEOUT)),
                 Err(error) => {
-                    tracing::warn!(service = %self.programs.service(), %error, "not stopped in order")
+                    tracing::warn!(service = %self.programs.service(), %error, "the service did not stop cleanly")
                 }
             }
         }
@@ -214,8 +214,8 @@ impl Vm for CommandVm {
     }
 }
 
-/// How often in a row `alive` has said no. Where it could not be started, for want of descriptors, say, nobody has
-/// said anything about the service.
+/// Updates the count of consecutive `alive` failures. A failure to start the program, for example for lack of
+/// descriptors, says nothing about the service and is not counted.
 fn failures_after(failures: u32, asked: &Result<Finished, ProgramError>) -> u32 {
     match asked {
         Ok(_) => 0,
@@ -244,7 +244,7 @@ impl From<ProgramError> for SnapshotError {
 mod tests {
     use super::*;
 
-    /// "Too many open files" on the node counted as three times "no", and a service in good health was killed.
+    /// Regression: "Too many open files" on the node counted as three failures, and a healthy service was killed.
     #[test]
     fn only_an_answer_of_alive_is_held_against_the_service() {
         let path = std::path::PathBuf::from("alive");

@@ -1,4 +1,4 @@
-//! What lies below all layers: a user's image, or chunks that are fetched.
+//! The base below all layers: a user's image, or chunks fetched on demand.
 
 use std::fs::File;
 use std::io;
@@ -10,16 +10,16 @@ use rustix::fs::SeekFrom;
 
 use super::lazy::Lazy;
 
-/// A base. Nothing is ever written to it but what it fetched.
+/// The read-only base of a disk.
 pub(crate) enum Base {
     /// A raw image, never written to.
     Image { file: File, bytes: u64 },
-    /// Chunks that come when they are asked for.
+    /// Chunks fetched on demand.
     Lazy(Arc<Lazy>),
 }
 
 impl Base {
-    /// Fills the buffer. Past an image's end there are zeros.
+    /// Fills the buffer. Reads past the end of an image return zeros.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match self {
             Self::Image { file, bytes } => read_image(file, *bytes, offset, buffer),
@@ -27,8 +27,8 @@ impl Base {
         }
     }
 
-    /// Cuts a range where the base changes between what may be data and what is a hole, at most so many
-    /// times: end of each part, and whether it is a hole.
+    /// Splits a range into at most `parts_max` parts of data and holes. Returns each part's end and whether it is a
+    /// hole.
     pub(crate) fn parts(&self, range: Range<u64>, parts_max: usize) -> Vec<(u64, bool)> {
         let mut parts: Vec<(u64, bool)> = Vec::new();
         let mut at = range.start;
@@ -40,7 +40,7 @@ impl Base {
                     ((at / size + 1) * size, lazy.is_zero_at(at))
                 }
             };
-            // Whatever a file system answers, this moves on.
+            // Make progress whatever the file system returns.
             let end = end.clamp(at + 1, range.end);
             let is_full = parts.len() == parts_max;
             match parts.last_mut() {
@@ -54,7 +54,7 @@ impl Base {
     }
 }
 
-/// Reads from an image; past its end there are zeros.
+/// Reads from an image, returning zeros past its end.
 pub(crate) fn read_image(file: &File, bytes: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     let inside = bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
     let (inside, past) = buffer.split_at_mut(inside);
@@ -62,7 +62,7 @@ pub(crate) fn read_image(file: &File, bytes: u64, offset: u64, buffer: &mut [u8]
     file.read_exact_at(inside, offset)
 }
 
-/// Where the part that begins here ends, and whether it is a hole.
+/// Returns the end of the part that starts at `at`, and whether it is a hole.
 fn next_part(file: &File, bytes: u64, at: u64) -> (u64, bool) {
     if at >= bytes {
         return (u64::MAX, true);
@@ -74,7 +74,7 @@ fn next_part(file: &File, bytes: u64, at: u64) -> (u64, bool) {
             Err(_) => (bytes, false),
         },
         Err(rustix::io::Errno::NXIO) => (u64::MAX, true),
-        // A file system that knows no holes.
+        // The file system does not report holes.
         Err(_) => (bytes, false),
     }
 }

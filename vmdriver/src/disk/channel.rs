@@ -1,4 +1,4 @@
-//! Control messages over a socket.
+//! Sends and receives control messages on a socket.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -14,7 +14,7 @@ pub(crate) fn send<T: Serialize>(mut stream: &UnixStream, message: &T) -> io::Re
     stream.write_all(&bytes)
 }
 
-/// Receives a message; none if the other side has closed the connection.
+/// Receives a message. Returns `None` if the peer has closed the connection.
 pub(crate) fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<Option<T>> {
     let mut head = [0; 4];
     if stream.read(&mut head[..1])? == 0 {

@@ -1,41 +1,41 @@
-//! Logic: what the node says to the disk's process, and what it answers.
+//! Logic: control messages between the node and the disk server.
 //!
-//! Each message is a length (u32, little endian) and as much JSON. One is answered before the next is
-//! read. All can be said again when the answer was lost with the process: they change nothing twice.
+//! A message is a length (u32, little endian) followed by JSON. Each request is answered before the next is read. All
+//! requests are idempotent, so they can be repeated if the server dies before replying.
 
 use serde::{Deserialize, Serialize};
 
 use crate::limits::CONTROL_MESSAGE_BYTES_MAX;
 
-/// Raised when a message changes its meaning.
+/// Incremented when the meaning of a message changes.
 pub(crate) const CONTROL_VERSION: u32 = 1;
 
-/// What the node asks for.
+/// A request from the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum Request {
-    /// The first message: is it the same version?
+    /// The first message, which checks the protocol version.
     Hello {
         version: u32,
     },
     Status,
-    /// Freeze the layer with this number, which is active unless this was asked for before.
+    /// Freeze this layer. It is the active layer unless the request is a repeat.
     Freeze {
         layer: u64,
     },
-    /// All frozen layers up to this one may be folded.
+    /// Allow folding of all frozen layers up to this one.
     Fold {
         layer: u64,
     },
-    /// Fetch what is not here yet, from now on.
+    /// Start fetching missing chunks in the background.
     Prefetch,
-    /// The VM is about to be paused: until the next freeze, no read waits long for a chunk.
+    /// The VM is about to pause: shorten the read timeout until the next freeze.
     Hurry,
-    /// End, in good order.
+    /// Shut down cleanly.
     Stop,
 }
 
-/// What it is answered.
+/// The disk server's reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum Reply {
@@ -44,43 +44,43 @@ pub(crate) enum Reply {
     Frozen {
         active: u64,
     },
-    /// Not now: frozen layers wait to be folded.
+    /// Too many frozen layers are waiting to be folded.
     Busy,
     Refused {
         reason: String,
     },
 }
 
-/// How a disk is doing.
+/// The status of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskStatus {
-    /// The layer that takes the writes. Each freeze raises it.
+    /// The layer that receives writes. Each freeze increments it.
     pub active: u64,
-    /// Layers that are frozen and not folded yet, the oldest first.
+    /// Frozen layers that are not folded yet, oldest first.
     pub frozen: Vec<u64>,
-    /// Bytes written or zeroed since the last freeze, in whole blocks.
+    /// Bytes written or zeroed since the last freeze, rounded up to blocks.
     pub dirty_bytes: u64,
     /// Bytes in the layer that the frozen ones are folded into.
     pub lower_bytes: u64,
-    /// Chunks of a restored disk that are on this host; 0 if it does not come from a snapshot.
+    /// Chunks of a restored disk that are cached on this host; 0 if the disk was not restored.
     pub chunks_here: u64,
-    /// Chunks of a restored disk in all; 0 if it does not come from a snapshot.
+    /// Total chunks of a restored disk; 0 if the disk was not restored.
     pub chunks: u64,
-    /// For how long the read has waited for a chunk that waits longest, in ms; none if none waits.
+    /// How long the oldest pending read has waited for a chunk, in ms; `None` if no read is waiting.
     pub waiting_ms: Option<u64>,
-    /// Why something can't be done at present, although it is tried again.
+    /// The error of an operation that is being retried.
     pub trouble: Option<String>,
 }
 
-/// A message as it is sent; none if it is too long.
+/// Encodes a message. Returns `None` if it is too long.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Option<Vec<u8>> {
     let text = serde_json::to_vec(message).ok()?;
     let length = u32::try_from(text.len()).ok().filter(|length| *length <= CONTROL_MESSAGE_BYTES_MAX)?;
     Some([&length.to_le_bytes(), text.as_slice()].concat())
 }
 
-/// How long the message is that begins like this; none if it is too long.
+/// Decodes a length prefix. Returns `None` if it exceeds the limit.
 pub(crate) fn length(head: [u8; 4]) -> Option<usize> {
     let length = u32::from_le_bytes(head);
     (length <= CONTROL_MESSAGE_BYTES_MAX).then_some(length as usize)

@@ -1,4 +1,4 @@
-//! The file that says what a disk is: written once, when its folder is made.
+//! `disk.json`, which describes a disk. It is written once, when the disk's directory is created.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,27 +8,27 @@ use serde::{Deserialize, Serialize};
 
 const FILE: &str = "disk.json";
 const VERSION: u32 = 1;
-/// Longest description read.
+/// Maximum size of the file.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// What a disk is.
+/// The fixed properties of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Description {
     version: u32,
     pub(crate) disk_bytes: u64,
     pub(crate) base: BaseKind,
-    /// Whether a flush reaches the medium.
+    /// Whether a flush syncs to stable storage.
     pub(crate) syncs: bool,
 }
 
-/// What lies below all layers.
+/// The kind of base below the layers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum BaseKind {
     /// A raw image.
     Image { path: PathBuf, bytes: u64 },
-    /// Chunks that are asked for.
+    /// Chunks fetched on demand.
     Lazy,
 }
 
@@ -37,7 +37,7 @@ impl Description {
         Self { version: VERSION, disk_bytes, base, syncs }
     }
 
-    /// Reads it.
+    /// Reads and validates the file.
     pub(crate) fn load(folder: &Path) -> io::Result<Self> {
         let path = folder.join(FILE);
         let wrong =
@@ -46,14 +46,17 @@ impl Description {
             return Err(wrong("is too long".to_owned()));
         }
         let found: Self = serde_json::from_slice(&fs::read(&path)?)
-            .map_err(|error| wrong(format!("is damaged: {error}")))?;
+            .map_err(|error| wrong(format!("is corrupt: {error}")))?;
         if found.version != VERSION {
-            return Err(wrong(format!("has version {}, this program knows {VERSION}", found.version)));
+            return Err(wrong(format!(
+                "has version {}, but this program reads version {VERSION}",
+                found.version
+            )));
         }
         Ok(found)
     }
 
-    /// Writes it, all or nothing.
+    /// Writes the file atomically.
     pub(crate) fn save(&self, folder: &Path) -> io::Result<()> {
         let made = folder.join("disk.json.new");
         let mut file = File::create(&made)?;

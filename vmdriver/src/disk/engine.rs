@@ -1,7 +1,7 @@
-//! A disk at work: the volume, and what goes on behind it.
+//! The volume and its background threads.
 //!
-//! Two threads: one makes the next layer before it is needed, one folds frozen layers once it is told that
-//! nobody needs them any more. A third fetches a restored disk's chunks, once it is told that now is the time.
+//! One thread creates the next layer in advance. One folds frozen layers once the node has released them. A third
+//! prefetches the chunks of a restored disk, on request.
 
 use std::fs::File;
 use std::io;
@@ -20,10 +20,10 @@ use super::stack::{FreezeError, Stack, copy_down, make_layer};
 use super::volume::Volume;
 use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL};
 
-/// A disk and its upkeep.
+/// An open disk and its background work.
 pub(crate) struct Engine {
     volume: Arc<Volume>,
-    /// Held while a layer is made, so that no two make the same files.
+    /// Held while a layer is created, so that two threads do not create the same files.
     making: Mutex<()>,
     orders: Mutex<Orders>,
     ordered: Condvar,
@@ -35,7 +35,7 @@ pub(crate) struct Engine {
 
 #[derive(Default)]
 struct Orders {
-    /// A layer was frozen: the next has to be made.
+    /// A layer was frozen, so the next one must be prepared.
     prepare: bool,
     /// Layers up to this one may be folded.
     fold_to: u64,
@@ -43,7 +43,7 @@ struct Orders {
 }
 
 impl Engine {
-    /// Opens the disk in this folder. A lazy base takes its chunks from the source.
+    /// Opens the disk in this directory. A lazy base fetches its chunks from `source`.
     pub(crate) fn open(
         folder: &Path,
         description: &Description,
@@ -72,12 +72,9 @@ impl Engine {
         }))
     }
 
-    /// Starts the upkeep.
-    ///
-    /// # Errors
-    /// If no thread is to be had.
+    /// Starts the background threads.
     pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
-        // Before the first client comes, so that the first freeze finds it made.
+        // Prepare a layer before any client connects, so that the first freeze need not create one.
         self.prepare()?;
         let spawn = |name: &str, run: fn(&Self)| {
             let engine = Arc::clone(self);
@@ -88,10 +85,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Begins to fetch all of a restored disk. More than once is as good as once.
-    ///
-    /// # Errors
-    /// If no thread is to be had.
+    /// Starts prefetching a restored disk. Idempotent.
     pub(crate) fn prefetch(self: &Arc<Self>) -> io::Result<()> {
         let Base::Lazy(lazy) = self.volume.base() else { return Ok(()) };
         if self.prefetching.swap(true, Ordering::SeqCst) {
@@ -125,12 +119,12 @@ impl Engine {
         Ok(active)
     }
 
-    /// Until the next freeze, no read waits long for a chunk.
+    /// Shortens the read timeout until the next freeze.
     pub(crate) fn hurry(&self) {
         self.patience.hurry(Instant::now());
     }
 
-    /// Lets all frozen layers up to this one be folded.
+    /// Allows folding of all frozen layers up to this one.
     pub(crate) fn fold(&self, layer: u64) {
         let mut orders = lock(&self.orders);
         orders.fold_to = orders.fold_to.max(layer);
@@ -177,8 +171,8 @@ impl Engine {
                 orders.prepare = false;
             }
             if let Err(error) = self.prepare() {
-                // The freeze will try again, and tell.
-                tracing::warn!(%error, "can't prepare a layer of the disk");
+                // The next freeze retries and reports the error.
+                tracing::warn!(%error, "cannot prepare a disk layer");
             }
         }
     }
@@ -202,8 +196,8 @@ impl Engine {
             let mut orders = lock(&self.orders);
             orders.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));
             if let Err(error) = folded {
-                tracing::warn!(%error, layer = layer.id(), "can't fold a layer of the disk yet");
-                // The disk is full, say. Nothing is lost: the layer stays where it is.
+                tracing::warn!(%error, layer = layer.id(), "cannot fold a disk layer; will retry");
+                // For example, the disk is full. No data is lost, because the layer stays in place.
                 let waited = self.ordered.wait_timeout(orders, FOLD_RETRY_INTERVAL);
                 drop(waited);
             }

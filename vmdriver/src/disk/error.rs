@@ -1,4 +1,4 @@
-//! What can go wrong with a disk.
+//! Errors of guest disks and disk images.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,32 +6,32 @@ use std::path::PathBuf;
 use crate::error::ErrorKind;
 use crate::image_info::ImageError;
 
-/// Why a disk does not do as told.
+/// A failure of a guest's disk.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
-    /// The image can't be used.
-    #[error("can't use the disk image {}", path.display())]
+    /// The image cannot be opened or converted.
+    #[error("cannot use the disk image {}", path.display())]
     Image {
-        /// Which.
+        /// The image.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The image is none that a guest may have.
+    /// The image is invalid or unsafe.
     #[error(transparent)]
     Inspect(#[from] ImageError),
-    /// The image below a disk is not what it was.
+    /// The base image was modified while in use.
     #[error(
-        "the disk image {} was changed while its guest ran from it: what the guest reads is a mixture of both. \
-         Restore the service from a snapshot that was taken before",
+        "the disk image {} was changed while the guest was using it, so the guest's disk is inconsistent. Restore \
+         the service from an earlier snapshot",
         path.display()
     )]
     ImageChanged {
-        /// Which.
+        /// The image.
         path: PathBuf,
     },
-    /// The disk is empty, or larger than can be.
+    /// The disk is empty or too large.
     #[error("the disk has {found} bytes: it must be from 1 to {max}")]
     Size {
         /// Its size.
@@ -39,55 +39,54 @@ pub enum DiskError {
         /// The limit.
         max: u64,
     },
-    /// The folder can't be used.
-    #[error("can't make the disk's files in {}", folder.display())]
+    /// The disk's files cannot be created.
+    #[error("cannot create the disk's files in {}", folder.display())]
     Folder {
-        /// Which.
+        /// The directory.
         folder: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The path is longer than the system's sockets can have.
+    /// The socket path exceeds the system's limit.
     #[error(
-        "the disk's socket {} would have a path of {} bytes, where {max} are possible: \
-         the VM's folder needs a shorter path",
+        "the disk's socket path {} has {} bytes, but the limit is {max}: use a shorter path for the VM's directory",
         path.display(), path.as_os_str().len()
     )]
     SocketPath {
-        /// Where it would be.
+        /// The socket path.
         path: PathBuf,
         /// The system's limit.
         max: usize,
     },
-    /// The disk's process does not start.
-    #[error("can't start the disk's process")]
+    /// The disk server did not start.
+    #[error("cannot start the disk server")]
     Start {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Earlier snapshots are still being folded.
-    #[error("the disk has as many frozen layers as it may have: the snapshot has to be left out")]
+    /// Layers of earlier snapshots are still being folded.
+    #[error("the disk has the maximum number of frozen layers: snapshot skipped")]
     Busy,
-    /// The disk's process does not answer, or refuses.
-    #[error("the disk's process does not {doing}")]
+    /// The disk server did not respond, or rejected a request.
+    #[error("the disk server failed to {doing}")]
     Control {
-        /// What it should have done.
+        /// The operation.
         doing: &'static str,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What was frozen can't be read.
-    #[error("can't read the disk's frozen layer {layer}")]
+    /// A frozen layer cannot be read.
+    #[error("cannot read the disk's frozen layer {layer}")]
     Frozen {
-        /// Which.
+        /// The layer number.
         layer: u64,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl DiskError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -1,4 +1,4 @@
-//! A frozen disk as the source of a snapshot's region, read in the node's process from the same files.
+//! A frozen disk as a snapshot region. The node reads it directly from the disk server's files.
 
 use std::fs::File;
 use std::io;
@@ -26,12 +26,12 @@ pub(crate) struct FrozenSource {
 
 enum FrozenBase {
     Image(Base, File, u64),
-    /// What the cache did not have when it was opened is asked for where the cache would ask.
+    /// Chunks that were not cached when the source was opened are fetched from the block source.
     Lazy(Layer, Arc<dyn BlockSource>),
 }
 
 impl FrozenSource {
-    /// Opens what was frozen with this layer. Folding layers below it changes nothing in what is read.
+    /// Opens the disk as of the freeze of this layer. Concurrent folding of older layers does not affect reads.
     pub(crate) fn open(folder: &Path, layer: u64, source: Option<&Arc<dyn BlockSource>>) -> io::Result<Self> {
         let description = Description::load(folder)?;
         let bytes = description.disk_bytes;
@@ -43,12 +43,12 @@ impl FrozenSource {
             (BaseKind::Lazy, Some(source)) => {
                 FrozenBase::Lazy(Layer::open(folder, CACHE, cache_geometry(bytes))?, Arc::clone(source))
             }
-            (BaseKind::Lazy, None) => return Err(io::Error::other("the disk's blocks have no source")),
+            (BaseKind::Lazy, None) => return Err(io::Error::other("the disk has no block source")),
         };
         Ok(Self { bytes, view: View { layers: open_below(folder, layer, bytes)? }, base })
     }
 
-    /// What the frozen layer itself has.
+    /// The ranges written in the frozen layer itself.
     pub(crate) fn changed(&self) -> Vec<Range<u64>> {
         let top = self.view.layers.first();
         top.map_or_else(Vec::new, |layer| {

@@ -1,4 +1,4 @@
-//! A disk in the node's hands.
+//! The node's handle to a disk.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -25,7 +25,7 @@ use super::supervisor::{Plan, Supervisor};
 use super::{BLOCK_SOCKET, NBD_SOCKET};
 use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
 
-/// What a disk has before anything is written to it.
+/// The initial content of a disk.
 #[derive(Clone)]
 pub enum DiskOrigin {
     /// A raw image, which is never written to (see [`super::raw_image`]).
@@ -43,57 +43,57 @@ impl fmt::Debug for DiskOrigin {
     }
 }
 
-/// How a disk is run.
+/// Options of the disk server.
 #[derive(Debug, Clone)]
 pub struct DiskOptions {
-    /// The program, and its arguments before the folder, whose whole work is [`super::serve`].
+    /// The command that runs [`super::serve`]. The disk's directory is appended as the last argument.
     pub server: Vec<OsString>,
-    /// Whether what the guest flushes is synced to the host's medium. Without, it survives the death of
-    /// every process, and not the host's: but the VM itself dies with its host, and goes on elsewhere from a
-    /// snapshot, which has its own disk.
+    /// Whether guest flushes are synced to stable storage. Without syncing, flushed data survives the death of any
+    /// process but not a host crash. That suffices, because the VM dies with its host and resumes elsewhere from a
+    /// snapshot, which includes the disk.
     pub syncs: bool,
 }
 
 impl Default for DiskOptions {
-    /// This program with the argument `disk-server`, without syncing.
+    /// Runs the current executable with the argument `disk-server`, without syncing.
     fn default() -> Self {
         let program = std::env::current_exe().map_or_else(|_| "snapctl".into(), PathBuf::into_os_string);
         Self { server: vec![program, "disk-server".into()], syncs: false }
     }
 }
 
-/// A disk, served by a process of its own as long as this handle lives. Its files go with it: a VM that is restored
-/// has its disk from a snapshot.
+/// A disk, served by a separate process while this handle exists. Dropping it removes the disk's files, because a
+/// restored VM gets its disk from a snapshot.
 pub struct Disk {
     socket: PathBuf,
     bytes: u64,
     source: Option<Arc<dyn BlockSource>>,
-    /// The image below it, and how that was when the disk was made.
+    /// The base image, and its metadata when the disk was created.
     image: Option<(PathBuf, Stamp)>,
     active: u64,
-    /// What changed up to the last freeze and is in no snapshot that is stored. None: everything.
+    /// Ranges changed up to the last freeze that are not in a committed snapshot. `None` means the entire disk.
     uncommitted: Option<Vec<Range<u64>>>,
-    /// Frozen, and not read to its end: the snapshot may have failed.
+    /// A frozen layer that has not been released, possibly because its snapshot failed.
     untaken: Option<u64>,
-    // In this order they end: the process, then those whom it asks, then its files.
+    // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
     _blocks: Option<Server>,
     folder: Folder,
 }
 
-/// A folder that is removed when it is dropped.
+/// A directory that is removed on drop.
 #[derive(Debug)]
 struct Folder(PathBuf);
 
 impl Drop for Folder {
     fn drop(&mut self) {
         if let Err(error) = remove_folder(&self.0) {
-            tracing::warn!(folder = %self.0.display(), %error, "a disk's files stay behind");
+            tracing::warn!(folder = %self.0.display(), %error, "cannot remove the disk's files");
         }
     }
 }
 
-/// Removes it, if it is there.
+/// Removes a directory if it exists.
 pub(crate) fn remove_folder(folder: &Path) -> io::Result<()> {
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -117,13 +117,13 @@ pub struct FrozenDisk {
 }
 
 impl FrozenDisk {
-    /// All of it.
+    /// The complete content.
     #[must_use]
     pub fn source(&self) -> &dyn RegionSource {
         &self.source
     }
 
-    /// What changed since the last snapshot that was [`Disk::committed`]; none if that is everything.
+    /// The ranges changed since the last [`Disk::committed`] snapshot. `None` means the entire disk.
     #[must_use]
     pub fn changed(&self) -> Option<&[Range<u64>]> {
         self.changed.as_deref()
@@ -137,10 +137,10 @@ impl fmt::Debug for FrozenDisk {
 }
 
 impl Disk {
-    /// Makes a disk in this folder, which is emptied, and starts its process.
+    /// Empties this directory, creates a disk in it and starts the disk server.
     ///
     /// # Errors
-    /// If the image, the folder or the program can't be used.
+    /// If the image, the directory or the server program is unusable.
     pub fn create(folder: &Path, origin: DiskOrigin, options: &DiskOptions) -> Result<Self, DiskError> {
         let socket = folder.join(NBD_SOCKET);
         for path in [&socket, &folder.join(BLOCK_SOCKET)] {
@@ -162,7 +162,7 @@ impl Disk {
         command_line.push(folder.into());
         let supervisor = Supervisor::start(Plan { command_line, listener, folder: folder.to_owned() })
             .map_err(|source| DiskError::Start { source })?;
-        // What comes from a snapshot is in one already.
+        // A restored disk starts with no changes relative to its snapshot.
         let uncommitted = source.is_some().then(Vec::new);
         Ok(Self {
             socket,
@@ -178,29 +178,28 @@ impl Disk {
         })
     }
 
-    /// The Unix socket at which its NBD export `disk0` is to be had.
+    /// The Unix socket that serves the NBD export `disk0`.
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Its size.
+    /// The disk's size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Its process, if one runs just now, and how often it was started again.
+    /// The disk server's process id, if it is running, and its number of restarts.
     #[must_use]
     pub fn process(&self) -> (Option<u32>, u64) {
         self.supervisor.process()
     }
 
-    /// Looks whether the image below it is still as it was: what is read from it shows in the guest at once, and in
-    /// its snapshots.
+    /// Checks that the base image is unchanged. A modified image would corrupt the guest's disk and its snapshots.
     ///
     /// # Errors
-    /// [`DiskError::ImageChanged`], or if it is gone.
+    /// [`DiskError::ImageChanged`], or [`DiskError::Image`] if the image is missing.
     pub fn check_image(&self) -> Result<(), DiskError> {
         let Some((path, stamp)) = &self.image else { return Ok(()) };
         match fs::metadata(path) {
@@ -210,44 +209,44 @@ impl Disk {
         }
     }
 
-    /// Has all chunks of a restored disk fetched that are not here yet, in their order. Until then it fetches
-    /// only what is read, which leaves the machine to what else a restore has to do.
+    /// Starts fetching all missing chunks of a restored disk, in order. Until then chunks are fetched only on demand,
+    /// which leaves resources for the rest of the restore.
     pub fn prefetch(&self) {
         if self.source.is_some() {
             self.supervisor.prefetch();
         }
     }
 
-    /// How it is doing.
+    /// Queries the disk server's status.
     ///
     /// # Errors
-    /// If its process does not answer.
+    /// If the disk server does not respond.
     pub fn status(&self) -> Result<DiskStatus, DiskError> {
-        let doing = "tell how it is";
+        let doing = "report its status";
         match self.supervisor.ask(&Request::Status, CONTROL_TIMEOUT) {
             Ok(Reply::Status(status)) => Ok(status),
             other => Err(unexpected(doing, other)),
         }
     }
 
-    /// Until the next freeze, or for a second, no read waits long for a block that is not here: to be called right
-    /// before the VM is paused, which takes as long as the reads that are under way.
+    /// Shortens the timeout of reads that wait for a missing chunk, until the next freeze or for one second. Call it
+    /// just before pausing the VM, because QEMU waits for reads in flight.
     ///
     /// # Errors
-    /// If its process does not answer.
+    /// If the disk server does not respond.
     pub fn hurry(&self) -> Result<(), DiskError> {
         match self.supervisor.ask(&Request::Hurry, CONTROL_TIMEOUT) {
             Ok(Reply::Done) => Ok(()),
-            other => Err(unexpected("hurry", other)),
+            other => Err(unexpected("shorten its read timeout", other)),
         }
     }
 
-    /// Fixes the disk's content of this moment, in constant time. What is written from now on goes
-    /// elsewhere. Returns the frozen layer's number, for [`Disk::frozen`].
+    /// Freezes the disk's current content in constant time; later writes go to a new layer. Returns the frozen
+    /// layer's number, for [`Disk::frozen`].
     ///
     /// # Errors
-    /// [`DiskError::Busy`] if two layers are frozen already. Nothing has changed after an error, but that
-    /// it may have been frozen where the process did not answer; the next freeze then finds that out.
+    /// [`DiskError::Busy`] if two layers are already frozen. An error changes nothing, except that an unresponsive
+    /// server may have frozen the layer; the next freeze detects that.
     pub fn freeze(&mut self) -> Result<u64, DiskError> {
         let layer = self.active;
         match self.supervisor.ask(&Request::Freeze { layer }, FREEZE_TIMEOUT) {
@@ -261,10 +260,10 @@ impl Disk {
         }
     }
 
-    /// Opens what was just frozen, for reading. Call [`Disk::taken`] when that is done.
+    /// Opens the layer that was just frozen. Call [`Disk::taken`] after reading it.
     ///
     /// # Errors
-    /// If its files can't be read.
+    /// If its files cannot be read.
     pub fn frozen(&mut self, layer: u64) -> Result<FrozenDisk, DiskError> {
         match FrozenSource::open(&self.folder.0, layer, self.source.as_ref()) {
             Ok(source) => {
@@ -272,32 +271,30 @@ impl Disk {
                 Ok(FrozenDisk { source, changed: self.uncommitted.clone() })
             }
             Err(source) => {
-                // What was in the layer is not known any more: the next snapshot takes everything.
+                // The layer's changes are unknown, so the next snapshot includes the entire disk.
                 self.uncommitted = None;
                 Err(DiskError::Frozen { layer, source })
             }
         }
     }
 
-    /// What was frozen with this layer is not read any more: it may be folded. What changed is remembered
-    /// until it is [`Disk::committed`].
+    /// Releases a frozen layer for folding. Its changed ranges are remembered until [`Disk::committed`].
     pub fn taken(&mut self, layer: u64) {
         self.untaken = None;
         self.supervisor.fold(layer);
     }
 
-    /// Before the next freeze: remembers what changed in a layer that was frozen for a snapshot that then
-    /// failed, and lets it be folded.
+    /// Records the changes of a layer whose snapshot failed, and releases it. Call it before the next freeze.
     pub fn settle(&mut self) {
         if let Some(layer) = self.untaken {
             if let Err(error) = self.frozen(layer) {
-                tracing::warn!(%error, "the next snapshot takes all of the disk");
+                tracing::warn!(%error, "the next snapshot will include the entire disk");
             }
             self.taken(layer);
         }
     }
 
-    /// The snapshot of the last freeze is stored.
+    /// Records that the snapshot of the last freeze is stored.
     pub fn committed(&mut self) {
         self.uncommitted = Some(Vec::new());
     }
@@ -307,7 +304,7 @@ fn unexpected(doing: &'static str, result: io::Result<Reply>) -> DiskError {
     let source = match result {
         Err(error) => error,
         Ok(Reply::Refused { reason }) => io::Error::other(reason),
-        Ok(reply) => io::Error::new(io::ErrorKind::InvalidData, format!("it answers {reply:?}")),
+        Ok(reply) => io::Error::new(io::ErrorKind::InvalidData, format!("unexpected reply {reply:?}")),
     };
     DiskError::Control { doing, source }
 }
@@ -326,14 +323,14 @@ fn describe(origin: DiskOrigin) -> Result<Described, DiskError> {
         }
         DiskOrigin::Image(path) => {
             let metadata = File::open(&path).and_then(|file| file.metadata()).and_then(|metadata| {
-                if metadata.is_file() { Ok(metadata) } else { Err(io::Error::other("this is no plain file")) }
+                if metadata.is_file() { Ok(metadata) } else { Err(io::Error::other("not a regular file")) }
             });
             let (bytes, stamp) = match metadata {
                 Ok(metadata) => (metadata.len(), Stamp::of(&metadata)),
                 Err(source) => return Err(DiskError::Image { path, source }),
             };
             let path = fs::canonicalize(&path).unwrap_or(path);
-            // Guests know disks of whole sectors only.
+            // A guest's disk size must be a multiple of the sector size.
             let kind = BaseKind::Image { path: path.clone(), bytes };
             let bytes = bytes.next_multiple_of(512);
             Ok(Described { bytes, kind, source: None, image: Some((path, stamp)) })
@@ -344,7 +341,7 @@ fn describe(origin: DiskOrigin) -> Result<Described, DiskError> {
 fn make(folder: &Path, socket: &Path, description: &Description) -> io::Result<UnixListener> {
     remove_folder(folder)?;
     fs::create_dir_all(folder)?;
-    // Whoever can reach the socket can write to the disk.
+    // Access to the socket grants write access to the disk.
     fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
     Stack::create(folder, description.disk_bytes)?;
     if description.base == BaseKind::Lazy {

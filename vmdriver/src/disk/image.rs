@@ -1,4 +1,5 @@
-//! Images that users give: looked at each time, then raw ones are used as they are, qcow2 is converted once.
+//! User-supplied disk images. An image is inspected on every use; raw images are used in place, and qcow2 images are
+//! converted once.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -14,16 +15,16 @@ use crate::image_info::{ImageFormat, QCOW2_ON_STDIN, inspect_open, open_image};
 use crate::limits::{CONVERT_SILENCE_MAX, CONVERT_TIMEOUT};
 use crate::process::{Launch, Process};
 
-/// How converted images and those that are not whole yet are called.
+/// File extensions of complete and partial conversions.
 const CONVERTED: [&str; 2] = ["raw", "part"];
 
-/// The image in raw form: itself, or a copy in the cache folder that is made by `qemu-img` the first time.
-/// Another file, size or time of change makes it another image. The cache is for one image: conversions of
-/// others, and of what it was before, are removed. `progress` is told how much is done, in percent.
+/// Returns the path of the image in raw format: the image itself, or a copy in `cache` that `qemu-img` creates on
+/// first use. A different inode, size or modification time invalidates the copy. The cache holds one image; other
+/// conversions are removed. `progress` receives a percentage.
 ///
 /// # Errors
-/// If the image can't be read or is none that a guest may have (see [`crate::inspect_image`]), or if `qemu-img`
-/// is missing, fails or stands still.
+/// If the image is unreadable or rejected (see [`crate::inspect_image`]), or if `qemu-img` is missing, fails or
+/// hangs.
 pub fn raw_image(image: &Path, cache: &Path, progress: &mut dyn FnMut(f64)) -> Result<PathBuf, DiskError> {
     let failed = |source| DiskError::Image { path: image.to_owned(), source };
     let file = open_image(image)?;
@@ -37,11 +38,11 @@ pub fn raw_image(image: &Path, cache: &Path, progress: &mut dyn FnMut(f64)) -> R
     if !raw.exists() {
         let part = raw.with_extension("part");
         let converted = convert(&file, cache, &part, progress).and_then(|()| {
-            // It was looked at before: what was written to it since may be anything.
+            // Anything written since the inspection is unchecked.
             if Stamp::of(&file.metadata()?) == stamp {
                 fs::rename(&part, &raw)
             } else {
-                Err(io::Error::other("it was changed while it was converted"))
+                Err(io::Error::other("it was changed during the conversion"))
             }
         });
         if converted.is_err() {
@@ -52,7 +53,7 @@ pub fn raw_image(image: &Path, cache: &Path, progress: &mut dyn FnMut(f64)) -> R
     Ok(raw)
 }
 
-/// A name that only this state of this file has.
+/// A file name unique to this version of the image.
 fn cached_name(image: &Path, stamp: Stamp) -> String {
     let text = [image.as_os_str().as_bytes(), b"\0", stamp.text().as_bytes()].concat();
     format!("{}.raw", blake3::hash(&text).to_hex())
@@ -74,7 +75,7 @@ fn remove_others(cache: &Path, wanted: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts into another name first, so that what has the right name is whole.
+/// Converts to a temporary name, so that a file with the final name is always complete.
 fn convert(image: &File, cache: &Path, part: &Path, progress: &mut dyn FnMut(f64)) -> io::Result<()> {
     fs::create_dir_all(cache)?;
     let mut command_line: Vec<OsString> =
@@ -84,8 +85,8 @@ fn convert(image: &File, cache: &Path, part: &Path, progress: &mut dyn FnMut(f64
     let stdin = image.try_clone()?.into();
     let process = Process::start(Launch { command_line, stdin, stdout: theirs.into(), console: None })?;
     let deadline = Instant::now() + CONVERT_TIMEOUT;
-    let late = || io::Error::new(io::ErrorKind::TimedOut, "qemu-img convert takes too long, or stands still");
-    // What takes too long is ended with its handle.
+    let late = || io::Error::new(io::ErrorKind::TimedOut, "qemu-img convert timed out");
+    // On timeout, dropping the handle kills the process.
     report(&ours, progress, deadline, CONVERT_SILENCE_MAX).map_err(|_| late())?;
     match process.wait(CONVERT_SILENCE_MAX) {
         Some(report) if report.code == Some(0) => File::open(part)?.sync_all(),
@@ -94,10 +95,10 @@ fn convert(image: &File, cache: &Path, part: &Path, progress: &mut dyn FnMut(f64
     }
 }
 
-/// Passes on what qemu-img says, `    (12.34/100%)`, until it says no more.
+/// Forwards qemu-img's progress lines, such as `    (12.34/100%)`, until end of file.
 ///
 /// # Errors
-/// If it goes on past the deadline, or is silent for too long.
+/// If the deadline passes, or there is no output for `silence_max`.
 fn report(
     mut output: &UnixStream,
     progress: &mut dyn FnMut(f64),
@@ -107,7 +108,7 @@ fn report(
     let mut buffer = [0; 256];
     loop {
         let left = deadline.saturating_duration_since(Instant::now()).min(silence_max);
-        // None at all would mean to wait for ever.
+        // A zero timeout is invalid for a socket.
         output.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         let bytes = match output.read(&mut buffer) {
             Ok(0) => return Ok(()),
@@ -131,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// A `qemu-img` that stood still held the VM's thread for ever: the limit was looked at after its last word.
+    /// Regression: the deadline was checked only after output, so a hung `qemu-img` blocked the VM's thread forever.
     #[test]
     fn a_conversion_that_says_nothing_more_is_given_up() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
@@ -140,7 +141,7 @@ mod tests {
         let far = Instant::now() + Duration::from_secs(600);
         let silent = report(&ours, &mut |percent| told = percent, far, Duration::from_millis(50));
         assert!((told - 12.5_f64).abs() < 0.01 && silent.is_err(), "{told} {silent:?}");
-        // Nor does one last that keeps talking.
+        // The deadline also applies while output continues.
         theirs.write_all(b"    (13.00/100%)\r").unwrap();
         assert!(report(&ours, &mut |_| (), Instant::now(), Duration::from_secs(600)).is_err());
         drop(theirs);

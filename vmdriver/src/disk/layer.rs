@@ -1,7 +1,7 @@
-//! A layer: what was written over that which lies below, as a sparse data file and a map.
+//! A copy-on-write layer: a sparse data file, and a map of the units that it contains.
 //!
-//! Data are written before they are marked, and only whole units are marked: a process killed in between
-//! leaves a unit that shows what was there before, never a mixture with old bytes of the file.
+//! Data is written before it is marked in the map, and only complete units are marked. If the process is killed in
+//! between, the unit still reads as before and never exposes stale bytes of the data file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -28,7 +28,7 @@ pub(crate) fn paths(folder: &Path, name: &str) -> (PathBuf, PathBuf) {
 }
 
 impl Layer {
-    /// Makes an empty layer. Its map comes last: a layer is there once its map is.
+    /// Creates an empty layer. The map is created last, because a layer exists once its map does.
     pub(crate) fn create(folder: &Path, name: &str, geometry: Geometry, in_use: bool) -> io::Result<Self> {
         reserve::replenish();
         let (map_path, data_path) = paths(folder, name);
@@ -40,7 +40,7 @@ impl Layer {
         Ok(Self { geometry, data, map })
     }
 
-    /// Opens a layer as it was left.
+    /// Opens an existing layer.
     pub(crate) fn open(folder: &Path, name: &str, geometry: Geometry) -> io::Result<Self> {
         let (map_path, data_path) = paths(folder, name);
         let map = Map::open(&map_path, &geometry)?;
@@ -52,7 +52,7 @@ impl Layer {
         Ok(Self { geometry, data, map })
     }
 
-    /// Removes a layer's files, the map first: what is left without it is swept.
+    /// Removes a layer's files. The map goes first; an orphaned data file is swept on the next open.
     pub(crate) fn remove(folder: &Path, name: &str) -> io::Result<()> {
         let (map_path, data_path) = paths(folder, name);
         fs::remove_file(map_path)?;
@@ -71,18 +71,18 @@ impl Layer {
         self.geometry.unit_bytes
     }
 
-    /// Where units begin and end on the disk, whose last may be short.
+    /// The byte range of these units. The disk's last unit may be short.
     pub(crate) fn bytes_of(&self, units: Range<u64>) -> Range<u64> {
         let to_bytes = |unit: u64| (unit * self.geometry.unit_bytes).min(self.geometry.disk_bytes);
         to_bytes(units.start)..to_bytes(units.end)
     }
 
-    /// Reads from units that are data.
+    /// Reads from units that are marked as data.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.data.read_exact_at(buffer, offset)
     }
 
-    /// Writes whole units.
+    /// Writes complete units.
     pub(crate) fn write_units(&self, first: u64, bytes: &[u8]) -> io::Result<()> {
         let unit_bytes = self.geometry.unit_bytes;
         let end = first + (bytes.len() as u64).div_ceil(unit_bytes);
@@ -91,13 +91,12 @@ impl Layer {
         self.map.set(first..end, Unit::Data)
     }
 
-    /// Writes into units that are data already.
+    /// Overwrites part of units that are already marked as data.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         reserve::write_at(&self.data, bytes, offset)
     }
 
-    /// Makes whole units zero, and gives their room back. Marked first: a unit that is marked zero shows
-    /// nothing of what the file holds.
+    /// Zeroes complete units and frees their space. They are marked first, which hides the file's content.
     pub(crate) fn zero_units(&self, units: Range<u64>) -> io::Result<()> {
         let has_data = units.clone().any(|unit| self.map.get(unit) == Unit::Data);
         self.map.set(units.clone(), Unit::Zero)?;
@@ -107,13 +106,13 @@ impl Layer {
         let bytes = self.bytes_of(units);
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         match fallocate(&self.data, flags, bytes.start, bytes.end - bytes.start) {
-            // A file system without holes keeps the room; that is all.
+            // Without hole punching the space merely stays allocated.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Waits until everything is on the medium.
+    /// Syncs the layer to stable storage.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.data.sync_data()?;
         self.map.sync()

@@ -1,9 +1,9 @@
-//! A base whose chunks are fetched when they are needed, and kept.
+//! A base that fetches chunks on demand and caches them.
 //!
 //! ```text
-//! read ── is it in the cache? ── no ── is it being fetched? ── no ── fetch, keep, mark
-//!                                      └ yes: wait for that
-//! prefetch: every chunk in order, standing back while a read waits, and waiting for what is on its way
+//! read ── cached? ── no ── fetch in flight? ── no ── fetch, write, mark
+//!                                           └ yes: wait for it
+//! prefetch: every chunk in order; yields to waiting reads, and waits for chunks in transit
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,32 +19,32 @@ use super::map::{Geometry, Unit};
 use super::read_patience::ReadPatience;
 use crate::limits::{DEMAND_LOOK_INTERVAL, DEMAND_RETRY_INTERVAL, PREFETCH_RETRY_MAX, PREFETCH_RETRY_MIN};
 
-/// The cache's files. It is a layer whose units are chunks.
+/// File name of the cache, which is a layer whose units are chunks.
 pub(crate) const CACHE: &str = "base";
 
-/// What a cache's map is about.
+/// The geometry of the cache layer.
 pub(crate) fn cache_geometry(disk_bytes: u64) -> Geometry {
     Geometry { layer: 0, disk_bytes, unit_bytes: sustain_proto::limits::CHUNK_BYTES as u64 }
 }
 
-/// Whether a chunk is here now; a prefetch is told to come again where it is on its way.
+/// Whether the chunk is now cached. A prefetch gets `false` while the chunk is in transit.
 type Fetched = Result<bool, Unavailable>;
 
-/// One fetch that others may wait for.
+/// A fetch in flight, which other readers can wait for.
 #[derive(Debug, Default)]
 struct Flight {
     result: Mutex<Option<Fetched>>,
     landed: Condvar,
 }
 
-/// Reads that wait for a chunk, by the order in which they came, and since when.
+/// The start times of reads that are waiting for a chunk, in arrival order.
 #[derive(Debug, Default)]
 struct Waits {
     came: u64,
     since: BTreeMap<u64, Instant>,
 }
 
-/// The cache and where the rest comes from.
+/// The chunk cache and its source.
 pub(crate) struct Lazy {
     cache: Layer,
     disk_bytes: u64,
@@ -57,7 +57,7 @@ pub(crate) struct Lazy {
 }
 
 impl Lazy {
-    /// Opens the cache in this folder.
+    /// Opens the cache in this directory.
     pub(crate) fn open(
         folder: &Path,
         disk_bytes: u64,
@@ -82,25 +82,25 @@ impl Lazy {
         cache_geometry(self.disk_bytes).units()
     }
 
-    /// Chunks that are here, and chunks in all.
+    /// The number of cached chunks, and the total.
     pub(crate) fn progress(&self) -> (u64, u64) {
         (self.fetched.load(Ordering::Relaxed), self.chunks())
     }
 
-    /// Why a chunk was last not to be had, if the last try failed.
+    /// The error of the last fetch, if it failed.
     pub(crate) fn trouble(&self) -> Option<String> {
         lock(&self.last_trouble).clone()
     }
 
-    /// For how long the read has waited that waits longest; none if none waits.
+    /// How long the oldest pending read has waited, if there is one.
     pub(crate) fn waiting(&self) -> Option<Duration> {
         lock(&self.waits).since.values().next().map(Instant::elapsed)
     }
 
-    /// Fills the buffer, waiting for what is not here.
+    /// Fills the buffer, waiting for missing chunks.
     ///
     /// # Errors
-    /// If it can't be had within the patience that a request deserves.
+    /// If a chunk is still unavailable when the read timeout expires.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let size = self.cache.unit_bytes();
         let end = offset + buffer.len() as u64;
@@ -123,7 +123,7 @@ impl Lazy {
         self.cache.map().get(offset / self.cache.unit_bytes()) == Unit::Zero
     }
 
-    /// Fetches a chunk if it is not here.
+    /// Fetches a chunk unless it is cached.
     fn ensure(&self, chunk: u64) -> io::Result<Unit> {
         let known = self.cache.map().get(chunk);
         if known != Unit::Absent {
@@ -146,7 +146,7 @@ impl Lazy {
         loop {
             match self.fetch(chunk, Some(since)) {
                 Ok(true) => return Ok(()),
-                // A prefetch was at it, and stands back now.
+                // The fetch in flight was a prefetch, which has now yielded.
                 Ok(false) => {}
                 Err(error) if self.patience.is_over(since, Instant::now()) => {
                     return Err(io::Error::other(error));
@@ -156,7 +156,7 @@ impl Lazy {
         }
     }
 
-    /// Fetches a chunk, or waits for whoever is at it. Where a read waits, it says since when.
+    /// Fetches a chunk, or joins a fetch in flight. `waiting_since` is `None` for a prefetch.
     fn fetch(&self, chunk: u64, waiting_since: Option<Instant>) -> Fetched {
         let flight = {
             let mut flights = lock(&self.flights);
@@ -196,12 +196,12 @@ impl Lazy {
             ChunkContent::Data => self.cache.write_units(chunk, &buffer),
             ChunkContent::Zero => self.cache.map().set(chunk..chunk + 1, Unit::Zero),
         };
-        kept.map_err(|error| Unavailable::new(format_args!("can't keep it: {error}")))?;
+        kept.map_err(|error| Unavailable::new(format_args!("cannot cache the chunk: {error}")))?;
         self.fetched.fetch_add(1, Ordering::Relaxed);
         Ok(true)
     }
 
-    /// Fetches everything that is missing, in order, until it is all here or `stop` is set.
+    /// Fetches all missing chunks in order, until done or until `stop` is set.
     pub(crate) fn prefetch(&self, stop: &AtomicBool) {
         let mut pause = PREFETCH_RETRY_MIN;
         loop {
@@ -212,7 +212,7 @@ impl Lazy {
                     Ok(true) => pause = PREFETCH_RETRY_MIN,
                     Err(error) => {
                         failed = true;
-                        tracing::debug!(chunk, %error, "prefetch waits");
+                        tracing::debug!(chunk, %error, "prefetch failed; will retry");
                         std::thread::sleep(pause);
                         pause = (pause * 2).min(PREFETCH_RETRY_MAX);
                     }
@@ -224,7 +224,7 @@ impl Lazy {
         }
     }
 
-    /// Fetches a chunk once it has come near enough. False if told to stop.
+    /// Fetches a chunk once the source has it ready. Returns false if `stop` is set.
     fn prefetch_one(&self, chunk: u64, stop: &AtomicBool) -> Fetched {
         while !stop.load(Ordering::Relaxed) {
             if self.cache.map().get(chunk) != Unit::Absent {
@@ -250,7 +250,7 @@ impl Flight {
                 return result.clone();
             }
             if is_over() {
-                return Err(Unavailable::new("it takes too long"));
+                return Err(Unavailable::new("the fetch timed out"));
             }
             let waited = self.landed.wait_timeout(result, DEMAND_LOOK_INTERVAL);
             result = waited.unwrap_or_else(PoisonError::into_inner).0;

@@ -1,4 +1,4 @@
-//! Fetching on demand: once for many, again after a failure, and without standing in a reader's way.
+//! On-demand fetching: deduplication, retries, and priority of reads over prefetch.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -8,12 +8,12 @@ const CHUNK: u64 = sustain_proto::limits::CHUNK_BYTES as u64;
 /// The last chunk is short.
 const BYTES: u64 = 9 * CHUNK + 512;
 
-/// Counts what it is asked for; fails or waits as told.
+/// A source that records requests, and can be made to fail or block.
 #[derive(Default)]
 struct Source {
     asked: Mutex<Vec<u64>>,
     fails: AtomicBool,
-    /// The others' prefetch is told to come again.
+    /// Prefetches of this and later chunks are deferred.
     near: Option<u64>,
     gate: Option<(SyncSender<u64>, Mutex<Receiver<()>>)>,
 }
@@ -30,7 +30,7 @@ impl BlockSource for Arc<Source> {
             lock(gate).recv().unwrap();
         }
         if self.fails.load(Ordering::SeqCst) {
-            return Err(Unavailable::new("no neighbour has it"));
+            return Err(Unavailable::new("no peer has it"));
         }
         if chunk == 3 {
             return Ok(ChunkContent::Zero);
@@ -92,7 +92,7 @@ fn what_is_not_to_be_had_fails_after_a_while_and_comes_later() {
     let (_folder, source, lazy) = make(Source::default());
     source.fails.store(true, Ordering::SeqCst);
     let error = lazy.read(0, &mut [0]).unwrap_err();
-    assert!(error.to_string().contains("no neighbour has it"), "{error}");
+    assert!(error.to_string().contains("no peer has it"), "{error}");
     assert!(lazy.trouble().is_some());
     source.fails.store(false, Ordering::SeqCst);
     let mut byte = [0];
@@ -115,7 +115,7 @@ fn readers_of_one_chunk_share_one_fetch() {
             });
         }
         assert_eq!(asked.recv().unwrap(), 7);
-        // All four wait, one of them for the source.
+        // All four readers are waiting, one of them on the source.
         while lock(&lazy.waits).since.len() < 4 {
             std::thread::yield_now();
         }
@@ -136,7 +136,10 @@ fn prefetch_stands_back_while_a_reader_waits() {
         scope.spawn(|| lazy.read(8 * CHUNK, &mut [0]).unwrap());
         assert_eq!(asked.recv().unwrap(), 8);
         scope.spawn(|| lazy.prefetch(&stop));
-        assert!(asked.recv_timeout(Duration::from_millis(50)).is_err(), "it asks while a reader waits");
+        assert!(
+            asked.recv_timeout(Duration::from_millis(50)).is_err(),
+            "prefetch ran while a reader was waiting"
+        );
         for _ in 0..10 {
             open_gate.send(()).unwrap();
         }
@@ -144,7 +147,7 @@ fn prefetch_stands_back_while_a_reader_waits() {
     assert_eq!(*lock(&source.asked), [8, 0, 1, 2, 3, 4, 5, 6, 7, 9]);
 }
 
-/// A prefetch that asked neighbours for one chunk after the other stood in the way of what a guest waited for.
+/// Regression: a prefetch that requested chunks from peers one by one delayed the guest's reads.
 #[test]
 fn prefetch_waits_for_what_is_on_its_way_and_a_reader_does_not() {
     let (_folder, source, lazy) = make(Source { near: Some(5), ..Source::default() });
@@ -162,7 +165,7 @@ fn prefetch_waits_for_what_is_on_its_way_and_a_reader_does_not() {
     assert_eq!(*lock(&source.asked), [0, 1, 2, 3, 4, 7]);
 }
 
-/// A read waited for as long as its source did, and with it the pause of a VM that was to be snapshotted.
+/// Regression: a read blocked for as long as its source did, which prolonged the snapshot pause.
 #[test]
 fn a_read_does_not_wait_for_a_fetch_that_hangs() {
     let (sender, asked) = sync_channel(1);
@@ -173,7 +176,7 @@ fn a_read_does_not_wait_for_a_fetch_that_hangs() {
         scope.spawn(|| lazy.fetch(4, None).unwrap());
         assert_eq!(asked.recv().unwrap(), 4);
         let error = lazy.read(4 * CHUNK, &mut [0]).unwrap_err();
-        assert!(error.to_string().contains("too long"), "{error}");
+        assert!(error.to_string().contains("timed out"), "{error}");
         open_gate.send(()).unwrap();
     });
     let mut byte = [0];

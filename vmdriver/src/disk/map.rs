@@ -1,13 +1,12 @@
-//! Which units of a layer are there: two bits for each, in a file and in memory.
+//! The allocation map of a layer: two bits per unit, in a file and in memory.
 //!
 //! ```text
 //! 0     magic, version, layer id, disk bytes, unit bytes
-//! 56    1 once the layer is in use; 0 while it waits for its turn
-//! 4096  two bits for each unit: 0 absent · 1 data · 2 zero; sparse where everything is absent
+//! 56    1 if the layer is in use; 0 if it is only prepared
+//! 4096  two bits per unit: 0 absent · 1 data · 2 zero; sparse where all units are absent
 //! ```
-//! The file is written first and memory after it, so nobody acts on a mark that the death of this process
-//! would undo. What a process has written to a file stays when it is killed; see [`super`] for the host's
-//! own death.
+//! The file is updated before memory, so no reader acts on a mark that a crash of this process would undo. Written
+//! data survives a kill; see [`crate::disk`] for a host crash.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -24,7 +23,7 @@ use super::reserve;
 const MAGIC: &[u8; 8] = b"SUSTLAYR";
 const VERSION: u32 = 1;
 const HEAD_BYTES: u64 = 4_096;
-/// Where the head says whether the layer is in use.
+/// Offset of the in-use flag.
 const IN_USE_AT: u64 = 56;
 
 const UNITS_PER_WORD: u64 = 32;
@@ -33,14 +32,14 @@ const UNITS_PER_PAGE: u64 = UNITS_PER_WORD * WORDS_PER_PAGE as u64;
 /// The lower bit of each unit.
 const LOWER_BITS: u64 = 0x5555_5555_5555_5555;
 
-/// What a layer has of a unit.
+/// The state of a unit in a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unit {
-    /// Nothing: look below.
+    /// Not in this layer; read from the layer below.
     Absent,
-    /// Bytes, in the data file.
+    /// Stored in the data file.
     Data,
-    /// Zeros, stored nowhere.
+    /// All zeros, not stored.
     Zero,
 }
 
@@ -54,7 +53,7 @@ impl Unit {
     }
 }
 
-/// What a map is about. Files of another geometry or another layer are refused.
+/// Identifies a map. A file with a different geometry or layer id is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Geometry {
     pub(crate) layer: u64,
@@ -85,14 +84,14 @@ type Page = Box<[AtomicU64; WORDS_PER_PAGE]>;
 pub(crate) struct Map {
     file: File,
     units: u64,
-    /// Pages in which anything is present.
+    /// Allocated only for pages with at least one marked unit.
     pages: Vec<OnceLock<Page>>,
-    /// Held from the write to the file to the change in memory.
+    /// Held across the file write and the in-memory update.
     change: Mutex<()>,
 }
 
 impl Map {
-    /// Makes the file, with everything absent.
+    /// Creates the file with all units absent.
     pub(crate) fn create(path: &Path, geometry: &Geometry, in_use: bool) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES)?;
@@ -101,13 +100,13 @@ impl Map {
         Ok(Self::empty(file, geometry))
     }
 
-    /// Opens the file as it was left.
+    /// Opens and validates an existing file.
     pub(crate) fn open(path: &Path, geometry: &Geometry) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let mut head = [0; IN_USE_AT as usize];
         file.read_exact_at(&mut head, 0)?;
         if head[..8] == *MAGIC && head[8..12] != VERSION.to_le_bytes() {
-            return Err(damaged(path, "has a version that this program does not know"));
+            return Err(damaged(path, "has an unsupported version"));
         }
         let bytes = HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES;
         if head != geometry.head() || file.metadata()?.len() != bytes {
@@ -134,7 +133,7 @@ impl Map {
                 for (word, bytes) in words.iter_mut().zip(bytes.chunks_exact(8)) {
                     *word = bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
                     if *word & *word >> 1 & LOWER_BITS != 0 {
-                        return Err(damaged(path, "says of a unit that it is both data and zero"));
+                        return Err(damaged(path, "marks a unit as both data and zero"));
                     }
                 }
                 if words.iter().any(|word| *word != 0) {
@@ -152,7 +151,7 @@ impl Map {
         self.pages[number as usize].get_or_init(|| Box::new([const { AtomicU64::new(0) }; WORDS_PER_PAGE]))
     }
 
-    /// What the layer has of this unit.
+    /// The state of a unit.
     pub(crate) fn get(&self, unit: u64) -> Unit {
         let Some(page) = self.pages.get((unit / UNITS_PER_PAGE) as usize).and_then(OnceLock::get) else {
             return Unit::Absent;
@@ -165,8 +164,8 @@ impl Map {
         }
     }
 
-    /// Says what is at all units of a range. After an error nothing is certain but that the file says no
-    /// more than memory would have.
+    /// Sets the state of a range of units. After an error the range may be partly updated, but the file contains no
+    /// mark that a successful call would not have made.
     pub(crate) fn set(&self, range: Range<u64>, to: Unit) -> io::Result<()> {
         debug_assert!(range.end <= self.units, "a mark past the end of the disk");
         if range.clone().all(|unit| self.get(unit) == to) {
@@ -222,7 +221,7 @@ impl Map {
         ranges
     }
 
-    /// How many units are data, and how many are zeros.
+    /// The numbers of data units and zero units.
     pub(crate) fn count(&self) -> (u64, u64) {
         let (mut data, mut zero) = (0, 0);
         for word in self.pages.iter().filter_map(OnceLock::get).flat_map(|page| page.iter()) {
@@ -233,14 +232,14 @@ impl Map {
         (data, zero)
     }
 
-    /// Whether the layer is in use, as the file says.
+    /// Reads the in-use flag.
     pub(crate) fn is_in_use(&self) -> io::Result<bool> {
         let mut byte = [0];
         self.file.read_exact_at(&mut byte, IN_USE_AT)?;
         Ok(byte[0] == 1)
     }
 
-    /// Puts the layer to use: one byte in the file.
+    /// Sets the in-use flag, with a one-byte write.
     pub(crate) fn put_to_use(&self) -> io::Result<()> {
         self.file.write_all_at(&[1], IN_USE_AT)
     }
@@ -269,7 +268,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is marked, memory and a map opened anew say the same as an array would.
+        /// After any marks, both the open map and a reopened one match an array.
         #[test]
         fn a_map_is_an_array_that_survives(
             marks in prop::collection::vec((0_u64..40_000, 0_u64..20_000, 0_u8..3), 1..12)

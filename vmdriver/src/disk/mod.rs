@@ -1,19 +1,18 @@
-//! The guest's disk: layers over a base, served by NBD from a process of its own.
+//! The guest's disk: copy-on-write layers over a base, served over NBD by a separate process.
 //!
 //! ```text
-//! node                                     the disk's process (serve)
+//! node                                     disk server (serve)
 //! Disk ── supervisor ═ control ═══════════ engine: freeze, fold, prefetch
 //!   └ blocks::Server ═ blocks ════════════   └ volume: stack of layers over the base
 //!                                    QEMU ═══ nbd ┘
 //! ```
-//! A snapshot freezes the layer that takes the writes and begins another, which was made before; the frozen
-//! one is read in the node's process, from the same files, and then folded into the layer below all.
+//! A snapshot freezes the active layer and switches writes to a layer prepared in advance. The node reads the frozen
+//! layer directly from its files. The server then *folds* it, that is, merges it into the lowest layer.
 //!
-//! **What a flush means.** A write is answered once it is in the page cache, where the death of this
-//! process, by whatever signal, does not touch it: so what was flushed is there when the process is started
-//! again, and a flush has nothing to do. The host's own death would lose it; but that takes the VM with it,
-//! which then goes on from a snapshot, with the snapshot's disk. [`DiskOptions::syncs`] is for those who
-//! want to look at the files of a dead host all the same.
+//! **Flush semantics.** A write is acknowledged once it is in the page cache, where it survives the death of the disk
+//! server, so a flush has nothing to do. A host crash would lose the data, but it also ends the VM, which resumes
+//! from a snapshot with that snapshot's disk. [`DiskOptions::syncs`] serves users who want to examine the files of a
+//! crashed host.
 
 mod base;
 mod blocks;
@@ -51,7 +50,7 @@ pub use serve::{ServeError, serve};
 pub use snapshot_blocks::SnapshotBlocks;
 pub(crate) use stamp::Stamp;
 
-/// The socket for NBD clients, in the disk's folder.
+/// The NBD socket, in the disk's directory.
 const NBD_SOCKET: &str = "nbd.sock";
-/// The socket at which the disk's process asks for blocks.
+/// The socket on which the disk server requests chunks from the node.
 const BLOCK_SOCKET: &str = "blocks.sock";

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// All bytes of either list, in order, with no two ranges that touch.
+/// The union of two lists, sorted, with overlapping and adjacent ranges merged.
 pub(crate) fn union(one: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut all: Vec<Range<u64>> =
         one.iter().chain(other).filter(|range| !range.is_empty()).cloned().collect();

@@ -1,15 +1,15 @@
-//! For how long a guest's read waits for a chunk that is not on this host.
+//! The timeout of a guest read that waits for a missing chunk.
 //!
-//! A read that fails does no harm: QEMU keeps it, pauses the VM, and tries it again when the VM goes on. But QEMU
-//! pauses a VM for a snapshot only when no read is under way, and the guest stands meanwhile. So reads are hurried
-//! before a pause: one that comes between the last look and the pause can't hold the guest up.
+//! A failed read is harmless: QEMU pauses the VM and retries the read on resume. However, QEMU completes a snapshot
+//! pause only when no read is in flight, and the guest is already stopped meanwhile. The timeout is therefore
+//! shortened before a pause, so that a read issued after the last check cannot prolong it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::limits::{DISK_WAIT_MAX, HURRY_MAX};
 
-/// How long reads wait at present.
+/// The current read timeout.
 #[derive(Debug)]
 pub(crate) struct ReadPatience {
     longest: Duration,
@@ -17,22 +17,22 @@ pub(crate) struct ReadPatience {
 }
 
 impl ReadPatience {
-    /// Reads wait for so long.
+    /// Creates a timeout with this normal length.
     pub(crate) const fn new(longest: Duration) -> Self {
         Self { longest, hurried_until: Mutex::new(None) }
     }
 
-    /// None waits for longer than a fetch takes that goes well, until this is taken back, or for [`HURRY_MAX`].
+    /// Shortens the timeout to that of a successful fetch, until [`Self::relax`] or for [`HURRY_MAX`].
     pub(crate) fn hurry(&self, now: Instant) {
         *self.hurried_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + HURRY_MAX);
     }
 
-    /// They wait as they did before.
+    /// Restores the normal timeout.
     pub(crate) fn relax(&self) {
         *self.hurried_until.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Whether a read that began then has waited for long enough.
+    /// Whether a read that started at `since` has timed out.
     pub(crate) fn is_over(&self, since: Instant, now: Instant) -> bool {
         let hurried_until = *self.hurried_until.lock().unwrap_or_else(PoisonError::into_inner);
         let is_hurried = hurried_until.is_some_and(|until| now < until);

@@ -12,7 +12,7 @@ use crate::space_reserve::SpaceReserve;
 /// A guess: what a busy guest writes in the second that the node needs to notice.
 const RESERVE_BYTES: u64 = 32 << 20;
 
-/// A disk server is a process of its own, with one folder.
+/// Each disk server is a separate process with one directory.
 static RESERVE: OnceLock<SpaceReserve> = OnceLock::new();
 
 pub(super) fn establish(folder: &Path) {

@@ -1,8 +1,8 @@
-//! The disk's process.
+//! The disk server process.
 //!
-//! It gets all that it needs through its standard descriptors and one folder: 0 is the socket at which
-//! NBD clients connect, held by the node so that clients can wait there while this process is started
-//! again; 1 is the connection to the node; 2 is the log. It ends when the node's end of 1 is closed.
+//! Its inputs are one directory and its standard descriptors. Descriptor 0 is the NBD listener, which the node also
+//! holds so that clients can queue during a restart; 1 is the control connection; 2 is the log. The server exits when
+//! the node closes the control connection.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -20,26 +20,25 @@ use super::stack::FreezeError;
 use super::{BLOCK_SOCKET, nbd};
 use crate::limits::DEMAND_PATIENCE;
 
-/// Why a disk is not served.
+/// Why the disk server failed.
 #[derive(Debug, thiserror::Error)]
-#[error("can't {doing} of the disk in {}", folder.display())]
+#[error("cannot {doing} of the disk in {}", folder.display())]
 pub struct ServeError {
     doing: &'static str,
     folder: std::path::PathBuf,
     source: io::Error,
 }
 
-/// Serves the disk in this folder until the node says stop or is gone. This is the whole of
-/// `snapctl disk-server`.
+/// Serves the disk in this directory until the node stops the server or exits. Implements `snapctl disk-server`.
 ///
 /// # Errors
-/// If the folder holds no disk, or the process was not started by [`super::Disk`].
+/// If the directory contains no disk, or the process was not started by [`super::Disk`].
 pub fn serve(folder: &Path) -> Result<(), ServeError> {
     let failed = |doing| move |source| ServeError { doing, folder: folder.to_owned(), source };
     let listener = io::stdin().as_fd().try_clone_to_owned().map(UnixListener::from);
-    let listener = listener.map_err(failed("take the socket"))?;
+    let listener = listener.map_err(failed("open the socket"))?;
     let control = io::stdout().as_fd().try_clone_to_owned().map(UnixStream::from);
-    let control = control.map_err(failed("take the control connection"))?;
+    let control = control.map_err(failed("open the control connection"))?;
     let description = Description::load(folder).map_err(failed("read the description"))?;
     super::reserve::establish(folder);
     let bytes = description.disk_bytes;
@@ -47,16 +46,16 @@ pub fn serve(folder: &Path) -> Result<(), ServeError> {
     let source = || Box::new(Client::new(folder.join(BLOCK_SOCKET), bytes, Arc::clone(&patience))) as Box<_>;
     let engine = Engine::open(folder, &description, source, Arc::clone(&patience));
     let engine = engine.map_err(failed("open the layers"))?;
-    engine.start().map_err(failed("begin the upkeep"))?;
+    engine.start().map_err(failed("start the background threads"))?;
     let volume = Arc::clone(engine.volume());
     std::thread::Builder::new()
         .name("disk-accept".into())
         .spawn(move || nbd::serve(&listener, &volume))
-        .map_err(failed("begin the service"))?;
-    obey(&engine, &control).map_err(failed("hear the node"))
+        .map_err(failed("start the NBD server"))?;
+    obey(&engine, &control).map_err(failed("read the control connection"))
 }
 
-/// Does what the node says until it says no more.
+/// Handles control requests until `Stop` or end of file.
 fn obey(engine: &Arc<Engine>, control: &UnixStream) -> io::Result<()> {
     loop {
         let Some(request) = receive(control)? else { return Ok(()) };
@@ -72,7 +71,7 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
     match request {
         Request::Hello { version: CONTROL_VERSION } | Request::Stop => Reply::Done,
         Request::Hello { version } => {
-            Reply::Refused { reason: format!("version {version} is not {CONTROL_VERSION}") }
+            Reply::Refused { reason: format!("unsupported version {version}; expected {CONTROL_VERSION}") }
         }
         Request::Status => Reply::Status(engine.status()),
         Request::Freeze { layer } => match engine.freeze(layer) {

@@ -9,15 +9,15 @@ use sustain_store::{ChunkRead, ReadError, SnapshotReader};
 use super::blocks::{BlockSource, ChunkContent, Unavailable};
 use crate::driver::REGION_DISK;
 
-/// Gets a pack anew that can't be read.
+/// Refetches an unreadable pack.
 type Mend = dyn Fn(PackId) -> Result<(), Unavailable> + Send + Sync;
 
-/// The disk of a snapshot that is all here. While it lives, the snapshot stays.
+/// The disk of a snapshot that is complete in the local store. The snapshot stays pinned while this exists.
 pub struct SnapshotBlocks {
     reader: SnapshotReader,
     region: RegionName,
     bytes: u64,
-    /// One pack is mended at a time.
+    /// Locked so that one pack is repaired at a time.
     mend: Option<Mutex<Box<Mend>>>,
 }
 
@@ -28,14 +28,14 @@ impl fmt::Debug for SnapshotBlocks {
 }
 
 impl SnapshotBlocks {
-    /// The blocks of the region [`REGION_DISK`]; none if the snapshot has no disk.
+    /// Serves the region [`REGION_DISK`]. Returns `None` if the snapshot has no disk.
     #[must_use]
     pub fn new(reader: SnapshotReader) -> Option<Self> {
         let region = reader.regions().iter().find(|region| region.name.as_str() == REGION_DISK)?.clone();
         Some(Self { reader, region: region.name, bytes: region.bytes, mend: None })
     }
 
-    /// Calls this for a pack that is missing or damaged. If it succeeds, the pack is read again.
+    /// Sets a function that repairs a missing or corrupt pack. If it succeeds, the read is retried.
     #[must_use]
     pub fn mended_by(self, mend: impl Fn(PackId) -> Result<(), Unavailable> + Send + Sync + 'static) -> Self {
         Self { mend: Some(Mutex::new(Box::new(mend))), ..self }
@@ -61,7 +61,7 @@ impl BlockSource for SnapshotBlocks {
         };
         let Some(mend) = &self.mend else { return Err(unavailable(&error)) };
         let mend = mend.lock().unwrap_or_else(PoisonError::into_inner);
-        // Another reader of the pack may have had it mended meanwhile.
+        // Another reader may have repaired the pack meanwhile.
         if let Ok(content) = self.read(chunk, buffer) {
             return Ok(content);
         }

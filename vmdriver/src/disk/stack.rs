@@ -1,15 +1,15 @@
-//! The layers of a disk in their folder.
+//! The stack of layers in a disk's directory.
 //!
 //! ```text
-//! layer-7  active: takes the writes            layer-8  prepared: empty, not in use
-//! layer-6  frozen ┐ at most two, each a
-//! layer-5  frozen ┘ snapshot being read
-//! lower    what was folded
+//! layer-7  active: receives writes             layer-8  prepared: empty, not in use
+//! layer-6  frozen ┐ at most two, each
+//! layer-5  frozen ┘ read by a snapshot
+//! lower    all folded layers
 //! ────── base ──────
 //! ```
-//! There is no file that says which layer is which: those in use are stacked by number, and the last is
-//! active. So a freeze is one byte written to the prepared layer's head, and the end of a fold is the
-//! removal of a map. A process killed at any moment leaves one state or the next.
+//! No file records the roles: layers in use are ordered by number, and the highest is active. A freeze therefore
+//! commits with one byte in the prepared layer's header, and a fold commits by removing a map. Both are atomic if the
+//! process is killed.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -27,17 +27,17 @@ const PREFIX: &str = "layer-";
 /// Bytes copied at once when a layer is folded.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// Why nothing was frozen.
+/// Why a freeze failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FreezeError {
-    /// Earlier snapshots are still being taken in.
-    #[error("{FROZEN_LAYERS_MAX} frozen layers of the disk wait to be folded")]
+    /// Earlier snapshots still occupy all frozen layers.
+    #[error("{FROZEN_LAYERS_MAX} frozen disk layers are waiting to be folded")]
     Busy,
-    /// The layer asked for was frozen long ago.
+    /// The requested layer is neither active nor the last one frozen.
     #[error("the disk's active layer is {active}, not {asked}")]
     Other { asked: u64, active: u64 },
-    /// The next layer can't be made or put to use.
-    #[error("can't begin a new layer of the disk")]
+    /// The next layer cannot be created or activated.
+    #[error("cannot start a new disk layer")]
     Io(#[from] io::Error),
 }
 
@@ -46,10 +46,10 @@ pub(crate) struct Stack {
     folder: PathBuf,
     disk_bytes: u64,
     active: Arc<Layer>,
-    /// The newest first.
+    /// Newest first.
     frozen: VecDeque<Arc<Layer>>,
     lower: Arc<Layer>,
-    /// Made before it is needed.
+    /// The next layer, created in advance.
     prepared: Option<Arc<Layer>>,
 }
 
@@ -62,13 +62,13 @@ fn geometry(layer: u64, disk_bytes: u64) -> Geometry {
 }
 
 impl Stack {
-    /// Makes the layers of a new disk.
+    /// Creates the layers of a new disk.
     pub(crate) fn create(folder: &Path, disk_bytes: u64) -> io::Result<()> {
         Layer::create(folder, LOWER, geometry(0, disk_bytes), true)?;
         Layer::create(folder, &name(1), geometry(1, disk_bytes), true).map(drop)
     }
 
-    /// Finds the layers as they were left, and sweeps what is of no use.
+    /// Opens the existing layers and removes leftover files.
     pub(crate) fn open(folder: &Path, disk_bytes: u64) -> io::Result<Self> {
         let lower = Layer::open(folder, LOWER, geometry(0, disk_bytes))?;
         let mut layers = VecDeque::new();
@@ -88,7 +88,7 @@ impl Stack {
         Ok(Self { folder: folder.to_owned(), disk_bytes, active, frozen: layers, lower, prepared: None })
     }
 
-    /// Removes files of layers that have no map; returns the numbers of the others, ascending.
+    /// Removes the files of layers without a map. Returns the numbers of the other layers, ascending.
     fn sweep(folder: &Path) -> io::Result<Vec<u64>> {
         let (mut numbers, mut others) = (Vec::new(), Vec::new());
         for entry in fs::read_dir(folder)? {
@@ -121,7 +121,7 @@ impl Stack {
         self.frozen.iter().rev().map(|layer| layer.id()).collect()
     }
 
-    /// The layer below all, into which the others are folded.
+    /// The lowest layer, into which frozen layers are folded.
     pub(crate) fn lower(&self) -> &Arc<Layer> {
         &self.lower
     }
@@ -134,23 +134,23 @@ impl Stack {
         View { layers }
     }
 
-    /// What is needed to make the next layer, unless it is there.
+    /// The arguments for [`create_layer`], unless the next layer is already prepared.
     pub(crate) fn wants_layer(&self) -> Option<(PathBuf, u64, u64)> {
         let next = self.active.id() + 1;
         self.prepared.is_none().then(|| (self.folder.clone(), next, self.disk_bytes))
     }
 
-    /// Takes a layer made by [`make_layer`], if it is still the next.
+    /// Accepts a layer from [`create_layer`] if it is still the next one.
     pub(crate) fn take_prepared(&mut self, layer: Arc<Layer>) {
         if self.prepared.is_none() && layer.id() == self.active.id() + 1 {
             self.prepared = Some(layer);
         }
     }
 
-    /// Freezes the layer with this number if it is active. Asking again after it was done changes nothing.
+    /// Freezes the active layer, which must have this number. Repeating the last freeze has no effect.
     ///
     /// # Errors
-    /// If too many are frozen already, or no new layer can be begun; nothing has changed then.
+    /// If too many layers are frozen or the next one cannot be activated. Nothing changes on error.
     pub(crate) fn freeze(&mut self, layer: u64) -> Result<(), FreezeError> {
         let active = self.active.id();
         if layer != active {
@@ -169,12 +169,12 @@ impl Stack {
         Ok(())
     }
 
-    /// The oldest frozen layer and the one that it goes into.
+    /// The oldest frozen layer, and the layer that it is folded into.
     pub(crate) fn oldest_frozen(&self) -> Option<(Arc<Layer>, Arc<Layer>)> {
         self.frozen.back().map(|oldest| (Arc::clone(oldest), Arc::clone(&self.lower)))
     }
 
-    /// Removes the oldest frozen layer, whose content is in the lower one now.
+    /// Removes the oldest frozen layer after it has been folded.
     pub(crate) fn remove_folded(&mut self, layer: u64) -> io::Result<()> {
         if self.frozen.back().is_none_or(|oldest| oldest.id() != layer) {
             return Ok(());
@@ -184,13 +184,13 @@ impl Stack {
     }
 }
 
-/// Makes an empty layer that is not in use yet.
+/// Creates an empty layer that is not in use yet.
 pub(crate) fn make_layer(folder: &Path, number: u64, disk_bytes: u64) -> io::Result<Arc<Layer>> {
     Layer::create(folder, &name(number), geometry(number, disk_bytes), false).map(Arc::new)
 }
 
-/// Copies a layer into the one below it. Readers that look at both see the same before, during and after
-/// it, and it may be begun again after it was broken off.
+/// Copies a layer into the one below it. Readers of both see the same data throughout, and an interrupted copy can be
+/// restarted.
 pub(crate) fn copy_down(from: &Layer, to: &Layer, stop: impl Fn() -> bool) -> io::Result<()> {
     let unit_bytes = from.unit_bytes();
     let mut buffer = Vec::new();
@@ -217,8 +217,8 @@ pub(crate) fn copy_down(from: &Layer, to: &Layer, stop: impl Fn() -> bool) -> io
     Ok(())
 }
 
-/// Opens a frozen layer and all that is below it, the top one first, while another process may be
-/// folding what is below. The lower layer comes last: a layer that is gone by then is in it.
+/// Opens a frozen layer and all layers below it, top first, while another process may be folding them. The lower
+/// layer is opened last, so it contains any layer that has disappeared by then.
 pub(crate) fn open_below(folder: &Path, top: u64, disk_bytes: u64) -> io::Result<Vec<Arc<Layer>>> {
     let mut layers = vec![Arc::new(Layer::open(folder, &name(top), geometry(top, disk_bytes))?)];
     for number in (top.saturating_sub(FROZEN_LAYERS_MAX as u64)..top).rev() {

@@ -1,9 +1,9 @@
-//! What tells one state of an image's file from another, by a look at its metadata.
+//! Detects changes to a file from its metadata.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 
-/// Which file it is, and when and how large it was written last.
+/// A file's identity, size and modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
     device: u64,
@@ -24,7 +24,7 @@ impl Stamp {
         }
     }
 
-    /// All of it, as text that no other stamp has.
+    /// A unique text form.
     pub(crate) fn text(&self) -> String {
         let Self { device, inode, bytes, seconds, nanoseconds } = self;
         format!("{device}-{inode}-{bytes}-{seconds}.{nanoseconds:09}")

@@ -1,10 +1,9 @@
-//! Keeps the disk's process running, and speaks with it.
+//! Runs the disk server, restarts it when it exits, and sends it control requests.
 //!
 //! ```text
-//! start ── connected ── ends ── pause, longer each time ── start …
+//! start ── connected ── exits ── exponential backoff ── start …
 //! ```
-//! The socket at which clients connect is this side's: it outlives the process, and clients that come
-//! while none runs wait in its queue.
+//! The supervisor owns the NBD listener, so clients queue there while no server is running.
 
 use std::ffi::OsString;
 use std::io;
@@ -21,10 +20,10 @@ use crate::limits::{CONTROL_TIMEOUT, RESTART_PAUSE_MAX, RESTART_PAUSE_MIN, RESTA
 use crate::output::ConsoleFile;
 use crate::process::{Launch, Process};
 
-/// The process, as long as this handle lives.
+/// Keeps a disk server running until dropped.
 pub(crate) struct Supervisor {
     shared: Arc<Shared>,
-    /// Held from a question to its answer.
+    /// Held from a request until its reply.
     asking: Mutex<()>,
     thread: Option<JoinHandle<()>>,
 }
@@ -37,31 +36,28 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// The connection to the process that runs, and its id.
+    /// The control connection and process id of the running server.
     control: Option<(Arc<UnixStream>, u32)>,
-    /// Layers up to this one may be folded; told to each new process.
+    /// Layers up to this one may be folded. Resent after each restart.
     fold_to: u64,
-    /// Whether it is to fetch what is missing; told to each new process.
+    /// Whether prefetching has been requested. Resent after each restart.
     prefetch: bool,
     restarts: u64,
-    /// How the last process ended.
+    /// The exit status or start error of the last server.
     last_words: Option<String>,
     stopping: bool,
 }
 
-/// What it takes to start the process.
+/// The inputs for starting the server.
 pub(crate) struct Plan {
     pub(crate) command_line: Vec<OsString>,
     pub(crate) listener: UnixListener,
-    /// Where its log goes.
+    /// The directory for its log.
     pub(crate) folder: PathBuf,
 }
 
 impl Supervisor {
-    /// Starts the process and waits until it answers.
-    ///
-    /// # Errors
-    /// If it can't be started, or ends before it has answered.
+    /// Starts the server and waits until it responds.
     pub(crate) fn start(plan: Plan) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let first = Running::start(&plan, &shared)?;
@@ -72,10 +68,10 @@ impl Supervisor {
         Ok(Self { shared, asking: Mutex::new(()), thread: Some(thread) })
     }
 
-    /// Asks the process. One that ends meanwhile is started again, and asked again.
+    /// Sends a request. If the server exits meanwhile, the request is repeated after the restart.
     ///
     /// # Errors
-    /// If there is no answer in time.
+    /// If no reply arrives within the timeout.
     pub(crate) fn ask(&self, request: &Request, timeout: Duration) -> io::Result<Reply> {
         let deadline = Instant::now() + timeout;
         let _asking = self.asking.lock().unwrap_or_else(PoisonError::into_inner);
@@ -87,16 +83,16 @@ impl Supervisor {
             match exchange(&control, request) {
                 Ok(reply) => return Ok(reply),
                 Err(error) => {
-                    // An answer that comes late would be taken for the next one's.
+                    // A late reply would be mistaken for the reply to the next request.
                     let _ = control.shutdown(std::net::Shutdown::Both);
-                    tracing::debug!(%error, pid, "the disk's process does not answer");
+                    tracing::debug!(%error, pid, "the disk server did not respond");
                     failed = Some(pid);
                 }
             }
         }
     }
 
-    /// The connection to a process other than the one that failed.
+    /// Waits for a connection to a server other than the one that failed.
     fn connection(&self, failed: Option<u32>, deadline: Instant) -> io::Result<(Arc<UnixStream>, u32)> {
         let mut state = self.shared.lock();
         loop {
@@ -105,7 +101,7 @@ impl Supervisor {
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                let words = state.last_words.clone().unwrap_or_else(|| "it does not answer".to_owned());
+                let words = state.last_words.clone().unwrap_or_else(|| "no response".to_owned());
                 return Err(io::Error::new(io::ErrorKind::TimedOut, words));
             }
             let waited = self.shared.changed.wait_timeout(state, left);
@@ -113,25 +109,25 @@ impl Supervisor {
         }
     }
 
-    /// Lets layers up to this one be folded, now and by every process to come.
+    /// Allows this and all later servers to fold layers up to this one.
     pub(crate) fn fold(&self, layer: u64) {
         self.shared.lock().fold_to = layer;
-        // If it fails, the next process is told.
+        // On failure, the next server receives the request when it starts.
         if let Err(error) = self.ask(&Request::Fold { layer }, CONTROL_TIMEOUT) {
-            tracing::warn!(%error, "the disk's process was not told to fold");
+            tracing::warn!(%error, "cannot ask the disk server to fold");
         }
     }
 
-    /// Has everything that is missing fetched, by this process and by every one to come.
+    /// Makes this and all later servers prefetch missing chunks.
     pub(crate) fn prefetch(&self) {
         self.shared.lock().prefetch = true;
-        // If it fails, the next process is told.
+        // On failure, the next server receives the request when it starts.
         if let Err(error) = self.ask(&Request::Prefetch, CONTROL_TIMEOUT) {
-            tracing::warn!(%error, "the disk's process was not told to fetch what is missing");
+            tracing::warn!(%error, "cannot ask the disk server to prefetch");
         }
     }
 
-    /// Id of the process, and how often it was started again.
+    /// The server's process id, and the number of restarts.
     pub(crate) fn process(&self) -> (Option<u32>, u64) {
         let state = self.shared.lock();
         (state.control.as_ref().map(|(_, pid)| *pid), state.restarts)
@@ -179,7 +175,7 @@ impl Running {
             command_line: plan.command_line.clone(),
             stdin: OwnedFd::from(plan.listener.try_clone()?),
             stdout: theirs.into(),
-            // What it says is begun anew with each process; its last words are in the report.
+            // Each server starts a new log. The exit report contains the end of the previous one.
             console: ConsoleFile::create(&plan.folder).ok(),
         };
         let process = Process::start(launch)?;
@@ -194,7 +190,7 @@ impl Running {
         for request in &told {
             match exchange(&ours, request) {
                 Ok(Reply::Done) => {}
-                Ok(reply) => return Err(io::Error::other(format!("it answers {reply:?}"))),
+                Ok(reply) => return Err(io::Error::other(format!("unexpected reply {reply:?}"))),
                 Err(error) => {
                     let report = process.wait(Duration::from_secs(1)).map(|report| report.to_string());
                     return Err(io::Error::new(error.kind(), report.unwrap_or_else(|| error.to_string())));
@@ -221,7 +217,7 @@ fn supervise(plan: &Plan, shared: &Shared, first: Running) {
             if state.stopping {
                 return;
             }
-            tracing::error!(pid = process.pid(), %report, "the disk's process has ended; starting it again");
+            tracing::error!(pid = process.pid(), %report, "the disk server exited; restarting it");
             state.last_words = Some(report);
             state.restarts += 1;
             if since.elapsed() > RESTART_SETTLED {
@@ -235,28 +231,28 @@ fn supervise(plan: &Plan, shared: &Shared, first: Running) {
         match Running::start(plan, shared) {
             Ok(started) => running = Some(started),
             Err(error) => {
-                tracing::error!(%error, "the disk's process does not start");
+                tracing::error!(%error, "cannot restart the disk server");
                 shared.lock().last_words = Some(error.to_string());
             }
         }
     }
 }
 
-/// Waits for the process to end, and ends it if it is to stop and does not.
+/// Waits for the server to exit. During shutdown the wait is bounded.
 fn watch(process: &Process, shared: &Shared) -> String {
     loop {
         if let Some(report) = process.wait(Duration::from_millis(100)) {
             return report.to_string();
         }
         if shared.lock().stopping {
-            // It had its word; dropping the handle ends it by force.
+            // The server was asked to stop. If it does not, dropping the handle kills it.
             let report = process.wait(CONTROL_TIMEOUT).map(|report| report.to_string());
             return report.unwrap_or_default();
         }
     }
 }
 
-/// Waits; whether it is to stop.
+/// Sleeps unless shutdown begins. Returns whether it has begun.
 fn wait_for_stop(shared: &Shared, pause: Duration) -> bool {
     let deadline = Instant::now() + pause;
     let mut state = shared.lock();

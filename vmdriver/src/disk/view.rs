@@ -1,4 +1,4 @@
-//! Layers above each other, over a base: which of them has a byte.
+//! Resolves disk offsets to the layer that holds them.
 
 use std::io;
 use std::ops::Range;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 use super::layer::Layer;
 use super::map::Unit;
 
-/// Layers with units of one size, the top one first. What none of them has is the base's.
+/// Layers with the same unit size, top first. Units absent from all of them come from the base.
 #[derive(Debug, Clone)]
 pub(crate) struct View {
     pub(crate) layers: Vec<Arc<Layer>>,
 }
 
-/// Where a run of bytes is to be had.
+/// The location of a run of bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Place<'a> {
     Layer(&'a Arc<Layer>),
@@ -33,7 +33,7 @@ impl View {
         Place::Base
     }
 
-    /// The range cut into runs that come from one place each, at most so many.
+    /// Splits a range into at most `runs_max` runs, each from one location.
     pub(crate) fn runs(&self, range: Range<u64>, runs_max: usize) -> Vec<(Range<u64>, Place<'_>)> {
         let mut runs: Vec<(Range<u64>, Place<'_>)> = Vec::new();
         let unit_bytes = self.layers.first().map_or(u64::MAX, |layer| layer.unit_bytes());
@@ -53,7 +53,7 @@ impl View {
         runs
     }
 
-    /// Fills the buffer; `base` reads what no layer has.
+    /// Fills the buffer. `base` reads the parts that no layer holds.
     pub(crate) fn read(
         &self,
         offset: u64,
@@ -62,7 +62,7 @@ impl View {
     ) -> io::Result<()> {
         let end = offset + buffer.len() as u64;
         for (range, place) in self.runs(offset..end, usize::MAX) {
-            // Within the buffer, so it fits.
+            // The range lies within the buffer, so the casts cannot truncate.
             let part = &mut buffer[(range.start - offset) as usize..(range.end - offset) as usize];
             match place {
                 Place::Layer(layer) => layer.read(range.start, part)?,

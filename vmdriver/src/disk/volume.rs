@@ -1,8 +1,7 @@
-//! The disk as its client sees it: reads, writes, zeros, and what is where.
+//! The disk as NBD clients see it: reads, writes, zeroing and block status.
 //!
-//! Writes to one chunk exclude each other, because a write that covers half a block has to take the other
-//! half from below. Reads take part in nothing: they look at the layers of one moment, and what those hold
-//! stays readable as long as anybody looks.
+//! Writes to the same chunk are mutually exclusive, because a partial block write must copy the rest of the block
+//! from below. Reads take no chunk locks: they use a view of the layers, which stays readable while it is held.
 
 use std::io;
 use std::ops::Range;
@@ -14,14 +13,14 @@ use super::nbd::Extent;
 use super::stack::Stack;
 use super::view::Place;
 
-/// Locks over the chunks of the disk, shared by all that are this far apart.
+/// Number of chunk locks. Chunks are assigned to them round-robin.
 const STRIPES: u64 = 64;
 const STRIPE_BYTES: u64 = sustain_proto::limits::CHUNK_BYTES as u64;
-/// Most that is written or zeroed under one hold of the locks, so that a freeze need not wait long.
+/// Maximum bytes written or zeroed per lock acquisition, which bounds the wait of a freeze.
 const WRITE_BYTES_MAX: u64 = 1 << 20;
 const ZERO_BYTES_MAX: u64 = 64 << 20;
 
-/// A disk.
+/// A stack of layers over a base.
 pub(crate) struct Volume {
     bytes: u64,
     stack: RwLock<Stack>,
@@ -31,7 +30,7 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    /// A disk of these layers over this base. With `syncs` a flush reaches the medium.
+    /// Creates a volume. With `syncs`, a flush syncs to stable storage.
     pub(crate) fn new(bytes: u64, stack: Stack, base: Base, syncs: bool) -> Self {
         let stripes = (0..STRIPES).map(|_| Mutex::new(())).collect();
         Self { bytes, stack: RwLock::new(stack), base, stripes, syncs }
@@ -45,12 +44,12 @@ impl Volume {
         &self.base
     }
 
-    /// The layers, held as they are: no freeze comes between.
+    /// Locks the stack for reading, which blocks freezes.
     pub(crate) fn stack(&self) -> RwLockReadGuard<'_, Stack> {
         self.stack.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the layers, while no write is under way.
+    /// Modifies the stack while no write is in progress.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Stack) -> T) -> T {
         change(&mut self.stack.write().unwrap_or_else(PoisonError::into_inner))
     }
@@ -58,13 +57,13 @@ impl Volume {
     /// Fills the buffer.
     ///
     /// # Errors
-    /// If a file can't be read, or what is missing can't be had.
+    /// If a file cannot be read or a missing chunk is unavailable.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let view = self.stack().view();
         view.read(offset, buffer, |at, part| self.base.read(at, part))
     }
 
-    /// What is where from an offset on, at most so many pieces.
+    /// Describes the start of a range as at most `extents_max` extents.
     pub(crate) fn extents(&self, range: Range<u64>, extents_max: usize) -> Vec<Extent> {
         let view = self.stack().view();
         let mut extents = Vec::new();
@@ -80,7 +79,7 @@ impl Volume {
                         at = end;
                     }
                     if at < run.end {
-                        // Cut short by the limit: what follows must not be taken for its continuation.
+                        // The limit truncated this run, so later extents would not be contiguous.
                         break;
                     }
                 }
@@ -93,11 +92,11 @@ impl Volume {
         extents
     }
 
-    /// Writes.
+    /// Writes bytes at any offset.
     ///
     /// # Errors
-    /// If a file can't be written, or the rest of a half-written block can't be had. Part of it may then
-    /// be written, as with any disk.
+    /// If a file cannot be written, or the rest of a partially written block is unavailable. As with any disk, part
+    /// of the data may have been written.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut at = offset;
         let mut rest = bytes;
@@ -119,7 +118,7 @@ impl Volume {
             offset / unit_bytes..end.div_ceil(unit_bytes)
         };
         let whole = self.stack().active().bytes_of(units.clone());
-        // What may have to be fetched is fetched before anything is locked.
+        // Fetch any missing chunks before taking locks.
         let mut edge = [0];
         if whole.start < offset {
             self.read(whole.start, &mut edge)?;
@@ -153,19 +152,19 @@ impl Volume {
         active.write_units(units.start, &buffer)
     }
 
-    /// Makes a range zero, and gives its room back.
+    /// Zeroes a range and frees its space.
     ///
     /// # Errors
     /// As for [`Volume::write`].
     pub(crate) fn zero(&self, range: Range<u64>) -> io::Result<()> {
         let unit_bytes = self.stack().active().unit_bytes();
-        // The disk's last block may be a short one.
+        // The disk's last block may be short.
         let is_end = |at: u64| at % unit_bytes == 0 || at == self.bytes;
         let first = range.start.next_multiple_of(unit_bytes).min(range.end);
         let last = if is_end(range.end) { range.end } else { range.end / unit_bytes * unit_bytes };
         let zeros = vec![0; unit_bytes as usize];
         if last <= first {
-            // Within a block, or over the border between two.
+            // The range covers no complete block.
             self.write(range.start, &zeros[..(first - range.start) as usize])?;
             return self.write(first, &zeros[..(range.end - first) as usize]);
         }
@@ -174,7 +173,7 @@ impl Volume {
         self.zero_whole(first..last, unit_bytes)
     }
 
-    /// Makes whole blocks zero; what is only half covered at either end is left as it is.
+    /// Zeroes the complete blocks in a range, and leaves partial blocks at either end unchanged.
     pub(crate) fn trim(&self, range: Range<u64>) -> io::Result<()> {
         let unit_bytes = self.stack().active().unit_bytes();
         let first = range.start.next_multiple_of(unit_bytes);
@@ -193,11 +192,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Makes everything that was answered safe from the death of this process, which it is, or, if so
-    /// set, of the host.
-    ///
-    /// # Errors
-    /// If the medium fails.
+    /// Syncs all layers if the volume is configured to. Acknowledged writes already survive the death of this
+    /// process.
     pub(crate) fn flush(&self) -> io::Result<()> {
         if !self.syncs {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Random operations on a volume against an array, with freezes and folds, and with the process killed
-//! after any of them: its files are then opened again as they are.
+//! Compares a volume with an array under random operations, freezes, folds and simulated kills, after which the files
+//! are reopened.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use crate::disk::description::{BaseKind, Description};
 use crate::disk::frozen::FrozenSource;
 use crate::disk::stack::{FreezeError, copy_down};
 
-/// Not a whole number of blocks, so that the last one is short.
+/// Not a multiple of the block size, so that the last block is short.
 const BYTES: u64 = 40 * 4_096 + 1_536;
 
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ enum Step {
     Trim(u64, u64),
     Freeze,
     Fold,
-    /// Half a fold, as if the process had been killed in it.
+    /// A fold that is interrupted, as by a kill.
     HalfFold,
     Kill,
 }
@@ -56,7 +56,7 @@ fn content(volume: &Volume) -> Vec<u8> {
     bytes
 }
 
-/// What the extents call a hole must be zero, and they must cover everything once.
+/// Holes must be zero, and the extents must cover the disk exactly once.
 fn check_extents(volume: &Volume, model: &[u8]) {
     let mut at = 0;
     for extent in volume.extents(0..BYTES, usize::MAX) {
@@ -73,8 +73,7 @@ struct Frozen {
     before: Vec<u8>,
 }
 
-/// A frozen layer read by another process shows the moment of the freeze, and what it says is unchanged
-/// since the freeze before is.
+/// A reopened frozen layer must show the disk as of the freeze, and report every change since the previous freeze.
 fn check_frozen(folder: &Path, frozen: &Frozen) {
     let source = FrozenSource::open(folder, frozen.layer, None).unwrap();
     let mut bytes = vec![0xee; BYTES as usize];
@@ -85,7 +84,7 @@ fn check_frozen(folder: &Path, frozen: &Frozen) {
         let range = range.start as usize..range.end as usize;
         rebuilt[range.clone()].copy_from_slice(&bytes[range]);
     }
-    assert!(rebuilt == frozen.content, "a change is missing among those of layer {}", frozen.layer);
+    assert!(rebuilt == frozen.content, "layer {} does not report all its changes", frozen.layer);
     let mut rebuilt = vec![0; BYTES as usize];
     for range in source.data_ranges().unwrap() {
         let range = range.start as usize..range.end as usize;
@@ -98,7 +97,7 @@ fn run(steps: Vec<Step>) {
     let place = tempfile::tempdir().unwrap();
     let (folder, image) = (place.path().join("disk"), place.path().join("image"));
     fs::create_dir(&folder).unwrap();
-    // Data, a hole, data, and an end before the disk's.
+    // Data, a hole, and more data. The image is shorter than the disk.
     let base = File::create(&image).unwrap();
     base.write_all_at(&[0x11; 50_000], 0).unwrap();
     base.write_all_at(&[0x22; 9_000], 120_000).unwrap();
@@ -138,7 +137,7 @@ fn run(steps: Vec<Step>) {
                     Ok(()) => {
                         let before = std::mem::replace(&mut at_freeze, model.clone());
                         frozen.push(Frozen { layer, content: model.clone(), before });
-                        // Said again, as after a lost answer.
+                        // Repeat the request, as after a lost reply.
                         volume.change(|stack| stack.freeze(layer)).unwrap();
                     }
                     Err(error) => {
@@ -184,14 +183,14 @@ fn what_a_killed_process_was_at_is_undone() {
     fs::write(&image, vec![1; BYTES as usize]).unwrap();
     Stack::create(&folder, BYTES).unwrap();
     let volume = open(&folder, &image);
-    // Data written, and not marked yet.
+    // Data that was written but not yet marked.
     File::options()
         .write(true)
         .open(folder.join("layer-1.data"))
         .unwrap()
         .write_all_at(&[9; 4_096], 0)
         .unwrap();
-    // A layer half made, one made and not in use, one of which half is removed.
+    // A partly created layer, a prepared layer and a partly removed layer.
     fs::write(folder.join("layer-2.new"), b"x").unwrap();
     crate::disk::stack::make_layer(&folder, 3, BYTES).unwrap();
     fs::write(folder.join("layer-7.data"), b"x").unwrap();
@@ -206,7 +205,7 @@ fn what_a_killed_process_was_at_is_undone() {
     assert_eq!(names, ["layer-1.data", "layer-1.map", "lower.data", "lower.map"]);
 }
 
-/// Four writers, one reader, freezes and folds all at once: each block keeps what its writer wrote last.
+/// With four concurrent writers, freezes and folds, each block keeps what its writers wrote last.
 #[test]
 fn writers_do_not_disturb_each_other() {
     let place = tempfile::tempdir().unwrap();
@@ -220,7 +219,7 @@ fn writers_do_not_disturb_each_other() {
             let volume = &volume;
             scope.spawn(move || {
                 for round in 0..150_u64 {
-                    // All four share every block, a quarter each.
+                    // Each writer owns a quarter of every block.
                     for block in 0..40 {
                         let at = block * 4_096 + writer * 1_024;
                         volume.write(at, &[(round % 250) as u8; 1_024]).unwrap();

@@ -1,10 +1,10 @@
-//! The guest's channel, as far as it is bytes: lines in, lines out, and nobody waits for anybody.
+//! The transport of the guest channel: lines in both directions, with sends that never block.
 //!
 //! ```text
 //! guest ── port ── socket ─┬─ reader thread: bytes → lines ──▶ the caller's function
-//!                          └─ writer thread: bytes ◀── a queue of bounded length ◀── ChannelLink::send
+//!                          └─ writer thread: bytes ◀── bounded queue ◀── ChannelLink::send
 //! ```
-//! What the lines mean is the node's affair.
+//! The node interprets the lines.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -18,24 +18,24 @@ use crate::lines::{LineTooLong, Lines};
 /// The channel's name in the guest: `/dev/virtio-ports/org.sustain.0`.
 pub const CHANNEL_PORT: &str = "org.sustain.0";
 
-/// Our end of a VM's channel, not in use yet.
+/// The host end of a VM's channel, not yet in use.
 #[derive(Debug)]
 pub struct ChannelEnd {
-    /// What is written here, the guest reads.
+    /// The socket connected to the guest's port.
     pub stream: UnixStream,
-    /// The VM was restored, and a program in the guest had the port open when it was saved. That program
-    /// may wait for an answer that nobody will send: it has to be told to ask again.
+    /// The VM was restored, and a guest program had the port open at the snapshot. That program may be waiting for a
+    /// response that was lost, and must be told to repeat its request.
     pub waiting: bool,
 }
 
-/// What comes from a channel.
+/// An event from the channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChannelInput {
-    /// A line, without its end.
+    /// A line, without its terminator.
     Line(Vec<u8>),
-    /// A line that had more than [`CHANNEL_LINE_BYTES_MAX`] bytes, and was passed over.
+    /// A line longer than [`CHANNEL_LINE_BYTES_MAX`] was skipped.
     TooLong,
-    /// Nothing comes any more: the VM has ended.
+    /// The VM has exited.
     Closed,
 }
 
@@ -43,17 +43,16 @@ pub enum ChannelInput {
 #[derive(Debug)]
 pub struct ChannelLink {
     stream: UnixStream,
-    /// None only while it is dropped.
+    /// `None` only during drop.
     queue: Option<SyncSender<String>>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl ChannelLink {
-    /// Begins to read lines. `input` is called for each, on a thread of its own, and may block: the guest
-    /// then waits.
+    /// Starts reading. `input` is called for each event on a dedicated thread; if it blocks, the guest waits.
     ///
     /// # Errors
-    /// If there are no threads to be had.
+    /// If a thread cannot be started.
     pub fn start(end: ChannelEnd, input: impl FnMut(ChannelInput) + Send + 'static) -> io::Result<Self> {
         let stream = end.stream;
         let (queue, lines) = sync_channel(CHANNEL_LINES_WAITING_MAX);
@@ -65,8 +64,8 @@ impl ChannelLink {
         Ok(link)
     }
 
-    /// Sends a line, given without its end. Returns false if the guest does not read: too many lines wait
-    /// for it already, or the VM has ended. The line is dropped then.
+    /// Queues a line, given without its terminator. Drops it and returns false if the queue is full or the VM has
+    /// exited.
     #[must_use]
     pub fn send(&self, line: &str) -> bool {
         let Some(queue) = &self.queue else { return false };
@@ -79,13 +78,13 @@ impl ChannelLink {
 
 impl Drop for ChannelLink {
     fn drop(&mut self) {
-        // Wakes both threads, wherever they wait.
+        // Unblocks both threads.
         let _ = self.stream.shutdown(Shutdown::Both);
         self.queue = None;
         for thread in self.threads.drain(..) {
-            // The reader drops a link from inside its own function only by mistake; it can't wait for itself.
+            // A callback may drop the link by mistake, and the reader thread cannot join itself.
             if thread.thread().id() != thread::current().id() && thread.join().is_err() {
-                tracing::error!("a thread of a guest's channel failed");
+                tracing::error!("a guest channel thread panicked");
             }
         }
     }
@@ -94,7 +93,7 @@ impl Drop for ChannelLink {
 fn write(mut stream: UnixStream, lines: &Receiver<String>) {
     for line in lines {
         if stream.write_all(line.as_bytes()).is_err() {
-            // The VM has ended; the reader says so.
+            // The VM has exited; the reader reports that.
             return;
         }
     }
@@ -109,7 +108,7 @@ fn read(mut stream: UnixStream, mut input: impl FnMut(ChannelInput)) {
             Ok(bytes) => lines.push(&buffer[..bytes]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                tracing::debug!(%error, "a guest's channel ends");
+                tracing::debug!(%error, "cannot read the guest channel");
                 break;
             }
         }
@@ -165,10 +164,10 @@ mod tests {
         let mut sent = 0;
         while link.send(&line) {
             sent += 1;
-            assert!(started.elapsed() < PATIENCE, "{sent} lines went nowhere");
+            assert!(started.elapsed() < PATIENCE, "{sent} lines were accepted without a reader");
         }
         assert!(sent >= CHANNEL_LINES_WAITING_MAX);
-        // Nor does it keep the link from being closed, with a line half written.
+        // A partly written line does not block closing the link either.
         let started = Instant::now();
         drop(link);
         assert!(started.elapsed() < PATIENCE);

@@ -1,4 +1,4 @@
-//! A program to run inside a guest, and what becomes of it.
+//! The interface to a guest: running programs, the channel, and the result of the post-restore steps.
 
 use std::error::Error;
 use std::io::{self, Read, Write};
@@ -7,15 +7,14 @@ use std::time::Duration;
 use crate::error::ErrorKind;
 use crate::limits;
 
-/// Runs programs inside a guest. A handle of its own, to be used on any thread: a program may run for long,
-/// and the VM is saved and looked after meanwhile.
+/// Runs programs inside a guest. The handle can be used on any thread, so that snapshots and monitoring continue
+/// while a program runs.
 pub trait GuestAgent: Send + Sync {
-    /// Runs a program inside the guest to its end. `input` becomes its standard input, read to its end
-    /// before the program starts; what it writes to its standard output goes to `output` as it comes.
-    /// Programs run one after the other: a second call waits for the first.
+    /// Runs a program in the guest to completion. `input` is read in full before the program starts and becomes its
+    /// standard input. Its standard output is streamed to `output`. Concurrent calls run one after the other.
     ///
     /// # Errors
-    /// Says what kept the program from running to its end; its exit code, whatever it is, is no error.
+    /// If the program cannot be run to completion. A non-zero exit code is not an error.
     fn run(
         &self,
         command: &GuestCommand,
@@ -27,126 +26,125 @@ pub trait GuestAgent: Send + Sync {
 /// A program to run inside the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestCommand {
-    /// The program: a path, or a name that is looked for in the guest's usual places.
+    /// A path, or a name to look up in the guest's standard directories.
     pub program: String,
     /// Its arguments.
     pub arguments: Vec<String>,
-    /// Its environment, names and values, beside a plain `PATH` and `HOME=/`.
+    /// Environment variables, in addition to a standard `PATH` and `HOME=/`.
     pub environment: Vec<(String, String)>,
-    /// How long all of it may take, input and output included.
+    /// The total timeout, including input and output.
     pub deadline: Duration,
 }
 
 impl GuestCommand {
-    /// Checks what can be checked without a guest.
+    /// Performs the checks that need no guest.
     pub(crate) fn validate(&self) -> Result<(), GuestError> {
         let invalid = |reason| Err(GuestError::Invalid { reason });
         if self.program.is_empty() {
-            return invalid("the program has no name");
+            return invalid("the program name is empty");
         }
         let variables = self.environment.iter().flat_map(|(name, value)| [name, value]);
         let texts = || std::iter::once(&self.program).chain(&self.arguments).chain(variables.clone());
         if texts().any(|text| text.contains('\0')) {
-            return invalid("a NUL ends every text that a program can be given");
+            return invalid("arguments and variables must not contain NUL");
         }
         if self.environment.iter().any(|(name, _)| name.is_empty() || name.contains('=')) {
-            return invalid("a variable has a name, and no = in it");
+            return invalid("a variable name must not be empty or contain =");
         }
         if texts().map(String::len).sum::<usize>() > limits::GUEST_ARGUMENTS_BYTES_MAX {
-            return invalid("more arguments and variables than a program can be given here");
+            return invalid("the arguments and variables are too long");
         }
         Ok(())
     }
 }
 
-/// How a program in the guest ended.
+/// The result of a guest program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestExit {
-    /// Its exit code; none if a signal ended it. 126 and 127 are the shell's: the program can't be run, or
-    /// is not there.
+    /// The exit code, or `None` if a signal terminated the program. The shell returns 126 if the program is not
+    /// executable and 127 if it is missing.
     pub code: Option<i32>,
-    /// The signal that ended it.
+    /// The terminating signal.
     pub signal: Option<i32>,
-    /// The last that it wrote to its standard error.
+    /// The end of its standard error.
     pub stderr_tail: String,
-    /// Bytes of input that it was given.
+    /// Bytes of input.
     pub input_bytes: u64,
-    /// Bytes of output that it wrote.
+    /// Bytes of output.
     pub output_bytes: u64,
 }
 
-/// Why a program did not run inside the guest to its end.
+/// Why a guest program did not run to completion.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GuestError {
-    /// This driver has no way into its guests.
-    #[error("the driver of this VM can't run anything inside it")]
+    /// The driver cannot run programs in its guests.
+    #[error("this VM's driver cannot run programs in the guest")]
     Unsupported,
-    /// Nobody in the guest has the agent's port open.
-    #[error("no agent runs inside the guest; install qemu-guest-agent there and see that it is started")]
+    /// No process in the guest has the agent's port open.
+    #[error("no agent is running in the guest; install and start qemu-guest-agent there")]
     Absent,
-    /// The port is open, and nobody answers.
-    #[error(
-        "the guest's agent does not answer; look inside the guest whether qemu-guest-agent hangs, \
-         or whether the guest does"
-    )]
+    /// The port is open, but the agent does not respond.
+    #[error("the guest agent does not respond; check whether qemu-guest-agent or the guest is hung")]
     Silent {
-        /// What was asked last.
+        /// The command that timed out.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The agent lacks a command, or was told not to carry it out.
+    /// A required agent command is missing or disabled.
     #[error(
-        "the guest's agent (version {version}) has no {command}: it is too old, or its settings switch \
-         it off (qemu-ga --block-rpcs, or FILTER_RPC_ARGS)"
+        "the guest agent (version {version}) does not support {command}: it is too old, or the command is \
+         disabled (qemu-ga --block-rpcs, or FILTER_RPC_ARGS)"
     )]
     Incapable {
         /// The agent's version.
         version: String,
-        /// What it lacks.
+        /// The command.
         command: &'static str,
     },
-    /// It can't be run anywhere.
-    #[error("that is nothing that a guest can run: {reason}")]
+    /// The command is invalid.
+    #[error("invalid guest command: {reason}")]
     Invalid {
-        /// Why.
+        /// The reason.
         reason: &'static str,
     },
-    /// The agent can't do what running a program takes.
-    #[error("the guest's agent failed at {doing}")]
+    /// An agent command failed.
+    #[error("the guest agent failed while {doing}")]
     Failed {
-        /// What it should have done.
+        /// The operation.
         doing: &'static str,
-        /// What it says.
+        /// The agent's error.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The VM or its agent ended while the program ran: whether the program did its work is unknown.
-    #[error("the program in the guest is lost: the VM or its agent ended or was restored meanwhile")]
+    /// The VM or its agent exited while the program ran, so the outcome is unknown.
+    #[error(
+        "the guest program's outcome is unknown: the VM or its agent exited or was restored while it ran"
+    )]
     Lost {
-        /// How it was noticed.
+        /// The error that revealed this.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// It took too long and was ended.
-    #[error("the program in the guest took longer than {} ms and was ended", deadline.as_millis())]
+    /// The program timed out and was killed.
+    #[error("the guest program timed out after {} ms and was killed", deadline.as_millis())]
     Deadline {
-        /// How long it had.
+        /// The timeout.
         deadline: Duration,
     },
-    /// What it should be given can't be read.
-    #[error("can't read what the program in the guest should be given")]
+    /// The program's input cannot be read.
+    #[error("cannot read the guest program's input")]
     Input {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What it wrote can't be kept.
-    #[error("can't keep what the program in the guest wrote")]
+    /// The program's output cannot be written.
+    #[error("cannot write the guest program's output")]
     Output {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl GuestError {
-    /// What kind of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

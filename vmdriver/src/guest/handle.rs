@@ -1,4 +1,4 @@
-//! All that leads into one VM's guest, as the VM's owner holds it.
+//! The VM's handle to its guest: agent, channel and clock.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -33,10 +33,7 @@ impl Drop for Guest {
 }
 
 impl Guest {
-    /// Plugs the ports into a QEMU whose guest stands, before any state is loaded into it.
-    ///
-    /// # Errors
-    /// If QEMU refuses.
+    /// Attaches the ports to a paused QEMU, before any state is loaded.
     pub(crate) fn plug(qmp: &mut Client) -> Result<Self, QmpError> {
         let ports = Ports::plug(qmp)?;
         let channel = Some(ChannelEnd { stream: ports.channel, waiting: false });
@@ -49,19 +46,19 @@ impl Guest {
         })
     }
 
-    /// To be called when the guest begins to boot.
+    /// Called when the guest starts booting.
     pub(crate) fn booted(&self) {
         self.clock.booted(Instant::now());
         self.maintain_clock_after(|_| {});
     }
 
-    /// To be called right after a restored guest goes on. What can't be done is reported, and never fails
-    /// the restore; what takes the guest's help is done in the background.
+    /// Called right after a restored guest resumes. Failures are reported but never fail the restore. Steps that need
+    /// the agent run in the background.
     pub(crate) fn restored(&mut self, qmp: &mut Client, history: ClockHistory) {
         let started = Instant::now();
         let network = WakeStep::of(ports::announce(qmp).map_err(Into::into), started);
         let open = ports::open_ports(qmp).unwrap_or_else(|error| {
-            tracing::warn!(%error, "can't tell which ports the restored guest has open");
+            tracing::warn!(%error, "cannot determine which ports the restored guest has open");
             OpenPorts { agent: true, channel: true }
         });
         if let Some(channel) = &mut self.channel {
@@ -107,10 +104,10 @@ impl Guest {
         self.clock.guest_time_ms(&self.agent, host_ms)
     }
 
-    /// The way to run programs, if somebody in the guest listens.
+    /// Returns the agent.
     ///
     /// # Errors
-    /// [`GuestError::Absent`] if nobody does.
+    /// [`GuestError::Absent`] if no agent is running.
     pub(crate) fn agent(&self, qmp: &mut Client) -> Result<Arc<dyn GuestAgent>, GuestError> {
         let open = ports::open_ports(qmp).map_err(|error| GuestError::Lost { source: error.into() })?;
         if open.agent { Ok(Arc::new(self.agent.clone())) } else { Err(GuestError::Absent) }

@@ -1,16 +1,17 @@
-//! What can be said to a guest, and what it can say: two serial ports that every VM has.
+//! Communication with a QEMU guest, over two virtio-serial ports that every VM has.
 //!
-//! ```text
-//! ports ........ plugs both ports into QEMU       agent ..... the agent's client: run a program
-//! channel ...... carries org.sustain.0's lines    wake ...... sets a guest right after a restore
-//! command ...... what can be run                  handle .... all of it, for the VM's owner
-//! clock ........ keeps the guest's clock correct
-//! ```
+//! | module | role |
+//! |---|---|
+//! | `channel` | the line transport of `org.sustain.0` |
+//! | `ports` | attaches both ports to QEMU |
+//! | `agent` | the qemu-guest-agent client |
+//! | `clock` | keeps the guest's clock synchronized |
+//! | `wake` | post-restore steps |
+//! | `handle` | all of the above, for one VM |
 //!
-//! Both are socket pairs of which QEMU holds one end: no name in any file system leads to them, and they
-//! end with QEMU. QEMU saves in its device state which ports the guest has open, so a guest that talks to
-//! a port before a snapshot goes on talking to it after the restore, without noticing that the other side
-//! is another process on another host.
+//! Each port is a socket pair with one end in QEMU, so it has no file name and closes when QEMU exits. The device
+//! state records which ports the guest has open. A guest therefore keeps using a port after a restore, unaware that
+//! the other end is now a different process on a different host.
 
 mod agent;
 mod channel;

@@ -1,4 +1,4 @@
-//! The serial ports of every guest: one for QEMU's guest agent, one for our channel.
+//! The guest's serial ports: one for the guest agent and one for the channel.
 
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -10,24 +10,24 @@ use crate::qmp::{Client, QmpError};
 
 use super::channel::CHANNEL_PORT;
 
-/// The port that qemu-guest-agent opens unless told otherwise.
+/// The default port of qemu-guest-agent.
 const AGENT_PORT: &str = "org.qemu.guest_agent.0";
 
-/// The bus that both are on. Fixed slots of the PCI bus, far from those that QEMU deals out by itself:
-/// a saved state fits only where the same device is in the same slot.
+/// The bus for both ports. These devices have fixed PCI slots, away from those that QEMU assigns automatically,
+/// because a saved state requires the same device in the same slot.
 const BUS: &str = "virtio-serial-pci,id=serial0,max_ports=4,bus=pcie.0,addr=0x10";
 
 /// A source of randomness that differs on every host.
 const RANDOM: &str = "virtio-rng-pci,id=rng0,bus=pcie.0,addr=0x11";
 
-/// Tells the guest's kernel (Linux 5.18 and newer) that its memory has been restored, so that it
-/// renews its random numbers before anything else runs: each QEMU has a number of its own, made up anew.
+/// Makes the guest kernel (Linux 5.18 and newer) reseed its random number generator immediately after a restore. Each
+/// QEMU process generates a new id.
 const GENERATION: &str = "vmgenid,id=vmgenid0,guid=auto";
 
-/// The devices among QEMU's arguments.
+/// The `-device` arguments for QEMU.
 pub(crate) const DEVICES: [&str; 3] = [BUS, RANDOM, GENERATION];
 
-/// One port: its name in the guest, its place on the bus, and the names that QEMU knows it by.
+/// A port's name in the guest, its number on the bus, and its ids in QEMU.
 struct Port {
     name: &'static str,
     number: u32,
@@ -35,11 +35,11 @@ struct Port {
     chardev: &'static str,
 }
 
-/// Port 0 is kept for consoles.
+/// Port 0 is reserved for consoles.
 const AGENT: Port = Port { name: AGENT_PORT, number: 1, device: "agent0", chardev: "agent-socket0" };
 const CHANNEL: Port = Port { name: CHANNEL_PORT, number: 2, device: "channel0", chardev: "channel-socket0" };
 
-/// Our ends of a VM's ports.
+/// The host ends of a VM's ports.
 #[derive(Debug)]
 pub(crate) struct Ports {
     pub(crate) agent: UnixStream,
@@ -47,10 +47,7 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// Plugs both ports into a QEMU whose guest stands, before any state is loaded into it.
-    ///
-    /// # Errors
-    /// If there are no sockets to be had, or QEMU refuses.
+    /// Attaches both ports to a paused QEMU, before any state is loaded.
     pub(crate) fn plug(qmp: &mut Client) -> Result<Self, QmpError> {
         Ok(Self { agent: plug(qmp, &AGENT)?, channel: plug(qmp, &CHANNEL)? })
     }
@@ -80,9 +77,6 @@ pub(crate) struct OpenPorts {
 }
 
 /// Asks QEMU which ports the guest has open.
-///
-/// # Errors
-/// If QEMU does not answer.
 pub(crate) fn open_ports(qmp: &mut Client) -> Result<OpenPorts, QmpError> {
     let list = qmp.execute("query-chardev", json!({}), QMP_COMMAND_TIMEOUT)?;
     let is_open = |port: &Port| {
@@ -97,10 +91,7 @@ pub(crate) fn take_agent_change(qmp: &mut Client) -> Option<bool> {
     qmp.take_port_change(AGENT.device)
 }
 
-/// Announces the guest's network card to whatever switches are around, as after a live migration.
-///
-/// # Errors
-/// If QEMU refuses.
+/// Announces the guest's MAC address to the network, as after a live migration.
 pub(crate) fn announce(qmp: &mut Client) -> Result<(), QmpError> {
     let rounds: Value = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
     qmp.execute("announce-self", rounds, QMP_COMMAND_TIMEOUT).map(drop)

@@ -1,16 +1,15 @@
-//! What a guest is told right after a restore: it takes itself to be where and when it was saved.
+//! Post-restore steps. A restored guest assumes that it is still at the place and time of its snapshot.
 //!
-//! - *Network*, for all guests: QEMU sends its card's address out again, so that switches learn where the
-//!   guest is now. QEMU's user network does not need it.
-//! - *Randomness*, for Linux 5.18 and newer built with `CONFIG_VMGENID` (Debian 12's cloud kernel is not): a
-//!   vmgenid device with a new number, upon which the kernel renews its random numbers at once, by itself.
-//! - *Randomness*, with an agent: fresh bytes written to /dev/urandom, and the kernel told to use them at once
-//!   by perl or python. Without either they count from its next reseeding on, within a minute.
+//! - *Network*, for all guests: QEMU announces the MAC address, so that switches learn the guest's new location.
+//!   QEMU's user network does not need this.
+//! - *Randomness*, for Linux 5.18 and newer with `CONFIG_VMGENID` (not Debian 12's cloud kernel): a new vmgenid value
+//!   makes the kernel reseed immediately.
+//! - *Randomness*, with an agent: fresh bytes are written to /dev/urandom, and perl or python forces a reseed.
+//!   Without either, the bytes take effect at the next reseed, within a minute.
 //! - *Clock*, with an agent: advanced to the host's time. Without an agent the guest resumes at the saved time.
-//! - *Host name*, with an agent: read and compared with `/etc/hostname`. It is part of the memory, and a
-//!   restore keeps it; it is only reported.
+//! - *Host name*, with an agent: compared with `/etc/hostname`. A restore preserves it, so it is only reported.
 //!
-//! Nothing here is waited for: the guest serves meanwhile.
+//! The restore does not wait for these steps; the guest serves clients meanwhile.
 
 use std::error::Error;
 use std::fs::File;
@@ -26,48 +25,48 @@ use crate::limits::{AGENT_ANSWER_TIMEOUT, WAKE_TIMEOUT};
 use super::agent::{Agent, Connection, GuestFile, shell};
 use super::clock::Clock;
 
-/// Fresh bytes for the guest: the state of its kernel's generator has 32.
+/// Bytes of entropy for the guest. The state of its kernel's generator has 32.
 const RANDOM_BYTES: usize = 64;
 
-/// Makes the kernel take its pool into use: `RNDRESEEDCRNG`, for which no shell has a command.
+/// Forces a reseed with the `RNDRESEEDCRNG` ioctl, which has no shell command.
 const RESEED: &str = "perl -e 'open(F, q(>/dev/urandom)) && ioctl(F, 0x5207, 0) || exit 1' 2>/dev/null || \
                       python3 -c 'import fcntl; fcntl.ioctl(open(\"/dev/urandom\", \"w\"), 0x5207)' 2>/dev/null";
 
-/// What was done to a guest right after its restore.
+/// The result of the post-restore steps.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct WakeReport {
-    /// The network card announced.
+    /// Announcing the MAC address.
     pub network: WakeStep,
-    /// Fresh bytes given to the guest's random numbers.
+    /// Adding entropy to the guest's random number generator.
     pub entropy: WakeStep,
-    /// Whether the guest's kernel uses them at once, and not only from its next reseeding on.
+    /// Whether the guest's kernel reseeded immediately.
     pub entropy_at_once: bool,
-    /// The clock set.
+    /// Setting the clock.
     pub clock: WakeStep,
-    /// How far the guest's clock was from this host's before it was set, in ms; behind is negative.
+    /// Guest time minus host time before the correction, in ms.
     pub clock_before_ms: Option<f64>,
-    /// How far it was afterwards.
+    /// The same offset after the correction.
     pub clock_after_ms: Option<f64>,
-    /// The host name looked at.
+    /// Checking the host name.
     pub host_name: WakeStep,
     /// The guest's host name.
     pub host_name_found: Option<String>,
 }
 
-/// What became of one step.
+/// The outcome of one step.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WakeStep {
-    /// Done.
+    /// The step succeeded.
     Done {
         /// How long it took.
         ms: f64,
     },
-    /// There is nobody in the guest who could do it.
+    /// The guest has no agent.
     NoAgent,
-    /// Tried, without success.
+    /// The step failed.
     Failed {
-        /// Why.
+        /// The reason.
         reason: String,
     },
 }
@@ -80,15 +79,14 @@ impl WakeStep {
         }
     }
 
-    /// Whether it was done.
+    /// Whether the step succeeded.
     #[must_use]
     pub fn is_done(&self) -> bool {
         matches!(self, Self::Done { .. })
     }
 }
 
-/// Does all that an agent is needed for. `network` is what became of the announcement, `agent` is none
-/// if the guest has none.
+/// Runs the steps that need an agent, if the guest has one. `network` is the outcome of the announcement.
 pub(crate) fn wake(network: WakeStep, agent: Option<&Agent>, guest_clock: &Clock) -> WakeReport {
     let step = || WakeStep::NoAgent;
     let (entropy, clock, host_name) = (step(), step(), step());
@@ -123,7 +121,7 @@ impl Waking<'_> {
         let started = Instant::now();
         report.clock = WakeStep::of(self.set_clock(report), started);
         self.deadline += started.elapsed();
-        // After the clock: an interpreter takes seconds to come up in a guest whose disk is far away.
+        // After the clock, because an interpreter takes seconds to start while the disk is fetched from peers.
         let reseeded = shell(self.connection, RESEED, &[], self.patience());
         report.entropy_at_once = reseeded.is_ok_and(|outcome| outcome.code == Some(0));
         let started = Instant::now();
@@ -131,7 +129,7 @@ impl Waking<'_> {
     }
 
     fn patience(&self) -> Duration {
-        // Zero would mean for ever to a socket; the connection takes it for "too late".
+        // The connection treats zero as an expired timeout.
         self.deadline.saturating_duration_since(Instant::now()).min(AGENT_ANSWER_TIMEOUT)
     }
 
@@ -154,10 +152,10 @@ impl Waking<'_> {
 
     fn read_host_name(&mut self, report: &mut WakeReport) -> Result<(), Box<dyn Error + Send + Sync>> {
         let answer = self.connection.call("guest-get-host-name", &json!({}), self.patience())?;
-        let name = answer["host-name"].as_str().ok_or("guest-get-host-name answers no name")?;
+        let name = answer["host-name"].as_str().ok_or("guest-get-host-name returned no name")?;
         let name: String = name.chars().filter(|c| !c.is_control()).take(HOST_NAME_CHARS_MAX).collect();
         report.host_name_found = Some(name.clone());
-        // A guest without this file has no name that it ought to have.
+        // Without this file there is no expected name.
         let Ok(file) = GuestFile::open(self.connection, "/etc/hostname", "r", self.patience()) else {
             return Ok(());
         };
@@ -167,15 +165,15 @@ impl Waking<'_> {
         if configured.is_empty() || configured == name {
             return Ok(());
         }
-        Err(format!("the guest's host name is {name:?}, its settings say {configured:?}").into())
+        Err(format!("the guest's host name is {name:?}, but /etc/hostname has {configured:?}").into())
     }
 }
 
-/// Further off than this, a clock was not set. Reading it takes milliseconds; an agent of a busy guest under
-/// emulation may take longer.
+/// A larger offset means that setting the clock failed. A reading takes milliseconds, or longer in a busy emulated
+/// guest.
 const CLOCK_OFFSET_MS_MAX: i64 = 1_000;
 
-/// Linux takes 64.
+/// Linux's limit.
 const HOST_NAME_CHARS_MAX: usize = 64;
 
 fn milliseconds(time: Duration) -> f64 {

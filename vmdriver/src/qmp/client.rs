@@ -1,4 +1,4 @@
-//! One connection to one QEMU.
+//! A QMP connection to one QEMU.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice, Read, Write};
@@ -20,7 +20,7 @@ use super::message::{Event, Message, parse};
 /// Bytes read at once.
 const READ_BYTES: usize = 16 * 1024;
 
-/// A connection on which commands are sent one after the other.
+/// A QMP connection. Commands are executed in order.
 #[derive(Debug)]
 pub(crate) struct Client {
     stream: UnixStream,
@@ -34,10 +34,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Waits for QEMU's greeting and leaves negotiation mode.
-    ///
-    /// # Errors
-    /// If QEMU doesn't greet in time, or with something else than a greeting.
+    /// Waits for QEMU's greeting and completes capability negotiation.
     pub(crate) fn connect(stream: UnixStream, timeout: Duration) -> Result<Self, QmpError> {
         let mut client = Self {
             stream,
@@ -51,7 +48,7 @@ impl Client {
         let deadline = Deadline::new("the greeting", timeout);
         match client.receive(&deadline)? {
             Message::Greeting { version } => client.version = version,
-            _ => return Err(QmpError::Protocol { what: "no greeting first" }),
+            _ => return Err(QmpError::Protocol { what: "the first message is not a greeting" }),
         }
         client.execute("qmp_capabilities", json!({}), timeout)?;
         Ok(client)
@@ -62,10 +59,10 @@ impl Client {
         self.version
     }
 
-    /// Carries out a command.
+    /// Executes a command.
     ///
     /// # Errors
-    /// If QEMU refuses it, is gone, or does not answer in time.
+    /// If QEMU rejects it, has exited, or does not respond in time.
     pub(crate) fn execute(
         &mut self,
         command: &'static str,
@@ -75,10 +72,7 @@ impl Client {
         self.request(command, &arguments, timeout, None)
     }
 
-    /// Carries out a command that a file descriptor goes along with.
-    ///
-    /// # Errors
-    /// As for [`Client::execute`].
+    /// Executes a command with a file descriptor attached.
     pub(crate) fn execute_with(
         &mut self,
         command: &'static str,
@@ -89,10 +83,7 @@ impl Client {
         self.request(command, &arguments, timeout, Some(descriptor))
     }
 
-    /// Takes the events that are there, after reading what has arrived, without waiting.
-    ///
-    /// # Errors
-    /// If QEMU is gone.
+    /// Reads what has arrived, without blocking, and takes all queued events.
     pub(crate) fn take_events(&mut self) -> Result<Vec<Event>, QmpError> {
         self.stream.set_nonblocking(true).map_err(QmpError::io)?;
         let received = self.receive_arrived();
@@ -119,15 +110,12 @@ impl Client {
         }
     }
 
-    /// Whether such an event came and was not taken yet.
+    /// Whether a matching event is queued.
     pub(crate) fn has_event(&self, wanted: impl Fn(&Event) -> bool) -> bool {
         self.events.iter().any(wanted)
     }
 
-    /// Waits for an event, kept or still to come. Events before it are dropped.
-    ///
-    /// # Errors
-    /// If it doesn't come in time, or QEMU is gone.
+    /// Waits for a matching event, queued or new. Earlier events are dropped.
     pub(crate) fn wait_for_event(
         &mut self,
         what: &'static str,
@@ -147,12 +135,8 @@ impl Client {
         }
     }
 
-    /// Sends a command without waiting for its answer, so that the next one can be on its way already. QEMU
-    /// carries them out one after the other. Its answer is taken by [`Client::finish`], in the order of
-    /// sending.
-    ///
-    /// # Errors
-    /// If it can't be sent.
+    /// Sends a command without waiting for its response, so that commands can be pipelined. Call [`Client::finish`]
+    /// for each, in the order of sending.
     pub(crate) fn begin(
         &mut self,
         command: &'static str,
@@ -162,10 +146,10 @@ impl Client {
         self.begin_with(command, arguments, timeout, None)
     }
 
-    /// Waits for the answer to a command.
+    /// Waits for the response to a command.
     ///
     /// # Errors
-    /// If QEMU refuses it, is gone, or does not answer in time.
+    /// If QEMU rejects it, has exited, or does not respond in time.
     pub(crate) fn finish(&mut self, pending: Pending) -> Result<Value, QmpError> {
         let Pending { id, command, deadline } = pending;
         loop {
@@ -175,11 +159,11 @@ impl Client {
                 Message::Refusal { id: Some(found), description } if found == id => {
                     return Err(QmpError::Refused { command, description });
                 }
-                // QEMU could not read the command far enough to know its id.
+                // QEMU failed to parse the command's id.
                 Message::Refusal { id: None, description } => {
                     return Err(QmpError::Refused { command, description });
                 }
-                // The late answer to a command that was given up.
+                // A late response to a command that timed out.
                 Message::Return { .. } | Message::Refusal { .. } => {}
                 Message::Greeting { .. } => return Err(QmpError::Protocol { what: "a second greeting" }),
             }
@@ -195,7 +179,7 @@ impl Client {
     ) -> Result<Pending, QmpError> {
         let id = self.next_id;
         self.next_id += 1;
-        // One that does not answer is not waited for as long again with each command.
+        // After one timeout, use a shorter one until QEMU responds again.
         let timeout = if self.silent.is_some() { timeout.min(QMP_WATCH_TIMEOUT) } else { timeout };
         let mut line = json!({ "execute": command, "arguments": arguments, "id": id }).to_string();
         line.push('\n');
@@ -229,7 +213,7 @@ impl Client {
         self.stream.write_all(&bytes[sent..]).map_err(|error| deadline.or_io(error))
     }
 
-    /// How long it has not answered, since it first did not do so in time; none if it has spoken since.
+    /// The sum of consecutive timeouts, or `None` if QEMU has sent anything since the last one.
     pub(crate) fn silent(&self) -> Option<Duration> {
         self.silent
     }
@@ -256,7 +240,7 @@ impl Client {
             match self.stream.read(&mut buffer) {
                 Ok(0) => return Err(QmpError::Closed),
                 Ok(bytes) => self.lines.push(&buffer[..bytes]),
-                // A step is over; `left` says whether there is another.
+                // One step has elapsed; `left` decides whether to continue.
                 Err(error) if is_over(&error) || error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(deadline.or_io(error)),
             }
@@ -281,25 +265,25 @@ impl Client {
 
 /// A command that was sent.
 #[derive(Debug)]
-#[must_use = "its answer is still to come"]
+#[must_use = "the response must be read with `finish`"]
 pub(crate) struct Pending {
     id: u64,
     command: &'static str,
     deadline: Deadline,
 }
 
-/// Whether a wait for a socket came to its end.
+/// Whether a socket operation timed out.
 fn is_over(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-/// Sends bytes with a descriptor attached to the first of them; returns how many bytes went.
+/// Sends bytes with a descriptor attached to the first one. Returns the number of bytes sent.
 fn send_with(stream: &UnixStream, bytes: &[u8], descriptor: BorrowedFd<'_>) -> io::Result<usize> {
     let descriptors = [descriptor];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
-        return Err(io::Error::other("no room for the descriptor"));
+        return Err(io::Error::other("no space for the descriptor"));
     }
     let sent = rustix::io::retry_on_intr(|| {
         sendmsg(stream.as_fd(), &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL)
@@ -307,7 +291,7 @@ fn send_with(stream: &UnixStream, bytes: &[u8], descriptor: BorrowedFd<'_>) -> i
     Ok(sent)
 }
 
-/// When a wait ends, and what was waited for.
+/// The deadline of one command or event.
 #[derive(Debug)]
 struct Deadline {
     what: &'static str,
@@ -320,8 +304,8 @@ impl Deadline {
         Self { what, timeout, patience: Patience::new(timeout, Instant::now()) }
     }
 
-    /// The time left, at most a step of it; a socket takes no time-out of zero, so the last microsecond is
-    /// rounded up.
+    /// The remaining time, capped at one step. A socket rejects a zero timeout, so it is rounded up to one
+    /// microsecond.
     fn left(&self) -> Result<Duration, QmpError> {
         let left = self.patience.left(Instant::now()).min(STEP);
         if left.is_zero() { Err(self.missed()) } else { Ok(left.max(Duration::from_micros(1))) }
@@ -334,7 +318,7 @@ impl Deadline {
     fn or_io(&self, error: io::Error) -> QmpError {
         match error.kind() {
             _ if is_over(&error) => self.missed(),
-            // What a socket says whose other end has gone.
+            // The peer has closed the socket.
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => QmpError::Closed,
             _ => QmpError::io(error),
         }

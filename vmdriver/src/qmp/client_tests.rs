@@ -1,4 +1,4 @@
-//! A client beside a QEMU that is a thread: what comes late, in parts, too much, or not at all.
+//! Tests the client against a mock QEMU whose responses are late, split, excessive or missing.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Seek, SeekFrom};
@@ -12,7 +12,7 @@ use super::*;
 const GREETING: &str = r#"{"QMP":{"version":{"qemu":{"micro":2,"minor":0,"major":10}}}}"#;
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A QEMU that answers each line it gets by the next text, with `ID` filled in, and then hangs up.
+/// A mock QEMU that answers each line with the next text, substituting `ID`, and then disconnects.
 fn qemu(greeting: &str, answers: &[&str]) -> (UnixStream, JoinHandle<Vec<String>>) {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let greeting = greeting.to_owned();
@@ -30,7 +30,7 @@ fn qemu(greeting: &str, answers: &[&str]) -> (UnixStream, JoinHandle<Vec<String>
             let command: Value = serde_json::from_str(&line).unwrap();
             commands.push(command["execute"].as_str().unwrap().to_owned());
             let answer = answer.replace("ID", &command["id"].to_string());
-            // In two parts: nothing may depend on how bytes arrive.
+            // Write in two parts, because the client must not depend on read boundaries.
             let (first, second) = answer.split_at(answer.len() / 2);
             writer.write_all(first.as_bytes()).unwrap();
             writeln!(writer, "{second}").unwrap();
@@ -53,7 +53,7 @@ fn commands_events_and_late_answers_are_kept_apart() {
     let event = client.wait_for_event("STOP", PATIENCE, |event| event.name == "STOP").unwrap();
     assert_eq!(event.at, Duration::from_secs(5));
     let refused = client.execute("cont", json!({}), PATIENCE).unwrap_err();
-    assert_eq!(refused.to_string(), "QEMU refuses cont: no");
+    assert_eq!(refused.to_string(), "QEMU rejected cont: no");
     assert_eq!(thread.join().unwrap(), ["qmp_capabilities", "stop", "cont"]);
     assert!(matches!(client.execute("quit", json!({}), PATIENCE), Err(QmpError::Closed)));
     assert!(matches!(client.take_events(), Err(QmpError::Closed)));

@@ -1,4 +1,4 @@
-//! What QEMU sends, as values.
+//! Parses QMP messages.
 
 use std::time::Duration;
 
@@ -9,62 +9,59 @@ use super::QmpError;
 /// One line from QEMU.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Message {
-    /// The first one: QEMU introduces itself.
+    /// QEMU's first message.
     Greeting {
         /// Its version: major, minor, micro.
         version: (u64, u64, u64),
     },
-    /// A command was carried out.
+    /// A command succeeded.
     Return {
         /// The id that the command was sent with.
         id: Option<u64>,
         /// Its result.
         value: Value,
     },
-    /// A command was refused.
+    /// A command failed.
     Refusal {
         /// The id that the command was sent with.
         id: Option<u64>,
-        /// Why.
+        /// QEMU's description.
         description: String,
     },
-    /// Something happened.
+    /// An asynchronous event.
     Event(Event),
 }
 
-/// Something that happened inside QEMU.
+/// An asynchronous event from QEMU.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Event {
-    /// Which, in capitals.
+    /// The event's name, in upper case.
     pub(crate) name: String,
-    /// When, by the host's wall clock, since 1970.
+    /// The host's wall-clock time, since 1970.
     pub(crate) at: Duration,
-    /// More about it.
+    /// The event's data.
     pub(crate) data: Map<String, Value>,
 }
 
 impl Event {
-    /// A text in the event's data.
+    /// A string field of the event's data.
     pub(crate) fn text(&self, key: &str) -> Option<&str> {
         self.data.get(key)?.as_str()
     }
 
-    /// Whether QEMU stops the VM, or has, as its disk fails it.
+    /// Whether the event reports that a disk I/O error pauses the VM.
     pub(crate) fn stops_for_disk(&self) -> bool {
         self.name == "BLOCK_IO_ERROR" && self.text("action") == Some("stop")
     }
 }
 
-/// Most characters of an error text that are kept.
+/// Maximum length kept of an error description.
 const DESCRIPTION_CHARS_MAX: usize = 1_024;
 
-/// Reads a line.
-///
-/// # Errors
-/// If it is not a QMP message.
+/// Parses one line.
 pub(crate) fn parse(line: &[u8]) -> Result<Message, QmpError> {
     let Ok(Value::Object(mut object)) = serde_json::from_slice(line) else {
-        return Err(QmpError::Protocol { what: "a line that is no JSON object" });
+        return Err(QmpError::Protocol { what: "a line that is not a JSON object" });
     };
     let id = object.get("id").and_then(Value::as_u64);
     if let Some(value) = object.remove("return") {
@@ -89,10 +86,10 @@ pub(crate) fn parse(line: &[u8]) -> Result<Message, QmpError> {
         let version = (part("/version/qemu/major"), part("/version/qemu/minor"), part("/version/qemu/micro"));
         return Ok(Message::Greeting { version });
     }
-    Err(QmpError::Protocol { what: "a message of no known kind" })
+    Err(QmpError::Protocol { what: "an unknown kind of message" })
 }
 
-/// QEMU sends -1 where it has no clock; that and anything absurd is no time stamp.
+/// Returns `None` for invalid values, including the -1 that QEMU sends when it has no clock.
 fn time_stamp(value: &Value) -> Option<Duration> {
     let seconds = value.get("seconds")?.as_u64()?;
     let microseconds = u32::try_from(value.get("microseconds")?.as_u64()?).ok()?;
@@ -106,7 +103,7 @@ mod tests {
     fn event(line: &str) -> Event {
         match parse(line.as_bytes()).unwrap() {
             Message::Event(event) => event,
-            other => panic!("{other:?} is no event"),
+            other => panic!("{other:?} is not an event"),
         }
     }
 

@@ -1,7 +1,7 @@
-//! A small synchronous client of QMP, the JSON protocol by which QEMU is told what to do.
+//! A small synchronous client for QMP, QEMU's JSON control protocol.
 //!
-//! [`message`] is the pure half: bytes to messages, hostile ones included. [`client`] is the other: one
-//! command at a time over a Unix socket, with a deadline each, and the events that came meanwhile.
+//! [`message`] parses untrusted input. [`client`] executes commands over a Unix socket, each with a deadline, and
+//! queues events. [`watchdog`] detects a hung QEMU.
 
 mod client;
 mod message;
@@ -12,39 +12,39 @@ use std::time::Duration;
 pub(crate) use client::{Client, Pending};
 pub(crate) use message::Event;
 
-/// Why a command was not carried out.
+/// Why a QMP command failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum QmpError {
-    /// QEMU closed the connection: it has ended, or is about to.
+    /// QEMU closed the connection: it has exited or is exiting.
     #[error("QEMU closed its control connection")]
     Closed,
-    /// The connection broke.
+    /// The connection failed.
     #[error("QEMU's control connection failed")]
     Io {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// No answer in time.
-    #[error("QEMU did not answer {what} within {} ms", timeout.as_millis())]
+    /// QEMU did not respond in time.
+    #[error("timed out waiting for QEMU ({what}) after {} ms", timeout.as_millis())]
     Timeout {
-        /// The command, or what was waited for.
+        /// The command or event that was awaited.
         what: &'static str,
-        /// How long it had.
+        /// The timeout.
         timeout: Duration,
     },
-    /// QEMU refuses the command.
-    #[error("QEMU refuses {command}: {description}")]
+    /// QEMU rejected the command.
+    #[error("QEMU rejected {command}: {description}")]
     Refused {
         /// The command.
         command: &'static str,
-        /// What QEMU says.
+        /// QEMU's description.
         description: String,
     },
-    /// What came is not QMP.
-    #[error("QEMU's control connection carries something that is not QMP: {what}")]
+    /// QEMU sent something that is not valid QMP.
+    #[error("QMP protocol error: {what}")]
     Protocol {
-        /// What is wrong with it.
+        /// The problem.
         what: &'static str,
     },
 }

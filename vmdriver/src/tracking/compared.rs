@@ -1,7 +1,7 @@
-//! The tracker that works everywhere: a copy of the guest's memory, and a comparison of all of it.
+//! The fallback tracker, which compares all guest memory with a copy.
 //!
-//! Readers get the copy, never the memory. If they read the memory, a page could change to B after the look that
-//! found A, be stored as B, and be A again at the next look, which would then find nothing changed.
+//! Readers get the copy, never live memory. Otherwise a page could change from A to B after a scan, be stored as B,
+//! and change back to A, and the next scan would miss the difference.
 
 use std::fs::File;
 use std::io;
@@ -20,7 +20,7 @@ use crate::memory_file;
 const CHUNK: usize = CHUNK_BYTES as usize;
 const PAGE: usize = PAGE_BYTES as usize;
 
-/// Memory and its copy, which begins as zeros: the first look finds everything that isn't.
+/// Guest memory and its copy. The copy starts as zeros, so the first scan reports every non-zero page.
 #[derive(Debug)]
 pub(crate) struct Compared {
     memory: FileSource,
@@ -38,8 +38,8 @@ impl Compared {
         Ok(Self { memory, copy, source, threads })
     }
 
-    /// The chunks that have memory behind them. Elsewhere the memory is zero, and so is the copy: what was written
-    /// once is never given back, as no VM has a balloon.
+    /// The chunks that are allocated. Elsewhere both memory and copy are zero: allocated pages are never freed,
+    /// because no VM has a balloon device.
     fn filled_chunks(&self) -> io::Result<Vec<u64>> {
         let mut filled = PageSet::empty(self.memory.bytes());
         for range in self.memory.data_ranges()? {
@@ -48,7 +48,7 @@ impl Compared {
         Ok(filled.chunks().map(|(chunk, _)| chunk).collect())
     }
 
-    /// Compares these chunks, and brings their copies up to date.
+    /// Compares these chunks and updates their copies.
     fn compare(&self, chunks: &[u64]) -> io::Result<Vec<Range<u64>>> {
         let mut changed = Vec::new();
         let (mut new, mut old) = (vec![0; CHUNK], vec![0; CHUNK]);
@@ -82,7 +82,7 @@ impl Tracker for Compared {
             threads.into_iter().map(thread::ScopedJoinHandle::join).collect()
         });
         for result in results {
-            let changed = result.map_err(|_| io::Error::other("a thread that compares memory failed"))??;
+            let changed = result.map_err(|_| io::Error::other("a memory comparison thread panicked"))??;
             for range in changed {
                 written.insert(range);
             }
@@ -100,7 +100,7 @@ impl Tracker for Compared {
 }
 
 #[cfg(test)]
-#[expect(clippy::single_range_in_vec_init, reason = "lists of ranges are what is tested")]
+#[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
     use super::*;
 
@@ -130,7 +130,7 @@ mod tests {
         let found = look(&mut tracker);
         assert_eq!((found.pages(), found.chunk_ranges()), (1, vec![BYTES - CHUNK_BYTES..BYTES]));
         assert_eq!(read(&tracker, BYTES - 1), 2);
-        // To another value and back between two looks is no change; to zero is one.
+        // A value that is changed and restored between scans is unchanged. Zeroing is a change.
         memory.write_all_at(&[3], 200).unwrap();
         memory.write_all_at(&[1], 200).unwrap();
         assert_eq!(look(&mut tracker).pages(), 0);

@@ -1,15 +1,12 @@
-//! Which pages of a guest's memory were written to since one looked last.
+//! Finds the pages of guest memory that were written since the last scan.
 //!
-//! ```text
-//! Tracker ── Protected: the kernel notes writes (preload/ + pagemap)      a look takes 0.3 ms for 256 MiB
-//!         └─ Compared: all memory is compared with a copy of it           a look takes 50 ms, and the copy
-//! ```
-//! The first takes Linux 6.7 and rights that every user has unless something was forbidden on purpose; see
-//! [`probe`] for what can stand in its way and what to set. The second works everywhere.
+//! [`KernelTracker`] lets the kernel track writes, and scans 256 MiB in 0.3 ms. It needs Linux 6.7 and no privileges,
+//! unless a policy forbids it; [`preload::TrackingError`] lists the obstacles and their remedies. [`CompareTracker`]
+//! works everywhere, but keeps a copy of guest memory and compares all of it in each scan.
 //!
-//! What neither sees: writes past the processor's page tables. QEMU's own are seen, and so are the kernel's on
-//! its behalf (a socket read into guest memory). A disk with `O_DIRECT` or `io_uring` with registered buffers
-//! could write by DMA to a page that was looked up before a look and is filled after it, so no VM gets one.
+//! Kernel tracking sees writes through the CPU's page tables: QEMU's own, and the kernel's on its behalf, such as a
+//! socket read into guest memory. With `O_DIRECT`, or `io_uring` with registered buffers, DMA could fill a page after
+//! the scan that followed its pinning, so no VM uses such a disk.
 
 mod compared;
 mod page_set;
@@ -31,27 +28,25 @@ pub(crate) use preload::Announcement;
 pub(crate) use probe::probe;
 pub(crate) use protected::Protected;
 
-/// Finds what was written.
+/// Finds written pages.
 pub(crate) trait Tracker: Send {
-    /// Puts the pages that were written since the last look into the set. What is written from then on, the
-    /// next look finds.
+    /// Adds the pages written since the last scan to the set. Later writes are reported by the next scan.
     ///
     /// # Errors
-    /// If the look fails halfway: then every page has to be taken for written.
+    /// If the scan fails partway. The caller must then treat every page as written.
     fn look(&mut self, written: &mut PageSet) -> io::Result<()>;
 
-    /// What the pages that were found are to be read from, after the look that found them.
+    /// The source from which to read the pages that a scan reported.
     fn source(&self) -> &dyn RegionSource;
 
-    /// Whether the source changes by looks only. If not, it changes under the reader while the guest runs.
+    /// Whether the source changes only during scans. Otherwise it changes while the guest runs.
     fn is_still(&self) -> bool;
 }
 
-/// Finds out how the writes of this QEMU can be tracked. What was written before is put into the set: everything, if
-/// it can't be known.
+/// Chooses the tracker for this QEMU, and adds earlier writes to the set: all pages, if they are unknown.
 ///
 /// # Errors
-/// If there is no memory for the second way.
+/// If the comparing tracker cannot create its copy.
 pub(crate) fn choose(
     announcement: Option<Announcement>,
     pid: u32,

@@ -1,20 +1,20 @@
-//! Logic: which pages of the guest's memory, as one bit each.
+//! Logic: a bitmap of guest memory pages.
 
 use std::ops::Range;
 
-/// Bytes of a page: what the kernel notes writes by.
+/// The page size, which is the granularity of write tracking.
 pub(crate) const PAGE_BYTES: u64 = 4_096;
 
-/// Bytes of a chunk: the grid that the store keeps.
+/// The chunk size, which is the granularity of the store.
 pub(crate) const CHUNK_BYTES: u64 = 64 << 10;
 
-/// Pages of a chunk, one bit each in a mask.
+/// Pages per chunk, one bit each in a mask.
 const CHUNK_PAGES: u64 = CHUNK_BYTES / PAGE_BYTES;
 
-/// Chunks whose bits share a word.
+/// Chunks per bitmap word.
 const WORD_CHUNKS: u64 = 64 / CHUNK_PAGES;
 
-/// A set of pages of a memory whose size is whole chunks.
+/// A set of pages. The memory size is a multiple of the chunk size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PageSet {
     words: Vec<u64>,
@@ -22,9 +22,12 @@ pub(crate) struct PageSet {
 }
 
 impl PageSet {
-    /// No page of a memory of this size.
+    /// An empty set for a memory of this size.
     pub(crate) fn empty(bytes: u64) -> Self {
-        assert!(bytes % CHUNK_BYTES == 0, "a memory of {bytes} bytes has a broken chunk");
+        assert!(
+            bytes % CHUNK_BYTES == 0,
+            "a memory size of {bytes} bytes is not a multiple of the chunk size"
+        );
         let pages = bytes / PAGE_BYTES;
         Self { words: vec![0; usize::try_from(pages.div_ceil(64)).unwrap_or(usize::MAX)], pages }
     }
@@ -34,17 +37,17 @@ impl PageSet {
         self.pages * PAGE_BYTES
     }
 
-    /// Takes out all pages.
+    /// Removes all pages.
     pub(crate) fn clear(&mut self) {
         self.words.fill(0);
     }
 
-    /// Puts in all pages.
+    /// Adds all pages.
     pub(crate) fn fill(&mut self) {
         self.insert(0..self.bytes());
     }
 
-    /// Puts in every page that these bytes touch.
+    /// Adds every page that overlaps this byte range.
     pub(crate) fn insert(&mut self, bytes: Range<u64>) {
         let end = bytes.end.div_ceil(PAGE_BYTES);
         assert!(end <= self.pages, "page {end} of {}", self.pages);
@@ -61,20 +64,20 @@ impl PageSet {
         }
     }
 
-    /// Puts in all pages of another set of the same memory.
+    /// Adds all pages of another set of the same size.
     pub(crate) fn join(&mut self, other: &Self) {
-        assert_eq!(self.pages, other.pages, "sets of different memories");
+        assert_eq!(self.pages, other.pages, "the sets have different sizes");
         for (word, more) in self.words.iter_mut().zip(&other.words) {
             *word |= more;
         }
     }
 
-    /// How many pages there are in it.
+    /// The number of pages in the set.
     pub(crate) fn pages(&self) -> u64 {
         self.words.iter().map(|word| u64::from(word.count_ones())).sum()
     }
 
-    /// Each chunk that has a page in it, in rising order, with a mask of those pages.
+    /// The chunks that contain pages of the set, ascending, each with a mask of those pages.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = (u64, u16)> + '_ {
         let words = self.words.iter().enumerate().filter(|(_, word)| **word != 0);
         words.flat_map(|(position, word)| {
@@ -86,12 +89,12 @@ impl PageSet {
         })
     }
 
-    /// How many chunks have a page in it.
+    /// The number of chunks that contain pages of the set.
     pub(crate) fn chunk_count(&self) -> u64 {
         self.chunks().count() as u64
     }
 
-    /// The bytes of those chunks; neighbours in one range.
+    /// The byte ranges of those chunks, with adjacent chunks merged.
     pub(crate) fn chunk_ranges(&self) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for (chunk, _) in self.chunks() {
@@ -124,7 +127,7 @@ pub(crate) fn runs(mask: u16) -> impl Iterator<Item = Range<u64>> {
 }
 
 #[cfg(test)]
-#[expect(clippy::single_range_in_vec_init, reason = "lists of ranges are what is tested")]
+#[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
     use super::*;
 
@@ -151,7 +154,7 @@ mod tests {
         assert_eq!((set.pages(), set.chunk_ranges()), (BYTES / PAGE_BYTES, vec![0..BYTES]));
     }
 
-    /// Against the plainest set there is, over many ranges across the borders of words.
+    /// Compares with a `BTreeSet`, over many ranges that cross word boundaries.
     #[test]
     fn ranges_and_unions_agree_with_a_plain_set() {
         let (mut set, mut plain) = (PageSet::empty(BYTES), std::collections::BTreeSet::new());

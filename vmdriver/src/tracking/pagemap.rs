@@ -1,10 +1,10 @@
-//! Asks the kernel which pages of another process's memory were written to, and protects them again in the
-//! same step: `PAGEMAP_SCAN` on `/proc/PID/pagemap`, of Linux 6.7 and newer.
+//! Atomically lists and re-protects the written pages of another process, with `PAGEMAP_SCAN` on `/proc/PID/pagemap`
+//! (Linux 6.7 and newer).
 //!
-//! Reading another process's page map takes the right to look into it (ptrace's reading access): the same user
-//! and not less capabilities, which a child that we started fulfils.
+//! Opening the page map needs ptrace read access: the same user and no fewer capabilities. That holds for our own
+//! child.
 
-#![allow(unsafe_code, reason = "a system call that no safe wrapper is at hand for")]
+#![allow(unsafe_code, reason = "this ioctl has no safe wrapper")]
 
 use std::ffi::c_void;
 use std::fs::File;
@@ -51,17 +51,17 @@ struct Found {
     categories: u64,
 }
 
-/// One call. The vector that the kernel writes to is borrowed for as long as the call lasts.
+/// One ioctl call. It borrows the vector that the kernel writes to.
 struct Scan<'a> {
     argument: Argument,
     found: &'a mut [Found],
 }
 
-/// What one call came to.
+/// The result of one call.
 struct Reached {
     /// Entries of the vector that were filled.
     count: usize,
-    /// Where the next call has to go on.
+    /// The address at which the next call continues.
     at: u64,
 }
 
@@ -84,13 +84,13 @@ unsafe impl Ioctl for Scan<'_> {
 
     unsafe fn output_from_ptr(output: IoctlOutput, argument: *mut c_void) -> rustix::io::Result<Reached> {
         let count = usize::try_from(output).map_err(|_| Errno::INVAL)?;
-        // SAFETY: this is the pointer that `as_ptr` gave, and the argument is still there.
+        // SAFETY: `as_ptr` returned this pointer, and the argument is still alive.
         let at = unsafe { (*argument.cast::<Argument>()).walk_end };
         Ok(Reached { count, at })
     }
 }
 
-/// A range of a process's memory that is protected by userfaultfd in asynchronous mode.
+/// A range of a process's memory that userfaultfd write-protects in asynchronous mode.
 #[derive(Debug)]
 pub(crate) struct Pagemap {
     file: File,
@@ -100,24 +100,20 @@ pub(crate) struct Pagemap {
 }
 
 impl Pagemap {
-    /// The memory of a process, from an address on.
-    ///
-    /// # Errors
-    /// If we may not look into that process.
+    /// Opens the page map for a range of a process's memory.
     pub(crate) fn open(pid: u32, start: u64, bytes: u64) -> io::Result<Self> {
         let file = File::open(format!("/proc/{pid}/pagemap"))?;
         Ok(Self { file, start, bytes, found: vec![Found::default(); SCAN_RANGES_MAX] })
     }
 
-    /// Puts the pages that were written since the last time into the set, and protects them again.
+    /// Adds the pages written since the last scan to the set, and write-protects them again.
     ///
     /// # Errors
-    /// If the kernel can't do it. Pages may be protected again by then: whoever called has to take all of
-    /// them for written.
+    /// If the ioctl fails. Some pages may already be re-protected, so the caller must treat all pages as written.
     pub(crate) fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
         let (begin, end) = (self.start, self.start + self.bytes);
         let mut at = begin;
-        // Each call gets further by at least a page, so this ends.
+        // Each call advances by at least one page, so the loop terminates.
         while at < end {
             let argument = Argument {
                 size: size_of::<Argument>() as u64,
@@ -141,7 +137,7 @@ impl Pagemap {
             }
             for range in &self.found[..count] {
                 if range.start < begin || range.end > end || range.start > range.end {
-                    return Err(io::Error::other("PAGEMAP_SCAN found what it was not asked for"));
+                    return Err(io::Error::other("PAGEMAP_SCAN returned pages outside the requested range"));
                 }
                 written.insert(range.start - begin..range.end - begin);
             }

@@ -1,9 +1,8 @@
-//! The driver's side of the library that is preloaded into QEMU (the crate in `preload/`).
+//! The driver's side of the library that is preloaded into QEMU (the crate in `vmdriver/preload`).
 //!
-//! The library is part of this binary. QEMU's dynamic loader reads it from a memory file of this process, by its
-//! name in `/proc`, so that no folder is needed that programs may be loaded from. It reports over a Unix socket in
-//! the abstract namespace, whose names are short, leave nothing behind, and are open to everybody: who connects is
-//! asked for its process id.
+//! The library is embedded in this binary. QEMU's dynamic loader reads it from a memory file through `/proc`, so no
+//! executable directory is needed. The library reports over an abstract Unix socket, which has a short name and
+//! leaves no file behind. Any process can connect to such a socket, so the peer's process id is verified.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -29,101 +28,99 @@ mod message;
 /// The library, compiled by `build.rs`.
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libsustain_preload.so"));
 
-/// What keeps writes from being tracked.
+/// Why kernel write tracking is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Obstacle {
-    /// No library or socket could be made.
-    #[error("the library for it can't be handed to QEMU: {source}")]
+    /// The library file or the socket cannot be created.
+    #[error("cannot pass the tracking library to QEMU: {source}")]
     Announce {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Nobody connected.
-    #[error("QEMU did not load the library for it")]
+    /// The library did not connect.
+    #[error("QEMU did not load the tracking library")]
     NotLoaded,
-    /// It ended before it could be asked.
-    #[error("QEMU can't be tried: {reason}")]
+    /// The probe's QEMU failed to start.
+    #[error("cannot start QEMU for the probe: {reason}")]
     Trial {
-        /// Why, with its last words.
+        /// The error, with QEMU's last output.
         reason: String,
     },
-    /// It is not the process that was started.
-    #[error("QEMU is a child of the program that was started for it")]
+    /// The library connected from a child of the started process.
+    #[error("QEMU is a child of the configured program")]
     Child,
-    /// No report, or none that can be understood.
-    #[error("the library in QEMU sent no report: {source}")]
+    /// The report is missing or invalid.
+    #[error("the tracking library in QEMU sent no report: {source}")]
     NoReport {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The kernel refused a step.
+    /// The kernel rejected a setup step.
     #[error("{step}: {source}")]
     Refused {
-        /// Which.
+        /// The step.
         step: &'static str,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The process's page map.
-    #[error("the written pages can't be asked for: {source}")]
+    /// The process's page map cannot be scanned.
+    #[error("cannot scan for written pages: {source}")]
     Look {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl Obstacle {
-    /// What to set so that it goes away.
+    /// How to fix the problem.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             Self::Announce { .. } | Self::NotLoaded | Self::NoReport { .. } => {
-                "QEMU has to be dynamically linked, with no more rights than this program"
+                "QEMU must be dynamically linked, and have no more privileges than this program"
             }
-            Self::Trial { .. } => {
-                "what QEMU complains about has to be put right: it would keep a VM from starting, too"
-            }
-            Self::Child => "a script around QEMU has to end in `exec`, or QEMU would outlive a killed node",
+            Self::Trial { .. } => "fix the error that QEMU reports: it would also prevent VMs from starting",
+            Self::Child => "a wrapper script must `exec` QEMU, or QEMU would outlive a killed node",
             Self::Refused { step: OPENING, .. } => {
-                "a container's seccomp profile has to allow userfaultfd, or this user has to be allowed to open \
-                 /dev/userfaultfd"
+                "allow userfaultfd in the container's seccomp profile, or give this user access to /dev/userfaultfd"
             }
             Self::Refused { .. } => "Linux 6.7 or newer is needed",
             Self::Look { source } => match source.kind() {
                 io::ErrorKind::PermissionDenied => {
-                    "/proc/PID/pagemap of a child has to be readable: the same user, no fewer capabilities than QEMU"
+                    "/proc/PID/pagemap of a child must be readable: run as the same user as QEMU, with no fewer \
+                     capabilities"
                 }
                 _ => "Linux 6.7 or newer is needed",
             },
         }
     }
 
-    /// Says it, the first time in this process.
+    /// Logs a warning, at most once per process.
     pub(crate) fn warn_once(&self) {
         static SAID: Once = Once::new();
         SAID.call_once(|| {
             tracing::warn!(
                 reason = %self,
                 hint = self.hint(),
-                "writes to guest memory can't be tracked here: each snapshot compares all memory, which \
-                 pauses the guest for longer and takes as much memory again"
+                "kernel write tracking is unavailable: each snapshot compares all guest memory, which lengthens \
+                 pauses and doubles memory use"
             );
         });
     }
 }
 
-const OPENING: &str = "userfaultfd is not to be had";
+const OPENING: &str = "userfaultfd is unavailable";
 
 fn refused(step: Step, errno: i32) -> Obstacle {
     let step = match step {
         Step::Open => OPENING,
-        Step::Features => "userfaultfd can't protect asynchronously",
-        Step::Register => "userfaultfd does not take the guest's memory",
-        Step::Protect | Step::Done => "userfaultfd can't protect the guest's memory",
+        Step::Features => "userfaultfd does not support asynchronous write protection",
+        Step::Register => "cannot register guest memory with userfaultfd",
+        Step::Protect | Step::Done => "cannot write-protect guest memory with userfaultfd",
     };
     Obstacle::Refused { step, source: io::Error::from_raw_os_error(errno) }
 }
 
-/// A library that waits to be loaded, and a socket that waits for its report.
+/// The library file, and the socket that awaits its report.
 #[derive(Debug)]
 pub(crate) struct Announcement {
     listener: UnixListener,
@@ -132,19 +129,19 @@ pub(crate) struct Announcement {
     bytes: u64,
 }
 
-/// What the library did.
+/// The write protection that the library set up.
 #[derive(Debug)]
 pub(crate) struct Protection {
-    /// Keeps the protection up.
+    /// The userfaultfd. The protection lasts while it is open.
     pub(crate) descriptor: OwnedFd,
-    /// Where QEMU has the memory.
+    /// The address of guest memory in QEMU.
     pub(crate) address: u64,
     /// Its size.
     pub(crate) bytes: u64,
 }
 
 impl Announcement {
-    /// Announces this memory file to the QEMU that will be started.
+    /// Prepares tracking of this memory file for a QEMU that is about to start.
     pub(crate) fn new(memory: &File) -> Result<Self, Obstacle> {
         Self::try_new(memory).map_err(|source| Obstacle::Announce { source })
     }
@@ -152,7 +149,7 @@ impl Announcement {
     fn try_new(memory: &File) -> io::Result<Self> {
         let mut library = memory_file::create("sustain-preload.so")?;
         library.write_all(LIBRARY)?;
-        // A name that nobody can guess, so that nobody has it already; the process id is what is relied on.
+        // A random name avoids collisions. Security relies on the peer's process id, not on the name.
         let number = RandomState::new().build_hasher().finish();
         let name = format!("sustain-{}-{number:016x}", std::process::id());
         let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
@@ -162,7 +159,7 @@ impl Announcement {
         Ok(Self { listener, library, text: format!("{bytes}:{device}:{inode}:{name}").into(), bytes })
     }
 
-    /// The command line that loads the library into the program, and into nothing before it.
+    /// Wraps a command line so that the library is loaded into the program but not into its launchers.
     pub(crate) fn wrap(&self, command_line: Vec<OsString>) -> Vec<OsString> {
         let mut library =
             OsString::from(format!("/proc/{}/fd/{}", std::process::id(), self.library.as_raw_fd()));
@@ -181,7 +178,7 @@ impl Announcement {
         line
     }
 
-    /// Takes the report of this process, which has mapped its memory by now.
+    /// Receives the report from this process, which must have mapped its memory by now.
     pub(crate) fn receive(self, pid: u32) -> Result<Protection, Obstacle> {
         let no_report = |source| Obstacle::NoReport { source };
         let connection = self.accept(pid)?;
@@ -196,7 +193,7 @@ impl Announcement {
         }
     }
 
-    /// The process has connected when it mapped its memory, or never will.
+    /// Does not block: the library connects when the memory is mapped, or never.
     fn accept(&self, pid: u32) -> Result<UnixStream, Obstacle> {
         let mut obstacle = Obstacle::NotLoaded;
         for _ in 0..PRELOAD_STRANGERS_MAX {
@@ -206,7 +203,7 @@ impl Announcement {
                 connection.set_nonblocking(false).map_err(|source| Obstacle::NoReport { source })?;
                 return Ok(connection);
             }
-            // It was given a group of its own, which its children are in as well.
+            // The started process leads its own group, which its children inherit.
             if getpgid(Some(peer.pid)).is_ok_and(|group| group.as_raw_nonzero().get().unsigned_abs() == pid) {
                 obstacle = Obstacle::Child;
             }
@@ -227,7 +224,7 @@ fn receive_report(connection: &UnixStream) -> io::Result<(Report, Option<OwnedFd
             descriptor = descriptors.next();
         }
     }
-    // It is sent as one message, and short enough that no kernel splits it.
+    // The report is sent as one message, and is too short for the kernel to split.
     let report = Report::from_bytes(&bytes).filter(|_| received.bytes == REPORT_BYTES);
     let report = report.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
     Ok((report, descriptor))
@@ -245,12 +242,16 @@ mod tests {
         let cases = [
             (
                 refused(Step::Open, NOT_PERMITTED),
-                "not to be had: Operation not permitted",
+                "is unavailable: Operation not permitted",
                 "/dev/userfaultfd",
             ),
-            (refused(Step::Features, INVALID), "can't protect asynchronously", "Linux 6.7"),
-            (Obstacle::Look { source: io::ErrorKind::PermissionDenied.into() }, "asked for", "the same user"),
-            (Obstacle::Look { source: io::Error::from_raw_os_error(25) }, "asked for", "Linux 6.7"),
+            (refused(Step::Features, INVALID), "does not support asynchronous write protection", "Linux 6.7"),
+            (
+                Obstacle::Look { source: io::ErrorKind::PermissionDenied.into() },
+                "cannot scan",
+                "the same user",
+            ),
+            (Obstacle::Look { source: io::Error::from_raw_os_error(25) }, "cannot scan", "Linux 6.7"),
             (Obstacle::NotLoaded, "did not load", "dynamically linked"),
             (Obstacle::Child, "is a child", "`exec`"),
         ];

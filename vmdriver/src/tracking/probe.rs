@@ -1,4 +1,4 @@
-//! Whether the kernel notes writes for us here, found out by doing it.
+//! Probes whether kernel write tracking works on this host, by trying it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,17 +17,17 @@ use crate::memory_file;
 use crate::process::{Launch, Process};
 use crate::qmp::Client;
 
-/// Memory that is tried on.
+/// Size of the probe's memory.
 const BYTES: u64 = 16 * CHUNK_BYTES;
 
-/// Why not, and what to set.
+/// The reason why tracking is unavailable, and a hint.
 type Finding = Option<(String, String)>;
 
-/// What was found out, for as long as this process lives.
+/// Probe results, cached for the life of this process.
 static FOUND: Mutex<BTreeMap<PathBuf, Finding>> = Mutex::new(BTreeMap::new());
 
-/// What keeps the kernel from noting what this QEMU writes, and what to set so that it does; none if nothing does.
-/// Asks once, by starting a QEMU without a machine: it takes 0.1 s.
+/// Returns why the kernel cannot track this QEMU's writes, or `None` if it can. The first call starts a QEMU without
+/// a machine, which takes 0.1 s.
 pub(crate) fn probe(qemu: &Path, features: &QemuFeatures) -> Finding {
     let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(known) = found.get(qemu) {

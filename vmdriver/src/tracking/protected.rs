@@ -1,4 +1,4 @@
-//! The tracker that the kernel works for: see [`Pagemap`] and the crate in `preload/`.
+//! The tracker that relies on the kernel; see [`Pagemap`] and the crate in `vmdriver/preload`.
 
 use std::fs::File;
 use std::io;
@@ -11,18 +11,18 @@ use super::page_set::PageSet;
 use super::pagemap::Pagemap;
 use super::preload::{Announcement, Obstacle, Protection};
 
-/// Pages are found by their lost write protection, and read in the guest's memory itself.
+/// Finds written pages by their cleared write protection. Readers get live guest memory.
 #[derive(Debug)]
 pub(crate) struct Protected {
     pagemap: Pagemap,
     source: FileSource,
-    /// Keeps the protection up.
+    /// The userfaultfd. The protection lasts while it is open.
     _descriptor: OwnedFd,
 }
 
 impl Protected {
-    /// Takes over from the library in QEMU, and looks for the first time: what QEMU wrote since it began is put
-    /// into the set. The kernel may lack what this takes, or forbid it: better known now than at a snapshot.
+    /// Receives the preloaded library's report and performs a first scan, which adds QEMU's writes so far to the set.
+    /// That scan also detects an unsupported or forbidden ioctl before the first snapshot.
     pub(crate) fn new(
         announcement: Announcement,
         pid: u32,

@@ -28,14 +28,14 @@ fn a_service_goes_on_after_a_snapshot_that_fails_or_hangs_in_the_pause() {
         "kill -STOP $SUSTAIN_PID; echo half > $SUSTAIN_SNAPSHOT/state; echo disk full >&2; exit 1",
     );
     let said = snapshot_failure(&mut *vm);
-    assert!(said.contains("snapshot failed: exit code 1; it said: disk full"), "{said}");
+    assert!(said.contains("snapshot failed: exit code 1; output: disk full"), "{said}");
     assert_eq!(ask(&*vm, "/count").0, 2, "it was left standing");
     assert_eq!(fs::read_dir(bench.path("run/snapshot")).unwrap().count(), 0, "a half is no beginning");
 
     bench.replace("snapshot", "kill -STOP $SUSTAIN_PID; sleep 600");
     let started = Instant::now();
     let said = snapshot_failure(&mut *vm);
-    assert!(said.contains("it was not done after 2 s"), "{said}");
+    assert!(said.contains("timed out after 2 s and was killed"), "{said}");
     assert!(started.elapsed() < Duration::from_secs(10));
     assert_eq!(ask(&*vm, "/count").0, 3);
 }
@@ -45,7 +45,7 @@ fn what_is_no_region_is_refused() {
     let bench = Bench::new();
     let mut vm = bench.driver().start(&spec(), &bench.path("run")).unwrap();
     for (script, says) in [
-        ("ln -s /etc/passwd $SUSTAIN_SNAPSHOT/state", "is no region"),
+        ("ln -s /etc/passwd $SUSTAIN_SNAPSHOT/state", "is not a valid snapshot region"),
         ("rm -f $SUSTAIN_SNAPSHOT/*", "left 0 files"),
         (": > $SUSTAIN_SNAPSHOT/State", "is not allowed"),
     ] {
@@ -81,7 +81,7 @@ fn a_snapshot_that_hangs_holds_up_neither_the_end_of_its_service_nor_that_of_the
     bench.replace("snapshot", "kill -STOP $SUSTAIN_PID; sleep 600");
     let began = Instant::now();
     let said = chain(&vm.snapshot(SnapshotScope::Whole, &mut Unwanted).unwrap_err());
-    assert!(said.contains("the service is to end"), "{said}");
+    assert!(said.contains("the service is stopping"), "{said}");
     assert_eq!(ask(&*vm, "/count").0, 1, "it was let go on");
     bench.replace("snapshot", "kill -KILL $SUSTAIN_PID; sleep 600");
     let error = vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap_err();
@@ -103,7 +103,7 @@ fn a_snapshot_folder_that_is_a_link_is_refused_and_one_that_is_gone_is_made_anew
     for script in [link.as_str(), "rm -rf $SUSTAIN_SNAPSHOT"] {
         bench.replace("snapshot", script);
         let said = snapshot_failure(&mut *vm);
-        assert!(said.contains("can't read") && said.contains("run/snapshot"), "{said}");
+        assert!(said.contains("cannot read") && said.contains("run/snapshot"), "{said}");
         bench.replace("snapshot", good);
         vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap();
     }
@@ -121,7 +121,7 @@ fn a_snapshot_that_writes_nothing_has_failed() {
     }
     bench.replace("snapshot", "exit 0");
     let said = snapshot_failure(&mut *vm);
-    assert!(said.contains("wrote to no file"), "{said}");
+    assert!(said.contains("wrote no file"), "{said}");
     bench.replace("snapshot", "touch $SUSTAIN_SNAPSHOT/state");
     for _ in 0..3 {
         vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap();
@@ -156,7 +156,7 @@ fn starts_that_cannot_work_say_why_and_leave_nothing() {
     bench.replace("start", "echo no database >&2; exit 4");
     let error = start(&bench);
     assert_eq!(error.kind(), ErrorKind::Gone);
-    assert!(chain(&error).contains("exit code 4; it said: no database"), "{}", chain(&error));
+    assert!(chain(&error).contains("exit code 4; output: no database"), "{}", chain(&error));
 
     let bench = Bench::new();
     bench.replace("start", "echo $$ > $SUSTAIN_RUN/pid; exec sleep 600");

@@ -252,7 +252,7 @@ fn an_image_that_is_changed_under_its_disk_is_noticed() {
     std::fs::File::open(&other).unwrap().set_modified(original).unwrap();
     std::fs::rename(&other, &place.image).unwrap();
     let error = disk.check_image().unwrap_err();
-    assert!(error.to_string().contains("was changed while its guest ran"), "{error}");
+    assert!(error.to_string().contains("was changed while the guest was using it"), "{error}");
     std::fs::remove_file(&place.image).unwrap();
     assert!(disk.check_image().is_err());
 }

@@ -38,6 +38,6 @@ fn an_image_that_is_changed_under_its_guest_fails_the_snapshot() {
     File::open(folder.path().join("image")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     let error = vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap_err();
     let said = sustain_store::error_chain(&error);
-    assert!(said.contains("was changed while its guest ran"), "{said}");
+    assert!(said.contains("was changed while the guest was using it"), "{said}");
     assert_eq!(vm.state(), VmState::Running);
 }

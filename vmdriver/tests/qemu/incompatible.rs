@@ -58,9 +58,9 @@ fn another_machine_is_refused_and_another_version_of_qemu_only_noted() {
     let other_machine = changed(|spec| spec.machine = "pc-q35-7.1".into());
     assert_refused(restore(folder.path(), &other_machine, &regions), "machine type");
     let other_cpu = changed(|spec| spec.cpu = "max".into());
-    assert_refused(restore(folder.path(), &other_cpu, &regions), "processor model");
+    assert_refused(restore(folder.path(), &other_cpu, &regions), "CPU model");
     let two_cpus = changed(|spec| spec.cpus = 2);
-    assert_refused(restore(folder.path(), &two_cpus, &regions), "number of processors");
+    assert_refused(restore(folder.path(), &two_cpus, &regions), "number of CPUs");
 
     // What can't be had on one host is written into the snapshot's description.
     let same = spec("machine");
@@ -75,7 +75,7 @@ fn another_machine_is_refused_and_another_version_of_qemu_only_noted() {
     let bits = number(place);
     let more = (0..32).map(|bit| bits | 1 << bit).find(|more| *more != bits).unwrap();
     let other = edited(&regions, &format!("{place}{bits}"), &format!("{place}{more}"));
-    assert_refused(restore(folder.path(), &same, &other), "processor with the features");
+    assert_refused(restore(folder.path(), &same, &other), "CPU features");
 
     let version = description.split_once(r#""qemu":""#).unwrap().1.split_once('"').unwrap().0;
     let other_version: String = version.chars().map(|c| if c.is_ascii_digit() { '9' } else { c }).collect();

@@ -59,7 +59,7 @@ fn goes_there_and_back(home: &VmSpec, abroad: &VmSpec, folder: &Path) {
         });
         let warnings = warnings.0.lock().unwrap().clone();
         assert_eq!(warnings.len(), warnings_expected, "{warnings:?}");
-        assert!(warnings.iter().all(|text| text.contains("another version of QEMU")), "{warnings:?}");
+        assert!(warnings.iter().all(|text| text.contains("a different QEMU version")), "{warnings:?}");
         let now = ask(&mut *vm, "/peek");
         assert_eq!((now.count, &now.boot_id), (expected, &booted.boot_id));
         assert!(wait_for_writes(&mut *vm, 10).memory > before.memory);

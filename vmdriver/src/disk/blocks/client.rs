@@ -1,4 +1,4 @@
-//! A [`BlockSource`] that asks the node, from the disk's process.
+//! The disk server's [`BlockSource`], which requests chunks from the node.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,7 +15,7 @@ use super::super::read_patience::ReadPatience;
 use super::wire::{self, Head};
 use super::{BlockSource, ChunkContent, Unavailable};
 
-/// Each request has a connection of its own while it lasts.
+/// A connection pool. Each request has exclusive use of one connection.
 #[derive(Debug)]
 pub(crate) struct Client {
     socket: PathBuf,
@@ -25,7 +25,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Asks at this socket. A read is given up when its patience ends, whatever the node is at.
+    /// Creates a client for this socket. A read fails when its timeout expires, even if the node is still working on
+    /// it.
     pub(crate) fn new(socket: PathBuf, disk_bytes: u64, patience: Arc<ReadPatience>) -> Self {
         Self { socket, disk_bytes, idle: Mutex::new(Vec::new()), patience }
     }
@@ -38,7 +39,10 @@ impl Client {
         let mut hello = [0; wire::HELLO.len()];
         stream.read_exact(&mut hello)?;
         if hello != wire::HELLO {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the node speaks another version"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the node uses a different protocol version",
+            ));
         }
         Ok(stream)
     }
@@ -64,7 +68,7 @@ impl Client {
                 stream.read_exact(&mut reason)?;
                 Ok(Err(Unavailable { reason: String::from_utf8_lossy(&reason).into_owned() }))
             }
-            None => Err(io::Error::new(io::ErrorKind::InvalidData, "an impossible reply")),
+            None => Err(io::Error::new(io::ErrorKind::InvalidData, "invalid reply")),
         }
     }
 
@@ -88,7 +92,7 @@ impl Client {
         buffer: &mut [u8],
     ) -> Result<Option<ChunkContent>, Unavailable> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let failed = |error: io::Error| Unavailable::new(format_args!("asking the node: {error}"));
+        let failed = |error: io::Error| Unavailable::new(format_args!("request to the node failed: {error}"));
         let mut stream = match idle {
             Some(stream) => stream,
             None => self.connect().map_err(failed)?,
@@ -109,7 +113,7 @@ impl BlockSource for Client {
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
         let content = self.request(wire::Request { chunk, prefetch: false }, buffer)?;
-        content.ok_or_else(|| Unavailable::new("the node puts off what somebody waits for"))
+        content.ok_or_else(|| Unavailable::new("the node deferred a demand read"))
     }
 
     fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {

@@ -1,8 +1,7 @@
-//! Blocks of a restored disk that are not on this host yet: who has them, and the way from there into the
-//! disk's process.
+//! Transfers the chunks of a restored disk from the node to the disk server.
 //!
 //! ```text
-//! node: BlockSource ── Server ══ Unix socket ══ Client ── Lazy (the disk's process)
+//! node: BlockSource ── Server ══ Unix socket ══ Client ── Lazy (disk server)
 //! ```
 
 mod client;
@@ -14,20 +13,19 @@ use std::fmt;
 pub(crate) use client::Client;
 pub(crate) use server::Server;
 
-/// Has the chunks of a disk as a snapshot has them.
+/// Provides the chunks of a snapshot's disk.
 pub trait BlockSource: Send + Sync {
     /// The disk's size.
     fn bytes(&self) -> u64;
 
-    /// Fills the buffer with one chunk of 64 KiB ([`sustain_proto::limits::CHUNK_BYTES`]); the disk's last
-    /// one may be shorter. Called from several threads at once. May take its time, as long as it does
-    /// take an end.
+    /// Reads one chunk of 64 KiB ([`sustain_proto::limits::CHUNK_BYTES`]); the last chunk may be shorter. Called from
+    /// several threads at once. May block, but not indefinitely.
     ///
     /// # Errors
-    /// If the chunk is not to be had now. It is asked for again: the guest waits, it sees no error.
+    /// If the chunk is currently unavailable. The read is retried: the guest waits and sees no error.
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable>;
 
-    /// The same for a chunk that nobody waits for. None: it is on its way, and to be asked for again.
+    /// Reads a chunk in the background. `None` means that it is in transit and should be requested again.
     ///
     /// # Errors
     /// As for [`BlockSource::read_chunk`].
@@ -36,7 +34,7 @@ pub trait BlockSource: Send + Sync {
     }
 }
 
-/// What a chunk holds.
+/// The content of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkContent {
     /// The bytes in the buffer.
@@ -45,15 +43,15 @@ pub enum ChunkContent {
     Zero,
 }
 
-/// A chunk is not to be had now.
+/// A chunk is currently unavailable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unavailable {
-    /// Why, in words.
+    /// The reason.
     pub reason: String,
 }
 
 impl Unavailable {
-    /// For this reason.
+    /// Creates an error with this reason.
     pub fn new(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string() }
     }
@@ -61,13 +59,13 @@ impl Unavailable {
 
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "not to be had now: {}", self.reason)
+        write!(f, "unavailable: {}", self.reason)
     }
 }
 
 impl std::error::Error for Unavailable {}
 
-/// How many bytes this chunk of a disk has; none if there is no such chunk.
+/// The size of a chunk, or `None` if it lies beyond the end of the disk.
 pub(crate) fn chunk_bytes(chunk: u64, disk_bytes: u64) -> Option<usize> {
     let size = sustain_proto::limits::CHUNK_BYTES as u64;
     let left = disk_bytes.checked_sub(chunk.checked_mul(size)?)?;

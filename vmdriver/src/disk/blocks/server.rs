@@ -1,4 +1,4 @@
-//! Answers the disk's process, in the node's.
+//! Serves chunks to the disk server. Runs in the node's process.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -12,7 +12,7 @@ use crate::limits::{BLOCK_CONNECTIONS_MAX, BLOCK_WRITE_TIMEOUT};
 
 use super::{BlockSource, ChunkContent, Unavailable, chunk_bytes, wire};
 
-/// A socket at which a block source answers. Dropping it closes it.
+/// Serves a block source on a socket until dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
     socket: PathBuf,
@@ -21,7 +21,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Begins to answer. A socket left behind by an earlier one is replaced.
+    /// Starts serving. Replaces a stale socket file.
     pub(crate) fn start(socket: &Path, source: Arc<dyn BlockSource>) -> io::Result<Self> {
         match fs::remove_file(socket) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -40,7 +40,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::SeqCst);
-        // Wakes the thread that waits for connections.
+        // Wake the accepting thread.
         let woken = UnixStream::connect(&self.socket).is_ok();
         if let Some(thread) = self.thread.take().filter(|_| woken) {
             let _ = thread.join();
@@ -56,7 +56,7 @@ fn accept(listener: &UnixListener, source: &Arc<dyn BlockSource>, stop: &Arc<Ato
             return;
         }
         let Ok(stream) = stream else {
-            // No descriptor left, say: not a reason to spin.
+            // For example, out of descriptors. Avoid a busy loop.
             std::thread::sleep(crate::limits::POLL_INTERVAL);
             continue;
         };
@@ -66,7 +66,7 @@ fn accept(listener: &UnixListener, source: &Arc<dyn BlockSource>, stop: &Arc<Ato
         }
         let (source, count, stop) = (Arc::clone(source), Arc::clone(&open), Arc::clone(stop));
         let thread = std::thread::Builder::new().name("disk-blocks".into()).spawn(move || {
-            // However it ends, the other side connects again if it wants more.
+            // After any error the client reconnects if it needs to.
             let _ = serve(stream, &*source, &stop);
             count.fetch_sub(1, Ordering::SeqCst);
         });
@@ -94,7 +94,7 @@ fn serve(mut stream: UnixStream, source: &dyn BlockSource, stop: &AtomicBool) ->
             Some(bytes) => (source.read_chunk(chunk, &mut buffer[..bytes]).map(Some), bytes),
             None => (Err(Unavailable::new("the disk has no such chunk")), 0),
         };
-        // Zeros are not sent, whoever found them.
+        // Never send zeros, even if the source returned them as data.
         let result = result.map(|content| match content {
             Some(ChunkContent::Data) if buffer[..bytes].iter().all(|byte| *byte == 0) => {
                 Some(ChunkContent::Zero)

@@ -1,10 +1,10 @@
-//! Logic: the messages by which the disk's process asks the node for blocks. Both ends are of one program,
-//! and yet either may be a version behind for a moment, or not be what it seems.
+//! Logic: the protocol by which the disk server requests chunks from the node. Both ends are the same program, but
+//! either may briefly be an older version, and neither is trusted.
 //!
 //! ```text
 //! both, first:  8 bytes, magic and version
-//! request:      u8 kind (0 somebody waits · 1 nobody does) · u64 chunk number
-//! reply:        u8 kind (0 zeros · 1 data · 2 not to be had · 3 later) · u32 length · data, or the reason
+//! request:      u8 kind (0 demand · 1 prefetch) · u64 chunk number
+//! reply:        u8 kind (0 zeros · 1 data · 2 unavailable · 3 later) · u32 length · data or reason
 //! ```
 //! Numbers are little endian.
 
@@ -12,7 +12,7 @@ use crate::limits::BLOCK_REASON_BYTES_MAX;
 
 use super::{ChunkContent, Unavailable};
 
-/// What either side says first: a magic number, then the version.
+/// The first message from each side: a magic number and the version.
 pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x02";
 pub(crate) const REQUEST_BYTES: usize = 9;
 pub(crate) const REPLY_HEAD_BYTES: usize = 5;
@@ -22,11 +22,11 @@ const DATA: u8 = 1;
 const UNAVAILABLE: u8 = 2;
 const LATER: u8 = 3;
 
-/// What is asked.
+/// A request for one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) chunk: u64,
-    /// Whether nobody waits for it.
+    /// Whether this is a background request.
     pub(crate) prefetch: bool,
 }
 
@@ -42,18 +42,18 @@ impl Request {
     }
 }
 
-/// What follows a reply's head.
+/// A decoded reply header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Head {
     Zero,
-    /// As many bytes as the chunk has.
+    /// The chunk's bytes follow.
     Data,
-    /// A reason of so many bytes.
+    /// A reason of this length follows.
     Unavailable(usize),
     Later,
 }
 
-/// A whole reply.
+/// Encodes a reply.
 pub(crate) fn reply(result: Result<Option<ChunkContent>, Unavailable>, chunk: &[u8]) -> Vec<u8> {
     let (kind, data) = match &result {
         Ok(Some(ChunkContent::Zero)) => (ZERO, [].as_slice()),
@@ -70,7 +70,7 @@ pub(crate) fn reply(result: Result<Option<ChunkContent>, Unavailable>, chunk: &[
     bytes
 }
 
-/// Takes a reply's head apart; none if it is impossible for a chunk of this size.
+/// Decodes a reply header. Returns `None` if it is invalid for a chunk of this size.
 pub(crate) fn parse_head(head: [u8; REPLY_HEAD_BYTES], chunk_bytes: usize) -> Option<Head> {
     let [kind, b0, b1, b2, b3] = head;
     let bytes = u32::from_le_bytes([b0, b1, b2, b3]) as usize;

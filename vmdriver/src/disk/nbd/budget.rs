@@ -1,24 +1,24 @@
-//! Memory for requests in flight: who asks for more than is left waits.
+//! Bounds the memory of requests in flight. A request waits until enough is available.
 //!
 //! ```text
-//! a small request ... the client's own part, which nobody else can take
-//! a large one ....... the client's share of what all have, then what all have
+//! small request ... the client's private budget
+//! large request ... the client's share of the global budget, then the global budget
 //! ```
-//! So a client that begins requests and does not go on with them, or takes no replies, holds up itself, and the
-//! large requests of others for as long as it is borne with.
+//! A client that stalls in a request or reads no replies blocks only itself and, until it times out, the large
+//! requests of other clients.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use crate::limits::{NBD_MEMORY_BYTES_MAX, NBD_OWN_BYTES_MAX, NBD_SHARE_BYTES_MAX};
 
-/// So many bytes, lent out.
+/// A counting semaphore of bytes.
 #[derive(Debug)]
 pub(crate) struct Budget {
     left: Mutex<u64>,
     returned: Condvar,
 }
 
-/// One client's ways to memory.
+/// The budgets that one client draws on.
 #[derive(Debug)]
 pub(crate) struct Allowance {
     own: Arc<Budget>,
@@ -26,14 +26,14 @@ pub(crate) struct Allowance {
     all: Arc<Budget>,
 }
 
-/// Some of the bytes, given back when dropped.
+/// Bytes taken from a budget, and returned on drop.
 #[derive(Debug)]
 struct Part {
     budget: Arc<Budget>,
     bytes: u64,
 }
 
-/// What one request takes.
+/// The memory held by one request.
 #[derive(Debug)]
 pub(crate) struct Loan {
     _parts: [Option<Part>; 2],
@@ -44,12 +44,12 @@ impl Budget {
         Arc::new(Self { left: Mutex::new(bytes), returned: Condvar::new() })
     }
 
-    /// What all clients share.
+    /// Creates the budget shared by all clients.
     pub(crate) fn of_all() -> Arc<Self> {
         Self::new(NBD_MEMORY_BYTES_MAX)
     }
 
-    /// Borrows; waits until there is enough. Nobody may ask for more than there is in all.
+    /// Waits until `bytes` are available and takes them. `bytes` must not exceed the budget's size.
     fn borrow(self: &Arc<Self>, bytes: u64) -> Part {
         let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
         while *left < bytes {
@@ -68,19 +68,19 @@ impl Drop for Part {
 }
 
 impl Allowance {
-    /// For a client that comes.
+    /// Creates the budgets of a new client.
     pub(crate) fn new(all: &Arc<Budget>) -> Self {
         let (own, share) = (Budget::new(NBD_OWN_BYTES_MAX), Budget::new(NBD_SHARE_BYTES_MAX));
         Self { own, share, all: Arc::clone(all) }
     }
 
-    /// Borrows for a request; waits until there is enough.
+    /// Waits for the memory of one request.
     pub(crate) fn borrow(&self, bytes: u32) -> Loan {
         let bytes = u64::from(bytes);
         if bytes <= NBD_OWN_BYTES_MAX {
             return Loan { _parts: [Some(self.own.borrow(bytes)), None] };
         }
-        // First its share: a client that has all of that must not hold what it can't use yet.
+        // Take the share first, so that a client at its limit holds no global memory that it cannot use yet.
         let share = self.share.borrow(bytes);
         Loan { _parts: [Some(share), Some(self.all.borrow(bytes))] }
     }

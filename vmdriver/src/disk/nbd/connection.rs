@@ -1,4 +1,4 @@
-//! One client: negotiation, then a thread that reads requests and some that carry them out side by side.
+//! One NBD connection: negotiation, then a reader thread and a pool of workers.
 
 use std::cell::Cell;
 use std::io::{self, BufReader, Read, Write};
@@ -29,30 +29,30 @@ pub(crate) struct Job {
     _in_flight: InFlight,
 }
 
-/// Where replies go, each in one piece.
+/// Serializes the replies on a connection.
 pub(crate) struct Replies {
     stream: Mutex<UnixStream>,
     patience: Duration,
 }
 
 impl Replies {
-    /// Sends these pieces one after the other, with no other reply in between.
+    /// Sends the pieces without interleaving another reply.
     pub(crate) fn send(&self, pieces: &[&[u8]]) -> io::Result<()> {
         let stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         let began = Instant::now();
         let sent = pieces.iter().try_for_each(|piece| write_all(&stream, piece, began, self.patience));
         if sent.is_err() {
-            // Half a reply may be out: nothing that follows would be understood.
+            // After a partial reply the stream cannot be parsed any more.
             let _ = stream.shutdown(Shutdown::Both);
         }
         sent
     }
 }
 
-/// Serves a client until it leaves.
+/// Serves a client until it disconnects.
 ///
 /// # Errors
-/// If it breaks the protocol or is gone.
+/// If the client violates the protocol or the connection fails.
 pub(crate) fn run(
     stream: UnixStream,
     volume: &Arc<Volume>,
@@ -80,7 +80,7 @@ pub(crate) fn run(
         let reading = Reading { stream: &stream, session, disk_bytes: volume.bytes(), place };
         result = read_requests(&reading, &Allowance::new(budget), patience.payload, &sender);
     }
-    // The workers end once they have answered what is queued; only then is the connection closed.
+    // The workers exit after answering all queued requests. Close the connection only then.
     drop(sender);
     for worker in workers {
         let _ = worker.join();
@@ -100,9 +100,9 @@ fn negotiate(mut stream: &UnixStream, disk_bytes: u64) -> io::Result<Option<Sess
         let (number, bytes) = handshake::parse_option_head(&head).map_err(violation)?;
         let mut data = vec![0; bytes.min(NBD_OPTION_BYTES_MAX) as usize];
         if bytes > NBD_OPTION_BYTES_MAX {
-            // One that is much too long is no mistake to be gracious about.
+            // Skip a moderately oversized option, but disconnect on an absurd one.
             if bytes > NBD_OPTION_BYTES_MAX * 16 {
-                return Err(violation(Violation("an option longer than any")));
+                return Err(violation(Violation("an option is too long")));
             }
             io::copy(&mut stream.take(u64::from(bytes)), &mut io::sink())?;
             stream.write_all(&handshake::too_big(number))?;
@@ -123,7 +123,7 @@ fn violation(violation: Violation) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, violation)
 }
 
-/// Where requests are read from.
+/// The context for reading requests.
 struct Reading<'a> {
     stream: &'a UnixStream,
     session: Session,
@@ -142,7 +142,7 @@ fn read_requests(
     let mut reader = BufReader::with_capacity(NBD_READ_BUFFER_BYTES, patient);
     loop {
         let mut head = [0; REQUEST_BYTES];
-        // Before it a client may be silent for as long as it likes.
+        // There is no timeout between requests.
         if reader.read(&mut head[..1])? == 0 {
             return Ok(());
         }
@@ -155,13 +155,13 @@ fn read_requests(
             return Ok(());
         }
         let loan = memory.borrow(request.memory_bytes());
-        // Waiting for memory was not the client's doing.
+        // Time spent waiting for memory does not count against the client.
         begun.set(Some(Instant::now()));
         let mut data = vec![0; request.payload_bytes() as usize];
         reader.read_exact(&mut data)?;
         begun.set(None);
         if jobs.send(Job { request, action, data, _memory: loan, _in_flight: in_flight }).is_err() {
-            // The workers end early only when the client takes no more replies.
+            // The workers exit early only if the client stops reading replies.
             return Err(io::ErrorKind::BrokenPipe.into());
         }
     }
@@ -171,7 +171,7 @@ fn work(receiver: &Mutex<Receiver<Job>>, replies: &Replies, volume: &Volume, ses
     loop {
         let job = receiver.lock().unwrap_or_else(PoisonError::into_inner).recv();
         let Ok(job) = job else { return };
-        // The client is gone; reading from it ends with an error, and with that everything.
+        // The client is gone. The reader will fail too and end the connection.
         if serve_request::run(&job, replies, volume, session).is_err() {
             return;
         }

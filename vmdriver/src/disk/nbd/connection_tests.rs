@@ -1,4 +1,4 @@
-//! Clients that begin what they do not finish.
+//! Clients that stall in a request or a reply.
 
 use std::fs::File;
 
@@ -20,7 +20,7 @@ fn request(command: u16, bytes: u32) -> Vec<u8> {
     head
 }
 
-/// Serves one client that does this, and returns how it ended for the server.
+/// Serves one scripted client and returns the server's result.
 fn serve(patience: Patience, client: impl FnOnce(UnixStream) + Send + 'static) -> io::Result<()> {
     let folder = tempfile::tempdir().unwrap();
     let image = folder.path().join("image");
@@ -46,20 +46,20 @@ fn serve(patience: Patience, client: impl FnOnce(UnixStream) + Send + 'static) -
 const SHORT: Duration = Duration::from_millis(50);
 const LONG: Duration = Duration::from_secs(600);
 
-/// Two heads of writes of 32 MiB, and nothing more, took all memory for ever: the guest's disk stood still.
+/// Regression: two 32 MiB write headers without data held the entire budget and blocked the guest's disk.
 #[test]
 fn a_request_that_is_begun_and_not_sent_is_given_up() {
     for sent in [request(WRITE, 65_536), request(WRITE, 65_536)[..9].to_vec()] {
         let ended = serve(Patience { payload: SHORT, reply: LONG }, move |mut client| {
             client.write_all(&sent).unwrap();
-            // Until the server closes it.
+            // Block until the server closes the connection.
             let _ = client.read(&mut [0]);
         });
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
 
-/// Nor does one help that sends a byte now and then.
+/// An occasional byte does not extend the timeout.
 #[test]
 fn a_request_that_trickles_in_is_given_up() {
     let ended = serve(Patience { payload: SHORT, reply: LONG }, |mut client| {
@@ -89,10 +89,10 @@ fn a_client_that_takes_no_replies_is_given_up() {
         for _ in 0..4 {
             client.write_all(&request(READ, BYTES as u32)).unwrap();
         }
-        // Until the server has closed it, however much is in the pipe.
+        // Wait for the server to close the connection, without reading.
         let mut descriptors = [rustix::event::PollFd::new(&client, rustix::event::PollFlags::HUP)];
         rustix::event::poll(&mut descriptors, None).unwrap();
     });
-    // That it ends is what matters; the reader may see its connection closed in good order.
+    // Only termination matters; the reader may see a clean close.
     drop(ended);
 }

@@ -1,4 +1,4 @@
-//! A whole conversation with a client that says anything.
+//! A fuzz target that plays an entire NBD session from arbitrary bytes.
 
 use super::handshake::{CLIENT_FLAGS_BYTES, Handshake, Next, OPTION_HEAD_BYTES, Session, parse_option_head};
 use super::request::{REQUEST_BYTES, Request};
@@ -6,7 +6,7 @@ use crate::limits::NBD_REQUEST_BYTES_MAX;
 
 const DISK_BYTES: u64 = 1 << 30;
 
-/// Reads what the client says as the connection does, without a disk.
+/// Parses the client's bytes as a connection would, but without a disk.
 pub(crate) fn converse(bytes: &[u8]) {
     let Some((flags, rest)) = bytes.split_first_chunk::<CLIENT_FLAGS_BYTES>() else { return };
     let Ok(mut handshake) = Handshake::new(DISK_BYTES, *flags) else { return };
@@ -27,7 +27,7 @@ fn requests(session: Session, mut rest: &[u8]) {
     while let Some((head, after)) = rest.split_first_chunk::<REQUEST_BYTES>() {
         let Ok(request) = Request::parse(head) else { return };
         if request.action(session, DISK_BYTES).is_ok() {
-            assert!(request.memory_bytes() <= NBD_REQUEST_BYTES_MAX, "a request takes more than it may");
+            assert!(request.memory_bytes() <= NBD_REQUEST_BYTES_MAX, "a request exceeds the memory limit");
         }
         let payload = request.payload_bytes() as usize;
         let Some((_, after)) = after.split_at_checked(payload) else { return };

@@ -1,4 +1,4 @@
-//! Logic: the negotiation before the first request: what each option of a client is answered.
+//! Logic: NBD option negotiation, which precedes the first request.
 
 use crate::limits::{NBD_NAME_BYTES_MAX, NBD_OPTIONS_MAX, NBD_REQUEST_BYTES_MAX};
 
@@ -6,38 +6,38 @@ use super::wire::{self, answer, info, option};
 
 /// Length of the client's first message, its flags.
 pub(crate) const CLIENT_FLAGS_BYTES: usize = 4;
-/// Length of an option's head.
+/// Length of an option header.
 pub(crate) const OPTION_HEAD_BYTES: usize = 16;
 
-/// The export's name. The empty name means it too.
+/// The export's name. The empty name is an alias.
 pub(crate) const EXPORT_NAME: &str = "disk0";
 
 const DESCRIPTION: &str = "a disk of a sustained service";
-/// Requests need no alignment; whole blocks spare a look at what is below.
+/// Requests need no alignment, but aligned writes avoid a read from lower layers.
 const BLOCK_BYTES_PREFERRED: u32 = 4_096;
 
-/// A client that breaks the protocol; its connection is closed.
+/// A protocol violation, which closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the client breaks the protocol: {0}")]
+#[error("NBD protocol violation: {0}")]
 pub(crate) struct Violation(pub(crate) &'static str);
 
-/// What both sides agreed on.
+/// The negotiated features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Session {
     /// Replies to reads are structured.
     pub(crate) structured: bool,
-    /// Block status may be asked for.
+    /// Block status requests are allowed.
     pub(crate) block_status: bool,
 }
 
-/// What follows an option.
+/// The phase after an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Another option.
     Option,
-    /// Requests.
+    /// Transmission.
     Requests(Session),
-    /// The end.
+    /// The connection closes.
     Close,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Handshake {
     options: usize,
 }
 
-/// What the server says first.
+/// The server's first message.
 pub(crate) fn greeting() -> Vec<u8> {
     let mut bytes = Vec::with_capacity(18);
     bytes.extend(wire::MAGIC.to_be_bytes());
@@ -59,7 +59,7 @@ pub(crate) fn greeting() -> Vec<u8> {
     bytes
 }
 
-/// An option's number and the length of its data.
+/// Returns an option's number and the length of its data.
 pub(crate) fn parse_option_head(head: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, u32), Violation> {
     let mut fields = Fields(head);
     if fields.u64() != Some(wire::MAGIC_OPTION) {
@@ -69,18 +69,18 @@ pub(crate) fn parse_option_head(head: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, 
     Ok((number, bytes))
 }
 
-/// The answer to an option whose data are longer than any that this server takes, and are passed over.
+/// The reply to an oversized option whose data was skipped.
 pub(crate) fn too_big(number: u32) -> Vec<u8> {
     reply(number, answer::ERR_TOO_BIG, b"option too long")
 }
 
 impl Handshake {
-    /// Begins with the client's flags.
+    /// Starts a negotiation from the client's flags.
     pub(crate) fn new(disk_bytes: u64, client_flags: [u8; CLIENT_FLAGS_BYTES]) -> Result<Self, Violation> {
         let flags = u32::from_be_bytes(client_flags);
         let known = u32::from(wire::FLAG_FIXED_NEWSTYLE | wire::FLAG_NO_ZEROES);
         if flags & !known != 0 {
-            return Err(Violation("flags that the server did not offer"));
+            return Err(Violation("unsupported client flags"));
         }
         let no_zeroes = flags & u32::from(wire::FLAG_NO_ZEROES) != 0;
         Ok(Self { disk_bytes, no_zeroes, session: Session::default(), options: 0 })
@@ -90,7 +90,7 @@ impl Handshake {
     pub(crate) fn option(&mut self, number: u32, data: &[u8]) -> Result<(Vec<u8>, Next), Violation> {
         self.options += 1;
         if self.options > NBD_OPTIONS_MAX {
-            return Err(Violation("more options than anybody needs"));
+            return Err(Violation("too many options"));
         }
         Ok(match number {
             option::EXPORT_NAME => return self.export_name(data),
@@ -105,10 +105,10 @@ impl Handshake {
         })
     }
 
-    /// The oldest way into the requests, which knows no refusal but closing the connection.
+    /// Handles the legacy `NBD_OPT_EXPORT_NAME`, which can be refused only by closing the connection.
     fn export_name(&self, data: &[u8]) -> Result<(Vec<u8>, Next), Violation> {
         if !is_ours(data) {
-            return Err(Violation("an export that is not there"));
+            return Err(Violation("unknown export"));
         }
         let mut bytes = self.disk_bytes.to_be_bytes().to_vec();
         bytes.extend(wire::TRANSMISSION_FLAGS.to_be_bytes());
@@ -205,7 +205,7 @@ fn parse_meta(data: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
     let mut fields = Fields(data);
     let name = fields.name()?;
     let count = fields.u32()?;
-    // Ends at the first that is not there, so a count that lies costs nothing.
+    // Parsing stops at the first missing query, so a false count costs nothing.
     let queries = (0..count).map(|_| fields.name()).collect::<Option<Vec<_>>>()?;
     fields.0.is_empty().then_some((name, queries))
 }
@@ -219,7 +219,7 @@ fn reply(number: u32, kind: u32, data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Takes fields off the front of a message.
+/// A cursor over the fields of a message.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {

@@ -1,13 +1,11 @@
-//! The disk's server: NBD, fixed newstyle, with structured replies and block status.
+//! The NBD server: fixed newstyle negotiation, structured replies and block status.
 //!
-//! ```text
-//! handshake, request, reply, wire .. the protocol, as functions on bytes
-//! server ........................... connections, at most so many
-//! connection ....................... one client: a thread that reads, some that work
-//! patient .......................... how long a client may take over what it began
-//! places ........................... who is connected, and who has to make way
-//! budget ........................... memory for requests in flight
-//! ```
+//! | module | role |
+//! |---|---|
+//! | `wire`, `handshake`, `request`, `reply` | the protocol, as pure functions |
+//! | `budget`, `slots`, `timeouts` | limits on memory, connections and time |
+//! | `connection`, `execute` | one client: a reader thread and workers |
+//! | `server` | the accept loop |
 
 mod budget;
 mod connection;

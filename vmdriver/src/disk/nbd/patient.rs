@@ -1,4 +1,4 @@
-//! A client's connection, with a limit on how long what was begun may take, and none on silence between requests.
+//! Timeouts for a request or reply in progress. An idle connection never times out.
 
 use std::cell::Cell;
 use std::io::{self, Read, Write};
@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use crate::limits::{NBD_CLIENT_TIMEOUT, NBD_PAYLOAD_TIMEOUT};
 
-/// How long a client may take.
+/// A client's timeouts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Patience {
-    /// To send the rest of what it has begun.
+    /// For sending the rest of a started request.
     pub(crate) payload: Duration,
-    /// To take in a reply.
+    /// For reading a reply.
     pub(crate) reply: Duration,
 }
 
@@ -22,11 +22,11 @@ impl Default for Patience {
     }
 }
 
-/// Reads from a client. The connection's own timeout is set to the patience once: that costs no call for each request.
+/// Reads from a client. The socket's timeout is set only once, to avoid a system call per request.
 pub(crate) struct Patient<'a> {
     stream: &'a UnixStream,
     patience: Duration,
-    /// Since when the rest of a request is waited for.
+    /// When the current request started, if one is incomplete.
     begun: &'a Cell<Option<Instant>>,
 }
 
@@ -47,11 +47,11 @@ impl Read for Patient<'_> {
             let result = self.stream.read(buffer);
             let is_late = self.begun.get().is_some_and(|begun| begun.elapsed() >= self.patience);
             match result {
-                // The end comes late as well as early.
+                // End of file is passed through even after the timeout.
                 Ok(1..) | Err(_) if is_late => {
                     return Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "a request that was begun and not sent",
+                        "timed out reading the rest of a request",
                     ));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -61,7 +61,7 @@ impl Read for Patient<'_> {
     }
 }
 
-/// Writes all of it, or fails once that takes too long, however little the client takes at a time.
+/// Writes all bytes, or fails after the timeout even if the client keeps reading slowly.
 pub(crate) fn write_all(
     mut stream: &UnixStream,
     mut bytes: &[u8],
@@ -76,7 +76,7 @@ pub(crate) fn write_all(
             Err(error) => return Err(error),
         }
         if !bytes.is_empty() && began.elapsed() >= patience {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "a reply that is not taken in"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out sending a reply"));
         }
     }
     Ok(())

@@ -1,36 +1,36 @@
-//! Who is connected, and who has to leave when all places are taken and another client comes.
+//! Limits the number of connections, evicting an idle client when a new one arrives.
 
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// The places for clients.
+/// The table of connected clients.
 #[derive(Debug)]
 pub(crate) struct Places {
     max: usize,
     taken: Mutex<Vec<Arc<Place>>>,
 }
 
-/// One client's.
+/// One connected client.
 #[derive(Debug)]
 pub(crate) struct Place {
-    /// Closed when it has to leave.
+    /// Shut down on eviction.
     stream: UnixStream,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct State {
-    /// Requests that are begun and not answered.
+    /// Requests that have started and are not answered yet.
     in_flight: usize,
-    /// Whether it ever made a request.
+    /// Whether the client has ever sent a request.
     is_used: bool,
-    /// When the last one was answered, or when it came.
+    /// The time of the last reply, or of the connection.
     since: Instant,
 }
 
-/// A request, from its first byte until it is answered.
+/// Marks a request as in flight, from its first byte until its reply.
 #[derive(Debug)]
 pub(crate) struct InFlight(Arc<Place>);
 
@@ -39,9 +39,9 @@ impl Places {
         Self { max, taken: Mutex::new(Vec::new()) }
     }
 
-    /// A place for this client. If all are taken, it is the one of a client that has nothing to do: of those that
-    /// never asked for anything the one that came first, else the one that is idle for longest. QEMU, should it
-    /// be that one, comes again at once. None if all are busy, or the connection is gone.
+    /// Allocates a slot. If the table is full, evicts an idle client: the oldest that never sent a request, or else
+    /// the one idle for longest. An evicted QEMU reconnects at once. Returns `None` if all clients are busy or the
+    /// stream cannot be cloned.
     pub(crate) fn take(&self, stream: &UnixStream) -> Option<Arc<Place>> {
         let stream = stream.try_clone().ok()?;
         let state = State { in_flight: 0, is_used: false, since: Instant::now() };
@@ -50,27 +50,27 @@ impl Places {
         if taken.len() >= self.max {
             let states: Vec<State> = taken.iter().map(|place| *lock(&place.state)).collect();
             let leaves = taken.swap_remove(to_leave(&states)?);
-            tracing::info!("an idle client of the disk has to make way for another");
+            tracing::info!("evicting an idle NBD client");
             let _ = leaves.stream.shutdown(Shutdown::Both);
         }
         taken.push(Arc::clone(&place));
         Some(place)
     }
 
-    /// The client is gone.
+    /// Frees the slot of a disconnected client.
     pub(crate) fn leave(&self, place: &Arc<Place>) {
         lock(&self.taken).retain(|other| !Arc::ptr_eq(other, place));
     }
 }
 
-/// Which of them has to leave.
+/// Chooses the client to evict.
 fn to_leave(states: &[State]) -> Option<usize> {
     let idle = states.iter().enumerate().filter(|(_, state)| state.in_flight == 0);
     idle.min_by_key(|(_, state)| (state.is_used, state.since)).map(|(position, _)| position)
 }
 
 impl Place {
-    /// A request begins.
+    /// Records the start of a request.
     pub(crate) fn begin(self: &Arc<Self>) -> InFlight {
         let mut state = lock(&self.state);
         state.in_flight += 1;

@@ -2,16 +2,16 @@
 
 use super::wire::{CONTEXT_ID, Errno, MAGIC_CHUNK, MAGIC_SIMPLE_REPLY, STATUS_HOLE_ZERO, chunk};
 
-/// A piece of the disk: whether all of it is zero without being stored.
+/// A run of bytes that is either data or a hole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// How long it is.
+    /// The length.
     pub(crate) bytes: u64,
     /// Not stored, reads as zeros.
     pub(crate) is_hole: bool,
 }
 
-/// The head of a simple reply; a read's data follow it.
+/// The header of a simple reply. A read's data follows it.
 pub(crate) fn simple(cookie: u64, error: Option<Errno>) -> Vec<u8> {
     let mut bytes = MAGIC_SIMPLE_REPLY.to_be_bytes().to_vec();
     bytes.extend(error.map_or(0, |error| error as u32).to_be_bytes());
@@ -25,24 +25,24 @@ fn head(cookie: u64, is_last: bool, kind: u16, payload_bytes: usize) -> Vec<u8> 
     bytes.extend(if is_last { chunk::FLAG_DONE } else { 0 }.to_be_bytes());
     bytes.extend(kind.to_be_bytes());
     bytes.extend(cookie.to_be_bytes());
-    // No payload is longer than a request may be, plus some bytes.
+    // A payload is at most slightly larger than the largest request, so it fits.
     bytes.extend((payload_bytes as u32).to_be_bytes());
     bytes
 }
 
-/// Nothing more to say: it is done.
+/// The empty final chunk of a structured reply.
 pub(crate) fn done(cookie: u64) -> Vec<u8> {
     head(cookie, true, chunk::NONE, 0)
 }
 
-/// What comes before data of this length.
+/// The header of a data chunk.
 pub(crate) fn data_head(cookie: u64, is_last: bool, offset: u64, data_bytes: usize) -> Vec<u8> {
     let mut bytes = head(cookie, is_last, chunk::OFFSET_DATA, data_bytes + 8);
     bytes.extend(offset.to_be_bytes());
     bytes
 }
 
-/// Zeros that are not sent.
+/// A chunk that describes a hole.
 pub(crate) fn hole(cookie: u64, is_last: bool, offset: u64, hole_bytes: u32) -> Vec<u8> {
     let mut bytes = head(cookie, is_last, chunk::OFFSET_HOLE, 12);
     bytes.extend(offset.to_be_bytes());
@@ -50,7 +50,7 @@ pub(crate) fn hole(cookie: u64, is_last: bool, offset: u64, hole_bytes: u32) -> 
     bytes
 }
 
-/// The end of a reply by an error.
+/// A final chunk that reports an error.
 pub(crate) fn error(cookie: u64, error: Errno) -> Vec<u8> {
     let mut bytes = head(cookie, true, chunk::ERROR, 6);
     bytes.extend((error as u32).to_be_bytes());
@@ -58,12 +58,12 @@ pub(crate) fn error(cookie: u64, error: Errno) -> Vec<u8> {
     bytes
 }
 
-/// What is where. Neighbours of one kind become one.
+/// A block status reply. Adjacent extents of the same kind are merged.
 pub(crate) fn block_status(cookie: u64, extents: &[Extent]) -> Vec<u8> {
     let mut joined: Vec<(u32, u32)> = Vec::new();
     for extent in extents {
         let status = if extent.is_hole { STATUS_HOLE_ZERO } else { 0 };
-        // The range asked for has at most as many bytes as fit.
+        // The requested range fits in 32 bits.
         let bytes = u32::try_from(extent.bytes).unwrap_or(u32::MAX);
         match joined.last_mut() {
             Some(last) if last.1 == status => last.0 = last.0.saturating_add(bytes),
@@ -83,7 +83,7 @@ pub(crate) fn block_status(cookie: u64, extents: &[Extent]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// The formats, byte by byte, as the specification draws them.
+    /// Compares the encodings byte by byte with the specification.
     #[test]
     fn replies_are_what_the_specification_says() {
         let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

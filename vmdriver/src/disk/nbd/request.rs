@@ -1,27 +1,27 @@
-//! Logic: requests as a client sends them, and the rules that each has to keep.
+//! Logic: parsing and validation of NBD requests.
 
 use crate::limits::NBD_REQUEST_BYTES_MAX;
 
 use super::handshake::{Session, Violation};
 use super::wire::{Errno, MAGIC_REQUEST, command, flag};
 
-/// Length of a request's head.
+/// Length of a request header.
 pub(crate) const REQUEST_BYTES: usize = 28;
 
-/// A request's head. Data follow it if it is a write.
+/// A request header. A write's data follows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Request {
     flags: u16,
     command: u16,
-    /// The client's name for it, repeated in the reply.
+    /// The client's request id, echoed in the reply.
     pub(crate) cookie: u64,
-    /// Where it begins.
+    /// Start of the range.
     pub(crate) offset: u64,
-    /// How long the range is.
+    /// Length of the range.
     pub(crate) bytes: u32,
 }
 
-/// What is to be done.
+/// A validated operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     Read { in_one_chunk: bool },
@@ -35,10 +35,10 @@ pub(crate) enum Action {
 }
 
 impl Request {
-    /// Takes a head apart.
+    /// Parses a header.
     ///
     /// # Errors
-    /// If it is not one, or a write too long to be taken in: what follows then can't be told any more.
+    /// If the magic number is wrong or a write is too large. The stream cannot be parsed any further.
     pub(crate) fn parse(head: &[u8; REQUEST_BYTES]) -> Result<Self, Violation> {
         let [m0, m1, m2, m3, f0, f1, c0, c1, rest @ ..] = *head;
         if u32::from_be_bytes([m0, m1, m2, m3]) != MAGIC_REQUEST {
@@ -54,17 +54,17 @@ impl Request {
             bytes: u32::from_be_bytes([b0, b1, b2, b3]),
         };
         if request.payload_bytes() > NBD_REQUEST_BYTES_MAX {
-            return Err(Violation("a write longer than the server said that it takes"));
+            return Err(Violation("a write exceeds the advertised maximum size"));
         }
         Ok(request)
     }
 
-    /// How many bytes of data follow the head.
+    /// The number of data bytes after the header.
     pub(crate) fn payload_bytes(&self) -> u32 {
         if self.command == command::WRITE { self.bytes } else { 0 }
     }
 
-    /// How many bytes of memory it takes to carry it out.
+    /// The memory needed to execute the request.
     pub(crate) fn memory_bytes(&self) -> u32 {
         match self.command {
             command::READ | command::WRITE => self.bytes.min(NBD_REQUEST_BYTES_MAX),
@@ -72,10 +72,10 @@ impl Request {
         }
     }
 
-    /// What it asks for, if it may.
+    /// Validates the request and returns its operation.
     ///
     /// # Errors
-    /// The error that the client is answered.
+    /// The error to send to the client.
     pub(crate) fn action(&self, session: Session, disk_bytes: u64) -> Result<Action, Errno> {
         let (action, allowed) = self.kind()?;
         if self.flags & !allowed != 0 {
@@ -93,7 +93,7 @@ impl Request {
             Action::Read { .. } if self.bytes > NBD_REQUEST_BYTES_MAX => Err(Errno::Overflow),
             Action::Read { in_one_chunk: true } if !session.structured => Err(Errno::Invalid),
             Action::BlockStatus { .. } if !session.block_status || self.bytes == 0 => Err(Errno::Invalid),
-            // Zeros that take their place on the disk are written one by one.
+            // Allocated zeros have to be written out, which is not fast.
             Action::Zero { allocate: true, .. } if self.has(flag::FAST_ZERO) => Err(Errno::NotSupported),
             _ => Ok(action),
         }
@@ -102,7 +102,7 @@ impl Request {
     fn kind(&self) -> Result<(Action, u16), Errno> {
         let durable = self.has(flag::FUA);
         Ok(match self.command {
-            // A client may set FUA anywhere, where it means nothing.
+            // A client may set FUA on any command, even where it has no effect.
             command::READ => {
                 let in_one_chunk = self.has(flag::DONT_FRAGMENT);
                 (Action::Read { in_one_chunk }, flag::DONT_FRAGMENT | flag::FUA)

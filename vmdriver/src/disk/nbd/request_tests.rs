@@ -57,7 +57,7 @@ fn what_may_not_be_is_answered_with_its_error() {
 }
 
 proptest! {
-    /// Whatever is let through stays within the disk and within the memory that it may take.
+    /// Every accepted request stays within the disk and the memory limit.
     #[test]
     fn what_is_let_through_is_within_bounds(
         flags in any::<u16>(), command in 0_u16..9, offset in any::<u64>(), bytes in any::<u32>(),

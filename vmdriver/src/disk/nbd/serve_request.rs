@@ -1,4 +1,4 @@
-//! Carries out one request and answers it.
+//! Executes one request and sends its reply.
 
 use std::io;
 
@@ -10,10 +10,10 @@ use super::wire::Errno;
 use crate::disk::volume::Volume;
 use crate::limits::{NBD_EXTENTS_MAX, NBD_REPLY_BYTES_MAX};
 
-/// Does what is asked for and sends the reply.
+/// Executes the request.
 ///
 /// # Errors
-/// If the reply can't be sent.
+/// If the reply cannot be sent.
 pub(crate) fn run(job: &Job, replies: &Replies, volume: &Volume, session: Session) -> io::Result<()> {
     let (offset, bytes) = (job.request.offset, job.request.bytes);
     let range = offset..offset.saturating_add(u64::from(bytes));
@@ -39,7 +39,7 @@ pub(crate) fn run(job: &Job, replies: &Replies, volume: &Volume, session: Sessio
         }
         Ok(Action::Trim { durable }) => volume.trim(range).and_then(|()| flushed(durable)),
         Ok(Action::Flush) => volume.flush(),
-        // Nothing is nearer than the files already.
+        // There is no cache to fill.
         Ok(Action::Cache | Action::Disconnect) => Ok(()),
     };
     match result {
@@ -56,7 +56,7 @@ fn refuse(job: &Job, replies: &Replies, session: Session, error: Errno) -> io::R
     replies.send(&[&bytes])
 }
 
-/// How many of the first extents are of one kind.
+/// The number of leading extents of the same kind.
 fn leading(extents: &[Extent]) -> usize {
     extents.iter().take_while(|extent| extent.is_hole == extents[0].is_hole).count()
 }
@@ -72,7 +72,7 @@ fn write_zeros(volume: &Volume, range: std::ops::Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Data and holes, each piece as soon as it is read.
+/// Sends data and holes as separate chunks, each as soon as it is read.
 fn read_in_chunks(job: &Job, replies: &Replies, volume: &Volume) -> io::Result<()> {
     let cookie = job.request.cookie;
     let (mut at, end) = (job.request.offset, job.request.offset + u64::from(job.request.bytes));
@@ -81,7 +81,7 @@ fn read_in_chunks(job: &Job, replies: &Replies, volume: &Volume) -> io::Result<(
         for extent in volume.extents(at..end, NBD_EXTENTS_MAX) {
             let stop = at + extent.bytes;
             if extent.is_hole {
-                // No longer than the request, which fits.
+                // An extent is no longer than the request, so it fits.
                 replies.send(&[&reply::hole(cookie, stop == end, at, extent.bytes as u32)])?;
                 at = stop;
             }
@@ -114,10 +114,10 @@ fn read_at_once(job: &Job, replies: &Replies, volume: &Volume, session: Session)
     replies.send(&[&head, &buffer])
 }
 
-/// What the client is told of an error; the rest goes to the log.
+/// Logs an error and maps it to an NBD error number.
 fn log(error: &io::Error, job: &Job) -> Errno {
     let (offset, bytes) = (job.request.offset, job.request.bytes);
-    tracing::warn!(%error, offset, bytes, "the disk can't do what its client asks for");
+    tracing::warn!(%error, offset, bytes, "NBD request failed");
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Errno::NoSpace,
         io::ErrorKind::OutOfMemory => Errno::NoMemory,

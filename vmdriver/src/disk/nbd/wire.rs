@@ -1,5 +1,5 @@
-//! Logic: the numbers of the NBD protocol, as its specification (doc/proto.md of the NBD project) gives
-//! them. Everything on the wire is big endian.
+//! Logic: constants of the NBD protocol, from its specification (doc/proto.md of the NBD project). All numbers on the
+//! wire are big endian.
 
 /// First eight bytes of a server's greeting.
 pub(crate) const MAGIC: u64 = 0x4e42_444d_4147_4943;
@@ -16,7 +16,7 @@ pub(crate) const MAGIC_CHUNK: u32 = 0x668e_33ef;
 
 /// Handshake flag: the server understands options.
 pub(crate) const FLAG_FIXED_NEWSTYLE: u16 = 1;
-/// Handshake flag: the 124 zero bytes may be left out.
+/// Handshake flag: the 124 zero bytes may be omitted.
 pub(crate) const FLAG_NO_ZEROES: u16 = 2;
 
 /// Options.
@@ -51,9 +51,8 @@ pub(crate) mod info {
     pub(crate) const BLOCK_SIZE: u16 = 3;
 }
 
-/// What the export can do: has flags, flush, FUA, trim, write-zeroes, don't-fragment, multi-conn, cache
-/// and fast zero. A flush on one connection covers the writes of all, because a write is answered only
-/// when it is where a flush would have it.
+/// The export's capabilities: flags, flush, FUA, trim, write-zeroes, don't-fragment, multi-conn, cache and fast zero.
+/// Multi-conn is safe because a flush on one connection covers the acknowledged writes of all.
 pub(crate) const TRANSMISSION_FLAGS: u16 =
     1 | 1 << 2 | 1 << 3 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 8 | 1 << 10 | 1 << 11;
 
@@ -89,27 +88,27 @@ pub(crate) mod chunk {
     pub(crate) const FLAG_DONE: u16 = 1;
 }
 
-/// The one metadata context: what is allocated, and what is zero.
+/// The only metadata context, which reports allocation and zeros.
 pub(crate) const CONTEXT_NAME: &str = "base:allocation";
-/// The number by which block status replies name it.
+/// The context's id in block status replies.
 pub(crate) const CONTEXT_ID: u32 = 1;
-/// Block status of what is not there and reads as zeros.
+/// Block status of a hole that reads as zeros.
 pub(crate) const STATUS_HOLE_ZERO: u32 = 3;
 
-/// Errors of requests, in the protocol's numbers, which are Linux's.
+/// NBD error numbers, which match Linux's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Errno {
-    /// The disk's data can't be had or kept now.
+    /// Data cannot currently be read or written.
     Io = 5,
-    /// No memory.
+    /// Out of memory.
     NoMemory = 12,
-    /// The request makes no sense.
+    /// The request is invalid.
     Invalid = 22,
-    /// No space is left, or the request goes past the end.
+    /// The host is out of space, or the request extends past the end of the disk.
     NoSpace = 28,
-    /// Too long a request.
+    /// The request is too large.
     Overflow = 75,
-    /// Can't be done the fast way that was asked for.
+    /// A fast zero is not possible.
     NotSupported = 95,
 }

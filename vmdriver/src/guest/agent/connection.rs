@@ -1,4 +1,4 @@
-//! One connection to a guest's agent: a command at a time, each with a deadline.
+//! A connection to the guest agent. Commands run one at a time, each with a deadline.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -14,47 +14,47 @@ use super::wire::{self, Answer};
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Why the agent did not do what it was told.
+/// Why an agent command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentError {
-    /// It keeps silent.
-    #[error("no answer to {command} within {} ms", waited.as_millis())]
+    /// The agent did not respond in time.
+    #[error("no response to {command} within {} ms", waited.as_millis())]
     Silent {
-        /// What was asked.
+        /// The command.
         command: &'static str,
-        /// For how long.
+        /// The timeout.
         waited: Duration,
     },
     /// QEMU has closed the connection.
     #[error("the connection to the agent is closed")]
     Closed,
-    /// The socket fails.
+    /// The socket failed.
     #[error("the connection to the agent failed")]
     Io {
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The agent says no.
-    #[error("the agent refuses {command}: {description}")]
+    /// The agent returned an error.
+    #[error("the agent rejected {command}: {description}")]
     Refused {
-        /// What was asked.
+        /// The command.
         command: &'static str,
-        /// The kind of refusal, such as `CommandNotFound`.
+        /// The error class, such as `CommandNotFound`.
         class: String,
-        /// Why.
+        /// The agent's description.
         description: String,
     },
-    /// It answers something else than what was asked.
-    #[error("the agent's answer to {command} makes no sense: {what}")]
+    /// The response is invalid.
+    #[error("invalid agent response to {command}: {what}")]
     Nonsense {
-        /// What was asked.
+        /// The command.
         command: &'static str,
-        /// What is wrong.
+        /// The problem.
         what: &'static str,
     },
 }
 
-/// The connection, and whether the two sides agree on what was said last.
+/// The connection, and whether requests and responses are synchronized.
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: UnixStream,
@@ -64,15 +64,15 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Over our end of the port. The first command will find out whether anybody is there.
+    /// Wraps the host end of the port. Does not check whether an agent is listening.
     pub(crate) fn new(stream: UnixStream) -> Self {
-        // Numbers of an earlier connection may still be on the line: begin somewhere else each time.
+        // Responses to an earlier connection may still arrive, so start from a different id each time.
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let next_id = u64::try_from(time.as_nanos()).unwrap_or_default() >> 11;
         Self { stream, lines: Lines::new(AGENT_LINE_BYTES_MAX), in_step: false, next_id }
     }
 
-    /// Carries out a command. After any failure but a refusal, the next one begins by getting in step.
+    /// Executes a command. After any failure other than an error response, the next call resynchronizes first.
     pub(crate) fn call(
         &mut self,
         command: &'static str,
@@ -102,10 +102,10 @@ impl Connection {
                 Answer::Return { .. } | Answer::Refusal { .. } | Answer::Noise => {}
             }
         }
-        Err(AgentError::Nonsense { command, what: "nothing but answers to something else" })
+        Err(AgentError::Nonsense { command, what: "too many stale responses" })
     }
 
-    /// Carries out a command whose answer is empty.
+    /// Executes a command that returns no value.
     pub(crate) fn tell(
         &mut self,
         command: &'static str,
@@ -120,8 +120,7 @@ impl Connection {
         self.next_id
     }
 
-    /// Drops whatever is on the line: answers that nobody waits for any more, and, after a restore, those
-    /// that the guest had begun for a host that is gone.
+    /// Discards stale responses: those to abandoned commands and, after a restore, those meant for the previous host.
     fn get_in_step(&mut self, timeout: Duration) -> Result<(), AgentError> {
         let number = self.take_id();
         let waiting =
@@ -133,11 +132,11 @@ impl Connection {
                 return Ok(());
             }
         }
-        Err(AgentError::Nonsense { command: waiting.command, what: "nothing but answers to something else" })
+        Err(AgentError::Nonsense { command: waiting.command, what: "too many stale responses" })
     }
 
     fn send(&mut self, bytes: &[u8], waiting: &Waiting) -> Result<(), AgentError> {
-        // A line that was cut short by the time-out is ended by the next sync's first byte.
+        // If the timeout truncates a line, the first byte of the next sync resets the agent's parser.
         self.stream.set_write_timeout(Some(waiting.left()?)).map_err(AgentError::io)?;
         self.stream.write_all(bytes).map_err(|error| waiting.or_io(error))
     }
@@ -145,7 +144,7 @@ impl Connection {
     fn receive(&mut self, waiting: &Waiting) -> Result<Vec<u8>, AgentError> {
         let mut buffer = vec![0_u8; READ_BYTES];
         loop {
-            // One that is too long is no answer to anything that is asked here.
+            // An oversized line cannot be a response to any of our commands.
             if let Some(line) = self.lines.next().unwrap_or_default() {
                 return Ok(line);
             }
@@ -159,7 +158,7 @@ impl Connection {
         }
     }
 
-    /// Asks the agent for its version and its commands; those that are switched off are left out.
+    /// Queries the agent's version and its enabled commands.
     pub(crate) fn info(&mut self, timeout: Duration) -> Result<AgentInfo, AgentError> {
         let answer = self.call("guest-info", &json!({}), timeout)?;
         let commands = answer["supported_commands"].as_array().into_iter().flatten();
@@ -171,7 +170,7 @@ impl Connection {
     }
 }
 
-/// What an agent says about itself.
+/// The agent's version and enabled commands.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AgentInfo {
     pub(crate) version: String,
@@ -179,13 +178,13 @@ pub(crate) struct AgentInfo {
 }
 
 impl AgentInfo {
-    /// The first of these commands that it does not have or may not carry out.
+    /// The first of these commands that is missing or disabled.
     pub(crate) fn lacking(&self, wanted: &[&'static str]) -> Option<&'static str> {
         wanted.iter().find(|wanted| !self.commands.iter().any(|command| command == *wanted)).copied()
     }
 }
 
-/// When a wait ends, and what was waited for.
+/// The deadline of one command.
 struct Waiting {
     command: &'static str,
     timeout: Duration,
@@ -195,7 +194,7 @@ struct Waiting {
 impl Waiting {
     fn left(&self) -> Result<Duration, AgentError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        // A socket takes no time-out of zero, so the last microsecond is rounded up.
+        // A socket rejects a zero timeout, so round up to one microsecond.
         if left.is_zero() { Err(self.silent()) } else { Ok(left.max(Duration::from_micros(1))) }
     }
 

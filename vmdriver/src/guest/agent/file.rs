@@ -10,7 +10,7 @@ use crate::limits::AGENT_PART_BYTES;
 
 use super::connection::{AgentError, Connection};
 
-/// A file that the agent has open for us. It stays open until [`GuestFile::close`] or the agent's end.
+/// A file opened by the agent. It stays open until [`GuestFile::close`] or until the agent exits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GuestFile {
     handle: i64,
@@ -30,7 +30,7 @@ impl GuestFile {
         Ok(Self { handle })
     }
 
-    /// Writes all of a part.
+    /// Writes all the bytes.
     pub(crate) fn write(
         self,
         connection: &mut Connection,
@@ -43,33 +43,33 @@ impl GuestFile {
             let answer = connection.call(command, &arguments, timeout)?;
             let count = answer["count"].as_u64().and_then(|count| usize::try_from(count).ok());
             let written = count.filter(|count| (1..=part.len()).contains(count));
-            let written = written.ok_or(AgentError::Nonsense { command, what: "an impossible count" })?;
+            let written = written.ok_or(AgentError::Nonsense { command, what: "invalid byte count" })?;
             part = &part[written..];
         }
         Ok(())
     }
 
-    /// Reads what is there next; empty at the end. Once more may be there later.
+    /// Reads the next part. Returns no bytes at end of file, but the file may still grow.
     pub(crate) fn read(self, connection: &mut Connection, timeout: Duration) -> Result<Vec<u8>, AgentError> {
         let command = "guest-file-read";
         let arguments = json!({ "handle": self.handle, "count": AGENT_PART_BYTES });
         let answer = connection.call(command, &arguments, timeout)?;
         let text = answer["buf-b64"].as_str().unwrap_or_default();
         let bytes = STANDARD.decode(text);
-        let bytes = bytes.map_err(|_| AgentError::Nonsense { command, what: "bytes that are not base64" })?;
+        let bytes = bytes.map_err(|_| AgentError::Nonsense { command, what: "invalid base64" })?;
         if bytes.len() > AGENT_PART_BYTES {
-            return Err(AgentError::Nonsense { command, what: "more bytes than were asked for" });
+            return Err(AgentError::Nonsense { command, what: "more bytes than requested" });
         }
         Ok(bytes)
     }
 
-    /// Closes the file; writes what the agent still holds back.
+    /// Flushes and closes the file.
     pub(crate) fn close(self, connection: &mut Connection, timeout: Duration) -> Result<(), AgentError> {
         connection.tell("guest-file-close", json!({ "handle": self.handle }), timeout)
     }
 }
 
-/// A number of an answer that must be there.
+/// Extracts a required number from a response.
 pub(super) fn number(answer: &Value, key: &'static str, command: &'static str) -> Result<i64, AgentError> {
     answer[key].as_i64().ok_or(AgentError::Nonsense { command, what: "a number is missing" })
 }

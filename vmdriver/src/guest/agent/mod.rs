@@ -1,15 +1,15 @@
-//! The client of qemu-guest-agent.
+//! A client for qemu-guest-agent.
 //!
-//! ```text
-//! wire ... bytes and values (pure)        connection ... one command at a time, each with a deadline
-//! file ... files in the guest, in parts   run .......... a program, its input and its output
-//! shell .. short scripts of ours
-//! ```
+//! | module | role |
+//! |---|---|
+//! | `wire` | encoding and parsing |
+//! | `connection` | commands, deadlines and resynchronization |
+//! | `file`, `shell` | guest files, and short internal scripts |
+//! | `run` | user programs with input and output |
 //!
-//! The agent itself can carry a program's input and output, but only whole: it holds both in memory, and
-//! stops at 16 MiB of output. So both go through files in the guest, in parts of bounded size, with no more
-//! than one part in anybody's memory. Not through pipes: the agent does one thing at a time, and a pipe on which it
-//! waits would stop it.
+//! The agent can capture a program's input and output itself, but it buffers both in memory and truncates output at
+//! 16 MiB. Both therefore pass through files in the guest, one bounded part at a time. Pipes would not work: the
+//! agent is single-threaded and would block on them.
 
 mod connection;
 mod file;
@@ -29,7 +29,7 @@ pub(crate) use shell::shell;
 
 use super::command::{GuestAgent, GuestCommand, GuestError, GuestExit};
 
-/// The agent of one VM, shared by whoever wants something of it.
+/// A shared handle to one VM's agent.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent(Arc<Shared>);
 
@@ -43,16 +43,16 @@ struct Shared {
 }
 
 impl Agent {
-    /// Over our end of the port.
+    /// Wraps the host end of the port.
     pub(crate) fn new(stream: UnixStream) -> Self {
         let connection = Mutex::new(Connection::new(stream));
         Self(Arc::new(Shared { connection, next: Mutex::default(), program: Mutex::default() }))
     }
 
-    /// The connection, once nobody else uses it.
+    /// Locks the connection.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Connection> {
         let _next = self.0.next.lock().unwrap_or_else(PoisonError::into_inner);
-        // A connection that somebody left in the middle of a command finds its step by itself.
+        // A connection abandoned during a command resynchronizes itself.
         self.0.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

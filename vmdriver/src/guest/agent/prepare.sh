@@ -1,7 +1,6 @@
-# Makes a folder for one run and prints its name. At most one program runs at a time, so that a folder that
-# is there already is left over: from before a restore, or from an agent that was started anew. Its program,
-# should it still run, would work for nobody: it is ended, if the process is the one that began there.
-# TMPDIR in the agent's environment names a place with more room.
+# Creates the directory for one run and prints its name. Only one program runs at a time, so any existing directory
+# is left over from before a restore or an agent restart. Its orphaned program is killed, provided that the process
+# id still belongs to it. Set TMPDIR in the agent's environment to use a location with more space.
 umask 077
 for base in "${TMPDIR:-/var/tmp}" /var/tmp /tmp /run; do
     [ -d "$base" ] && [ -w "$base" ] || continue
@@ -20,5 +19,5 @@ for base in "${TMPDIR:-/var/tmp}" /var/tmp /tmp /run; do
         exit
     fi
 done
-echo 'no folder to work in' >&2
+echo 'no writable temporary directory' >&2
 exit 1

@@ -1,4 +1,4 @@
-//! Runs a program in the guest: input into a file, the program, its output out of a file as it grows.
+//! Runs a program in the guest: uploads its input to a file, starts it, and follows its output file.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -19,7 +19,7 @@ const START: &str = include_str!("start.sh");
 const END: &str = r#"kill -KILL "-$1" 2>/dev/null || kill -KILL "$1""#;
 const CLEAN: &str = r#"rm -rf "$1""#;
 
-/// What running a program takes of an agent.
+/// The agent commands needed to run a program.
 const COMMANDS: [&str; 6] = [
     "guest-exec",
     "guest-exec-status",
@@ -29,10 +29,10 @@ const COMMANDS: [&str; 6] = [
     "guest-file-close",
 ];
 
-/// Where programs are looked for.
+/// The program search path in the guest.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Runs the program. Whatever becomes of it, its folder is removed, if the agent still answers.
+/// Runs the program. Its working directory is removed afterwards if the agent still responds.
 pub(super) fn run(
     agent: &Agent,
     command: &GuestCommand,
@@ -44,11 +44,11 @@ pub(super) fn run(
     run.check_agent()?;
     let folder = run.prepare()?;
     let outcome = run.in_folder(&folder, command, input, output);
-    // Without an agent nothing can be tidied up; the next run does it.
+    // Without a responsive agent, cleanup is left to the next run.
     if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
         let cleaned = shell(&mut agent.lock(), CLEAN, &[&folder], AGENT_ANSWER_TIMEOUT);
         if let Err(error) = cleaned {
-            tracing::debug!(%error, folder, "the folder of a program in the guest stays behind");
+            tracing::debug!(%error, folder, "cannot remove a guest program's directory");
         }
     }
     outcome
@@ -58,12 +58,12 @@ struct Run<'a> {
     agent: &'a Agent,
     total: Duration,
     deadline: Instant,
-    /// Whether the agent has said anything in this run.
+    /// Whether the agent has responded during this run.
     answered: bool,
 }
 
 impl Run<'_> {
-    /// How long the next command may take.
+    /// The timeout for the next command.
     fn patience(&self) -> Result<Duration, GuestError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() { Err(self.too_late()) } else { Ok(left.min(AGENT_ANSWER_TIMEOUT)) }
@@ -87,7 +87,7 @@ impl Run<'_> {
     fn check_agent(&mut self) -> Result<(), GuestError> {
         let patience = self.patience()?;
         let info =
-            self.agent.lock().info(patience).map_err(|error| self.explain("telling what it can", error))?;
+            self.agent.lock().info(patience).map_err(|error| self.explain("listing its commands", error))?;
         self.answered = true;
         match info.lacking(&COMMANDS) {
             Some(command) => Err(GuestError::Incapable { version: info.version, command }),
@@ -96,7 +96,7 @@ impl Run<'_> {
     }
 
     fn prepare(&mut self) -> Result<String, GuestError> {
-        let doing = "making a folder for the program";
+        let doing = "creating a directory for the program";
         let patience = self.patience()?;
         let made = shell(&mut self.agent.lock(), PREPARE, &[], patience)
             .map_err(|error| self.explain(doing, error))?;
@@ -119,10 +119,10 @@ impl Run<'_> {
         let pid = self.start(folder, command)?;
         let watched = self.watch(folder, pid, output);
         if matches!(&watched, Err(error) if !matches!(error, GuestError::Lost { .. })) {
-            // Nobody would wait for it any more.
+            // Kill the program, because nothing will wait for it.
             let ended = shell(&mut self.agent.lock(), END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT);
             if let Err(error) = ended {
-                tracing::warn!(%error, pid, "a program in the guest that nobody waits for may run on");
+                tracing::warn!(%error, pid, "cannot kill an abandoned guest program");
             }
         }
         let (ending, output_bytes) = watched?;
@@ -137,9 +137,9 @@ impl Run<'_> {
         })
     }
 
-    /// Copies the input into a file; without any there is no file.
+    /// Uploads the input to a file. Empty input creates no file.
     fn upload(&mut self, path: &str, input: &mut dyn Read) -> Result<u64, GuestError> {
-        let doing = "taking the program's input";
+        let doing = "writing the program's input";
         let mut part = vec![0; limits::AGENT_PART_BYTES];
         let mut file = None;
         let mut total = 0;
@@ -185,9 +185,9 @@ impl Run<'_> {
         pid.map_err(|error| self.explain(doing, error))
     }
 
-    /// Carries output over until the program has ended; returns how it ended, and the bytes carried.
+    /// Copies output until the program exits. Returns its status and the number of bytes copied.
     fn watch(&mut self, folder: &str, pid: i64, output: &mut dyn Write) -> Result<(Value, u64), GuestError> {
-        let doing = "handing over the program's output";
+        let doing = "reading the program's output";
         let patience = self.patience()?;
         let file = GuestFile::open(&mut self.agent.lock(), &format!("{folder}/out"), "r", patience)
             .map_err(|error| self.explain(doing, error))?;
@@ -208,13 +208,13 @@ impl Run<'_> {
         let mut pause = POLL_INTERVAL;
         let mut total = 0;
         loop {
-            // Asked first: what it wrote before it ended is there once it has.
+            // Query the status first, so that the read after an exit sees all output.
             let patience = self.patience()?;
             let status = self.agent.lock().call("guest-exec-status", &json!({ "pid": pid }), patience);
             let status = status.map_err(|error| match error {
-                // Only an agent that was started anew does not know the program.
+                // The agent forgets a process only if the agent was restarted.
                 AgentError::Refused { .. } => GuestError::Lost { source: error.into() },
-                error => self.explain("watching the program", error),
+                error => self.explain("polling the program's status", error),
             })?;
             let carried = self.carry(file, output)?;
             total += carried;
@@ -228,13 +228,13 @@ impl Run<'_> {
         }
     }
 
-    /// Carries over what is there now.
+    /// Copies the output that is currently available.
     fn carry(&mut self, file: GuestFile, output: &mut dyn Write) -> Result<u64, GuestError> {
         let mut carried = 0;
         loop {
             let patience = self.patience()?;
             let part = file.read(&mut self.agent.lock(), patience);
-            let part = part.map_err(|error| self.explain("handing over the program's output", error))?;
+            let part = part.map_err(|error| self.explain("reading the program's output", error))?;
             if part.is_empty() {
                 return Ok(carried);
             }
@@ -243,12 +243,12 @@ impl Run<'_> {
         }
     }
 
-    /// The end of what the program wrote to its standard error.
+    /// The end of the program's standard error.
     fn tail(&mut self, path: &str) -> Result<String, GuestError> {
         let script = format!("tail -c {} \"$1\"", limits::GUEST_STDERR_BYTES_MAX);
         let patience = self.patience()?;
         let read = shell(&mut self.agent.lock(), &script, &[path], patience);
-        let read = read.map_err(|error| self.explain("handing over the program's errors", error))?;
+        let read = read.map_err(|error| self.explain("reading the program's standard error", error))?;
         Ok(printable(&String::from_utf8_lossy(&read.stdout)))
     }
 }
@@ -267,7 +267,7 @@ fn fill(input: &mut dyn Read, part: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// The guest must not write to the reader's terminal.
+/// Strips control characters, so that the guest cannot control the user's terminal.
 fn printable(text: &str) -> String {
     text.chars().filter(|c| *c == '\n' || !c.is_control()).collect()
 }

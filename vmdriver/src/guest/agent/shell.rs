@@ -1,4 +1,4 @@
-//! Short scripts of ours in the guest, whose output the agent can hold.
+//! Runs short internal scripts in the guest. Their output is small enough for the agent to buffer.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use crate::limits::AGENT_POLL_INTERVAL_MAX;
 use super::connection::{AgentError, Connection};
 use super::file::number;
 
-/// First pause between two looks whether a script or program has ended.
+/// The initial interval for polling whether a script or program has exited.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a script left.
+/// The exit code and output of a script.
 pub(crate) struct Shell {
     pub(crate) code: Option<i64>,
     pub(crate) stdout: Vec<u8>,

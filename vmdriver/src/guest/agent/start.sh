@@ -1,5 +1,5 @@
-# Becomes the program: $1 is the run's folder, the rest the program and its arguments. A session of its own,
-# so that it can be ended with all that it started.
+# Executes the program: $1 is the run's directory, followed by the program and its arguments. A new session allows
+# killing the program together with its children.
 dir=$1
 shift
 echo $$ >"$dir/pid"

@@ -1,4 +1,4 @@
-//! The client against the real qemu-ga, run as a process of this machine instead of in a guest.
+//! Tests the client against a real qemu-ga, which runs on the host instead of in a guest.
 
 use std::fs;
 use std::io::{self, Write};
@@ -19,7 +19,7 @@ use crate::limits::AGENT_PART_BYTES;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A qemu-ga; ended when dropped.
+/// A qemu-ga process, killed on drop.
 struct RealAgent {
     process: Child,
     folder: TempDir,
@@ -31,7 +31,7 @@ impl RealAgent {
         Self { process: spawn(folder.path(), settings), folder }
     }
 
-    /// Another process, in the same place, that knows nothing of what the first did.
+    /// Replaces the agent with a new process on the same socket.
     fn restart(&mut self) {
         self.end();
         fs::remove_file(self.folder.path().join("socket")).unwrap();
@@ -50,7 +50,7 @@ impl RealAgent {
                 Ok(stream) => return stream,
                 Err(error) => assert!(started.elapsed() < PATIENCE, "qemu-ga does not listen: {error}"),
             }
-            assert_eq!(self.process.try_wait().unwrap(), None, "qemu-ga has ended");
+            assert_eq!(self.process.try_wait().unwrap(), None, "qemu-ga has exited");
             thread::sleep(Duration::from_millis(5));
         }
     }
@@ -70,12 +70,12 @@ fn spawn(folder: &Path, settings: &[&str]) -> Child {
     let parts = guest.join("parts/agent");
     let program = parts.join("bin/qemu-ga");
     assert!(program.exists(), "{} is missing: run `make setup`", program.display());
-    // With the libraries of its own package, whatever this machine has.
+    // Use the libraries of the agent's package, not the host's.
     let mut command = Command::new(parts.join("lib/ld-linux-x86-64.so.2"));
     command.arg("--library-path").arg(parts.join("lib")).arg(program);
     command.args(["--method", "unix-listen", "--path"]).arg(folder.join("socket"));
     command.arg("--statedir").arg(folder).arg("--pidfile").arg(folder.join("pid"));
-    // Working folders of its own: each agent is a guest of its own here.
+    // A private TMPDIR isolates the agents of concurrent tests.
     command.env("TMPDIR", folder).stdin(Stdio::null()).stderr(Stdio::null());
     command.args(settings).spawn().unwrap()
 }
@@ -100,7 +100,7 @@ fn run(agent: &Agent, command: &GuestCommand) -> Result<(super::GuestExit, Strin
 fn a_program_gets_its_input_and_gives_its_output_in_parts() {
     let mut real = RealAgent::start(&[]);
     let agent = Agent::new(real.connect());
-    // Several parts, the last one not full, and every byte that there is.
+    // Several parts, the last one partial, with all byte values.
     let input: Vec<u8> =
         (0..AGENT_PART_BYTES * 5 + 7).map(|place| (place * 7 % 251 + place / 9_999) as u8).collect();
     let script =
@@ -111,7 +111,7 @@ fn a_program_gets_its_input_and_gives_its_output_in_parts() {
     assert_eq!((exit.input_bytes, exit.output_bytes), (input.len() as u64, 2 * input.len() as u64));
     assert!(output == [input.clone(), input].concat());
 
-    // Neither its folder nor an open file is left, and the next program is a fresh one.
+    // No directory or open file remains from the previous program.
     let (exit, text) = run(
         &agent,
         &shell(
@@ -127,7 +127,7 @@ fn a_program_gets_its_input_and_gives_its_output_in_parts() {
     assert_eq!(
         (lines.len(), lines.last()),
         (2, Some(&"1")),
-        "one folder, one open file: its own output; {text}"
+        "expected one directory and one open file, the program's own output: {text}"
     );
     let (exit, _) =
         run(&agent, &GuestCommand { program: "no-such-program".to_owned(), ..shell("", &[]) }).unwrap();
@@ -151,7 +151,7 @@ fn output_comes_while_the_program_runs() {
     assert_eq!(running.join().unwrap().unwrap().code, Some(0));
 }
 
-/// A process that nobody has waited for yet has ended all the same.
+/// A zombie process counts as exited.
 fn wait_for_end(pid: &str) {
     let started = Instant::now();
     let stat = format!("/proc/{}/stat", pid.trim());
@@ -200,7 +200,7 @@ fn a_sink_that_fails_ends_the_program() {
     assert_eq!(run(&agent, &shell("echo on", &[])).unwrap().1, "on\n");
 }
 
-/// What a restore leaves on the line: half a command that the old host sent, an answer nobody waits for.
+/// A restore can leave a partial command from the previous host, and stale responses.
 #[test]
 fn what_was_left_on_the_line_confuses_nobody() {
     let mut real = RealAgent::start(&[]);
@@ -211,7 +211,7 @@ fn what_was_left_on_the_line_confuses_nobody() {
     let mut connection = Connection::new(stream.try_clone().unwrap());
     let info = connection.info(PATIENCE).unwrap();
     assert!(info.commands.iter().any(|command| command == "guest-exec"), "{info:?}");
-    // The same in the middle of a connection, noticed by a time-out.
+    // A timeout leaves the same state in an established connection.
     let late = connection.call("guest-info", &json!({}), Duration::from_micros(1)).unwrap_err();
     assert!(matches!(late, AgentError::Silent { .. }), "{late:?}");
     assert_eq!(connection.call("guest-ping", &json!({}), PATIENCE).unwrap(), json!({}));
@@ -234,7 +234,7 @@ fn a_program_under_way_is_lost_with_its_agent() {
     let error = running.join().unwrap().unwrap_err();
     assert!(matches!(error, GuestError::Lost { .. }), "{error:?}");
 
-    // The next agent's first run ends what the lost one left, and takes its folder away.
+    // The next agent's first run kills the orphaned program and removes its directory.
     let agent = Agent::new(real.connect());
     let (exit, text) = run(&agent, &shell("ls -d ${SUSTAIN_RUN%.*}.*", &[])).unwrap();
     assert_eq!((exit.code, text.lines().count()), (Some(0), 1), "{text}{}", exit.stderr_tail);

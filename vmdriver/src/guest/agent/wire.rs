@@ -1,36 +1,36 @@
-//! Logic: what is said to a guest agent and what it answers, as bytes and values.
+//! Logic: encoding and parsing of guest agent messages.
 //!
-//! The protocol is JSON, one object a line, without ids in older agents, over a port on which answers to
-//! questions of an earlier life may still arrive. `guest-sync-delimited` finds the way back: its answer
-//! begins with a byte that no JSON holds, and repeats a number of ours.
+//! The protocol has one JSON object per line. Older agents do not echo ids, and responses to a previous host may
+//! still arrive. `guest-sync-delimited` resynchronizes: its response starts with a byte that is invalid in JSON and
+//! echoes a number that we chose.
 
 use serde_json::{Value, json};
 
-/// No UTF-8 text has this byte: it makes the agent forget half a command, and marks the answer to a sync.
+/// Invalid in UTF-8. It resets the agent's parser and marks the response to a sync.
 pub(super) const DELIMITER: u8 = 0xff;
 
-/// Most characters of an error text that are kept.
+/// Maximum length kept of an error description.
 const DESCRIPTION_CHARS_MAX: usize = 1_024;
 
-/// One answer.
+/// A response from the agent.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Answer {
-    /// The command was carried out.
+    /// The command succeeded.
     Return { id: Option<u64>, value: Value },
-    /// It was refused.
+    /// The command failed.
     Refusal { id: Option<u64>, class: String, description: String },
-    /// The end or the beginning of something: half a line from before, or no answer at all.
+    /// A partial line, or anything else that is not a response.
     Noise,
 }
 
-/// A command as the agent reads it.
+/// Encodes a command.
 pub(super) fn command(name: &str, arguments: &Value, id: u64) -> Vec<u8> {
     let mut line = json!({ "execute": name, "arguments": arguments, "id": id }).to_string().into_bytes();
     line.push(b'\n');
     line
 }
 
-/// The question by which both sides find each other.
+/// Encodes a sync request.
 pub(super) fn sync(number: u64) -> Vec<u8> {
     let mut line = vec![DELIMITER];
     line.extend(
@@ -40,13 +40,13 @@ pub(super) fn sync(number: u64) -> Vec<u8> {
     line
 }
 
-/// Whether a line is the answer to the sync with this number. Whatever else it holds came before.
+/// Whether a line ends with the response to this sync. Anything before the delimiter is stale.
 pub(super) fn is_synced(line: &[u8], number: u64) -> bool {
     let Some(start) = line.iter().rposition(|byte| *byte == DELIMITER) else { return false };
     matches!(parse(&line[start + 1..]), Answer::Return { value, .. } if value.as_u64() == Some(number))
 }
 
-/// Reads an answer.
+/// Parses a response.
 pub(super) fn parse(line: &[u8]) -> Answer {
     let start = line.iter().rposition(|byte| *byte == DELIMITER).map_or(0, |position| position + 1);
     let Ok(Value::Object(mut object)) = serde_json::from_slice(&line[start..]) else { return Answer::Noise };
@@ -57,7 +57,7 @@ pub(super) fn parse(line: &[u8]) -> Answer {
     let Some(error) = object.get("error") else { return Answer::Noise };
     let text = |key: &str| {
         let text = error.get(key).and_then(Value::as_str).unwrap_or("no reason given");
-        // The guest is not trusted: no control characters, and not more than an error message takes.
+        // The guest is untrusted: strip control characters and limit the length.
         text.chars().filter(|c| !c.is_control()).take(DESCRIPTION_CHARS_MAX).collect::<String>()
     };
     Answer::Refusal { id, class: text("class"), description: text("desc") }
@@ -71,7 +71,7 @@ mod tests {
     fn an_answer_is_told_from_what_was_left_on_the_line() {
         let number = 77;
         assert!(is_synced(b"\xff{\"return\": 77}", number));
-        assert!(is_synced(b"{\"return\": {\"pid\"\xff{\"return\": 77}", number), "behind half a line");
+        assert!(is_synced(b"{\"return\": {\"pid\"\xff{\"return\": 77}", number), "after a partial line");
         assert!(is_synced(b"\xff{\"return\": 76}\xff{\"return\": 77}", number));
         for stale in
             [b"{\"return\": 77}".as_slice(), b"\xff{\"return\": 76}", b"\xff{\"return\": {}}", b"\xff", b""]
