@@ -9,5 +9,5 @@ pub fn nbd(bytes: &[u8]) {
 /// Parses the start of a disk image.
 pub fn image_header(bytes: &[u8]) {
     let header = &bytes[..bytes.len().min(112)];
-    let _ = crate::image_info::check_header(header, std::path::Path::new("image"));
+    let _ = crate::disk::image::inspect::check_header(header, std::path::Path::new("image"));
 }

@@ -24,64 +24,40 @@
 //!
 //! The API is synchronous. Callers in an async runtime use a blocking thread.
 
-#[doc(hidden)]
-pub mod fuzzing;
-pub mod limits;
-
-mod cgroup;
 mod command;
-mod command_line;
-mod device_header;
-mod device_state;
 pub mod disk;
 mod driver;
 mod error;
-mod features;
-mod forwards;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod guest;
-mod host;
-mod image_info;
-mod kvm;
-mod launch;
-mod lines;
-mod memory_file;
-mod nameless;
-mod output;
-mod patience;
-mod precopy;
-mod prepared;
-mod process;
+pub mod limits;
+mod memory;
 mod qemu;
 mod qmp;
-mod region_bytes;
-mod space_reserve;
+mod run_dir;
 mod spec;
-mod staging;
-mod stall;
-mod standstill;
-mod tracking;
-mod vm;
-mod vm_disk;
-mod watch;
+mod sys;
 
-pub use command::{CommandDriver, CommandSettings, ProgramError, Verb};
+pub use command::{CommandDriver, CommandSettings, Verb};
+pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
 pub use driver::{
-    CheckReport, ExitReport, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, ResumeTimings,
-    SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState,
+    ChannelEnd, CheckReport, GuestAgent, GuestCommand, GuestExit, PreparedVm, REGION_DEVICE, REGION_DISK,
+    REGION_RAM, ResumeTimings, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver,
+    VmState, WakeReport, WakeStep,
 };
-pub use error::{CheckError, ErrorKind, SnapshotError, StartError, StopError};
-pub use guest::{
-    CHANNEL_PORT, ChannelEnd, ChannelInput, ChannelLink, GuestAgent, GuestCommand, GuestError, GuestExit,
-    WakeReport, WakeStep,
+pub use error::{
+    CheckError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError, SnapshotError,
+    StartError, StopError,
 };
-pub use image_info::{ImageError, ImageFormat, ImageInfo, inspect_image};
-pub use nameless::nameless_file;
-pub use output::CONSOLE_FILE;
+pub use guest::{CHANNEL_PORT, ChannelInput, ChannelLink};
 pub use qemu::QemuDriver;
-pub use qmp::QmpError;
-pub use space_reserve::SpaceReserve;
+pub use run_dir::remove_left_behind;
 pub use spec::{
     Accel, CPU_DEFAULT, DiskSpec, KERNEL_ARGS_DEFAULT, MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, PortForward,
     SpecError, VmSpec,
 };
-pub use vm_disk::remove_left_behind;
+pub use sys::console::CONSOLE_FILE;
+pub use sys::space_reserve::SpaceReserve;
+pub use sys::temp_file::nameless_file;

@@ -9,7 +9,7 @@ const ALLOWED: [(&str, &str); 6] = [
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),
     ("testdata/guest-load/server.rs", "a test guest without dependencies needs epoll and a listen backlog"),
-    ("vmdriver/src/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
+    ("vmdriver/src/memory/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
 ];
 
 /// Text that marks or permits unsafe code.

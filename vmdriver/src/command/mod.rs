@@ -9,8 +9,7 @@
 //! | `agent` | `run-in-guest` |
 //! | `vm`, `prepared` | a running service, and one being restored |
 
-mod beside;
-mod error;
+mod agent;
 mod job;
 mod output;
 mod prepared;
@@ -22,14 +21,14 @@ mod vm;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use error::ProgramError;
 pub use programs::Verb;
 pub(crate) use programs::remove_left_behind;
 
 use crate::driver::{CheckReport, PreparedVm, Vm, VmDriver};
 use crate::error::{CheckError, StartError};
+use crate::limits;
 use crate::spec::{Accel, VmSpec};
-use crate::{host, limits};
+use crate::sys::host;
 use prepared::PreparedCommand;
 use programs::Programs;
 use vm::CommandVm;

@@ -2,12 +2,11 @@
 
 use sustain_store::RestoreTarget;
 
-use super::error::ProgramError;
 use super::programs::{Programs, Verb};
 use super::regions::FolderTarget;
 use super::vm::CommandVm;
 use crate::driver::{PreparedVm, Vm};
-use crate::error::StartError;
+use crate::error::{ProgramError, StartError};
 
 /// The directories that a snapshot is restored into.
 #[derive(Debug)]

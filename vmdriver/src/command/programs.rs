@@ -11,10 +11,10 @@ use std::sync::atomic::AtomicBool;
 use sustain_proto::ServiceName;
 
 use super::CommandSettings;
-use super::error::ProgramError;
 use super::job::{Call, bare};
-use crate::host;
+use crate::error::ProgramError;
 use crate::spec::PortForward;
+use crate::sys::host;
 
 /// Version of the contract in `docs/reference/command-driver.md`.
 const CONTRACT_VERSION: &str = "1";

@@ -14,8 +14,8 @@ use sustain_proto::limits::{REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{Region, RegionName};
 use sustain_store::{FileSource, RegionSource, RestoreTarget};
 
-use super::error::ProgramError;
-use crate::disk::Stamp;
+use crate::error::ProgramError;
+use crate::sys::stamp::Stamp;
 
 /// A file of a snapshot.
 #[derive(Debug)]

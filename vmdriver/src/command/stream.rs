@@ -3,10 +3,9 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use super::error::ProgramError;
 use super::job::{Call, pipe};
 use super::output::Output;
-use crate::driver::ExitReport;
+use crate::error::{ExitReport, ProgramError};
 use crate::limits::{self, COMMAND_PART_BYTES};
 
 /// The result of a streamed program.

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::beside::Beside;
-use super::error::ProgramError;
+use super::agent::Beside;
 use super::job::{Call, Finished, Job};
 use super::programs::{Programs, Verb};
 use super::regions::{self, Marks, RegionFile};
-use crate::driver::{SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState};
-use crate::error::{SnapshotError, StartError, StopError};
-use crate::guest::{GuestAgent, GuestError};
+use crate::driver::{GuestAgent, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, milliseconds};
+use crate::error::{GuestError, ProgramError, SnapshotError, StopError};
 use crate::limits;
 use crate::spec::PortForward;
 
@@ -221,22 +219,6 @@ fn failures_after(failures: u32, asked: &Result<Finished, ProgramError>) -> u32 
         Ok(_) => 0,
         Err(ProgramError::Start { .. }) => failures,
         Err(_) => failures + 1,
-    }
-}
-
-fn milliseconds(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e3
-}
-
-impl From<ProgramError> for StartError {
-    fn from(source: ProgramError) -> Self {
-        Self::Program { source }
-    }
-}
-
-impl From<ProgramError> for SnapshotError {
-    fn from(source: ProgramError) -> Self {
-        Self::Program { source }
     }
 }
 

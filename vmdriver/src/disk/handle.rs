@@ -11,19 +11,20 @@ use std::sync::Arc;
 
 use sustain_store::RegionSource;
 
-use super::blocks::{BlockSource, Server};
-use super::control::{DiskStatus, Reply, Request};
-use super::description::{BaseKind, Description};
-use super::error::DiskError;
-use super::frozen::FrozenSource;
-use super::layer::Layer;
-use super::lazy::{CACHE, cache_geometry};
+use super::blocks::Server;
+use super::control::message::{DiskStatus, Reply, Request};
 use super::ranges::union;
-use super::stack::Stack;
-use super::stamp::Stamp;
+use super::storage::description::{BaseKind, Description};
+use super::storage::frozen::FrozenSource;
+use super::storage::layer::Layer;
+use super::storage::lazy::{CACHE, cache_geometry};
+use super::storage::stack::Stack;
 use super::supervisor::{Plan, Supervisor};
 use super::{BLOCK_SOCKET, NBD_SOCKET};
+use crate::driver::BlockSource;
+use crate::error::DiskError;
 use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
+use crate::sys::stamp::Stamp;
 
 /// The initial content of a disk.
 #[derive(Clone)]

@@ -14,41 +14,26 @@
 //! from a snapshot with that snapshot's disk. [`DiskOptions::syncs`] serves users who want to examine the files of a
 //! crashed host.
 
-mod base;
 mod blocks;
-mod channel;
 mod control;
-mod description;
-mod engine;
-mod error;
-mod frozen;
 mod handle;
-mod image;
-mod layer;
-mod lazy;
-mod map;
+pub(crate) mod image;
 mod nbd;
 mod ranges;
-mod read_patience;
-mod reserve;
-mod serve;
-mod snapshot_blocks;
-mod stack;
-mod stamp;
+mod server;
+mod storage;
 mod supervisor;
-mod view;
-mod volume;
 
-pub use blocks::{BlockSource, ChunkContent, Unavailable};
-pub use control::DiskStatus;
-pub use error::DiskError;
+pub use crate::driver::{BlockSource, ChunkContent, Unavailable};
+pub use crate::error::DiskError;
+pub use blocks::SnapshotBlocks;
+pub use control::message::DiskStatus;
 pub(crate) use handle::remove_folder;
 pub use handle::{Disk, DiskOptions, DiskOrigin, FrozenDisk};
-pub use image::raw_image;
-pub(crate) use nbd::converse as fuzz_nbd;
-pub use serve::{ServeError, serve};
-pub use snapshot_blocks::SnapshotBlocks;
-pub(crate) use stamp::Stamp;
+pub use image::convert::raw_image;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use nbd::fuzzing::converse as fuzz_nbd;
+pub use server::{ServeError, serve};
 
 /// The NBD socket, in the disk's directory.
 const NBD_SOCKET: &str = "nbd.sock";

@@ -14,11 +14,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::channel::{receive, send};
-use super::control::{CONTROL_VERSION, Reply, Request};
+use super::control::message::{CONTROL_VERSION, Reply, Request};
+use super::control::socket::{receive, send};
 use crate::limits::{CONTROL_TIMEOUT, RESTART_PAUSE_MAX, RESTART_PAUSE_MIN, RESTART_SETTLED};
-use crate::output::ConsoleFile;
-use crate::process::{Launch, Process};
+use crate::sys::console::ConsoleFile;
+use crate::sys::process::{Launch, Process};
 
 /// Keeps a disk server running until dropped.
 pub(crate) struct Supervisor {

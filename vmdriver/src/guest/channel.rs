@@ -12,21 +12,12 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::{self, JoinHandle};
 
+use crate::driver::ChannelEnd;
 use crate::limits::{CHANNEL_LINE_BYTES_MAX, CHANNEL_LINES_WAITING_MAX};
-use crate::lines::{LineTooLong, Lines};
+use crate::sys::lines::{LineTooLong, Lines};
 
 /// The channel's name in the guest: `/dev/virtio-ports/org.sustain.0`.
 pub const CHANNEL_PORT: &str = "org.sustain.0";
-
-/// The host end of a VM's channel, not yet in use.
-#[derive(Debug)]
-pub struct ChannelEnd {
-    /// The socket connected to the guest's port.
-    pub stream: UnixStream,
-    /// The VM was restored, and a guest program had the port open at the snapshot. That program may be waiting for a
-    /// response that was lost, and must be told to repeat its request.
-    pub waiting: bool,
-}
 
 /// An event from the channel.
 #[derive(Debug, Clone, PartialEq, Eq)]

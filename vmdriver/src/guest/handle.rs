@@ -6,14 +6,13 @@ use std::time::Instant;
 
 use sustain_proto::ServiceName;
 
-use crate::qmp::{Client, QmpError};
-
 use super::agent::Agent;
-use super::channel::ChannelEnd;
 use super::clock::{Clock, ClockHistory};
-use super::command::{GuestAgent, GuestError};
 use super::ports::{self, OpenPorts, Ports};
-use super::wake::{WakeReport, WakeStep, wake};
+use super::wake::wake;
+use crate::driver::{ChannelEnd, GuestAgent, WakeReport, WakeStep};
+use crate::error::{GuestError, QmpError};
+use crate::qmp::Client;
 
 /// A guest's agent and channel.
 #[derive(Debug)]

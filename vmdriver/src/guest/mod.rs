@@ -16,14 +16,12 @@
 mod agent;
 mod channel;
 mod clock;
-mod command;
+
 mod handle;
 mod ports;
 mod wake;
 
-pub use channel::{CHANNEL_PORT, ChannelEnd, ChannelInput, ChannelLink};
-pub use command::{GuestAgent, GuestCommand, GuestError, GuestExit};
-pub use wake::{WakeReport, WakeStep};
+pub use channel::{CHANNEL_PORT, ChannelInput, ChannelLink};
 
 pub(crate) use clock::ClockHistory;
 pub(crate) use handle::Guest;

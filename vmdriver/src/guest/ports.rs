@@ -5,10 +5,10 @@ use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
 
-use crate::limits::QMP_COMMAND_TIMEOUT;
-use crate::qmp::{Client, QmpError};
-
 use super::channel::CHANNEL_PORT;
+use crate::error::QmpError;
+use crate::limits::QMP_COMMAND_TIMEOUT;
+use crate::qmp::Client;
 
 /// The default port of qemu-guest-agent.
 const AGENT_PORT: &str = "org.qemu.guest_agent.0";

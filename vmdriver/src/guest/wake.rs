@@ -16,14 +16,12 @@ use std::fs::File;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use serde_json::json;
-use sustain_store::error_chain;
-
-use crate::limits::{AGENT_ANSWER_TIMEOUT, WAKE_TIMEOUT};
 
 use super::agent::{Agent, Connection, GuestFile, shell};
 use super::clock::Clock;
+use crate::driver::{WakeReport, WakeStep};
+use crate::limits::{AGENT_ANSWER_TIMEOUT, WAKE_TIMEOUT};
 
 /// Bytes of entropy for the guest. The state of its kernel's generator has 32.
 const RANDOM_BYTES: usize = 64;
@@ -31,60 +29,6 @@ const RANDOM_BYTES: usize = 64;
 /// Forces a reseed with the `RNDRESEEDCRNG` ioctl, which has no shell command.
 const RESEED: &str = "perl -e 'open(F, q(>/dev/urandom)) && ioctl(F, 0x5207, 0) || exit 1' 2>/dev/null || \
                       python3 -c 'import fcntl; fcntl.ioctl(open(\"/dev/urandom\", \"w\"), 0x5207)' 2>/dev/null";
-
-/// The result of the post-restore steps.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct WakeReport {
-    /// Announcing the MAC address.
-    pub network: WakeStep,
-    /// Adding entropy to the guest's random number generator.
-    pub entropy: WakeStep,
-    /// Whether the guest's kernel reseeded immediately.
-    pub entropy_at_once: bool,
-    /// Setting the clock.
-    pub clock: WakeStep,
-    /// Guest time minus host time before the correction, in ms.
-    pub clock_before_ms: Option<f64>,
-    /// The same offset after the correction.
-    pub clock_after_ms: Option<f64>,
-    /// Checking the host name.
-    pub host_name: WakeStep,
-    /// The guest's host name.
-    pub host_name_found: Option<String>,
-}
-
-/// The outcome of one step.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum WakeStep {
-    /// The step succeeded.
-    Done {
-        /// How long it took.
-        ms: f64,
-    },
-    /// The guest has no agent.
-    NoAgent,
-    /// The step failed.
-    Failed {
-        /// The reason.
-        reason: String,
-    },
-}
-
-impl WakeStep {
-    pub(super) fn of(outcome: Result<(), Box<dyn Error + Send + Sync>>, started: Instant) -> Self {
-        match outcome {
-            Ok(()) => Self::Done { ms: milliseconds(started.elapsed()) },
-            Err(error) => Self::Failed { reason: error_chain(&*error) },
-        }
-    }
-
-    /// Whether the step succeeded.
-    #[must_use]
-    pub fn is_done(&self) -> bool {
-        matches!(self, Self::Done { .. })
-    }
-}
 
 /// Runs the steps that need an agent, if the guest has one. `network` is the outcome of the announcement.
 pub(crate) fn wake(network: WakeStep, agent: Option<&Agent>, guest_clock: &Clock) -> WakeReport {
@@ -175,7 +119,3 @@ const CLOCK_OFFSET_MS_MAX: i64 = 1_000;
 
 /// Linux's limit.
 const HOST_NAME_CHARS_MAX: usize = 64;
-
-fn milliseconds(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e3
-}

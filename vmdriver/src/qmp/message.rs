@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use super::QmpError;
+use crate::error::QmpError;
 
 /// One line from QEMU.
 #[derive(Debug, Clone, PartialEq)]

@@ -5,46 +5,25 @@
 
 mod client;
 mod message;
+mod watchdog;
 
-use std::io;
 use std::time::Duration;
+
+use crate::error::{ExitReport, QmpError};
+use crate::sys::process::Process;
 
 pub(crate) use client::{Client, Pending};
 pub(crate) use message::Event;
+pub(crate) use watchdog::Watch;
 
-/// Why a QMP command failed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum QmpError {
-    /// QEMU closed the connection: it has exited or is exiting.
-    #[error("QEMU closed its control connection")]
-    Closed,
-    /// The connection failed.
-    #[error("QEMU's control connection failed")]
-    Io {
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// QEMU did not respond in time.
-    #[error("timed out waiting for QEMU ({what}) after {} ms", timeout.as_millis())]
-    Timeout {
-        /// The command or event that was awaited.
-        what: &'static str,
-        /// The timeout.
-        timeout: Duration,
-    },
-    /// QEMU rejected the command.
-    #[error("QEMU rejected {command}: {description}")]
-    Refused {
-        /// The command.
-        command: &'static str,
-        /// QEMU's description.
-        description: String,
-    },
-    /// QEMU sent something that is not valid QMP.
-    #[error("QMP protocol error: {what}")]
-    Protocol {
-        /// The problem.
-        what: &'static str,
-    },
+/// How long QEMU may take to exit after closing its control connection.
+pub(crate) const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns QEMU's exit status if its exit caused this error.
+pub(crate) fn ending(process: &Process, error: &QmpError) -> Option<Box<ExitReport>> {
+    let patience = match error {
+        QmpError::Closed | QmpError::Io { .. } => ENDING_TIMEOUT,
+        _ => Duration::ZERO,
+    };
+    process.wait(patience).map(Box::new)
 }

@@ -291,7 +291,7 @@ fn no_snapshot_pauses_a_guest_that_waits_for_blocks_out_of_reach() {
             Ok(timings) => pauses.push(timings.pause_ms),
             Err(error) => {
                 assert_eq!(error.kind(), sustain_vmdriver::ErrorKind::Busy, "{error}");
-                left_out += u32::from(error.to_string().contains("out of reach"));
+                left_out += u32::from(error.to_string().contains("unavailable disk blocks"));
             }
         }
         vm.state();

@@ -9,11 +9,10 @@ use std::time::Instant;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
-use crate::limits::{BLOCK_CONNECTIONS_IDLE_MAX, BLOCK_READ_TIMEOUT, DEMAND_LOOK_INTERVAL};
-
-use super::super::read_patience::ReadPatience;
 use super::wire::{self, Head};
-use super::{BlockSource, ChunkContent, Unavailable};
+use crate::disk::storage::read_timeout::ReadPatience;
+use crate::driver::{BlockSource, ChunkContent, Unavailable};
+use crate::limits::{BLOCK_CONNECTIONS_IDLE_MAX, BLOCK_READ_TIMEOUT, DEMAND_LOOK_INTERVAL};
 
 /// A connection pool. Each request has exclusive use of one connection.
 #[derive(Debug)]

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
+use super::wire;
+use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
 use crate::limits::{BLOCK_CONNECTIONS_MAX, BLOCK_WRITE_TIMEOUT};
-
-use super::{BlockSource, ChunkContent, Unavailable, chunk_bytes, wire};
 
 /// Serves a block source on a socket until dropped.
 #[derive(Debug)]

@@ -8,9 +8,8 @@
 //! ```
 //! Numbers are little endian.
 
+use crate::driver::{ChunkContent, Unavailable};
 use crate::limits::BLOCK_REASON_BYTES_MAX;
-
-use super::{ChunkContent, Unavailable};
 
 /// The first message from each side: a magic number and the version.
 pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x02";

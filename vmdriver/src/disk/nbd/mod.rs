@@ -9,16 +9,15 @@
 
 mod budget;
 mod connection;
-mod fuzzing;
+mod execute;
+#[cfg(any(test, feature = "testing"))]
+pub(super) mod fuzzing;
 mod handshake;
-mod patient;
-mod places;
 mod reply;
 mod request;
-mod serve_request;
 mod server;
+mod slots;
+mod timeouts;
 mod wire;
 
-pub(crate) use fuzzing::converse;
-pub(crate) use reply::Extent;
 pub(crate) use server::serve;

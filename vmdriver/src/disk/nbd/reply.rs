@@ -1,15 +1,7 @@
 //! Logic: replies to requests, simple and structured.
 
 use super::wire::{CONTEXT_ID, Errno, MAGIC_CHUNK, MAGIC_SIMPLE_REPLY, STATUS_HOLE_ZERO, chunk};
-
-/// A run of bytes that is either data or a hole.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Extent {
-    /// The length.
-    pub(crate) bytes: u64,
-    /// Not stored, reads as zeros.
-    pub(crate) is_hole: bool,
-}
+use crate::disk::storage::volume::Extent;
 
 /// The header of a simple reply. A read's data follows it.
 pub(crate) fn simple(cookie: u64, error: Option<Errno>) -> Vec<u8> {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::budget::Budget;
 use super::connection;
-use super::patient::Patience;
-use super::places::Places;
-use crate::disk::volume::Volume;
+use super::slots::Places;
+use super::timeouts::Patience;
+use crate::disk::storage::volume::Volume;
 use crate::limits::{NBD_CONNECTIONS_MAX, POLL_INTERVAL};
 
 /// Serves clients forever.

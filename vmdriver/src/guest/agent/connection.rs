@@ -6,10 +6,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use crate::limits::{AGENT_LINE_BYTES_MAX, AGENT_STALE_LINES_MAX};
-use crate::lines::Lines;
-
 use super::wire::{self, Answer};
+use crate::limits::{AGENT_LINE_BYTES_MAX, AGENT_STALE_LINES_MAX};
+use crate::sys::lines::Lines;
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;

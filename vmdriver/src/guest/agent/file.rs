@@ -6,9 +6,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::limits::AGENT_PART_BYTES;
-
 use super::connection::{AgentError, Connection};
+use crate::limits::AGENT_PART_BYTES;
 
 /// A file opened by the agent. It stays open until [`GuestFile::close`] or until the agent exits.
 #[derive(Debug, Clone, Copy)]

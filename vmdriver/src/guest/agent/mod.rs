@@ -27,7 +27,8 @@ pub(crate) use connection::{AgentError, Connection};
 pub(crate) use file::GuestFile;
 pub(crate) use shell::shell;
 
-use super::command::{GuestAgent, GuestCommand, GuestError, GuestExit};
+use crate::driver::{GuestAgent, GuestCommand, GuestExit};
+use crate::error::GuestError;
 
 /// A shared handle to one VM's agent.
 #[derive(Debug, Clone)]

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::guest::command::{GuestCommand, GuestError, GuestExit};
-use crate::limits::{self, AGENT_ANSWER_TIMEOUT};
-
 use super::Agent;
 use super::connection::AgentError;
 use super::file::{GuestFile, number};
 use super::shell::{POLL_INTERVAL, shell};
+use crate::driver::{GuestCommand, GuestExit};
+use crate::error::GuestError;
+use crate::limits::{self, AGENT_ANSWER_TIMEOUT};
 
 const PREPARE: &str = include_str!("prepare.sh");
 const START: &str = include_str!("start.sh");

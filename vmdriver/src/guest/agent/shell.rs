@@ -6,10 +6,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-use crate::limits::AGENT_POLL_INTERVAL_MAX;
-
 use super::connection::{AgentError, Connection};
 use super::file::number;
+use crate::limits::AGENT_POLL_INTERVAL_MAX;
 
 /// The initial interval for polling whether a script or program has exited.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -14,7 +14,8 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::{Agent, AgentError, Connection, GuestFile};
-use crate::guest::command::{GuestAgent, GuestCommand, GuestError};
+use crate::driver::{GuestAgent, GuestCommand};
+use crate::error::GuestError;
 use crate::limits::AGENT_PART_BYTES;
 
 const PATIENCE: Duration = Duration::from_secs(20);

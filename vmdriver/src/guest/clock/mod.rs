@@ -12,7 +12,7 @@ use std::time::Instant;
 use sustain_store::error_chain;
 
 use super::agent::{Agent, AgentError};
-use super::command::GuestError;
+use crate::error::GuestError;
 use crate::limits::{
     CLOCK_AGENT_GRACE, CLOCK_CHECK_INTERVAL, CLOCK_CHECK_INTERVAL_MIN, CLOCK_FAILURES_MAX, CLOCK_LAG_MS,
     CLOCK_RETRY_INTERVAL, CLOCK_TOLERANCE_MS,

@@ -1,0 +1,76 @@
+//! A snapshot in the local store as the source of a disk's blocks.
+
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+
+use sustain_proto::{PackId, RegionName};
+use sustain_store::{ChunkRead, ReadError, SnapshotReader};
+
+use crate::driver::{BlockSource, ChunkContent, REGION_DISK, Unavailable};
+
+/// Refetches an unreadable pack.
+type Mend = dyn Fn(PackId) -> Result<(), Unavailable> + Send + Sync;
+
+/// The disk of a snapshot that is complete in the local store. The snapshot stays pinned while this exists.
+pub struct SnapshotBlocks {
+    reader: SnapshotReader,
+    region: RegionName,
+    bytes: u64,
+    /// Locked so that one pack is repaired at a time.
+    mend: Option<Mutex<Box<Mend>>>,
+}
+
+impl fmt::Debug for SnapshotBlocks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnapshotBlocks").field("reader", &self.reader).finish_non_exhaustive()
+    }
+}
+
+impl SnapshotBlocks {
+    /// Serves the region [`REGION_DISK`]. Returns `None` if the snapshot has no disk.
+    #[must_use]
+    pub fn new(reader: SnapshotReader) -> Option<Self> {
+        let region = reader.regions().iter().find(|region| region.name.as_str() == REGION_DISK)?.clone();
+        Some(Self { reader, region: region.name, bytes: region.bytes, mend: None })
+    }
+
+    /// Sets a function that repairs a missing or corrupt pack. If it succeeds, the read is retried.
+    #[must_use]
+    pub fn mended_by(self, mend: impl Fn(PackId) -> Result<(), Unavailable> + Send + Sync + 'static) -> Self {
+        Self { mend: Some(Mutex::new(Box::new(mend))), ..self }
+    }
+
+    fn read(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, ReadError> {
+        Ok(match self.reader.read_chunk(&self.region, chunk, buffer)? {
+            ChunkRead::Data => ChunkContent::Data,
+            ChunkRead::Zero => ChunkContent::Zero,
+        })
+    }
+}
+
+impl BlockSource for SnapshotBlocks {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
+        let error = match self.read(chunk, buffer) {
+            Ok(content) => return Ok(content),
+            Err(error) => error,
+        };
+        let Some(mend) = &self.mend else { return Err(unavailable(&error)) };
+        let mend = mend.lock().unwrap_or_else(PoisonError::into_inner);
+        // Another reader may have repaired the pack meanwhile.
+        if let Ok(content) = self.read(chunk, buffer) {
+            return Ok(content);
+        }
+        for pack in self.reader.packs_of(&self.region, chunk) {
+            mend(pack.id)?;
+        }
+        self.read(chunk, buffer).map_err(|error| unavailable(&error))
+    }
+}
+
+fn unavailable(error: &ReadError) -> Unavailable {
+    Unavailable::new(sustain_store::error_chain(error))
+}

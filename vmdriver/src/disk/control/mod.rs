@@ -1,0 +1,4 @@
+//! The control protocol between the node and the disk server.
+
+pub(crate) mod message;
+pub(crate) mod socket;

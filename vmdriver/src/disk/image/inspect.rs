@@ -1,0 +1,255 @@
+//! Inspects an untrusted disk image.
+//!
+//! A qcow2 image can refer to other host files, which its guest could then read. The header is therefore parsed here
+//! before any other program opens the image, and any such reference is rejected. Only then does `qemu-img` run, with
+//! an explicit format and limits on memory and time.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+
+use crate::error::ImageError;
+use crate::limits;
+use crate::sys::process::run_with_input;
+
+/// The format of a disk image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ImageFormat {
+    /// A plain copy of the disk's bytes.
+    Raw,
+    /// QEMU's copy-on-write format.
+    Qcow2,
+}
+
+impl ImageFormat {
+    /// Its name for `qemu-img`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Qcow2 => "qcow2",
+        }
+    }
+}
+
+/// The properties of a disk image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ImageInfo {
+    /// Its format.
+    pub format: ImageFormat,
+    /// The disk size that the guest sees.
+    pub virtual_bytes: u64,
+    /// The space that the file occupies on the host.
+    pub allocated_bytes: u64,
+}
+
+/// Magic numbers of formats that would otherwise be mistaken for raw images.
+const OTHER_FORMATS: [(&[u8], &str); 7] = [
+    (b"KDMV", "vmdk"),
+    (b"COWD", "vmdk"),
+    (b"# Disk DescriptorFile", "vmdk"),
+    (b"conectix", "vpc"),
+    (b"vhdxfile", "vhdx"),
+    (b"<<< ", "vdi"),
+    (b"QED\0", "qed"),
+];
+
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
+
+/// The image argument for `qemu-img`: standard input, so that the path is not resolved again, as qcow2, and with no
+/// backing file whatever the header says.
+pub(crate) const QCOW2_ON_STDIN: &str =
+    r#"json:{"driver":"qcow2","backing":null,"file":{"driver":"file","filename":"/proc/self/fd/0"}}"#;
+
+/// Inspects an image.
+///
+/// # Errors
+/// If it is unreadable, has an unsupported format, or refers to other files.
+pub fn inspect_image(path: &Path) -> Result<ImageInfo, ImageError> {
+    let file = open_image(path)?;
+    inspect_open(&file, path)
+}
+
+/// Opens an image for reading.
+pub(crate) fn open_image(path: &Path) -> Result<File, ImageError> {
+    // Do not block on a FIFO that has no writer.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let opened = rustix::fs::open(path, flags, Mode::empty());
+    opened.map(File::from).map_err(|error| ImageError::Read { path: path.to_owned(), source: error.into() })
+}
+
+/// Inspects an open image, so that the caller uses the file that was checked. The path is only for messages.
+pub(crate) fn inspect_open(file: &File, path: &Path) -> Result<ImageInfo, ImageError> {
+    let failed = |source| ImageError::Read { path: path.to_owned(), source };
+    let metadata = file.metadata().map_err(failed)?;
+    if !metadata.is_file() {
+        return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")));
+    }
+    let mut header = [0; 112];
+    let length = read_up_to(file, &mut header).map_err(failed)?;
+    let allocated_bytes = metadata.blocks().saturating_mul(512);
+    let format = check_header(&header[..length], path)?;
+    let virtual_bytes = match format {
+        ImageFormat::Raw => metadata.len(),
+        ImageFormat::Qcow2 => ask_qemu_img(file, path)?,
+    };
+    if virtual_bytes == 0 || virtual_bytes % 512 != 0 {
+        return Err(ImageError::Size { path: path.to_owned(), bytes: virtual_bytes });
+    }
+    Ok(ImageInfo { format, virtual_bytes, allocated_bytes })
+}
+
+fn read_up_to(file: &File, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut length = 0;
+    while length < buffer.len() {
+        match file.read_at(&mut buffer[length..], length as u64)? {
+            0 => break,
+            bytes => length += bytes,
+        }
+    }
+    Ok(length)
+}
+
+/// Detects the format and rejects unsafe headers. QEMU's `docs/interop/qcow2.txt` specifies qcow2.
+pub(crate) fn check_header(header: &[u8], path: &Path) -> Result<ImageFormat, ImageError> {
+    if let Some((_, format)) = OTHER_FORMATS.iter().find(|(magic, _)| header.starts_with(magic)) {
+        return Err(ImageError::Format { path: path.to_owned(), format });
+    }
+    if !header.starts_with(QCOW2_MAGIC) {
+        return Ok(ImageFormat::Raw);
+    }
+    let number = |at: usize, bytes: usize| {
+        header
+            .get(at..at + bytes)
+            .map(|field| field.iter().fold(0_u64, |all, byte| all << 8 | u64::from(*byte)))
+    };
+    let refused = |what| ImageError::Reference { path: path.to_owned(), what };
+    let version = number(4, 4).unwrap_or(0);
+    if !(2..=3).contains(&version) {
+        return Err(ImageError::Format { path: path.to_owned(), format: "qcow2 of an unknown version" });
+    }
+    // qemu-img rejects a truncated header later.
+    if number(8, 8).unwrap_or(0) != 0 {
+        return Err(refused("backing file"));
+    }
+    let features = if version == 3 { number(72, 8).unwrap_or(0) } else { 0 };
+    if features & 1 << 2 != 0 {
+        return Err(refused("data file"));
+    }
+    if number(32, 4).unwrap_or(0) != 0 {
+        return Err(ImageError::Encrypted { path: path.to_owned() });
+    }
+    Ok(ImageFormat::Qcow2)
+}
+
+/// The relevant fields of `qemu-img info`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Answer {
+    virtual_size: u64,
+    #[serde(default)]
+    backing_filename: Option<String>,
+    #[serde(default)]
+    encrypted: bool,
+}
+
+fn ask_qemu_img(file: &File, path: &Path) -> Result<u64, ImageError> {
+    let failed = |source| ImageError::Info { path: path.to_owned(), source };
+    let mut line: Vec<OsString> = vec!["prlimit".into()];
+    line.push(format!("--as={}", limits::IMAGE_INFO_BYTES_MAX).into());
+    line.push(format!("--cpu={}", limits::IMAGE_INFO_TIMEOUT.as_secs()).into());
+    line.extend(["qemu-img", "info", "--force-share", "--output=json", QCOW2_ON_STDIN].map(OsString::from));
+    let input = file.try_clone().map_err(failed)?;
+    let said = run_with_input(&line, input, limits::IMAGE_INFO_TIMEOUT).map_err(failed)?;
+    let answer: Answer = serde_json::from_str(&said).map_err(|error| failed(io::Error::other(error)))?;
+    if answer.backing_filename.is_some() {
+        return Err(ImageError::Reference { path: path.to_owned(), what: "backing file" });
+    }
+    if answer.encrypted {
+        return Err(ImageError::Encrypted { path: path.to_owned() });
+    }
+    Ok(answer.virtual_size)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use super::*;
+
+    fn qemu_img(arguments: &[&str]) {
+        assert!(
+            Command::new("qemu-img")
+                .args(arguments)
+                .stdout(std::process::Stdio::null())
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+
+    #[test]
+    fn good_images_are_told_apart_and_measured() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+        qemu_img(&["create", "-q", "-f", "qcow2", &path("a.qcow2"), "64M"]);
+        let found = inspect_image(Path::new(&path("a.qcow2"))).unwrap();
+        assert_eq!((found.format, found.virtual_bytes), (ImageFormat::Qcow2, 64 << 20));
+        assert!(found.allocated_bytes < 1 << 20);
+        // The comma and colon must not be parsed as an option or a protocol.
+        File::create(path("nbd:a,b=c.raw")).unwrap().set_len(3 << 20).unwrap();
+        let found = inspect_image(Path::new(&path("nbd:a,b=c.raw"))).unwrap();
+        assert_eq!((found.format, found.virtual_bytes), (ImageFormat::Raw, 3 << 20));
+        fs::rename(path("a.qcow2"), path("nbd:a,b=c.raw")).unwrap();
+        inspect_image(Path::new(&path("nbd:a,b=c.raw"))).unwrap();
+    }
+
+    #[test]
+    fn an_image_that_names_other_files_is_refused_before_anything_opens_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+        qemu_img(&["create", "-q", "-f", "raw", &path("base"), "1M"]);
+        qemu_img(&["create", "-q", "-f", "qcow2", "-b", &path("base"), "-F", "raw", &path("backed")]);
+        // Opening the backing file would now fail, so the expected error cannot come from qemu-img.
+        fs::remove_file(path("base")).unwrap();
+        let error = inspect_image(Path::new(&path("backed"))).unwrap_err();
+        assert!(matches!(error, ImageError::Reference { what: "backing file", .. }), "{error}");
+        let option = format!("data_file={}", path("data"));
+        qemu_img(&["create", "-q", "-f", "qcow2", "-o", &option, &path("split"), "1M"]);
+        let error = inspect_image(Path::new(&path("split"))).unwrap_err();
+        assert!(matches!(error, ImageError::Reference { what: "data file", .. }), "{error}");
+    }
+
+    #[test]
+    fn what_is_no_disk_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("image");
+        let refusal = |bytes: &[u8]| {
+            fs::write(&path, bytes).unwrap();
+            inspect_image(&path).unwrap_err().to_string()
+        };
+        assert!(refusal(b"").contains("has 0 bytes"));
+        assert!(refusal(b"hello").contains("has 5 bytes"));
+        assert!(refusal(b"KDMV and so on").contains("format vmdk"));
+        assert!(refusal(b"QFI\xfb").contains("unknown version"));
+        assert!(refusal(b"QFI\xfb\0\0\0\x03").contains("qemu-img"));
+        assert!(inspect_image(folder.path()).is_err());
+        assert!(
+            inspect_image(Path::new("/nowhere/image")).unwrap_err().to_string().contains("/nowhere/image")
+        );
+        // A valid header whose lengths would exhaust memory.
+        let mut header = b"QFI\xfb\0\0\0\x02".to_vec();
+        header.resize(20, 0);
+        header.extend([0, 0, 0, 21]);
+        header.extend([0x7f; 80]);
+        header[32..36].fill(0);
+        assert!(refusal(&header).contains("qemu-img"));
+    }
+}

@@ -1,0 +1,97 @@
+//! The disk server process.
+//!
+//! Its inputs are one directory and its standard descriptors. Descriptor 0 is the NBD listener, which the node also
+//! holds so that clients can queue during a restart; 1 is the control connection; 2 is the log. The server exits when
+//! the node closes the control connection.
+
+mod engine;
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::blocks::Client;
+use super::control::message::{CONTROL_VERSION, Reply, Request};
+use super::control::socket::{receive, send};
+use super::server::engine::Engine;
+use super::storage::description::Description;
+use super::storage::read_timeout::ReadPatience;
+use super::storage::stack::FreezeError;
+use super::{BLOCK_SOCKET, nbd};
+use crate::limits::DEMAND_PATIENCE;
+
+/// Why the disk server failed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {doing} of the disk in {}", folder.display())]
+pub struct ServeError {
+    doing: &'static str,
+    folder: std::path::PathBuf,
+    source: io::Error,
+}
+
+/// Serves the disk in this directory until the node stops the server or exits. Implements `snapctl disk-server`.
+///
+/// # Errors
+/// If the directory contains no disk, or the process was not started by [`super::Disk`].
+pub fn serve(folder: &Path) -> Result<(), ServeError> {
+    let failed = |doing| move |source| ServeError { doing, folder: folder.to_owned(), source };
+    let listener = io::stdin().as_fd().try_clone_to_owned().map(UnixListener::from);
+    let listener = listener.map_err(failed("open the socket"))?;
+    let control = io::stdout().as_fd().try_clone_to_owned().map(UnixStream::from);
+    let control = control.map_err(failed("open the control connection"))?;
+    let description = Description::load(folder).map_err(failed("read the description"))?;
+    super::storage::reserve::establish(folder);
+    let bytes = description.disk_bytes;
+    let patience = Arc::new(ReadPatience::new(DEMAND_PATIENCE));
+    let source = || Box::new(Client::new(folder.join(BLOCK_SOCKET), bytes, Arc::clone(&patience))) as Box<_>;
+    let engine = Engine::open(folder, &description, source, Arc::clone(&patience));
+    let engine = engine.map_err(failed("open the layers"))?;
+    engine.start().map_err(failed("start the background threads"))?;
+    let volume = Arc::clone(engine.volume());
+    std::thread::Builder::new()
+        .name("disk-accept".into())
+        .spawn(move || nbd::serve(&listener, &volume))
+        .map_err(failed("start the NBD server"))?;
+    obey(&engine, &control).map_err(failed("read the control connection"))
+}
+
+/// Handles control requests until `Stop` or end of file.
+fn obey(engine: &Arc<Engine>, control: &UnixStream) -> io::Result<()> {
+    loop {
+        let Some(request) = receive(control)? else { return Ok(()) };
+        let is_last = request == Request::Stop;
+        send(control, &answer(engine, request))?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
+    match request {
+        Request::Hello { version: CONTROL_VERSION } | Request::Stop => Reply::Done,
+        Request::Hello { version } => {
+            Reply::Refused { reason: format!("unsupported version {version}; expected {CONTROL_VERSION}") }
+        }
+        Request::Status => Reply::Status(engine.status()),
+        Request::Freeze { layer } => match engine.freeze(layer) {
+            Ok(active) => Reply::Frozen { active },
+            Err(FreezeError::Busy) => Reply::Busy,
+            Err(error) => Reply::Refused { reason: sustain_store::error_chain(&error) },
+        },
+        Request::Fold { layer } => {
+            engine.fold(layer);
+            Reply::Done
+        }
+        Request::Prefetch => match engine.prefetch() {
+            Ok(()) => Reply::Done,
+            Err(error) => Reply::Refused { reason: error.to_string() },
+        },
+        Request::Hurry => {
+            engine.hurry();
+            Reply::Done
+        }
+    }
+}

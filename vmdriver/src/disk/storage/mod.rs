@@ -1,0 +1,15 @@
+//! A disk's content on the host: a [`stack`] of copy-on-write layers over a [`base`].
+//!
+//! The disk server reads and writes it as a [`volume`]. The node reads a [`frozen`] state from the same files.
+
+pub(crate) mod base;
+pub(crate) mod description;
+pub(crate) mod frozen;
+pub(crate) mod layer;
+pub(crate) mod lazy;
+mod map;
+pub(crate) mod read_timeout;
+pub(crate) mod reserve;
+pub(crate) mod stack;
+mod view;
+pub(crate) mod volume;

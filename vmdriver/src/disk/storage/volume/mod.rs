@@ -1,0 +1,225 @@
+//! The disk as NBD clients see it: reads, writes, zeroing and block status.
+//!
+//! Writes to the same chunk are mutually exclusive, because a partial block write must copy the rest of the block
+//! from below. Reads take no chunk locks: they use a view of the layers, which stays readable while it is held.
+
+use std::io;
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+
+use super::base::Base;
+use super::map::Unit;
+use super::stack::Stack;
+use super::view::Place;
+
+/// Number of chunk locks. Chunks are assigned to them round-robin.
+const STRIPES: u64 = 64;
+const STRIPE_BYTES: u64 = sustain_proto::limits::CHUNK_BYTES as u64;
+/// Maximum bytes written or zeroed per lock acquisition, which bounds the wait of a freeze.
+const WRITE_BYTES_MAX: u64 = 1 << 20;
+const ZERO_BYTES_MAX: u64 = 64 << 20;
+
+/// A run of bytes that is either data or a hole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Extent {
+    /// The length.
+    pub(crate) bytes: u64,
+    /// Not stored, reads as zeros.
+    pub(crate) is_hole: bool,
+}
+
+/// A stack of layers over a base.
+pub(crate) struct Volume {
+    bytes: u64,
+    stack: RwLock<Stack>,
+    base: Base,
+    stripes: Vec<Mutex<()>>,
+    syncs: bool,
+}
+
+impl Volume {
+    /// Creates a volume. With `syncs`, a flush syncs to stable storage.
+    pub(crate) fn new(bytes: u64, stack: Stack, base: Base, syncs: bool) -> Self {
+        let stripes = (0..STRIPES).map(|_| Mutex::new(())).collect();
+        Self { bytes, stack: RwLock::new(stack), base, stripes, syncs }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn base(&self) -> &Base {
+        &self.base
+    }
+
+    /// Locks the stack for reading, which blocks freezes.
+    pub(crate) fn stack(&self) -> RwLockReadGuard<'_, Stack> {
+        self.stack.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Modifies the stack while no write is in progress.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Stack) -> T) -> T {
+        change(&mut self.stack.write().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Fills the buffer.
+    ///
+    /// # Errors
+    /// If a file cannot be read or a missing chunk is unavailable.
+    pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let view = self.stack().view();
+        view.read(offset, buffer, |at, part| self.base.read(at, part))
+    }
+
+    /// Describes the start of a range as at most `extents_max` extents.
+    pub(crate) fn extents(&self, range: Range<u64>, extents_max: usize) -> Vec<Extent> {
+        let view = self.stack().view();
+        let mut extents = Vec::new();
+        for (run, place) in view.runs(range, extents_max) {
+            let bytes = run.end - run.start;
+            match place {
+                Place::Layer(_) => extents.push(Extent { bytes, is_hole: false }),
+                Place::Zero => extents.push(Extent { bytes, is_hole: true }),
+                Place::Base => {
+                    let mut at = run.start;
+                    for (end, is_hole) in self.base.parts(run.clone(), extents_max) {
+                        extents.push(Extent { bytes: end - at, is_hole });
+                        at = end;
+                    }
+                    if at < run.end {
+                        // The limit truncated this run, so later extents would not be contiguous.
+                        break;
+                    }
+                }
+            }
+            if extents.len() >= extents_max {
+                break;
+            }
+        }
+        extents.truncate(extents_max);
+        extents
+    }
+
+    /// Writes bytes at any offset.
+    ///
+    /// # Errors
+    /// If a file cannot be written, or the rest of a partially written block is unavailable. As with any disk, part
+    /// of the data may have been written.
+    pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut at = offset;
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let end = (at / WRITE_BYTES_MAX + 1) * WRITE_BYTES_MAX;
+            let (part, later) = rest.split_at((end - at).min(rest.len() as u64) as usize);
+            self.write_part(at, part)?;
+            at += part.len() as u64;
+            rest = later;
+        }
+        Ok(())
+    }
+
+    fn write_part(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let end = offset + bytes.len() as u64;
+        let units = {
+            let stack = self.stack();
+            let unit_bytes = stack.active().unit_bytes();
+            offset / unit_bytes..end.div_ceil(unit_bytes)
+        };
+        let whole = self.stack().active().bytes_of(units.clone());
+        // Fetch any missing chunks before taking locks.
+        let mut edge = [0];
+        if whole.start < offset {
+            self.read(whole.start, &mut edge)?;
+        }
+        if end < whole.end {
+            self.read(end, &mut edge)?;
+        }
+        let _stripes = self.lock(&whole);
+        let stack = self.stack();
+        let active = stack.active();
+        if units.clone().all(|unit| active.map().get(unit) == Unit::Data) {
+            return active.overwrite(offset, bytes);
+        }
+        if whole == (offset..end) {
+            return active.write_units(units.start, bytes);
+        }
+        let mut buffer = vec![0; (whole.end - whole.start) as usize];
+        let (first, last) = ((offset - whole.start) as usize, (end - whole.start) as usize);
+        let view = stack.view();
+        let from_base = |at: u64, part: &mut [u8]| self.base.read(at, part);
+        let unit_bytes = active.unit_bytes() as usize;
+        if first > 0 {
+            let head = unit_bytes.min(buffer.len());
+            view.read(whole.start, &mut buffer[..head], from_base)?;
+        }
+        if last < buffer.len() {
+            let tail = last / unit_bytes * unit_bytes;
+            view.read(whole.start + tail as u64, &mut buffer[tail..], from_base)?;
+        }
+        buffer[first..last].copy_from_slice(bytes);
+        active.write_units(units.start, &buffer)
+    }
+
+    /// Zeroes a range and frees its space.
+    ///
+    /// # Errors
+    /// As for [`Volume::write`].
+    pub(crate) fn zero(&self, range: Range<u64>) -> io::Result<()> {
+        let unit_bytes = self.stack().active().unit_bytes();
+        // The disk's last block may be short.
+        let is_end = |at: u64| at % unit_bytes == 0 || at == self.bytes;
+        let first = range.start.next_multiple_of(unit_bytes).min(range.end);
+        let last = if is_end(range.end) { range.end } else { range.end / unit_bytes * unit_bytes };
+        let zeros = vec![0; unit_bytes as usize];
+        if last <= first {
+            // The range covers no complete block.
+            self.write(range.start, &zeros[..(first - range.start) as usize])?;
+            return self.write(first, &zeros[..(range.end - first) as usize]);
+        }
+        self.write(range.start, &zeros[..(first - range.start) as usize])?;
+        self.write(last, &zeros[..(range.end - last) as usize])?;
+        self.zero_whole(first..last, unit_bytes)
+    }
+
+    /// Zeroes the complete blocks in a range, and leaves partial blocks at either end unchanged.
+    pub(crate) fn trim(&self, range: Range<u64>) -> io::Result<()> {
+        let unit_bytes = self.stack().active().unit_bytes();
+        let first = range.start.next_multiple_of(unit_bytes);
+        let last = if range.end == self.bytes { range.end } else { range.end / unit_bytes * unit_bytes };
+        self.zero_whole(first..last, unit_bytes)
+    }
+
+    fn zero_whole(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<()> {
+        let mut at = range.start;
+        while at < range.end {
+            let end = range.end.min((at / ZERO_BYTES_MAX + 1) * ZERO_BYTES_MAX);
+            let _stripes = self.lock(&(at..end));
+            self.stack().active().zero_units(at / unit_bytes..end.div_ceil(unit_bytes))?;
+            at = end;
+        }
+        Ok(())
+    }
+
+    /// Syncs all layers if the volume is configured to. Acknowledged writes already survive the death of this
+    /// process.
+    pub(crate) fn flush(&self) -> io::Result<()> {
+        if !self.syncs {
+            return Ok(());
+        }
+        let view = self.stack().view();
+        view.layers.iter().try_for_each(|layer| layer.sync())
+    }
+
+    /// Locks the chunks of a range, always in the same order.
+    fn lock(&self, range: &Range<u64>) -> Vec<MutexGuard<'_, ()>> {
+        let first = range.start / STRIPE_BYTES;
+        let count = range.end.div_ceil(STRIPE_BYTES).saturating_sub(first).min(STRIPES);
+        let mut numbers: Vec<u64> = (first..first + count).map(|chunk| chunk % STRIPES).collect();
+        numbers.sort_unstable();
+        let stripes = numbers.into_iter().map(|number| &self.stripes[number as usize]);
+        stripes.map(|stripe| stripe.lock().unwrap_or_else(PoisonError::into_inner)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,285 @@
+//! The interface between a node and a VM driver: traits, and the types in their signatures.
+
+mod blocks;
+mod guest;
+
+use std::error::Error;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use sustain_proto::RegionName;
+use sustain_store::{RegionSource, RestoreTarget};
+
+use crate::error::{CheckError, ExitReport, GuestError, SnapshotError, StartError, StopError};
+use crate::spec::{Accel, PortForward, VmSpec};
+
+pub(crate) use blocks::chunk_bytes;
+pub use blocks::{BlockSource, ChunkContent, Unavailable};
+pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
+
+/// The region that holds the guest's memory.
+pub const REGION_RAM: &str = "ram";
+
+/// The region that holds CPU and device state.
+pub const REGION_DEVICE: &str = "device";
+
+/// The region that holds the guest's disk, if it has one.
+pub const REGION_DISK: &str = "disk0";
+
+/// Starts and restores VMs.
+pub trait VmDriver: Send + Sync {
+    /// Checks whether this host can currently restore a VM with this spec. A problem that affects only booting is not
+    /// an error; it is reported in [`CheckReport::boot_problem`].
+    ///
+    /// # Errors
+    /// Names the unmet requirement.
+    fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError>;
+
+    /// Boots a VM, with its console log in `run_dir`. The VM is killed when the handle is dropped or this process
+    /// dies.
+    ///
+    /// # Errors
+    /// If the spec is invalid, the host lacks a requirement, or the VM fails to start.
+    fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError>;
+
+    /// The regions that a restored VM loads on demand, through [`PreparedVm::set_disk`]. None by default.
+    fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {
+        let _ = spec;
+        Vec::new()
+    }
+
+    /// The regions present in every snapshot. Empty if user-supplied programs choose the regions.
+    fn regions(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// Creates the files that a snapshot is restored into, and starts as much of the VM as possible while they are
+    /// filled. [`PreparedVm::resume`] completes the restore; dropping the handle aborts it.
+    ///
+    /// # Errors
+    /// As for [`VmDriver::start`].
+    fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError>;
+}
+
+/// A VM that is being restored.
+pub trait PreparedVm: Send + Sync {
+    /// The target that the store writes the snapshot's regions to.
+    fn target(&self) -> &dyn RestoreTarget;
+
+    /// Sets the source of the disk's chunks. The target omits [`REGION_DISK`]; the disk fetches chunks on demand and
+    /// prefetches the rest. If the snapshot has a disk, call this before [`PreparedVm::resume`], and as early as
+    /// possible, because QEMU cannot start without it.
+    fn set_disk(&mut self, source: Arc<dyn BlockSource>) {
+        drop(source);
+    }
+
+    /// Resumes the VM from the snapshot, after the store has filled all regions.
+    ///
+    /// # Errors
+    /// If a region is missing or has the wrong size, or QEMU rejects the state.
+    fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError>;
+}
+
+/// A VM. Dropping it kills it.
+pub trait Vm: Send {
+    /// The process id.
+    fn pid(&self) -> u32;
+
+    /// The port forwards, with automatically assigned ports filled in.
+    fn forwards(&self) -> &[PortForward];
+
+    /// Polls the VM's state.
+    fn state(&mut self) -> VmState;
+
+    /// Timings of the restore that produced this VM, or `None` if it was booted.
+    fn resume_timings(&self) -> Option<ResumeTimings> {
+        None
+    }
+
+    /// Takes a consistent snapshot: pauses the VM, saves the device state, passes the requested parts of each region
+    /// to the sink, and resumes the VM even if the sink fails.
+    ///
+    /// # Errors
+    /// If the VM has exited, cannot be paused, saved or resumed, or if the sink fails.
+    fn snapshot(
+        &mut self,
+        scope: SnapshotScope,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<SnapshotTimings, SnapshotError>;
+
+    /// With `true`, the VM stays paused after its next snapshot, so that the snapshot contains its final state. With
+    /// `false`, it resumes now and after later snapshots.
+    ///
+    /// # Errors
+    /// If the VM has exited or cannot be resumed.
+    fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError>;
+
+    /// Records that the last snapshot is stored, which makes it the baseline for change tracking. Without this call,
+    /// the next [`SnapshotScope::Changes`] snapshot also includes that snapshot's changes.
+    fn committed(&mut self);
+
+    /// Returns a handle for running programs in the guest. It is separate from the VM, so that snapshots and
+    /// monitoring continue while a program runs.
+    ///
+    /// # Errors
+    /// If the driver does not support this, or no agent is running in the guest yet.
+    fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError>;
+
+    /// Takes the guest channel. Returns `None` if the VM has none or it was already taken.
+    fn take_channel(&mut self) -> Option<ChannelEnd> {
+        None
+    }
+
+    /// Takes the result of the post-restore steps. Returns `None` if the VM was not restored, the steps are still
+    /// running, or the result was already taken.
+    fn take_wake_report(&mut self) -> Option<WakeReport> {
+        None
+    }
+
+    /// Why the guest's clock is currently not kept in step with the host's, for example because the guest has no
+    /// agent. Reflects the last call of [`Vm::state`] and does not block.
+    fn clock_warning(&mut self) -> Option<String> {
+        None
+    }
+
+    /// Translates a past host time into guest time, both in milliseconds since 1970. The result is a lower bound on
+    /// the timestamps that the guest has assigned since then, even if its clock was corrected or the VM restored in
+    /// between; 0 if there is no such bound. May wait for the guest agent.
+    ///
+    /// # Errors
+    /// If the guest has a clock of its own and no agent answers.
+    fn guest_time_ms(&mut self, host_ms: u64) -> Result<u64, GuestError> {
+        Ok(host_ms)
+    }
+
+    /// Stops the VM immediately, like a power cut, and waits for its process to exit.
+    ///
+    /// # Errors
+    /// If the process cannot be killed.
+    fn stop(self: Box<Self>) -> Result<(), StopError>;
+}
+
+/// How much data a snapshot passes to its sink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotScope {
+    /// Every region in full.
+    Whole,
+    /// The changes since the last [`committed`](Vm::committed) snapshot, or since the snapshot that the VM was
+    /// restored from. A driver that does not track changes passes everything.
+    Changes,
+}
+
+/// Receives a snapshot's regions.
+pub trait SnapshotSink {
+    /// Stores a region or part of it. The source is valid only during the call.
+    ///
+    /// With `changed`, only the chunks ([`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES)) that overlap those byte
+    /// ranges are stored. Other chunks keep their content from an earlier call for this region, or else from the
+    /// parent snapshot. Without `changed`, the entire region is stored. If a chunk is passed more than once, the last
+    /// version wins.
+    ///
+    /// # Errors
+    /// Any error fails the snapshot.
+    fn region(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: Option<&[Range<u64>]>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>>;
+
+    /// Whether the snapshot has been cancelled because the VM is stopping. Drivers poll this during long waits.
+    fn is_cancelled(&self) -> bool {
+        false
+    }
+}
+
+/// The result of [`VmDriver::check`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct CheckReport {
+    /// The QEMU program.
+    pub qemu: PathBuf,
+    /// The version string that it reports.
+    pub qemu_version: String,
+    /// The accelerator that will be used. QEMU's driver never reports [`Accel::Auto`].
+    pub accel: Accel,
+    /// Memory available on the host, or under this process's cgroup limit if that is less.
+    pub memory_available_bytes: u64,
+    /// How writes to guest memory will be tracked, or `None` if the driver has no guest memory.
+    pub tracking: Option<TrackingReport>,
+    /// Why this host can restore the VM but not boot it, or `None` if it can do both.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub boot_problem: Option<String>,
+}
+
+/// The method of tracking writes to guest memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TrackingReport {
+    /// The kernel tracks writes, which keeps pauses short.
+    Kernel,
+    /// All memory is compared with a copy, which doubles memory use and lengthens pauses.
+    Comparison {
+        /// Why kernel tracking is unavailable.
+        reason: String,
+        /// How to enable it.
+        hint: String,
+    },
+}
+
+/// The state of a VM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VmState {
+    /// The guest is running.
+    Running,
+    /// The guest is paused.
+    Paused,
+    /// The guest is paused by a disk I/O error. Calls of [`Vm::state`] retry the I/O, with exponential backoff.
+    Stalled,
+    /// The process exists but is permanently unresponsive.
+    Hung {
+        /// How long it has not responded.
+        silent: Duration,
+    },
+    /// The process has exited.
+    Exited(ExitReport),
+}
+
+/// How long each step of a snapshot took.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
+pub struct SnapshotTimings {
+    /// The guest's pause, measured by QEMU's stop and resume timestamps.
+    pub pause_ms: f64,
+    /// Before the pause: finding and copying changes, including time in the sink.
+    pub before_ms: f64,
+    /// Pausing the guest.
+    pub stop_ms: f64,
+    /// During the pause: finding and copying the last written pages.
+    pub memory_ms: f64,
+    /// During the pause: saving device state, concurrently.
+    pub device_ms: f64,
+    /// During the pause: freezing the disk, concurrently.
+    pub freeze_ms: f64,
+    /// Resuming the guest.
+    pub resume_ms: f64,
+    /// After the pause: passing the remaining data to the sink, including time in the sink.
+    pub after_ms: f64,
+}
+
+/// How long each step of [`PreparedVm::resume`] took.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
+pub struct ResumeTimings {
+    /// Waiting for QEMU, which starts while memory is filled, to answer its setup commands.
+    pub start_ms: f64,
+    /// Loading device state.
+    pub load_ms: f64,
+    /// Resuming the guest.
+    pub resume_ms: f64,
+}
+
+/// Converts a duration to the unit of the timing reports.
+pub(crate) fn milliseconds(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}

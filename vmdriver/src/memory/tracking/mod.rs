@@ -1,0 +1,59 @@
+//! Finds the pages of guest memory that were written since the last scan.
+//!
+//! [`KernelTracker`] lets the kernel track writes, and scans 256 MiB in 0.3 ms. It needs Linux 6.7 and no privileges,
+//! unless a policy forbids it; [`preload::TrackingError`] lists the obstacles and their remedies. [`CompareTracker`]
+//! works everywhere, but keeps a copy of guest memory and compares all of it in each scan.
+//!
+//! Kernel tracking sees writes through the CPU's page tables: QEMU's own, and the kernel's on its behalf, such as a
+//! socket read into guest memory. With `O_DIRECT`, or `io_uring` with registered buffers, DMA could fill a page after
+//! the scan that followed its pinning, so no VM uses such a disk.
+
+mod compare;
+mod kernel;
+mod pagemap;
+mod preload;
+
+use std::fs::File;
+use std::io;
+
+use sustain_store::RegionSource;
+
+use super::page_set::PageSet;
+use compare::Compared;
+pub(crate) use kernel::Protected;
+pub(crate) use preload::{Announcement, Obstacle};
+
+/// Finds written pages.
+pub(crate) trait Tracker: Send {
+    /// Adds the pages written since the last scan to the set. Later writes are reported by the next scan.
+    ///
+    /// # Errors
+    /// If the scan fails partway. The caller must then treat every page as written.
+    fn look(&mut self, written: &mut PageSet) -> io::Result<()>;
+
+    /// The source from which to read the pages that a scan reported.
+    fn source(&self) -> &dyn RegionSource;
+
+    /// Whether the source changes only during scans. Otherwise it changes while the guest runs.
+    fn is_still(&self) -> bool;
+}
+
+/// Chooses the tracker for this QEMU, and adds earlier writes to the set: all pages, if they are unknown.
+///
+/// # Errors
+/// If the comparing tracker cannot create its copy.
+pub(crate) fn choose(
+    announcement: Option<Announcement>,
+    pid: u32,
+    memory: &File,
+    written: &mut PageSet,
+) -> io::Result<Box<dyn Tracker>> {
+    if let Some(announcement) = announcement {
+        match Protected::new(announcement, pid, memory, written) {
+            Ok(tracker) => return Ok(Box::new(tracker)),
+            Err(obstacle) => obstacle.warn_once(),
+        }
+    }
+    written.fill();
+    Ok(Box::new(Compared::new(memory)?))
+}

@@ -1,0 +1,148 @@
+//! Atomically lists and re-protects the written pages of another process, with `PAGEMAP_SCAN` on `/proc/PID/pagemap`
+//! (Linux 6.7 and newer).
+//!
+//! Opening the page map needs ptrace read access: the same user and no fewer capabilities. That holds for our own
+//! child.
+
+#![allow(unsafe_code, reason = "this ioctl has no safe wrapper")]
+
+use std::ffi::c_void;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+
+use rustix::io::Errno;
+use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl};
+
+use crate::limits::SCAN_RANGES_MAX;
+use crate::memory::page_set::PageSet;
+
+// From <linux/fs.h>; Debian 12's headers are older.
+const PM_SCAN_WP_MATCHING: u64 = 1 << 0;
+const PM_SCAN_CHECK_WPASYNC: u64 = 1 << 1;
+const PAGE_IS_WRITTEN: u64 = 1 << 1;
+/// `_IOWR('f', 16, struct pm_scan_arg)`.
+const PAGEMAP_SCAN: Opcode = 0xc060_6610;
+
+/// `struct pm_scan_arg`.
+#[repr(C)]
+#[derive(Default)]
+struct Argument {
+    size: u64,
+    flags: u64,
+    start: u64,
+    end: u64,
+    walk_end: u64,
+    vec: u64,
+    vec_len: u64,
+    max_pages: u64,
+    category_inverted: u64,
+    category_mask: u64,
+    category_anyof_mask: u64,
+    return_mask: u64,
+}
+
+/// `struct page_region`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, Default)]
+struct Found {
+    start: u64,
+    end: u64,
+    categories: u64,
+}
+
+/// One ioctl call. It borrows the vector that the kernel writes to.
+struct Scan<'a> {
+    argument: Argument,
+    found: &'a mut [Found],
+}
+
+/// The result of one call.
+struct Reached {
+    /// Entries of the vector that were filled.
+    count: usize,
+    /// The address at which the next call continues.
+    at: u64,
+}
+
+// SAFETY: the opcode belongs to `struct pm_scan_arg`, whose layout `Argument` has. The kernel writes to it
+// and to `vec_len` entries of the vector at `vec`, which are those of `found`, borrowed mutably.
+unsafe impl Ioctl for Scan<'_> {
+    type Output = Reached;
+
+    const IS_MUTATING: bool = true;
+
+    fn opcode(&self) -> Opcode {
+        PAGEMAP_SCAN
+    }
+
+    fn as_ptr(&mut self) -> *mut c_void {
+        self.argument.vec = self.found.as_mut_ptr() as u64;
+        self.argument.vec_len = self.found.len() as u64;
+        (&raw mut self.argument).cast()
+    }
+
+    unsafe fn output_from_ptr(output: IoctlOutput, argument: *mut c_void) -> rustix::io::Result<Reached> {
+        let count = usize::try_from(output).map_err(|_| Errno::INVAL)?;
+        // SAFETY: `as_ptr` returned this pointer, and the argument is still alive.
+        let at = unsafe { (*argument.cast::<Argument>()).walk_end };
+        Ok(Reached { count, at })
+    }
+}
+
+/// A range of a process's memory that userfaultfd write-protects in asynchronous mode.
+#[derive(Debug)]
+pub(crate) struct Pagemap {
+    file: File,
+    start: u64,
+    bytes: u64,
+    found: Vec<Found>,
+}
+
+impl Pagemap {
+    /// Opens the page map for a range of a process's memory.
+    pub(crate) fn open(pid: u32, start: u64, bytes: u64) -> io::Result<Self> {
+        let file = File::open(format!("/proc/{pid}/pagemap"))?;
+        Ok(Self { file, start, bytes, found: vec![Found::default(); SCAN_RANGES_MAX] })
+    }
+
+    /// Adds the pages written since the last scan to the set, and write-protects them again.
+    ///
+    /// # Errors
+    /// If the ioctl fails. Some pages may already be re-protected, so the caller must treat all pages as written.
+    pub(crate) fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
+        let (begin, end) = (self.start, self.start + self.bytes);
+        let mut at = begin;
+        // Each call advances by at least one page, so the loop terminates.
+        while at < end {
+            let argument = Argument {
+                size: size_of::<Argument>() as u64,
+                flags: PM_SCAN_WP_MATCHING | PM_SCAN_CHECK_WPASYNC,
+                start: at,
+                end,
+                category_mask: PAGE_IS_WRITTEN,
+                return_mask: PAGE_IS_WRITTEN,
+                ..Argument::default()
+            };
+            let scan = Scan { argument, found: &mut self.found };
+            // SAFETY: see the implementation of `Ioctl`.
+            let reached = match unsafe { ioctl(self.file.as_fd(), scan) } {
+                Ok(reached) => reached,
+                Err(Errno::INTR) => continue,
+                Err(error) => return Err(error.into()),
+            };
+            let Reached { count, at: next } = reached;
+            if next <= at || next > end || count > self.found.len() {
+                return Err(io::Error::other(format!("PAGEMAP_SCAN went from {at:#x} to {next:#x}")));
+            }
+            for range in &self.found[..count] {
+                if range.start < begin || range.end > end || range.start > range.end {
+                    return Err(io::Error::other("PAGEMAP_SCAN returned pages outside the requested range"));
+                }
+                written.insert(range.start - begin..range.end - begin);
+            }
+            at = next;
+        }
+        Ok(())
+    }
+}

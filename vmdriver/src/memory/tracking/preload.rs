@@ -1,0 +1,263 @@
+//! The driver's side of the library that is preloaded into QEMU (the crate in `vmdriver/preload`).
+//!
+//! The library is embedded in this binary. QEMU's dynamic loader reads it from a memory file through `/proc`, so no
+//! executable directory is needed. The library reports over an abstract Unix socket, which has a short name and
+//! leaves no file behind. Any process can connect to such a socket, so the peer's process id is verified.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::io::{self, IoSliceMut, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::sync::Once;
+
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt};
+use rustix::process::getpgid;
+
+use self::message::{REPORT_BYTES, Report, Step, VARIABLE};
+use crate::limits::{PRELOAD_REPORT_TIMEOUT, PRELOAD_STRANGERS_MAX};
+use crate::sys::memory_file;
+
+#[path = "../../../preload/src/message.rs"]
+mod message;
+
+/// The library, compiled by `build.rs`.
+const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libsustain_preload.so"));
+
+/// Why kernel write tracking is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    /// The library file or the socket cannot be created.
+    #[error("cannot pass the tracking library to QEMU: {source}")]
+    Announce {
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The library did not connect.
+    #[error("QEMU did not load the tracking library")]
+    NotLoaded,
+    /// The probe's QEMU failed to start.
+    #[error("cannot start QEMU for the probe: {reason}")]
+    Trial {
+        /// The error, with QEMU's last output.
+        reason: String,
+    },
+    /// The library connected from a child of the started process.
+    #[error("QEMU is a child of the configured program")]
+    Child,
+    /// The report is missing or invalid.
+    #[error("the tracking library in QEMU sent no report: {source}")]
+    NoReport {
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The kernel rejected a setup step.
+    #[error("{step}: {source}")]
+    Refused {
+        /// The step.
+        step: &'static str,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The process's page map cannot be scanned.
+    #[error("cannot scan for written pages: {source}")]
+    Look {
+        /// The underlying error.
+        source: io::Error,
+    },
+}
+
+impl Obstacle {
+    /// How to fix the problem.
+    pub(crate) fn hint(&self) -> &'static str {
+        match self {
+            Self::Announce { .. } | Self::NotLoaded | Self::NoReport { .. } => {
+                "QEMU must be dynamically linked, and have no more privileges than this program"
+            }
+            Self::Trial { .. } => "fix the error that QEMU reports: it would also prevent VMs from starting",
+            Self::Child => "a wrapper script must `exec` QEMU, or QEMU would outlive a killed node",
+            Self::Refused { step: OPENING, .. } => {
+                "allow userfaultfd in the container's seccomp profile, or give this user access to /dev/userfaultfd"
+            }
+            Self::Refused { .. } => "Linux 6.7 or newer is needed",
+            Self::Look { source } => match source.kind() {
+                io::ErrorKind::PermissionDenied => {
+                    "/proc/PID/pagemap of a child must be readable: run as the same user as QEMU, with no fewer \
+                     capabilities"
+                }
+                _ => "Linux 6.7 or newer is needed",
+            },
+        }
+    }
+
+    /// Logs a warning, at most once per process.
+    pub(crate) fn warn_once(&self) {
+        static SAID: Once = Once::new();
+        SAID.call_once(|| {
+            tracing::warn!(
+                reason = %self,
+                hint = self.hint(),
+                "kernel write tracking is unavailable: each snapshot compares all guest memory, which lengthens \
+                 pauses and doubles memory use"
+            );
+        });
+    }
+}
+
+const OPENING: &str = "userfaultfd is unavailable";
+
+fn refused(step: Step, errno: i32) -> Obstacle {
+    let step = match step {
+        Step::Open => OPENING,
+        Step::Features => "userfaultfd does not support asynchronous write protection",
+        Step::Register => "cannot register guest memory with userfaultfd",
+        Step::Protect | Step::Done => "cannot write-protect guest memory with userfaultfd",
+    };
+    Obstacle::Refused { step, source: io::Error::from_raw_os_error(errno) }
+}
+
+/// The library file, and the socket that awaits its report.
+#[derive(Debug)]
+pub(crate) struct Announcement {
+    listener: UnixListener,
+    library: File,
+    text: OsString,
+    bytes: u64,
+}
+
+/// The write protection that the library set up.
+#[derive(Debug)]
+pub(crate) struct Protection {
+    /// The userfaultfd. The protection lasts while it is open.
+    pub(crate) descriptor: OwnedFd,
+    /// The address of guest memory in QEMU.
+    pub(crate) address: u64,
+    /// Its size.
+    pub(crate) bytes: u64,
+}
+
+impl Announcement {
+    /// Prepares tracking of this memory file for a QEMU that is about to start.
+    pub(crate) fn new(memory: &File) -> Result<Self, Obstacle> {
+        Self::try_new(memory).map_err(|source| Obstacle::Announce { source })
+    }
+
+    fn try_new(memory: &File) -> io::Result<Self> {
+        let mut library = memory_file::create("sustain-preload.so")?;
+        library.write_all(LIBRARY)?;
+        // A random name avoids collisions. Security relies on the peer's process id, not on the name.
+        let number = RandomState::new().build_hasher().finish();
+        let name = format!("sustain-{}-{number:016x}", std::process::id());
+        let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+        listener.set_nonblocking(true)?;
+        let metadata = memory.metadata()?;
+        let (bytes, device, inode) = (metadata.len(), metadata.dev(), metadata.ino());
+        Ok(Self { listener, library, text: format!("{bytes}:{device}:{inode}:{name}").into(), bytes })
+    }
+
+    /// Wraps a command line so that the library is loaded into the program but not into its launchers.
+    pub(crate) fn wrap(&self, command_line: Vec<OsString>) -> Vec<OsString> {
+        let mut library =
+            OsString::from(format!("/proc/{}/fd/{}", std::process::id(), self.library.as_raw_fd()));
+        if let Some(others) = std::env::var_os("LD_PRELOAD").filter(|others| !others.is_empty()) {
+            library.push(":");
+            library.push(others);
+        }
+        let mut line: Vec<OsString> = vec!["env".into()];
+        for (name, value) in [("LD_PRELOAD", &library), (VARIABLE, &self.text)] {
+            let mut setting = OsString::from(name);
+            setting.push("=");
+            setting.push(value);
+            line.push(setting);
+        }
+        line.extend(command_line);
+        line
+    }
+
+    /// Receives the report from this process, which must have mapped its memory by now.
+    pub(crate) fn receive(self, pid: u32) -> Result<Protection, Obstacle> {
+        let no_report = |source| Obstacle::NoReport { source };
+        let connection = self.accept(pid)?;
+        connection.set_read_timeout(Some(PRELOAD_REPORT_TIMEOUT)).map_err(no_report)?;
+        let (report, descriptor) = receive_report(&connection).map_err(no_report)?;
+        match (report.step, descriptor) {
+            (Step::Done, Some(descriptor)) if report.bytes == self.bytes && report.address != 0 => {
+                Ok(Protection { descriptor, address: report.address, bytes: report.bytes })
+            }
+            (Step::Done, _) => Err(no_report(io::ErrorKind::InvalidData.into())),
+            (step, _) => Err(refused(step, report.errno)),
+        }
+    }
+
+    /// Does not block: the library connects when the memory is mapped, or never.
+    fn accept(&self, pid: u32) -> Result<UnixStream, Obstacle> {
+        let mut obstacle = Obstacle::NotLoaded;
+        for _ in 0..PRELOAD_STRANGERS_MAX {
+            let Ok((connection, _)) = self.listener.accept() else { break };
+            let Ok(peer) = sockopt::socket_peercred(&connection) else { continue };
+            if peer.pid.as_raw_nonzero().get().unsigned_abs() == pid {
+                connection.set_nonblocking(false).map_err(|source| Obstacle::NoReport { source })?;
+                return Ok(connection);
+            }
+            // The started process leads its own group, which its children inherit.
+            if getpgid(Some(peer.pid)).is_ok_and(|group| group.as_raw_nonzero().get().unsigned_abs() == pid) {
+                obstacle = Obstacle::Child;
+            }
+        }
+        Err(obstacle)
+    }
+}
+
+fn receive_report(connection: &UnixStream) -> io::Result<(Report, Option<OwnedFd>)> {
+    let mut bytes = [0; REPORT_BYTES];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+    let mut slices = [IoSliceMut::new(&mut bytes)];
+    let received = recvmsg(connection, &mut slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let mut descriptor = None;
+    for message in ancillary.drain() {
+        if let RecvAncillaryMessage::ScmRights(mut descriptors) = message {
+            descriptor = descriptors.next();
+        }
+    }
+    // The report is sent as one message, and is too short for the kernel to split.
+    let report = Report::from_bytes(&bytes).filter(|_| received.bytes == REPORT_BYTES);
+    let report = report.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
+    Ok((report, descriptor))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOT_PERMITTED: i32 = 1;
+    const INVALID: i32 = 22;
+
+    #[test]
+    fn what_stands_in_the_way_is_told_with_what_to_set() {
+        let cases = [
+            (
+                refused(Step::Open, NOT_PERMITTED),
+                "is unavailable: Operation not permitted",
+                "/dev/userfaultfd",
+            ),
+            (refused(Step::Features, INVALID), "does not support asynchronous write protection", "Linux 6.7"),
+            (
+                Obstacle::Look { source: io::ErrorKind::PermissionDenied.into() },
+                "cannot scan",
+                "the same user",
+            ),
+            (Obstacle::Look { source: io::Error::from_raw_os_error(25) }, "cannot scan", "Linux 6.7"),
+            (Obstacle::NotLoaded, "did not load", "dynamically linked"),
+            (Obstacle::Child, "is a child", "`exec`"),
+        ];
+        for (obstacle, reason, hint) in cases {
+            assert!(obstacle.to_string().contains(reason), "{obstacle}");
+            assert!(obstacle.hint().contains(hint), "{obstacle}: {}", obstacle.hint());
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! The disk of a QEMU VM: created for a boot or restore, and frozen and passed to the sink for a snapshot.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use sustain_proto::RegionName;
+
+use crate::disk::image::inspect::inspect_image;
+use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, raw_image, remove_folder};
+use crate::driver::{BlockSource, REGION_DISK, SnapshotScope, SnapshotSink};
+use crate::error::{DiskError, SnapshotError, StartError};
+use crate::limits::{DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL};
+use crate::spec::VmSpec;
+
+/// The disk's directory, inside the VM's.
+const FOLDER: &str = "disk";
+/// The directory for converted images.
+const IMAGES: &str = "images";
+
+/// Creates the disk for a first boot, if the VM has one.
+pub(crate) fn for_boot(
+    spec: &VmSpec,
+    run_dir: &Path,
+    options: &DiskOptions,
+) -> Result<Option<Disk>, StartError> {
+    let Some(disk) = &spec.disk else { return Ok(None) };
+    let failed = |source| StartError::Disk { source };
+    let service = &spec.service;
+    let mut told = 0.0;
+    let mut progress = |percent: f64| {
+        if percent >= told + 10.0 {
+            told = percent;
+            tracing::info!(%service, percent, "converting the disk image");
+        }
+    };
+    let image = raw_image(&disk.image, &run_dir.join(IMAGES), &mut progress).map_err(failed)?;
+    Disk::create(&run_dir.join(FOLDER), DiskOrigin::Image(image), options).map(Some).map_err(failed)
+}
+
+/// Why the VM cannot currently boot from its image. A restore does not need the image.
+pub(crate) fn boot_problem(spec: &VmSpec) -> Option<String> {
+    let disk = spec.disk.as_ref()?;
+    inspect_image(&disk.image).err().map(|error| sustain_store::error_chain(&error))
+}
+
+/// Creates the disk of a restored VM.
+pub(crate) fn for_restore(
+    source: Arc<dyn BlockSource>,
+    run_dir: &Path,
+    options: &DiskOptions,
+) -> Result<Disk, StartError> {
+    Disk::create(&run_dir.join(FOLDER), DiskOrigin::Blocks(source), options)
+        .map_err(|source| StartError::Disk { source })
+}
+
+/// Removes the disk that a killed node left in `run_dir`.
+pub(crate) fn remove_left_behind(run_dir: &Path) -> io::Result<()> {
+    remove_folder(&run_dir.join(FOLDER))
+}
+
+/// Checks that the disk can be frozen, to avoid a pointless pause.
+pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
+    disk.settle();
+    disk.check_image().map_err(|source| SnapshotError::Disk { source })?;
+    let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
+    if status.frozen.len() >= FROZEN_LAYERS_MAX { Err(SnapshotError::Busy) } else { still(disk).map(drop) }
+}
+
+/// Waits until no read is waiting for a chunk of a restored disk. QEMU completes a pause only after all disk
+/// requests, so the guest would stay paused until the chunk arrives. If reads never cease, only those slower than a
+/// successful fetch fail the snapshot.
+fn still(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
+    let began = Instant::now();
+    loop {
+        let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
+        let Some(waiting_ms) = status.waiting_ms else { return Ok(status) };
+        if began.elapsed() >= DISK_STILL_PATIENCE {
+            let is_long = u128::from(waiting_ms) > DISK_WAIT_MAX.as_millis();
+            return if is_long { Err(SnapshotError::Unreachable) } else { Ok(status) };
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Called just before the pause. Waits for pending reads like [`check`], and shortens the timeout of new ones.
+pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
+    let status = still(disk)?;
+    if status.chunks_here < status.chunks {
+        disk.hurry().map_err(|source| SnapshotError::Disk { source })?;
+    }
+    Ok(())
+}
+
+/// Freezes the disk while the VM is paused.
+pub(crate) fn freeze(disk: &mut Disk) -> Result<u64, SnapshotError> {
+    disk.freeze().map_err(|error| match error {
+        DiskError::Busy => SnapshotError::Busy,
+        source => SnapshotError::Disk { source },
+    })
+}
+
+/// Passes the frozen disk to the sink after the VM has resumed.
+pub(crate) fn offer(
+    disk: &mut Disk,
+    layer: u64,
+    scope: SnapshotScope,
+    sink: &mut dyn SnapshotSink,
+) -> Result<(), SnapshotError> {
+    let offered = offer_frozen(disk, layer, scope, sink);
+    // Release the layer even on error. Its changed ranges are remembered.
+    disk.taken(layer);
+    offered
+}
+
+fn offer_frozen(
+    disk: &mut Disk,
+    layer: u64,
+    scope: SnapshotScope,
+    sink: &mut dyn SnapshotSink,
+) -> Result<(), SnapshotError> {
+    let frozen = disk.frozen(layer).map_err(|source| SnapshotError::Disk { source })?;
+    let region =
+        RegionName::new(REGION_DISK).map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
+    let changed = match scope {
+        SnapshotScope::Whole => None,
+        SnapshotScope::Changes => frozen.changed(),
+    };
+    sink.region(&region, frozen.source(), changed)
+        .map_err(|source| SnapshotError::Sink { region, source })?;
+    // The image may have been modified while it was read.
+    disk.check_image().map_err(|source| SnapshotError::Disk { source })
+}
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::ServiceName;
+
+    use super::*;
+    use crate::driver::VmDriver;
+    use crate::qemu::driver::QemuDriver;
+    use crate::spec::{Accel, DiskSpec};
+
+    /// Regression: a node without the image never ran for election, although a restore does not need the image.
+    #[test]
+    fn a_node_without_the_image_can_restore_and_says_that_it_can_not_boot() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/proc/self/exe");
+        let image = folder.path().join("image");
+        spec.accel = Accel::Tcg;
+        spec.disk = Some(DiskSpec { image: image.clone() });
+        let check = || QemuDriver::new().comparing().check(&spec).unwrap().boot_problem;
+        let problem = check().unwrap();
+        assert!(problem.contains(&image.display().to_string()), "{problem}");
+        // The result is not cached.
+        std::fs::write(&image, [1; 512]).unwrap();
+        assert_eq!(check(), None);
+        std::fs::write(&image, b"KDMV").unwrap();
+        assert!(check().unwrap().contains("vmdk"));
+    }
+}

@@ -1,0 +1,6 @@
+//! Checks of the host and its QEMU binary, made before a VM starts.
+
+pub(crate) mod features;
+pub(crate) mod host;
+pub(crate) mod kvm;
+pub(crate) mod tracking;

@@ -1,0 +1,334 @@
+//! A QMP connection to one QEMU.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, IoSlice, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use serde_json::{Value, json};
+
+use super::message::{Event, Message, parse};
+use crate::error::QmpError;
+use crate::limits::{QMP_EVENTS_MAX, QMP_LINE_BYTES_MAX, QMP_WATCH_TIMEOUT};
+use crate::sys::lines::{LineTooLong, Lines};
+use crate::sys::timeout::{Patience, STEP};
+
+/// Bytes read at once.
+const READ_BYTES: usize = 16 * 1024;
+
+/// A QMP connection. Commands are executed in order.
+#[derive(Debug)]
+pub(crate) struct Client {
+    stream: UnixStream,
+    lines: Lines,
+    events: VecDeque<Event>,
+    /// The latest state of each serial port that changed. Separate from `events`, which may be dropped.
+    port_changes: BTreeMap<String, bool>,
+    next_id: u64,
+    version: (u64, u64, u64),
+    silent: Option<Duration>,
+}
+
+impl Client {
+    /// Waits for QEMU's greeting and completes capability negotiation.
+    pub(crate) fn connect(stream: UnixStream, timeout: Duration) -> Result<Self, QmpError> {
+        let mut client = Self {
+            stream,
+            lines: Lines::new(QMP_LINE_BYTES_MAX),
+            events: VecDeque::new(),
+            port_changes: BTreeMap::new(),
+            next_id: 1,
+            version: (0, 0, 0),
+            silent: None,
+        };
+        let deadline = Deadline::new("the greeting", timeout);
+        match client.receive(&deadline)? {
+            Message::Greeting { version } => client.version = version,
+            _ => return Err(QmpError::Protocol { what: "the first message is not a greeting" }),
+        }
+        client.execute("qmp_capabilities", json!({}), timeout)?;
+        Ok(client)
+    }
+
+    /// QEMU's version: major, minor, micro.
+    pub(crate) fn version(&self) -> (u64, u64, u64) {
+        self.version
+    }
+
+    /// Executes a command.
+    ///
+    /// # Errors
+    /// If QEMU rejects it, has exited, or does not respond in time.
+    pub(crate) fn execute(
+        &mut self,
+        command: &'static str,
+        arguments: Value,
+        timeout: Duration,
+    ) -> Result<Value, QmpError> {
+        self.request(command, &arguments, timeout, None)
+    }
+
+    /// Executes a command with a file descriptor attached.
+    pub(crate) fn execute_with(
+        &mut self,
+        command: &'static str,
+        arguments: Value,
+        descriptor: BorrowedFd<'_>,
+        timeout: Duration,
+    ) -> Result<Value, QmpError> {
+        self.request(command, &arguments, timeout, Some(descriptor))
+    }
+
+    /// Reads what has arrived, without blocking, and takes all queued events.
+    pub(crate) fn take_events(&mut self) -> Result<Vec<Event>, QmpError> {
+        self.stream.set_nonblocking(true).map_err(QmpError::io)?;
+        let received = self.receive_arrived();
+        self.stream.set_nonblocking(false).map_err(QmpError::io)?;
+        received?;
+        Ok(self.events.drain(..).collect())
+    }
+
+    fn receive_arrived(&mut self) -> Result<(), QmpError> {
+        let mut buffer = [0_u8; READ_BYTES];
+        loop {
+            while let Some(line) = self.lines.next()? {
+                if let Message::Event(event) = parse(&line)? {
+                    self.keep(event);
+                }
+            }
+            match self.stream.read(&mut buffer) {
+                Ok(0) => return Err(QmpError::Closed),
+                Ok(bytes) => self.lines.push(&buffer[..bytes]),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(QmpError::io(error)),
+            }
+        }
+    }
+
+    /// Whether a matching event is queued.
+    pub(crate) fn has_event(&self, wanted: impl Fn(&Event) -> bool) -> bool {
+        self.events.iter().any(wanted)
+    }
+
+    /// Waits for a matching event, queued or new. Earlier events are dropped.
+    pub(crate) fn wait_for_event(
+        &mut self,
+        what: &'static str,
+        timeout: Duration,
+        mut wanted: impl FnMut(&Event) -> bool,
+    ) -> Result<Event, QmpError> {
+        let deadline = Deadline::new(what, timeout);
+        loop {
+            while let Some(event) = self.events.pop_front() {
+                if wanted(&event) {
+                    return Ok(event);
+                }
+            }
+            if let Message::Event(event) = self.receive(&deadline)? {
+                self.keep(event);
+            }
+        }
+    }
+
+    /// Sends a command without waiting for its response, so that commands can be pipelined. Call [`Client::finish`]
+    /// for each, in the order of sending.
+    pub(crate) fn begin(
+        &mut self,
+        command: &'static str,
+        arguments: &Value,
+        timeout: Duration,
+    ) -> Result<Pending, QmpError> {
+        self.begin_with(command, arguments, timeout, None)
+    }
+
+    /// Waits for the response to a command.
+    ///
+    /// # Errors
+    /// If QEMU rejects it, has exited, or does not respond in time.
+    pub(crate) fn finish(&mut self, pending: Pending) -> Result<Value, QmpError> {
+        let Pending { id, command, deadline } = pending;
+        loop {
+            match self.receive(&deadline)? {
+                Message::Event(event) => self.keep(event),
+                Message::Return { id: Some(found), value } if found == id => return Ok(value),
+                Message::Refusal { id: Some(found), description } if found == id => {
+                    return Err(QmpError::Refused { command, description });
+                }
+                // QEMU failed to parse the command's id.
+                Message::Refusal { id: None, description } => {
+                    return Err(QmpError::Refused { command, description });
+                }
+                // A late response to a command that timed out.
+                Message::Return { .. } | Message::Refusal { .. } => {}
+                Message::Greeting { .. } => return Err(QmpError::Protocol { what: "a second greeting" }),
+            }
+        }
+    }
+
+    fn begin_with(
+        &mut self,
+        command: &'static str,
+        arguments: &Value,
+        timeout: Duration,
+        descriptor: Option<BorrowedFd<'_>>,
+    ) -> Result<Pending, QmpError> {
+        let id = self.next_id;
+        self.next_id += 1;
+        // After one timeout, use a shorter one until QEMU responds again.
+        let timeout = if self.silent.is_some() { timeout.min(QMP_WATCH_TIMEOUT) } else { timeout };
+        let mut line = json!({ "execute": command, "arguments": arguments, "id": id }).to_string();
+        line.push('\n');
+        let deadline = Deadline::new(command, timeout);
+        self.send(line.as_bytes(), descriptor, &deadline)?;
+        Ok(Pending { id, command, deadline })
+    }
+
+    fn request(
+        &mut self,
+        command: &'static str,
+        arguments: &Value,
+        timeout: Duration,
+        descriptor: Option<BorrowedFd<'_>>,
+    ) -> Result<Value, QmpError> {
+        let pending = self.begin_with(command, arguments, timeout, descriptor)?;
+        self.finish(pending)
+    }
+
+    fn send(
+        &mut self,
+        bytes: &[u8],
+        descriptor: Option<BorrowedFd<'_>>,
+        deadline: &Deadline,
+    ) -> Result<(), QmpError> {
+        self.stream.set_write_timeout(Some(deadline.left()?)).map_err(QmpError::io)?;
+        let mut sent = 0;
+        if let Some(descriptor) = descriptor {
+            sent = send_with(&self.stream, bytes, descriptor).map_err(|error| deadline.or_io(error))?;
+        }
+        self.stream.write_all(&bytes[sent..]).map_err(|error| deadline.or_io(error))
+    }
+
+    /// The sum of consecutive timeouts, or `None` if QEMU has sent anything since the last one.
+    pub(crate) fn silent(&self) -> Option<Duration> {
+        self.silent
+    }
+
+    fn receive(&mut self, deadline: &Deadline) -> Result<Message, QmpError> {
+        let received = self.receive_in_time(deadline);
+        match &received {
+            Ok(_) => self.silent = None,
+            Err(QmpError::Timeout { timeout, .. }) => {
+                self.silent = Some(self.silent.unwrap_or_default() + *timeout);
+            }
+            Err(_) => {}
+        }
+        received
+    }
+
+    fn receive_in_time(&mut self, deadline: &Deadline) -> Result<Message, QmpError> {
+        let mut buffer = [0_u8; READ_BYTES];
+        loop {
+            if let Some(line) = self.lines.next()? {
+                return parse(&line);
+            }
+            self.stream.set_read_timeout(Some(deadline.left()?)).map_err(QmpError::io)?;
+            match self.stream.read(&mut buffer) {
+                Ok(0) => return Err(QmpError::Closed),
+                Ok(bytes) => self.lines.push(&buffer[..bytes]),
+                // One step has elapsed; `left` decides whether to continue.
+                Err(error) if is_over(&error) || error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(deadline.or_io(error)),
+            }
+        }
+    }
+
+    /// Whether a serial port is open, if the guest has opened or closed it since the last call.
+    pub(crate) fn take_port_change(&mut self, device: &str) -> Option<bool> {
+        self.port_changes.remove(device)
+    }
+
+    fn keep(&mut self, event: Event) {
+        if let ("VSERPORT_CHANGE", Some(device)) = (event.name.as_str(), event.text("id")) {
+            self.port_changes.insert(device.to_owned(), event.data.get("open") == Some(&Value::Bool(true)));
+        }
+        if self.events.len() == QMP_EVENTS_MAX {
+            self.events.pop_front();
+        }
+        self.events.push_back(event);
+    }
+}
+
+/// A command that was sent.
+#[derive(Debug)]
+#[must_use = "the response must be read with `finish`"]
+pub(crate) struct Pending {
+    id: u64,
+    command: &'static str,
+    deadline: Deadline,
+}
+
+/// Whether a socket operation timed out.
+fn is_over(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
+}
+
+/// Sends bytes with a descriptor attached to the first one. Returns the number of bytes sent.
+fn send_with(stream: &UnixStream, bytes: &[u8], descriptor: BorrowedFd<'_>) -> io::Result<usize> {
+    let descriptors = [descriptor];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
+        return Err(io::Error::other("no space for the descriptor"));
+    }
+    let sent = rustix::io::retry_on_intr(|| {
+        sendmsg(stream.as_fd(), &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL)
+    })?;
+    Ok(sent)
+}
+
+/// The deadline of one command or event.
+#[derive(Debug)]
+struct Deadline {
+    what: &'static str,
+    timeout: Duration,
+    patience: Patience,
+}
+
+impl Deadline {
+    fn new(what: &'static str, timeout: Duration) -> Self {
+        Self { what, timeout, patience: Patience::new(timeout, Instant::now()) }
+    }
+
+    /// The remaining time, capped at one step. A socket rejects a zero timeout, so it is rounded up to one
+    /// microsecond.
+    fn left(&self) -> Result<Duration, QmpError> {
+        let left = self.patience.left(Instant::now()).min(STEP);
+        if left.is_zero() { Err(self.missed()) } else { Ok(left.max(Duration::from_micros(1))) }
+    }
+
+    fn missed(&self) -> QmpError {
+        QmpError::Timeout { what: self.what, timeout: self.timeout }
+    }
+
+    fn or_io(&self, error: io::Error) -> QmpError {
+        match error.kind() {
+            _ if is_over(&error) => self.missed(),
+            // The peer has closed the socket.
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => QmpError::Closed,
+            _ => QmpError::io(error),
+        }
+    }
+}
+
+impl From<LineTooLong> for QmpError {
+    fn from(_: LineTooLong) -> Self {
+        Self::Protocol { what: "a line that is too long" }
+    }
+}
+
+#[cfg(test)]
+mod tests;

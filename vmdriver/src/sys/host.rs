@@ -1,0 +1,41 @@
+//! Queries about the host: executables and free memory.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::{fs, io};
+
+use super::cgroup;
+use crate::error::CheckError;
+
+pub(crate) fn is_program(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
+}
+
+/// Bytes of memory available to this process and its children.
+pub(crate) fn memory_available() -> Result<u64, CheckError> {
+    let text = fs::read_to_string("/proc/meminfo").map_err(|source| CheckError::HostMemory { source })?;
+    let on_host = parse_available(&text).ok_or_else(|| {
+        let source = io::Error::new(io::ErrorKind::InvalidData, "MemAvailable is missing");
+        CheckError::HostMemory { source }
+    })?;
+    Ok(cgroup::memory_left().map_or(on_host, |in_group| in_group.min(on_host)))
+}
+
+fn parse_available(text: &str) -> Option<u64> {
+    let rest = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    rest.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_memory_is_read_from_its_line() {
+        let text = "MemTotal:       24683692 kB\nMemFree:        1 kB\nMemAvailable:   24345 kB\n";
+        assert_eq!(parse_available(text), Some(24_345 * 1_024));
+        for other in ["", "MemAvailable: 12", "MemAvailable: x kB", "MemAvailable: 99999999999999999999 kB"] {
+            assert_eq!(parse_available(other), None, "{other:?}");
+        }
+    }
+}

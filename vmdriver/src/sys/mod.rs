@@ -1,0 +1,12 @@
+//! Operating system support: child processes and their output, anonymous files, timeouts and host resources.
+
+mod cgroup;
+pub(crate) mod console;
+pub(crate) mod host;
+pub(crate) mod lines;
+pub(crate) mod memory_file;
+pub(crate) mod process;
+pub(crate) mod space_reserve;
+pub(crate) mod stamp;
+pub(crate) mod temp_file;
+pub(crate) mod timeout;
