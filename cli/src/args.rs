@@ -1,32 +1,39 @@
-//! The command line's grammar.
+//! The command-line grammar.
 
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
 use crate::commands;
+use crate::exit_codes::EXIT_CODES;
 
-/// Keep a service alive through the loss of its computer
+/// Keep a service running when its machine fails
 ///
-/// A service runs in a virtual machine on one node of a cluster. Its whole state is snapshotted again and
-/// again, stored as deltas, and spread over the other nodes. When the node is lost, another one restores the
-/// newest state and serves on.
+/// A service runs in a virtual machine on one node of a cluster, the primary. The primary takes frequent snapshots of
+/// its complete state and replicates them as deltas to the other nodes. If the primary fails, a standby restores the
+/// newest snapshot and takes over.
 ///
-/// Try it: `snapctl demo`
+/// Run `snapctl demo` to see a failover.
 #[derive(Debug, Parser)]
 #[command(name = "snapctl", version, after_help = EXIT_CODES, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// Work on the store in this folder, without a daemon: push, gather, rebase, gc, pin, pins, unpin, log,
-    /// verify, mount, cat, diff and key
+    /// Use the store in this directory, without a daemon
+    ///
+    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, mount, cat, diff and key.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "config", help_heading = GLOBAL)]
     pub(crate) store: Option<PathBuf>,
 
-    /// Talk to the daemon with this configuration; service add, rm and check and key change take several [default:
-    /// $SUSTAIN_CONFIG, ~/.config/sustain/config.toml, /etc/sustain/config.toml]
+    /// Use the node with this configuration [default: $SUSTAIN_CONFIG, ~/.config/sustain/config.toml,
+    /// /etc/sustain/config.toml]
+    ///
+    /// Can be repeated for `service add`, `service rm`, `service check` and `key change`.
     #[arg(long, global = true, value_name = "FILE", help_heading = GLOBAL)]
     pub(crate) config: Vec<PathBuf>,
 
-    /// Print JSON: one object; an array by log, pins, key list, service ls and check; one object a line by demo
+    /// Print JSON
+    ///
+    /// Most commands print one object. `log`, `pins`, `key list`, `service ls` and `service check` print an array,
+    /// and `demo` prints one object per line.
     #[arg(long, global = true, help_heading = GLOBAL)]
     pub(crate) json: bool,
 
@@ -34,7 +41,6 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Push(commands::push::PushArgs),
@@ -69,11 +75,3 @@ pub(crate) enum Command {
 }
 
 const GLOBAL: &str = "Global options";
-
-/// Printed by every command that works on a store, too.
-pub(crate) const EXIT_CODES: &str = "Exit codes:
-  0 done              10 no such store or snapshot   12 node unreachable
-  1 failed            11 busy                        13 corrupt or unverifiable data
-  2 wrong usage       3 partly done                  14 key missing, or another one
-                      130 interrupted                15 node removed from its cluster
-  Any other code means failure.";

@@ -1,4 +1,4 @@
-//! The client of a daemon's admin API: HTTP over a Unix socket.
+//! The client for a daemon's admin API, which is HTTP over a Unix socket.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,18 +13,17 @@ use serde::de::DeserializeOwned;
 use sustain_node::operations::Failure;
 use tokio::net::UnixStream;
 
-/// Most bytes of an answer that are read: a log of a hundred thousand snapshots.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Maximum response size. Fits a log of 100,000 snapshots.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// How long the daemon may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it may take to answer a question; what has it work may take as long as the work does. The longest is
-/// the log of a hundred thousand snapshots. A guess.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for queries; operations have none. An estimate for the slowest query, a log of 100,000 snapshots.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often it is asked how far a daemon's work is.
-const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between progress queries during an operation.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A client of one daemon.
 #[derive(Debug, Clone)]
@@ -33,55 +32,55 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// For the daemon that listens on this socket.
+    /// Creates a client for the daemon that listens on `socket`.
     pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket }
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a query and waits for the response.
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         block_on(async {
-            let asking = tokio::time::timeout(ANSWER_TIMEOUT, self.get_async(path));
-            asking.await.unwrap_or_else(|_| Err(self.silent()))
+            let query = tokio::time::timeout(RESPONSE_TIMEOUT, self.get_async(path));
+            query.await.unwrap_or_else(|_| Err(self.timed_out()))
         })?
     }
 
-    /// Whether there is a daemon, be it one that does not answer.
-    pub(crate) fn is_there(&self) -> bool {
-        // Whoever is stopped still has its socket, whose queue takes the connection.
+    /// Whether a daemon holds the socket, even if it does not respond.
+    pub(crate) fn is_listening(&self) -> bool {
+        // A stopped process keeps its socket, and the listen backlog accepts the connection.
         std::os::unix::net::UnixStream::connect(&self.socket).is_ok()
     }
 
-    fn silent(&self) -> Failure {
-        let (socket, seconds) = (self.socket.display(), ANSWER_TIMEOUT.as_secs());
-        Failure::new(12, format!("the daemon on {socket} gave no answer in {seconds} s"))
-            .with_hint("see whether it is stopped or hangs: its state in `ps`, its log")
+    fn timed_out(&self) -> Failure {
+        let (socket, seconds) = (self.socket.display(), RESPONSE_TIMEOUT.as_secs());
+        Failure::new(12, format!("the daemon on {socket} did not respond within {seconds} s"))
+            .with_hint("check its state with `ps`, and its log: it may be stopped or hung")
     }
 
-    /// Has something done, and waits until it is.
+    /// Starts an operation and waits for its result.
     pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, call: &impl Serialize) -> Result<T, Failure> {
         let body = serde_json::to_vec(call).map_err(|error| Failure::new(1, error.to_string()))?;
         block_on(self.send(Method::POST, path, body))?
     }
 
-    /// As [`Client::post`], and asks something else at intervals while that goes on. If `seen` fails, the daemon is
-    /// left to itself, and notices.
-    pub(crate) fn post_watched<T: DeserializeOwned, W: DeserializeOwned>(
+    /// Like [`Client::post`], but polls the path `watch` meanwhile and passes each response to `on_progress`. If that
+    /// fails, the connection closes, which the daemon detects.
+    pub(crate) fn post_with_progress<T: DeserializeOwned, W: DeserializeOwned>(
         &self,
         path: &str,
         call: &impl Serialize,
         watch: &str,
-        mut seen: impl FnMut(Option<W>) -> Result<(), Failure>,
+        mut on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
     ) -> Result<T, Failure> {
         let body = serde_json::to_vec(call).map_err(|error| Failure::new(1, error.to_string()))?;
         block_on(async {
-            let mut working = std::pin::pin!(self.send(Method::POST, path, body));
+            let mut operation = std::pin::pin!(self.send(Method::POST, path, body));
             loop {
                 tokio::select! {
-                    answer = &mut working => return answer,
-                    () = tokio::time::sleep(WATCH_INTERVAL) => {
-                        // What can't be told now is told later.
-                        seen(self.get_async(watch).await.unwrap_or(None))?;
+                    response = &mut operation => return response,
+                    () = tokio::time::sleep(PROGRESS_INTERVAL) => {
+                        // A failed progress query is retried at the next interval.
+                        on_progress(self.get_async(watch).await.unwrap_or(None))?;
                     }
                 }
             }
@@ -103,7 +102,7 @@ impl Client {
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(unreachable(&self.socket, &error)),
-            Err(_) => return Err(unreachable(&self.socket, &"it accepts no connection")),
+            Err(_) => return Err(unreachable(&self.socket, &"the connection timed out")),
         };
         let lost = |error: hyper::Error| unreachable(&self.socket, &error);
         let (mut sender, connection) =
@@ -115,37 +114,37 @@ impl Client {
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(body)))
             .map_err(|error| Failure::new(1, error.to_string()))?;
-        let asking = async {
+        let query = async {
             let response = sender.send_request(request).await.map_err(lost)?;
-            let good = response.status().is_success();
-            let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+            let is_success = response.status().is_success();
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|error| unreachable(&self.socket, &error))?.to_bytes();
             drop(sender);
-            Ok::<_, Failure>((good, body))
+            Ok::<_, Failure>((is_success, body))
         };
-        let (answer, _) = tokio::join!(asking, connection);
-        read(answer?)
+        let (response, _) = tokio::join!(query, connection);
+        read(response?)
     }
 }
 
-fn read<T: DeserializeOwned>((good, body): (bool, Bytes)) -> Result<T, Failure> {
-    let strange =
-        |error: serde_json::Error| Failure::new(1, format!("the daemon's answer is strange: {error}"));
-    if good {
-        return serde_json::from_slice(&body).map_err(strange);
+fn read<T: DeserializeOwned>((is_success, body): (bool, Bytes)) -> Result<T, Failure> {
+    let invalid =
+        |error: serde_json::Error| Failure::new(1, format!("invalid response from the daemon: {error}"));
+    if is_success {
+        return serde_json::from_slice(&body).map_err(invalid);
     }
     Err(serde_json::from_slice(&body).unwrap_or_else(|_| {
-        Failure::new(1, format!("the daemon refuses: {}", String::from_utf8_lossy(&body)))
+        Failure::new(1, format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)))
     }))
 }
 
 fn unreachable(socket: &Path, why: &dyn std::fmt::Display) -> Failure {
-    Failure::new(12, format!("no daemon answers on {}: {why}", socket.display()))
+    Failure::new(12, format!("cannot reach the daemon on {}: {why}", socket.display()))
         .with_hint("start it with `snapctl node --config FILE`")
 }
 
 fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("can't start the runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
     Ok(runtime.block_on(future))
 }

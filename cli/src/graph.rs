@@ -1,28 +1,28 @@
-//! Logic: snapshots drawn as a graph, oldest first: who took over from whom, cuts, and merges.
+//! Logic: draws snapshots as a graph of takeovers, branches and merges, oldest first.
 //!
 //! ```text
 //! ●      1
 //! ├─╮
-//! │ ●    2   another server went on from number 1, while the first one did, too
+//! │ ●    2   a second primary continued from number 1, and so did the first
 //! ●      2
 //! ├─╯
-//! ●      3   has both
+//! ●      3   merges both
 //! ```
 
-/// A snapshot, as far as the drawing needs it.
+/// The properties of a snapshot that the graph needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Dot {
-    /// The reign in which it was taken.
+pub(crate) struct Vertex {
+    /// The term in which it was taken.
     pub(crate) term: String,
-    /// Its number in its line.
+    /// Its sequence number on its branch.
     pub(crate) seq: u64,
-    /// From which reign, and from which number on, that one went on.
+    /// The term and sequence number from which its term continued.
     pub(crate) origin: Option<(String, u64)>,
-    /// Reigns whose work it merges.
+    /// The terms that it merges.
     pub(crate) merged: Vec<String>,
 }
 
-/// A line of development that is being drawn: its newest reign and number, and the reigns before.
+/// A branch being drawn: its newest term and sequence number, and its earlier terms.
 #[derive(Debug, Clone)]
 struct Lane {
     term: String,
@@ -30,53 +30,55 @@ struct Lane {
     past: Vec<String>,
 }
 
-/// Two lanes that part or meet.
-struct Joint {
+/// A fork or merge between two lanes.
+struct Junction {
     own: usize,
     other: usize,
     is_merge: bool,
 }
 
-/// The lines of the drawing, each with the index of its snapshot; lanes that part or meet have lines without one.
-pub(crate) fn draw(dots: &[Dot]) -> Vec<(String, Option<usize>)> {
+/// Returns the lines of the graph, each with the index of its snapshot. Fork and merge lines have no index.
+pub(crate) fn draw(vertices: &[Vertex]) -> Vec<(String, Option<usize>)> {
     let mut lanes: Vec<Option<Lane>> = Vec::new();
     let mut lines = Vec::new();
-    for (at, dot) in dots.iter().enumerate() {
+    for (at, vertex) in vertices.iter().enumerate() {
         let of = |lanes: &[Option<Lane>], term: &str| {
             lanes.iter().position(|lane| lane.as_ref().is_some_and(|lane| lane.term == term))
         };
-        let parent = dot.origin.as_ref().and_then(|(term, _)| {
+        let parent = vertex.origin.as_ref().and_then(|(term, _)| {
             let has = |lane: &Lane| lane.term == *term || lane.past.contains(term);
             lanes.iter().position(|lane| lane.as_ref().is_some_and(has))
         });
-        // Whether who was taken over from did anything more.
-        let goes_on = |lane: usize| {
-            lanes[lane].as_ref().zip(dot.origin.as_ref()).is_some_and(|(lane, (term, seq))| {
-                lane.term != *term || lane.seq > *seq || dots[at..].iter().any(|later| later.term == *term)
+        // Whether the parent's branch continued after the takeover.
+        let continues = |lane: usize| {
+            lanes[lane].as_ref().zip(vertex.origin.as_ref()).is_some_and(|(lane, (term, seq))| {
+                lane.term != *term
+                    || lane.seq > *seq
+                    || vertices[at..].iter().any(|later| later.term == *term)
             })
         };
-        let own = match (of(&lanes, &dot.term), parent) {
+        let own = match (of(&lanes, &vertex.term), parent) {
             (Some(own), _) => own,
-            (None, Some(parent)) if !goes_on(parent) => parent,
+            (None, Some(parent)) if !continues(parent) => parent,
             (None, parent) => {
-                // Below a line that has ended it would look as if it went on from that.
+                // A lane below an ended one would look like its continuation.
                 let first = parent.map_or(lanes.len(), |parent| parent + 1);
                 let free = (first..lanes.len()).find(|lane| lanes[*lane].is_none()).unwrap_or(lanes.len());
                 lanes.resize(lanes.len().max(free + 1), None);
                 if let Some(parent) = parent {
-                    let joint = Joint { own: parent, other: free, is_merge: false };
-                    lines.push((joint.draw(&lanes), None));
+                    let junction = Junction { own: parent, other: free, is_merge: false };
+                    lines.push((junction.draw(&lanes), None));
                 }
                 free
             }
         };
         let mut past = lanes[own].take().map_or_else(Vec::new, |lane| [lane.past, vec![lane.term]].concat());
-        past.retain(|term| *term != dot.term);
-        lanes[own] = Some(Lane { term: dot.term.clone(), seq: dot.seq, past });
-        for other in dot.merged.iter().filter_map(|term| of(&lanes, term)).filter(|other| *other != own) {
-            lines.push((Joint { own, other, is_merge: true }.draw(&lanes), None));
+        past.retain(|term| *term != vertex.term);
+        lanes[own] = Some(Lane { term: vertex.term.clone(), seq: vertex.seq, past });
+        for other in vertex.merged.iter().filter_map(|term| of(&lanes, term)).filter(|other| *other != own) {
+            lines.push((Junction { own, other, is_merge: true }.draw(&lanes), None));
         }
-        for merged in &dot.merged {
+        for merged in &vertex.merged {
             if let Some(other) = of(&lanes, merged).filter(|other| *other != own) {
                 lanes[other] = None;
             }
@@ -87,31 +89,32 @@ pub(crate) fn draw(dots: &[Dot]) -> Vec<(String, Option<usize>)> {
             None => "  ",
         });
         lines.push((cells.collect::<String>().trim_end().to_owned(), Some(at)));
-        end_lanes(&mut lanes, &dots[at + 1..]);
+        end_lanes(&mut lanes, &vertices[at + 1..]);
     }
     lines
 }
 
-/// A line that nothing goes on from ends: drawn on, it would look as if its server were still at work.
-fn end_lanes(lanes: &mut [Option<Lane>], later: &[Dot]) {
+/// Ends the lanes that no later snapshot continues, which would otherwise suggest that their primary is still
+/// running.
+fn end_lanes(lanes: &mut [Option<Lane>], later: &[Vertex]) {
     let has = |lane: &Lane, term: &String| lane.term == *term || lane.past.contains(term);
-    // Where a reign came from matters until it is drawn.
+    // A term's origin matters only until its first snapshot is drawn.
     let begun: Vec<bool> =
-        later.iter().map(|dot| lanes.iter().flatten().any(|lane| has(lane, &dot.term))).collect();
+        later.iter().map(|vertex| lanes.iter().flatten().any(|lane| has(lane, &vertex.term))).collect();
     for lane in lanes {
-        let goes_on = |own: &Lane| {
-            later.iter().zip(&begun).any(|(dot, is_begun)| {
-                let from = dot.origin.iter().map(|(term, _)| term).filter(|_| !is_begun);
-                from.chain(&dot.merged).chain([&dot.term]).any(|term| has(own, term))
+        let continues = |own: &Lane| {
+            later.iter().zip(&begun).any(|(vertex, is_begun)| {
+                let from = vertex.origin.iter().map(|(term, _)| term).filter(|_| !is_begun);
+                from.chain(&vertex.merged).chain([&vertex.term]).any(|term| has(own, term))
             })
         };
-        if lane.as_ref().is_some_and(|own| !goes_on(own)) {
+        if lane.as_ref().is_some_and(|own| !continues(own)) {
             *lane = None;
         }
     }
 }
 
-impl Joint {
+impl Junction {
     fn draw(&self, lanes: &[Option<Lane>]) -> String {
         let Self { own, other, is_merge } = *self;
         let is_right = other > own;
@@ -140,37 +143,38 @@ impl Joint {
 mod tests {
     use super::*;
 
-    fn dot(term: &str, seq: u64, origin: Option<(&str, u64)>, merged: &[&str]) -> Dot {
+    fn vertex(term: &str, seq: u64, origin: Option<(&str, u64)>, merged: &[&str]) -> Vertex {
         let origin = origin.map(|(term, seq)| (term.to_owned(), seq));
         let merged = merged.iter().map(|term| (*term).to_owned()).collect();
-        Dot { term: term.to_owned(), seq, origin, merged }
+        Vertex { term: term.to_owned(), seq, origin, merged }
     }
 
-    fn drawn(dots: &[Dot]) -> Vec<String> {
+    fn drawn(vertices: &[Vertex]) -> Vec<String> {
         let line = |(line, at): (String, Option<usize>)| match at {
-            Some(at) => format!("{line} {}{}", dots[at].term, dots[at].seq),
+            Some(at) => format!("{line} {}{}", vertices[at].term, vertices[at].seq),
             None => line,
         };
-        draw(dots).into_iter().map(line).collect()
+        draw(vertices).into_iter().map(line).collect()
     }
 
     #[test]
-    fn a_server_that_is_taken_over_from_is_no_branch() {
-        let dots = [dot("a", 1, None, &[]), dot("a", 2, None, &[]), dot("b", 3, Some(("a", 2)), &[])];
-        assert_eq!(drawn(&dots), ["● a1", "● a2", "● b3"]);
+    fn a_clean_takeover_stays_in_one_lane() {
+        let vertices =
+            [vertex("a", 1, None, &[]), vertex("a", 2, None, &[]), vertex("b", 3, Some(("a", 2)), &[])];
+        assert_eq!(drawn(&vertices), ["● a1", "● a2", "● b3"]);
     }
 
     #[test]
-    fn two_sides_of_a_cut_part_and_meet() {
+    fn partitioned_branches_fork_and_merge() {
         let (b, c) = (Some(("a", 1)), Some(("a", 1)));
-        let dots = [
-            dot("a", 1, None, &[]),
-            dot("b", 2, b, &[]),
-            dot("a", 2, None, &[]),
-            dot("c", 2, c, &[]),
-            dot("b", 3, b, &["a"]),
-            dot("c", 3, c, &["b"]),
-            dot("c", 4, c, &[]),
+        let vertices = [
+            vertex("a", 1, None, &[]),
+            vertex("b", 2, b, &[]),
+            vertex("a", 2, None, &[]),
+            vertex("c", 2, c, &[]),
+            vertex("b", 3, b, &["a"]),
+            vertex("c", 3, c, &["b"]),
+            vertex("c", 4, c, &[]),
         ];
         let expected = [
             "● a1",
@@ -185,44 +189,48 @@ mod tests {
             "    ● c3",
             "    ● c4",
         ];
-        assert_eq!(drawn(&dots), expected);
+        assert_eq!(drawn(&vertices), expected);
     }
 
-    /// The first server was lost with a snapshot that nobody else had, and came back.
+    /// The first primary failed with an unreplicated snapshot, and later returned.
     #[test]
-    fn what_a_lost_server_had_alone_is_a_branch() {
+    fn unreplicated_snapshots_of_a_failed_primary_form_a_branch() {
         let b = Some(("a", 1));
-        let dots =
-            [dot("a", 1, None, &[]), dot("a", 2, None, &[]), dot("b", 2, b, &[]), dot("b", 3, b, &["a"])];
-        assert_eq!(drawn(&dots), ["● a1", "● a2", "├─╮", "│ ● b2", "╰─┤", "  ● b3"]);
-    }
-
-    #[test]
-    fn two_that_went_on_from_the_same_server_are_two_branches() {
-        let origin = Some(("a", 1));
-        let dots = [dot("a", 1, None, &[]), dot("b", 2, origin, &[]), dot("c", 2, origin, &[])];
-        assert_eq!(drawn(&dots), ["● a1", "● b2", "├─╮", "│ ● c2"]);
-    }
-
-    /// Its bar was drawn down to the newest snapshot, as if that server still ran.
-    #[test]
-    fn a_line_that_nobody_merges_ends_with_its_last_snapshot() {
-        let b = Some(("a", 1));
-        let dots = [
-            dot("a", 1, None, &[]),
-            dot("a", 2, None, &[]),
-            dot("b", 2, b, &[]),
-            dot("a", 3, None, &[]),
-            dot("b", 3, b, &[]),
-            dot("b", 4, b, &[]),
+        let vertices = [
+            vertex("a", 1, None, &[]),
+            vertex("a", 2, None, &[]),
+            vertex("b", 2, b, &[]),
+            vertex("b", 3, b, &["a"]),
         ];
-        assert_eq!(drawn(&dots), ["● a1", "● a2", "├─╮", "│ ● b2", "● │ a3", "  ● b3", "  ● b4"]);
+        assert_eq!(drawn(&vertices), ["● a1", "● a2", "├─╮", "│ ● b2", "╰─┤", "  ● b3"]);
     }
 
-    /// What a rebase has dropped can't be drawn.
     #[test]
-    fn what_nothing_is_left_of_is_left_out() {
-        let dots = [dot("b", 9, Some(("a", 1)), &["x"]), dot("c", 12, Some(("y", 4)), &[])];
-        assert_eq!(drawn(&dots), ["● b9", "  ● c12"]);
+    fn two_successors_of_one_primary_form_two_branches() {
+        let origin = Some(("a", 1));
+        let vertices = [vertex("a", 1, None, &[]), vertex("b", 2, origin, &[]), vertex("c", 2, origin, &[])];
+        assert_eq!(drawn(&vertices), ["● a1", "● b2", "├─╮", "│ ● c2"]);
+    }
+
+    /// Regression: the lane extended to the newest snapshot, as if its primary were still running.
+    #[test]
+    fn an_unmerged_branch_ends_at_its_last_snapshot() {
+        let b = Some(("a", 1));
+        let vertices = [
+            vertex("a", 1, None, &[]),
+            vertex("a", 2, None, &[]),
+            vertex("b", 2, b, &[]),
+            vertex("a", 3, None, &[]),
+            vertex("b", 3, b, &[]),
+            vertex("b", 4, b, &[]),
+        ];
+        assert_eq!(drawn(&vertices), ["● a1", "● a2", "├─╮", "│ ● b2", "● │ a3", "  ● b3", "  ● b4"]);
+    }
+
+    /// Snapshots that a rebase dropped cannot be drawn.
+    #[test]
+    fn dropped_snapshots_are_omitted() {
+        let vertices = [vertex("b", 9, Some(("a", 1)), &["x"]), vertex("c", 12, Some(("y", 4)), &[])];
+        assert_eq!(drawn(&vertices), ["● b9", "  ● c12"]);
     }
 }

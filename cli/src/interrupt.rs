@@ -1,4 +1,4 @@
-//! Ctrl-C: the first one asks the work to stop and leave nothing broken, the second one ends the process.
+//! Ctrl-C handling: the first signal cancels the operation cleanly, and the second exits the process.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
@@ -11,22 +11,22 @@ use tokio::signal::unix;
 pub(crate) struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Watches for SIGINT and SIGTERM: those that come from its return on.
+    /// Watches for SIGINT and SIGTERM. No signal that arrives after this returns is missed.
     pub(crate) fn watch() -> Self {
         let interrupt = Self::default();
         let flag = interrupt.0.clone();
         let (ready, is_ready) = mpsc::sync_channel(1);
-        // Without the watcher Ctrl-C kills at once, which the store survives as well.
+        // Without the watcher, Ctrl-C kills the process immediately, which the store also survives.
         let watcher = thread::Builder::new().name("signals".to_owned()).spawn(move || wait(&flag, ready));
         match watcher {
-            // It ends either way: the watcher lets go of its end when it is ready and when it fails.
+            // This always returns: the watcher drops the sender both when it is ready and when it fails.
             Ok(_) => drop(is_ready.recv()),
-            Err(error) => tracing::warn!(%error, "can't watch for Ctrl-C"),
+            Err(error) => tracing::warn!(%error, "cannot watch for Ctrl-C"),
         }
         interrupt
     }
 
-    /// Whether a signal came.
+    /// Whether a signal has arrived.
     pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
@@ -34,7 +34,7 @@ impl Interrupt {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "the user insists; stores and nodes survive it, as they do kill -9"
+    reason = "a second signal exits immediately; stores and nodes survive it, as they do kill -9"
 )]
 fn wait(flag: &AtomicBool, ready: mpsc::SyncSender<()>) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
@@ -48,14 +48,14 @@ fn wait(flag: &AtomicBool, ready: mpsc::SyncSender<()>) {
     });
 }
 
-/// Both signals that ask to end.
+/// SIGTERM and SIGINT.
 struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
 impl Signals {
-    /// From here on none is missed.
+    /// Registers both handlers. No later signal is missed.
     fn watch() -> std::io::Result<Self> {
         Ok(Self {
             terminate: unix::signal(unix::SignalKind::terminate())?,

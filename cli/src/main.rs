@@ -1,20 +1,24 @@
-//! `snapctl`: keeps an unmodified service alive through catastrophe on ordinary computers.
+//! `snapctl`: keeps an unmodified service running through disasters, on ordinary computers.
 //!
-//! One file per command in `commands`; what they do lives in the other crates. Standard output is for data,
-//! everything else goes to standard error.
+//! `commands` has one module per command; the other crates do the work. Standard output carries data, and everything
+//! else goes to standard error.
 
 mod args;
 mod client;
 mod commands;
 mod cores;
 mod demo;
+mod exit_codes;
 mod graph;
+mod guest;
 mod interrupt;
 mod output;
 mod progress;
+#[cfg(test)]
+mod reference;
 mod sizes;
+mod target;
 mod text;
-mod whereabouts;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -38,57 +42,58 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failure> {
-    let place = whereabouts::Choice { store: cli.store, config: cli.config };
+    let selection = target::Selection { store: cli.store, config: cli.config };
     match cli.command {
-        Command::Push(args) => commands::push::run(args, &place, output),
-        Command::Gather(args) => commands::gather::run(args, &place, output),
-        Command::Rebase(args) => commands::rebase::run(args, &place, output),
-        Command::Gc(args) => commands::gc::run(args, &place, output),
-        Command::Pin(args) => commands::pin::pin(args, &place, output),
-        Command::Pins(args) => commands::pin::pins(args, &place, output),
-        Command::Unpin(args) => commands::pin::unpin(args, &place, output),
-        Command::Key(args) => commands::key::run(args, &place, output),
-        Command::Log(args) => commands::log::run(args, &place, output),
-        Command::Verify(args) => commands::verify::run(args, &place, output),
-        Command::Mount(args) => commands::mount::run(&args, &place, output),
-        Command::Cat(args) => commands::cat::run(&args, &place, output),
-        Command::Diff(args) => commands::diff::run(&args, &place, output),
+        Command::Push(args) => commands::push::run(args, &selection, output),
+        Command::Gather(args) => commands::gather::run(args, &selection, output),
+        Command::Rebase(args) => commands::rebase::run(args, &selection, output),
+        Command::Gc(args) => commands::gc::run(args, &selection, output),
+        Command::Pin(args) => commands::pin::pin(args, &selection, output),
+        Command::Pins(args) => commands::pin::pins(args, &selection, output),
+        Command::Unpin(args) => commands::pin::unpin(args, &selection, output),
+        Command::Key(args) => commands::key::run(args, &selection, output),
+        Command::Log(args) => commands::log::run(args, &selection, output),
+        Command::Verify(args) => commands::verify::run(args, &selection, output),
+        Command::Mount(args) => commands::mount::run(&args, &selection, output),
+        Command::Cat(args) => commands::cat::run(&args, &selection, output),
+        Command::Diff(args) => commands::diff::run(&args, &selection, output),
         Command::Plan(args) => {
-            place.refuse("plan")?;
+            selection.reject_options("plan")?;
             commands::plan::run(&args, output)
         }
         Command::Init(args) => {
-            place.refuse("init")?;
+            selection.reject_options("init")?;
             commands::init::run(args, output)
         }
-        Command::Node(args) => commands::node::run(args, &place, output),
-        Command::Status(args) => commands::status::run(args, &place, output),
-        Command::Invite(args) => commands::invite::run(args, &place, output),
+        Command::Node(args) => commands::node::run(args, &selection, output),
+        Command::Status(args) => commands::status::run(args, &selection, output),
+        Command::Invite(args) => commands::invite::run(args, &selection, output),
         Command::Join(args) => {
-            place.refuse("join")?;
+            selection.reject_options("join")?;
             commands::join::run(args, output)
         }
-        Command::Remove(args) => commands::remove::run(args, &place, output),
-        Command::Move(args) => commands::move_service::run(args, &place, output),
-        Command::Copy(args) => commands::copy::copy(args, &place, output),
-        Command::Shrink(args) => commands::copy::shrink(args, &place, output),
-        Command::Drill(args) => commands::drill::run(args, &place, output),
-        Command::Resolve(args) => commands::resolve::run(args, &place, output),
-        Command::DeclareLost(args) => commands::declare_lost::run(args, &place, output),
-        Command::Service(args) => commands::service::run(*args, &place, output),
+        Command::Remove(args) => commands::remove::run(args, &selection, output),
+        Command::Move(args) => commands::move_service::run(args, &selection, output),
+        Command::Copy(args) => commands::copy::copy(args, &selection, output),
+        Command::Shrink(args) => commands::copy::shrink(args, &selection, output),
+        Command::Drill(args) => commands::drill::run(args, &selection, output),
+        Command::Resolve(args) => commands::resolve::run(args, &selection, output),
+        Command::DeclareLost(args) => commands::declare_lost::run(args, &selection, output),
+        Command::Service(args) => commands::service::run(*args, &selection, output),
         Command::Demo(args) => {
-            place.refuse("demo")?;
+            selection.reject_options("demo")?;
             commands::demo::run(args, output)
         }
         Command::DiskServer(args) => commands::disk_server::run(&args),
     }
 }
 
-/// Logs go to standard error: a daemon's from `info` on, a command's warnings only. `SUSTAIN_LOG` changes it.
+/// Logs to standard error: at level `info` for the daemon and `warn` for other commands. `SUSTAIN_LOG` overrides
+/// this.
 fn start_logging(command: &Command) {
-    let usual = if matches!(command, Command::Node(_)) { "info" } else { "warn" };
+    let default = if matches!(command, Command::Node(_)) { "info" } else { "warn" };
     let filter = tracing_subscriber::EnvFilter::try_from_env("SUSTAIN_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(usual));
+        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(default));
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -1,75 +1,80 @@
-//! What is printed: data to standard output, messages to standard error.
+//! Output: data goes to standard output, messages to standard error.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 
 use serde::Serialize;
+use serde_json::Value;
 use sustain_node::operations::Failure;
 
-/// The exit code of a command whose reader has gone away: the shell's for a program that SIGPIPE ended.
-const READER_GONE: u8 = 141;
+use crate::exit_codes::BROKEN_PIPE;
 
-/// The printer. The only place that writes to the standard streams.
+/// Converts a local result to JSON, so that it is printed like a daemon's response.
+pub(crate) fn to_value(value: &impl Serialize) -> Result<Value, Failure> {
+    serde_json::to_value(value).map_err(|error| Failure::new(1, format!("cannot encode JSON: {error}")))
+}
+
+/// The only writer to the standard streams.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     json: bool,
 }
 
 impl Output {
-    /// A printer of JSON, or of text for people.
+    /// Creates a printer for JSON or for text.
     pub(crate) const fn new(json: bool) -> Self {
         Self { json }
     }
 
-    /// Whether JSON was asked for.
+    /// Whether JSON output was requested.
     pub(crate) const fn is_json(&self) -> bool {
         self.json
     }
 
-    /// Prints a result: the value as one line of JSON, or the text that `words` makes of it.
+    /// Prints a result as one line of JSON, or as the text that `describe` returns.
     pub(crate) fn result<T: Serialize>(
         &self,
         value: &T,
-        words: impl FnOnce(&T) -> String,
+        describe: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         let text = if self.json {
             serde_json::to_string(value)
-                .map_err(|error| Failure::new(1, format!("can't print JSON: {error}")))?
+                .map_err(|error| Failure::new(1, format!("cannot print JSON: {error}")))?
         } else {
-            words(value)
+            describe(value)
         };
         self.line(&text)
     }
 
-    /// Prints a line of data. A reader that has gone away (`| head`) ends the command, and nobody is told.
+    /// Prints a line of data. A closed pipe (`| head`) ends the command silently.
     pub(crate) fn line(&self, text: &str) -> Result<(), Failure> {
         let mut out = io::stdout().lock();
         let written = writeln!(out, "{}", text.trim_end_matches('\n')).and_then(|()| out.flush());
-        written.map_err(|error| Self::unwritten(&error))
+        written.map_err(|error| Self::write_failure(&error))
     }
 
-    /// Standard output as a file, for data that are no text: nothing looks for line ends in them.
+    /// Standard output as a file, for binary data that must bypass line buffering.
     pub(crate) fn data(&self) -> Result<File, Failure> {
         let copy = io::stdout().as_fd().try_clone_to_owned();
-        copy.map(File::from).map_err(|error| Self::unwritten(&error))
+        copy.map(File::from).map_err(|error| Self::write_failure(&error))
     }
 
-    /// What failed where data could not be written. A reader that has gone away ends the command, and nobody is told.
-    pub(crate) fn unwritten(error: &io::Error) -> Failure {
+    /// Converts a write error to a failure. A closed pipe ends the command silently.
+    pub(crate) fn write_failure(error: &io::Error) -> Failure {
         let gone = error.kind() == io::ErrorKind::BrokenPipe;
-        Failure::new(if gone { READER_GONE } else { 1 }, format!("can't write to standard output: {error}"))
+        Failure::new(if gone { BROKEN_PIPE } else { 1 }, format!("cannot write to standard output: {error}"))
     }
 
-    /// Prints a message for people.
+    /// Prints a message to standard error.
     pub(crate) fn message(&self, text: &str) {
-        // There is nowhere left to complain about a broken standard error.
+        // A failure to write to standard error cannot be reported.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
-    /// Prints a failure: as JSON too, where that was asked for.
+    /// Prints a failure to standard error, and also as JSON if requested.
     pub(crate) fn failure(&self, failure: &Failure) {
-        if failure.exit_code == READER_GONE {
+        if failure.exit_code == BROKEN_PIPE {
             return;
         }
         if self.json {
@@ -77,11 +82,11 @@ impl Output {
                 let _ = self.line(&text);
             }
         }
-        self.complain(failure);
+        self.report(failure);
     }
 
-    /// Prints a failure for people, beside data that were printed all the same.
-    pub(crate) fn complain(&self, failure: &Failure) {
+    /// Prints a failure to standard error only, for commands that have already printed their data.
+    pub(crate) fn report(&self, failure: &Failure) {
         self.message(&format!("error: {}", failure.error));
         if let Some(hint) = &failure.hint {
             self.message(&format!("hint: {hint}"));

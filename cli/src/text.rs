@@ -1,11 +1,22 @@
-//! Numbers as people read them.
+//! Formats values and tables for human-readable output.
 
-/// A size with a binary unit and three digits or so.
+use sustain_node::logic::Role;
+
+/// The name of a role in text output. JSON uses [`Role::as_str`].
+pub(crate) const fn role(role: Role) -> &'static str {
+    match role {
+        Role::Server => "primary",
+        Role::Candidate => "standby",
+        other => other.as_str(),
+    }
+}
+
+/// Formats a size with a binary unit and about three digits.
 pub(crate) fn bytes(value: u64) -> String {
     sustain_proto::human::Size(value).to_string()
 }
 
-/// How long ago, or how long something took.
+/// Formats a duration given in seconds.
 pub(crate) fn seconds(value: f64) -> String {
     if value < 1.0 {
         return format!("{:.0} ms", value * 1_000.0);
@@ -21,7 +32,7 @@ pub(crate) fn seconds(value: f64) -> String {
     }
 }
 
-/// A table: cells padded to the widest of their column, two spaces apart.
+/// Formats a table with left-aligned columns, two spaces apart.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
@@ -45,7 +56,7 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
 mod tests {
     use super::*;
 
-    /// An age was once told as 1057.72 s.
+    /// Regression: an age was shown as 1057.72 s.
     #[test]
     fn long_times_are_in_minutes_hours_and_days() {
         for (value, text) in [

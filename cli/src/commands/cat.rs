@@ -1,4 +1,4 @@
-//! `snapctl cat`: bytes of a snapshot's region.
+//! `snapctl cat`: prints bytes of a snapshot's region.
 
 use clap::Args;
 use sustain_inspect::{CatError, cat};
@@ -6,51 +6,51 @@ use sustain_node::operations::{self, Failure};
 use sustain_proto::RegionName;
 use sustain_store::error_chain;
 
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::sizes::size;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Write bytes of a snapshot's region to standard output
+/// Write a region of a snapshot to standard output
 ///
-/// Only what was checked is written. Where a chunk is damaged it ends with an error, and what came before is right.
+/// Only verified data is written. At a corrupt chunk the command fails; the output up to that point is correct.
 ///
-/// Example, the first sector of a disk: snapctl --store ./states cat mail@latest disk0 --length 512 | xxd
+/// Example (the first sector of a disk): snapctl --store ./states cat mail@latest disk0 --length 512 | xxd
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct CatArgs {
-    /// A snapshot: its id, the beginning of it, SERVICE@latest, or SERVICE@-1 for the one before, and so on
+    /// Snapshot ID, ID prefix, SERVICE@latest, or SERVICE@-N for the Nth before the latest
     snapshot: String,
 
-    /// One of its regions, such as ram, device or disk0
+    /// Region name, such as ram, device or disk0
     region: RegionName,
 
-    /// Where to begin, such as 4096, 64KiB or 2G
+    /// Start at this offset, such as 4096, 64KiB or 2G
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = size)]
     offset: u64,
 
-    /// How many bytes [default: all that follow]
+    /// Write this many bytes [default: the rest of the region]
     #[arg(long, value_name = "SIZE", value_parser = size)]
     length: Option<u64>,
 }
 
-pub(crate) fn run(args: &CatArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if output.is_json() {
-        return Err(Failure::new(2, "`cat` prints a region's bytes, which are no JSON")
-            .with_hint("leave out --json; `snapctl log SERVICE --json` describes snapshots"));
+        return Err(Failure::new(2, "`cat` prints raw bytes and does not support JSON")
+            .with_hint("omit --json; `snapctl log SERVICE --json` describes snapshots"));
     }
-    let store = choice.readable_store()?;
+    let store = selection.readable_store()?;
     let reader = operations::open(&store, &args.snapshot)?;
     let mut out = output.data()?;
     match cat(&reader, &args.region, args.offset, args.length, &mut out) {
         Ok(_) => Ok(0),
-        Err(CatError::Write(error)) => Err(Output::unwritten(&error)),
+        Err(CatError::Write(error)) => Err(Output::write_failure(&error)),
         Err(CatError::Read(fault)) => Err(Failure::of(&fault, fault.source.kind())),
         Err(error @ CatError::NoRegion { .. }) => {
-            Err(Failure::new(10, error.to_string()).with_hint("name one of those"))
+            Err(Failure::new(10, error.to_string()).with_hint("choose one of the listed regions"))
         }
         Err(error @ CatError::Outside { .. }) => Err(Failure::new(2, error.to_string())
-            .with_hint("a smaller --offset or --length, or no --length for all that follow")),
+            .with_hint("reduce --offset or --length, or omit --length to read to the end")),
         Err(error) => Err(Failure::new(1, error_chain(&error))),
     }
 }

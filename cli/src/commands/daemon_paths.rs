@@ -1,4 +1,4 @@
-//! Translates this command's paths for the daemon, which has its own working folder and file descriptors.
+//! Translates this command's paths for the daemon, which has its own working directory and file descriptors.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -21,7 +21,8 @@ impl DaemonPaths {
         Ok(if is_process_relative(&path) { self.share(file) } else { path })
     }
 
-    /// The same for a list of changes. A stream is copied, because the daemon reads the list again when it retries.
+    /// Like [`Self::file`], for a list of changes. A stream is copied, because the daemon reads the list again when
+    /// it retries.
     pub(super) fn list(&mut self, path: &Path) -> io::Result<PathBuf> {
         if path.metadata()?.is_file() {
             return self.file(path);

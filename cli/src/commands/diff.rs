@@ -1,4 +1,4 @@
-//! `snapctl diff`: what differs between two snapshots.
+//! `snapctl diff`: compares two snapshots.
 
 use std::sync::Arc;
 
@@ -10,38 +10,38 @@ use sustain_proto::human::counted;
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::error_chain;
 
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
+use crate::target::Selection;
 use crate::text;
-use crate::whereabouts::Choice;
 
-/// Ranges of a region, files, and ranges of a file that are printed without --all.
+/// Output limits without `--all`: ranges per region, files, and ranges per file.
 const REGION_RANGES: usize = 8;
 const FILES: usize = 20;
 const FILE_RANGES: usize = 3;
 
-/// Tell what differs between two snapshots of a service
+/// Show the differences between two snapshots of a service
 ///
-/// For each region: which pages of 4 KiB. Chunks that both have are not read. Where a region holds an ext4 file system,
-/// the files are named whose blocks were written, as the later snapshot has them.
+/// Lists the changed 4 KiB pages of each region, without reading chunks that both snapshots share. For a region with
+/// an ext4 file system, also lists the files whose blocks changed, by their names in the later snapshot.
 ///
-/// Example, what the last snapshot added: snapctl --store ./states diff mail@-1 mail@latest
+/// Example (changes in the latest snapshot): snapctl --store ./states diff mail@-1 mail@latest
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct DiffArgs {
-    /// The earlier snapshot: its id, the beginning of it, SERVICE@latest, or SERVICE@-1 for the one before, and so on
+    /// Earlier snapshot: ID, ID prefix, SERVICE@latest, or SERVICE@-N for the Nth before the latest
     before: String,
 
-    /// The later one
+    /// Later snapshot
     after: String,
 
-    /// Print all files and ranges, not only the first ones (--json always does)
+    /// Print all files and ranges instead of the first few (implied by --json)
     #[arg(long)]
     all: bool,
 }
 
-/// What is printed.
+/// The command's result.
 #[derive(Serialize)]
 struct Differences {
     service: ServiceName,
@@ -50,8 +50,8 @@ struct Differences {
     regions: Vec<RegionDiff>,
 }
 
-pub(crate) fn run(args: &DiffArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let store = choice.readable_store()?;
+pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let store = selection.readable_store()?;
     let (before, after) =
         (operations::open(&store, &args.before)?, Arc::new(operations::open(&store, &args.after)?));
     let bar = Bar::new("diff", output.is_json());
@@ -61,26 +61,26 @@ pub(crate) fn run(args: &DiffArgs, choice: &Choice, output: &Output) -> Result<u
         DiffError::Read(fault) => Failure::of(fault, fault.source.kind()),
         DiffError::Cancelled => Failure::new(130, "interrupted"),
         DiffError::Services { .. } => Failure::new(2, error_chain(&error))
-            .with_hint("name two of the same service, such as mail@-1 and mail@latest"),
+            .with_hint("name two snapshots of the same service, such as mail@-1 and mail@latest"),
         _ => Failure::new(1, error_chain(&error)),
     })?;
     let service = after.manifest().service.clone();
     let found = Differences { service, before: before.snapshot(), after: after.snapshot(), regions };
-    output.result(&found, |found| words(found, args.all))?;
+    output.result(&found, |found| describe(found, args.all))?;
     Ok(0)
 }
 
-fn words(found: &Differences, all: bool) -> String {
+fn describe(found: &Differences, all: bool) -> String {
     let mut text = format!("{}, from {} to {}\n", found.service, found.before.short(), found.after.short());
-    let most = |some: usize| if all { usize::MAX } else { some };
+    let limit = |some: usize| if all { usize::MAX } else { some };
     for region in &found.regions {
         text.push_str(&format!("{}: {}\n", region.region, summary(region)));
-        text.push_str(&ranges(&region.ranges, most(REGION_RANGES), "  "));
+        text.push_str(&ranges(&region.ranges, limit(REGION_RANGES), "  "));
         if let Some(files) = &region.ext4 {
-            text.push_str(&files_words(files, most(FILES), most(FILE_RANGES)));
+            text.push_str(&describe_files(files, limit(FILES), limit(FILE_RANGES)));
         }
         if let Some(problem) = &region.ext4_problem {
-            text.push_str(&format!("  its ext4 file system is not understood: {problem}\n"));
+            text.push_str(&format!("  cannot parse its ext4 file system: {problem}\n"));
         }
     }
     text
@@ -91,7 +91,7 @@ fn summary(region: &RegionDiff) -> String {
         (Some(before), Some(after)) if before == after => text::bytes(after),
         (Some(before), Some(after)) => format!("{}, was {}", text::bytes(after), text::bytes(before)),
         (None, Some(after)) => format!("{}, new", text::bytes(after)),
-        (Some(before), None) => format!("gone, was {}", text::bytes(before)),
+        (Some(before), None) => format!("removed, was {}", text::bytes(before)),
         (None, None) => "nothing".to_owned(),
     };
     if region.pages_changed == 0 {
@@ -102,63 +102,63 @@ fn summary(region: &RegionDiff) -> String {
         counted(region.pages_changed, "page", "pages"),
         text::bytes(region.bytes_changed),
         counted(region.ranges.len() as u64, "range", "ranges"),
-        if region.coarse { ", some of whole chunks" } else { "" },
+        if region.coarse { ", partly at chunk granularity" } else { "" },
     )
 }
 
-fn ranges(spans: &[Span], most: usize, indent: &str) -> String {
+fn ranges(spans: &[Span], limit: usize, indent: &str) -> String {
     let mut text = String::new();
-    for span in spans.iter().take(most) {
+    for span in spans.iter().take(limit) {
         text.push_str(&format!("{indent}at {}, {}\n", span.offset, text::bytes(span.bytes)));
     }
-    text.push_str(&more(spans.len(), most, indent, "range", "ranges"));
+    text.push_str(&more(spans.len(), limit, indent, "range", "ranges"));
     text
 }
 
-fn more(count: usize, most: usize, indent: &str, one: &str, many: &str) -> String {
-    match count.saturating_sub(most) {
+fn more(count: usize, limit: usize, indent: &str, one: &str, many: &str) -> String {
+    match count.saturating_sub(limit) {
         0 => String::new(),
         left => format!("{indent}and {} more (--all)\n", counted(left as u64, one, many)),
     }
 }
 
-fn files_words(files: &FilesDiff, most: usize, most_ranges: usize) -> String {
+fn describe_files(files: &FilesDiff, limit: usize, range_limit: usize) -> String {
     let mut text = "  ext4, by file:\n".to_owned();
-    for change in files.files.iter().take(most) {
-        text.push_str(&format!("    {}\n", file_words(change)));
-        text.push_str(&ranges(&change.ranges, most_ranges, "      "));
+    for change in files.files.iter().take(limit) {
+        text.push_str(&format!("    {}\n", describe_file(change)));
+        text.push_str(&ranges(&change.ranges, range_limit, "      "));
     }
-    text.push_str(&more(files.files.len(), most, "    ", "file", "files"));
+    text.push_str(&more(files.files.len(), limit, "    ", "file", "files"));
     let rest = [
-        (files.unlisted_bytes, "of files that are too many to list"),
+        (files.unlisted_bytes, "of further files, too many to list"),
         (files.metadata_bytes, "of metadata"),
         (files.journal_bytes, "of the journal"),
         (files.free_bytes, "of free space"),
-        (files.outside_bytes, "behind the file system"),
+        (files.outside_bytes, "beyond the end of the file system"),
     ];
     for (bytes, what) in rest.into_iter().filter(|(bytes, _)| *bytes > 0) {
         text.push_str(&format!("    {} {what}\n", text::bytes(bytes)));
     }
     for problem in &files.problems {
-        text.push_str(&format!("    not understood: {}\n", printable(problem)));
+        text.push_str(&format!("    cannot parse: {}\n", printable(problem)));
     }
     text
 }
 
-fn file_words(change: &FileChange) -> String {
+fn describe_file(change: &FileChange) -> String {
     let path = match &change.path {
         Some(path) => printable(path),
-        None => format!("inode {}, in no folder", change.inode),
+        None => format!("inode {}, in no directory", change.inode),
     };
     let kind = match change.kind {
         FileKind::File => "",
-        FileKind::Folder => " (folder)",
+        FileKind::Folder => " (directory)",
         FileKind::Link => " (link)",
     };
     format!("{path}{kind}: {} of {}", text::bytes(change.bytes_changed), text::bytes(change.bytes))
 }
 
-/// A name from a guest's disk, with nothing in it that a terminal would obey.
+/// Escapes control characters in a name from a guest's disk, which a terminal would interpret.
 fn printable(name: &str) -> String {
     name.chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
@@ -170,7 +170,7 @@ mod tests {
     use super::printable;
 
     #[test]
-    fn a_guests_file_name_gives_no_orders_to_the_terminal() {
+    fn control_characters_in_file_names_are_escaped() {
         assert_eq!(printable("/tmp/\u{1b}[2J\u{7f}\n\u{9b}ü"), "/tmp/\\u{1b}[2J\\u{7f}\\n\\u{9b}ü");
     }
 }

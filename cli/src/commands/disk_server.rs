@@ -1,4 +1,4 @@
-//! `snapctl disk-server`: the process that serves a guest's disk. Started by the node, not by people.
+//! `snapctl disk-server`: the process that serves a guest's disk. For internal use by the node.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use sustain_store::error_chain;
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(crate) struct DiskServerArgs {
-    /// The disk's folder
+    /// The disk's directory
     folder: PathBuf,
 }
 

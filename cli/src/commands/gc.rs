@@ -1,4 +1,4 @@
-//! `snapctl gc`: what nothing keeps goes.
+//! `snapctl gc`: garbage collection.
 
 use clap::Args;
 use serde_json::Value;
@@ -7,76 +7,75 @@ use sustain_node::upkeep::{self, GcCall, Keep};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 
-use super::push::to_value;
-use crate::args::EXIT_CODES;
-use crate::output::Output;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::{Output, to_value};
 use crate::progress::Bar;
+use crate::target::{Selection, Target};
 use crate::text;
-use crate::whereabouts::{Choice, Place};
 
-/// Drop the snapshots that no rule keeps, and the packs that no snapshot needs
+/// Remove snapshots that no rule retains, and unused packs
 ///
-/// Without a rule all snapshots stay. The newest one, the newest durable one, heads that lost an election and pinned
-/// snapshots stay in any case. Work goes on beside it; Ctrl-C leaves the store as it was. The services of a node's
-/// configuration are collected by their server, by the rules there. docs/gc.md explains it.
+/// Without a rule, all snapshots are kept. The newest snapshot, the newest durable one, heads that lost an election,
+/// and pinned snapshots are always kept. Other commands can run concurrently, and Ctrl-C leaves the store unchanged.
+/// A service in a node's configuration is collected by its primary, using the rules configured there. See
+/// docs/operations/gc.md.
 ///
 /// Example: snapctl --store ./states gc mail --keep-last 3 --keep-daily 7 --dry-run
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct GcArgs {
-    /// The service [default: all]
+    /// Service name [default: all]
     service: Option<ServiceName>,
 
-    /// Say what would go and what stays, and change nothing; takes as long as doing it
+    /// Report what would be removed and kept, without changes; takes as long as a real run
     #[arg(long)]
     dry_run: bool,
 
-    /// Let go for good of snapshots whose manifest is missing or damaged, and of the deltas of such a base, and collect
-    /// nothing else
+    /// Permanently forget snapshots with a missing or damaged manifest, and their deltas; collect nothing else
     #[arg(long, conflicts_with_all = ["service", "keep_last", "keep_hourly", "keep_daily"])]
     forget_lost: bool,
 
-    /// Keep so many of the newest
+    /// Keep the newest N snapshots
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
 
-    /// Keep the newest of each of the last N hours in which there are any
+    /// Keep the newest snapshot of each of the last N hours that have one
     #[arg(long, value_name = "N")]
     keep_hourly: Option<u32>,
 
-    /// Keep the newest of each of the last N days (UTC) in which there are any
+    /// Keep the newest snapshot of each of the last N days (UTC) that have one
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
 }
 
-pub(crate) fn run(args: GcArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+pub(crate) fn run(args: GcArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if args.forget_lost {
-        return forget_lost(args.dry_run, choice, output);
+        return forget_lost(args.dry_run, selection, output);
     }
     let keep = Keep { last: args.keep_last, hourly: args.keep_hourly, daily: args.keep_daily };
     let call = GcCall { service: args.service, dry_run: args.dry_run, keep };
-    let value = match choice.place(false)? {
-        Place::Folder(store) => {
+    let value = match selection.target(false)? {
+        Target::Store(store) => {
             let bar = Bar::new("gc", output.is_json());
             let report = upkeep::gc(&store, &call, &bar);
             bar.finish();
             to_value(&report?)?
         }
-        Place::Daemon(client) => client.post("/v1/gc", &call)?,
+        Target::Daemon(client) => client.post("/v1/gc", &call)?,
     };
-    output.result(&value, words)?;
+    output.result(&value, describe)?;
     Ok(0)
 }
 
-/// Beside a node, too: what is lost there is not to be sent by others any more.
-fn forget_lost(dry_run: bool, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let store = choice.readable_store()?;
+/// Opens the store directly even if a node is running, so that it stops expecting the lost snapshots from peers.
+fn forget_lost(dry_run: bool, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let store = selection.readable_store()?;
     let forgotten = store.forget_lost(dry_run).map_err(|fault| Failure::of(&fault, fault.kind()))?;
     let value = serde_json::json!({ "dry_run": dry_run, "forgotten": forgotten });
     output.result(&value, |_| {
-        let does = if dry_run { "would be let go of" } else { "let go of" };
+        let outcome = if dry_run { "would be forgotten" } else { "forgotten" };
         let ids: Vec<String> = forgotten.iter().map(|id| format!("  {id}\n")).collect();
-        format!("{} {does}\n{}", counted(ids.len() as u64, "snapshot", "snapshots"), ids.concat())
+        format!("{} {outcome}\n{}", counted(ids.len() as u64, "snapshot", "snapshots"), ids.concat())
     })?;
     Ok(0)
 }
@@ -85,18 +84,18 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-fn words(value: &Value) -> String {
+fn describe(value: &Value) -> String {
     let dry_run = value["dry_run"].as_bool().unwrap_or(false);
     let now_ms = sustain_node::clock::wall_ms();
     let mut text = String::new();
     for report in list(&value["services"]) {
-        text.push_str(&service_words(report, dry_run, now_ms));
+        text.push_str(&describe_service(report, dry_run, now_ms));
     }
     let unlisted = |key: &str| value["unlisted"][key].as_u64().unwrap_or(0);
     if unlisted("packs") > 0 {
         let packs = counted(unlisted("packs"), "pack", "packs");
-        let (bytes, does) = (text::bytes(unlisted("bytes")), if dry_run { "would go" } else { "gone" });
-        text.push_str(&format!("{packs} that no snapshot lists, {bytes}: {does}\n"));
+        let (bytes, outcome) = (text::bytes(unlisted("bytes")), removal(dry_run));
+        text.push_str(&format!("{packs} that no snapshot lists, {bytes}: {outcome}\n"));
     }
     if unlisted("packs_held") > 0 {
         let (packs, bytes) = (unlisted("packs_held"), unlisted("bytes_held"));
@@ -107,34 +106,40 @@ fn words(value: &Value) -> String {
         ));
     }
     if value["unlisted"]["uncertain"].as_bool() == Some(true) {
-        text.push_str("files are missing or damaged, so no pack is taken for unneeded (`snapctl verify`)\n");
+        text.push_str(
+            "unlisted packs were kept because files are missing or damaged (see `snapctl verify`)\n",
+        );
     }
     let fragments = &value["fragments"];
     if let Some(count) = fragments["fragments"].as_u64().filter(|count| *count > 0) {
-        let does = if dry_run { "would go" } else { "gone" };
+        let outcome = removal(dry_run);
         let bytes = text::bytes(fragments["bytes"].as_u64().unwrap_or(0));
         let count = counted(count, "fragment", "fragments");
-        text.push_str(&format!("{count} that no manifest lists, {bytes}: {does}\n"));
+        text.push_str(&format!("{count} that no manifest lists, {bytes}: {outcome}\n"));
     }
     for service in list(&fragments["uncertain"]).filter_map(Value::as_str) {
         text.push_str(&format!(
-            "{service}: manifests are missing or damaged, so no fragment is taken for unneeded\n"
+            "{service}: unlisted fragments were kept because manifests are missing or damaged\n"
         ));
     }
     for service in list(&value["left_to_servers"]).filter_map(Value::as_str) {
-        text.push_str(&format!("{service}: its server collects it\n"));
+        text.push_str(&format!("{service}: collected by its primary\n"));
     }
-    if text.is_empty() { "there is nothing here".to_owned() } else { text }
+    if text.is_empty() { "nothing to collect".to_owned() } else { text }
 }
 
-fn service_words(report: &Value, dry_run: bool, now_ms: u64) -> String {
+const fn removal(dry_run: bool) -> &'static str {
+    if dry_run { "would be removed" } else { "removed" }
+}
+
+fn describe_service(report: &Value, dry_run: bool, now_ms: u64) -> String {
     let number = |key: &str| report[key].as_u64().unwrap_or(0);
     let mut rows = Vec::new();
-    for (what, key) in [("goes", "goes"), ("stays", "stays")] {
+    for (what, key) in [("remove", "goes"), ("keep", "stays")] {
         for snapshot in list(&report[key]) {
             let id: String = snapshot["id"].as_str().unwrap_or("?").chars().take(12).collect();
             let age_ms = now_ms.saturating_sub(snapshot["time_ms"].as_u64().unwrap_or(0));
-            let why: Vec<String> = list(&snapshot["why"]).map(reason_words).collect();
+            let why: Vec<String> = list(&snapshot["why"]).map(describe_reason).collect();
             rows.push(vec![
                 format!("  {what}"),
                 id,
@@ -156,12 +161,12 @@ fn service_words(report: &Value, dry_run: bool, now_ms: u64) -> String {
         text::bytes(number("bytes_freed")),
         text::bytes(number("bytes_rewritten")),
     ));
-    not_yet_freed(report).iter().for_each(|line| text.push_str(&format!("  {line}\n")));
+    describe_deferred(report).iter().for_each(|line| text.push_str(&format!("  {line}\n")));
     text
 }
 
-/// What is said of packs that go, though not now, in a report of a collection or a rebase.
-pub(super) fn not_yet_freed(report: &Value) -> Vec<String> {
+/// Describes the packs in a collection or rebase report whose removal is deferred.
+pub(super) fn describe_deferred(report: &Value) -> Vec<String> {
     let number = |key: &str| report[key].as_u64().unwrap_or(0);
     let packs = |key: &str| counted(number(key), "more pack", "more packs");
     let mut lines = Vec::new();
@@ -170,17 +175,20 @@ pub(super) fn not_yet_freed(report: &Value) -> Vec<String> {
     }
     if number("packs_later") > 0 {
         let bytes = text::bytes(number("bytes_later"));
-        lines.push(format!("{}: {bytes} go when other nodes have what replaces them", packs("packs_later")));
+        lines.push(format!(
+            "{}: {bytes} will be freed once other nodes have the replacements",
+            packs("packs_later")
+        ));
     }
     lines
 }
 
 fn held(bytes: u64) -> String {
-    format!("{} held until its reader is done (a mount, a gather, another command)", text::bytes(bytes))
+    format!("{} held until its reader finishes (a mount, a gather or another command)", text::bytes(bytes))
 }
 
-/// Why a snapshot stays, in a few words.
-fn reason_words(reason: &Value) -> String {
+/// Describes why a snapshot is kept.
+fn describe_reason(reason: &Value) -> String {
     match reason["why"].as_str().unwrap_or("?") {
         "base" => "the base's contents".to_owned(),
         "newer" => "newer than the base".to_owned(),
@@ -189,7 +197,7 @@ fn reason_words(reason: &Value) -> String {
         "retained" if reason["rule"] == "keep-all" => "no rule was given".to_owned(),
         "retained" => reason["rule"].as_str().unwrap_or("?").to_owned(),
         "pinned" => format!("pinned as {}", reason["name"].as_str().unwrap_or("?")),
-        "needed" => "others need it".to_owned(),
+        "needed" => "needed by other snapshots".to_owned(),
         other => other.to_owned(),
     }
 }

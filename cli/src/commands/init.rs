@@ -1,4 +1,4 @@
-//! `snapctl init`: keys and configurations for a new cluster.
+//! `snapctl init`: generates keys and configurations for a new cluster.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,18 +11,18 @@ use sustain_node::{ClusterPlan, PlanError, PlannedNode};
 use sustain_proto::human::counted;
 use sustain_store::error_chain;
 
-use super::demo::{GuestArgs, planned_service};
 use super::service::CLIENT_ADDRESS_WARNING;
+use crate::guest::{GuestArgs, planned_service};
 use crate::output::Output;
 
-/// Write keys and one configuration per node, for a first try or a copy to machines
+/// Create keys and configurations for a new cluster
 ///
-/// Makes DIR/node-1, DIR/node-2 and so on; nothing that exists is overwritten. A service is configured only
-/// with --guest. Without --address all nodes listen on this machine. Copy each folder to its machine (the key and
-/// the secret stay at mode 0600), and start it there with `snapctl node --config node-1/config.toml`.
+/// Creates DIR/node-1, DIR/node-2 and so on, and never overwrites existing files. A service is configured only with
+/// --guest. Without --address, all nodes listen on this machine. Copy each directory to its machine, keeping the key
+/// and the secret at mode 0600, and start the node with `snapctl node --config node-1/config.toml`.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// The cluster's name
+    /// Cluster name
     #[arg(long, value_name = "NAME", value_parser = cluster_name)]
     cluster: String,
 
@@ -30,27 +30,26 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=255))]
     nodes: u16,
 
-    /// Where to write
+    /// Output directory
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 
-    /// The nodes' IP addresses, in order: one for each node, also where several are on one machine [default: 127.0.0.1
-    /// for all]
+    /// IP address of a node; repeat once per node, in order, even if nodes share a machine [default: 127.0.0.1]
     #[arg(long = "address", value_name = "IP")]
     addresses: Vec<IpAddr>,
 
-    /// UDP port for the nodes' traffic; on one machine each node takes the next one
+    /// UDP port for cluster traffic; nodes that share an address use consecutive ports
     #[arg(long, default_value_t = 7411)]
     port: u16,
 
-    /// TCP port where every node accepts the service's clients; on one machine each node takes the next one
+    /// TCP port for the service's clients; nodes that share an address use consecutive ports
     #[arg(long, default_value_t = 8080)]
     service_port: u16,
 
-    /// Folder with the vmlinuz and initramfs.cpio.gz of a guest, which becomes a service [default: no service;
-    /// `snapctl service add` adds any kind of one later]
+    /// Configure a service from the vmlinuz and initramfs.cpio.gz in this directory [default: no service; add one
+    /// later with `snapctl service add`]
     #[arg(long = "guest", value_name = "DIR")]
-    folder: Option<PathBuf>,
+    guest_dir: Option<PathBuf>,
 
     #[command(flatten)]
     guest: GuestArgs,
@@ -58,7 +57,7 @@ pub(crate) struct InitArgs {
 
 fn cluster_name(text: &str) -> Result<String, String> {
     if text.trim().is_empty() || text.chars().any(char::is_control) {
-        return Err("a cluster needs a name of one line".to_owned());
+        return Err("a cluster needs a name that fits on one line".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -71,13 +70,13 @@ pub(crate) fn run(args: InitArgs, output: &Output) -> Result<u8, Failure> {
         "cluster": args.cluster,
         "nodes": written.iter().map(node_value).collect::<Vec<_>>(),
     });
-    output.result(&value, |_| words(&written))?;
+    output.result(&value, |_| describe(&written))?;
     Ok(0)
 }
 
-/// Says what is allowed but seldom meant.
+/// Warns about settings that are valid but probably unintended.
 fn warn(args: &InitArgs, output: &Output) {
-    if args.folder.is_none() {
+    if args.guest_dir.is_none() {
         output.message(
             "warning: no service is configured yet; `snapctl service add` adds one to each configuration",
         );
@@ -86,7 +85,7 @@ fn warn(args: &InitArgs, output: &Output) {
             output.message(&format!("warning: service {}: {warning}", args.guest.service));
         }
     }
-    // The server itself does not count, and the promise must outlive a loss.
+    // The primary does not count, and one copy must remain after the tolerated losses.
     let needed = args.guest.tolerance().saturating_add(2);
     if u32::from(args.nodes) < needed {
         let losses = counted(args.guest.tolerance().into(), "loss", "losses");
@@ -95,7 +94,7 @@ fn warn(args: &InitArgs, output: &Output) {
         ));
     } else if u32::from(args.nodes) == needed {
         output.message(
-            "warning: once a node is lost, nothing new is durable until it is back; one node more helps",
+            "warning: while any node is down, no new snapshot becomes durable; one more node avoids this",
         );
     }
 }
@@ -106,27 +105,27 @@ fn plan(args: &InitArgs) -> Result<ClusterPlan, Failure> {
         let given = counted(args.addresses.len() as u64, "address", "addresses");
         let nodes = counted(args.nodes.into(), "node", "nodes");
         return Err(Failure::new(2, format!("{given} for {nodes}"))
-            .with_hint("give --address once for each node, in their order"));
+            .with_hint("give --address once per node, in order"));
     }
     if let Some(address) = args.addresses.iter().find(|address| address.is_unspecified()) {
-        return Err(Failure::new(2, format!("no other node can call a node at {address}"))
-            .with_hint("give the address that each machine has for the others"));
+        return Err(Failure::new(2, format!("other nodes cannot connect to {address}"))
+            .with_hint("give the address at which the other machines reach each node"));
     }
     let address = |number: usize| args.addresses.get(number).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
-    // Nodes on one machine take one port after the other.
+    // Nodes that share an address use consecutive ports.
     let at = |number: usize, port: u16| -> Result<SocketAddr, Failure> {
         let before = (0..number).filter(|other| address(*other) == address(number)).count();
         let port = u16::try_from(before).ok().and_then(|before| port.checked_add(before));
         let port = port.ok_or_else(|| {
-            let what = format!("there are not enough ports for so many nodes at {}", address(number));
-            Failure::new(2, what).with_hint("begin with a smaller --port and --service-port")
+            let what = format!("not enough ports for all nodes at {}", address(number));
+            Failure::new(2, what).with_hint("use a lower --port and --service-port")
         })?;
         Ok(SocketAddr::new(address(number), port))
     };
     let addresses = (0..nodes).map(|number| at(number, args.port)).collect::<Result<Vec<_>, _>>()?;
     let listen = (0..nodes).map(|number| at(number, args.service_port)).collect::<Result<Vec<_>, _>>()?;
-    let services = match &args.folder {
-        Some(folder) => vec![planned_service(&args.guest, folder, listen)?],
+    let services = match &args.guest_dir {
+        Some(directory) => vec![planned_service(&args.guest, directory, listen)?],
         None => Vec::new(),
     };
     Ok(ClusterPlan { cluster: args.cluster.clone(), addresses, services })
@@ -149,7 +148,7 @@ fn node_value(planned: &PlannedNode) -> serde_json::Value {
     })
 }
 
-fn words(written: &[PlannedNode]) -> String {
+fn describe(written: &[PlannedNode]) -> String {
     let mut text = String::new();
     for planned in written {
         text.push_str(&format!(

@@ -1,4 +1,4 @@
-//! `snapctl join`: makes this machine a node of a cluster.
+//! `snapctl join`: adds this machine to a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -16,78 +16,79 @@ use sustain_proto::join::{JoinRefusal, Offered, Token};
 use sustain_store::error_chain;
 
 use super::service::{CLIENT_ADDRESS_WARNING, as_command};
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 
-/// UDP port for the nodes' traffic.
+/// Default UDP port for cluster traffic.
 const PORT: u16 = 7411;
 
-/// Priority in elections: below those that `init` gives, so that a newcomer does not take over first.
+/// Default election priority. It is below those that `init` assigns, so a new node is not the first to take over.
 const PRIORITY: u32 = 100;
 
-/// Make this machine a node of the cluster that a token is for
+/// Join a cluster with a token from `snapctl invite`
 ///
-/// Makes a key, calls the node that made the token, and writes DIR with key, secret, roster and configuration. Then
-/// start it with `snapctl node --config DIR/config.toml`. If it breaks off, run it again with the same DIR. The
-/// cluster's services are named, with what it takes to have this machine run them, too.
+/// Generates a key, contacts the node that created the token, and writes the key, secret, roster and configuration to
+/// DIR. Then start the node with `snapctl node --config DIR/config.toml`. If the command is interrupted, run it again
+/// with the same DIR. The output lists the cluster's services and what this machine needs to run them.
 ///
 /// Example: snapctl join TOKEN --dir ~/sustain --name attic --domain upstairs
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct JoinArgs {
-    /// What `snapctl invite` printed
+    /// Token printed by `snapctl invite`
     token: String,
 
-    /// Where to write
+    /// Output directory
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 
-    /// What to call the node [default: this machine's name]
+    /// Node name [default: this machine's host name]
     #[arg(long)]
     name: Option<String>,
 
-    /// Where other nodes reach it, UDP [default: the address from which it calls, port 7411]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = place)]
+    /// UDP address at which other nodes reach this one [default: the address it connects from, port 7411]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
     address: Option<SocketAddr>,
 
-    /// Where it listens, UDP [default: its address]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = place)]
+    /// UDP address to listen on [default: the node's address]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
     listen: Option<SocketAddr>,
 
-    /// Its failure domain: nodes that one event may take together have the same, such as `upstairs`
+    /// Failure domain, such as `upstairs`: use one label for nodes that can fail together
     #[arg(long, value_name = "LABEL", default_value = "")]
     domain: String,
 
-    /// Its priority in elections; greater is better
+    /// Election priority; higher wins
     #[arg(long, default_value_t = PRIORITY)]
     priority: u32,
 
-    /// Also run the cluster's services here, as the inviter defines them, if what they need is on this machine
+    /// Also configure the cluster's services as the inviter defines them, if this machine can run them
     #[arg(long)]
     with_services: bool,
 }
 
-/// A service of the cluster, and what became of it here.
+/// A service of the cluster and its status on the new node.
 #[derive(Debug, Serialize)]
-struct Told {
+struct ServiceReport {
     service: ServiceName,
     /// Whether it is in the new configuration.
     added: bool,
     problems: Vec<String>,
-    /// What adds it.
+    /// The command that adds the service.
     command: Option<String>,
 }
 
-/// An address, with the usual port if none is given.
-fn place(text: &str) -> Result<SocketAddr, String> {
+/// Parses an address with an optional port.
+fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let with_port = text.parse().ok();
-    let place = with_port.or_else(|| Some(SocketAddr::new(text.parse().ok()?, PORT)));
-    place.ok_or_else(|| "it must be an IP address, with a port behind it or not".to_owned())
+    let parse_address = with_port.or_else(|| Some(SocketAddr::new(text.parse().ok()?, PORT)));
+    parse_address.ok_or_else(|| "expected an IP address with an optional port".to_owned())
 }
 
 pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let token: Token = args.token.parse().map_err(|error| {
-        Failure::new(2, error_chain(&error)).with_hint("copy all of what `snapctl invite` printed")
+        Failure::new(2, error_chain(&error))
+            .with_hint("copy the complete token that `snapctl invite` printed")
     })?;
     let name = args.name.map_or_else(machine_name, Ok)?;
     let port = args.listen.map_or(PORT, |listen| listen.port());
@@ -100,7 +101,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     checked.check().map_err(|error| Failure::new(2, error.to_string()))?;
     let node = NewNode::prepare(&args.dir).map_err(|error| local_failure(&error))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("can't start the runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
     let joined = runtime.block_on(sustain_gossip::join(&node.key, &token, details));
     let mut welcome = joined.map_err(|error| failure(&error))?;
     let services = std::mem::take(&mut welcome.services);
@@ -109,7 +110,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let seed = token.addresses.first().copied().unwrap_or(details.address);
     let config = node.finish((token.inviter, seed), welcome, args.listen);
     let config = config.map_err(|error| local_failure(&error))?;
-    let services = look_at_services(&services, &config, args.with_services)?;
+    let services = adopt_services(&services, &config, args.with_services)?;
     if services.iter().any(|service| service.added) {
         output.message(&format!("warning: {CLIENT_ADDRESS_WARNING}"));
     }
@@ -123,49 +124,59 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         "services": services,
     });
     output.result(&value, |_| {
-        let role = if holder { "holds data of" } else { "is a node of" };
+        let role = if holder { "stores data for" } else { "is a node of" };
         format!(
             "{} at {} {role} cluster {cluster}\n{}start it with: snapctl node --config {}",
             details.name,
             details.address,
-            services_words(&services, holder),
+            describe_services(&services, holder),
             config.display()
         )
     })?;
     Ok(0)
 }
 
-/// What can be made of the cluster's services here. With `add`, those that can run are added to the configuration.
-fn look_at_services(services: &[Offered], path: &Path, add: bool) -> Result<Vec<Told>, Failure> {
+/// Checks which of the cluster's services can run here. With `add`, adds those to the configuration.
+fn adopt_services(services: &[Offered], path: &Path, add: bool) -> Result<Vec<ServiceReport>, Failure> {
     let config = config::load(path).map_err(|error| Failure::new(1, error_chain(&error)))?;
-    services.iter().map(|offered| look_at_service(offered, path, &config, add)).collect()
+    services.iter().map(|offered| adopt_service(offered, path, &config, add)).collect()
 }
 
-fn look_at_service(offered: &Offered, path: &Path, config: &Config, add: bool) -> Result<Told, Failure> {
-    let own = config.own().ok_or_else(|| Failure::new(1, format!("{} names no own node", path.display())))?;
+fn adopt_service(
+    offered: &Offered,
+    path: &Path,
+    config: &Config,
+    add: bool,
+) -> Result<ServiceReport, Failure> {
+    let own = config
+        .own()
+        .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
     let adopted = adopt(offered, own);
     let command = adopted.service.as_ref().map(|service| as_command(service, offered.has_own_secret, path));
-    let mut told = Told { service: offered.name.clone(), added: false, problems: adopted.problems, command };
-    let Some(service) = adopted.service.filter(|_| add && told.problems.is_empty()) else { return Ok(told) };
+    let mut report =
+        ServiceReport { service: offered.name.clone(), added: false, problems: adopted.problems, command };
+    let Some(service) = adopted.service.filter(|_| add && report.problems.is_empty()) else {
+        return Ok(report);
+    };
     let text = std::fs::read_to_string(path)
-        .map_err(|error| Failure::new(1, format!("can't read {}: {error}", path.display())))?;
-    // Such as a port that another service has here.
+        .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))?;
+    // This can fail, for example if another service on this node uses the port.
     match add_service(&text, path, &service) {
         Ok(text) => {
             save(path, &text).map_err(|error| Failure::new(1, error_chain(&error)))?;
-            told.added = true;
+            report.added = true;
         }
-        Err(error) => told.problems.push(error_chain(&error)),
+        Err(error) => report.problems.push(error_chain(&error)),
     }
-    Ok(told)
+    Ok(report)
 }
 
-fn services_words(services: &[Told], holder: bool) -> String {
+fn describe_services(services: &[ServiceReport], holder: bool) -> String {
     let mut text = String::new();
-    for Told { service, added, problems, command } in services {
+    for ServiceReport { service, added, problems, command } in services {
         text.push_str(&match (added, holder) {
-            (true, _) => format!("service {service}: it may run here, too\n"),
-            (false, true) => format!("service {service}: this node holds its snapshots\n"),
+            (true, _) => format!("service {service}: configured to run here\n"),
+            (false, true) => format!("service {service}: this node stores its snapshots\n"),
             (false, false) => format!("service {service}: this node does not run it\n"),
         });
         if *added || holder {
@@ -173,7 +184,7 @@ fn services_words(services: &[Told], holder: bool) -> String {
         }
         problems.iter().for_each(|problem| text.push_str(&format!("  {problem}\n")));
         if let Some(command) = command {
-            text.push_str(&format!("  to have it run here, too: {command}\n"));
+            text.push_str(&format!("  to run it here: {command}\n"));
         }
     }
     text
@@ -182,7 +193,9 @@ fn services_words(services: &[Told], holder: bool) -> String {
 fn machine_name() -> Result<String, Failure> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
-        "" => Err(Failure::new(2, "this machine has no name").with_hint("name the node with --name NAME")),
+        "" => {
+            Err(Failure::new(2, "this machine has no host name").with_hint("name the node with --name NAME"))
+        }
         name => Ok(name.to_owned()),
     }
 }
@@ -190,28 +203,32 @@ fn machine_name() -> Result<String, Failure> {
 fn local_failure(error: &JoinedError) -> Failure {
     let failure = Failure::new(1, error_chain(error));
     match error {
-        JoinedError::Exists { .. } => failure.with_hint("a node is there already; choose another --dir"),
+        JoinedError::Exists { .. } => {
+            failure.with_hint("the directory already contains a node; choose another --dir")
+        }
         _ => failure,
     }
 }
 
-const ANOTHER: &str = "make another token with `snapctl invite` at any node";
+const NEW_TOKEN_HINT: &str = "create another token with `snapctl invite` on any node";
 
 fn failure(error: &JoinError) -> Failure {
     let text = error_chain(error);
     match error {
         JoinError::Unreachable { .. } => Failure::new(12, text).with_hint(
-            "does it run, and does UDP pass between the machines? The token works until it is used or expires",
+            "check that the inviter is running and reachable over UDP; the token remains valid until it is \
+             used or expires",
         ),
-        JoinError::OtherNode { .. } => Failure::new(1, text)
-            .with_hint("the inviter may have moved, or this is not the cluster that you mean; ask for another token"),
+        JoinError::OtherNode { .. } => Failure::new(1, text).with_hint(
+            "the inviter may have moved, or the address belongs to another cluster; request a new token",
+        ),
         JoinError::Refused(JoinRefusal::NameTaken { .. }) => {
-            Failure::new(2, text).with_hint("choose another with --name; the token is not used up")
+            Failure::new(2, text).with_hint("choose another name with --name; the token is still valid")
         }
         JoinError::Refused(JoinRefusal::Removed) => {
-            Failure::new(15, text).with_hint("join with a new key: another --dir, and another token")
+            Failure::new(15, text).with_hint("join with a new key: use another --dir and a new token")
         }
         JoinError::Refused(JoinRefusal::Other { .. }) | JoinError::Here { .. } => Failure::new(1, text),
-        _ => Failure::new(1, text).with_hint(ANOTHER),
+        _ => Failure::new(1, text).with_hint(NEW_TOKEN_HINT),
     }
 }

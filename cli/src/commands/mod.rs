@@ -1,4 +1,4 @@
-//! The commands: one file each, with its arguments and what it does with them.
+//! One module per command, with its arguments and implementation.
 
 pub(crate) mod cat;
 pub(crate) mod copy;
@@ -26,6 +26,5 @@ pub(crate) mod remove;
 pub(crate) mod resolve;
 pub(crate) mod service;
 pub(crate) mod status;
-mod status_health;
 pub(crate) mod verify;
 mod wait;

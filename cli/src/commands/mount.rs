@@ -1,4 +1,4 @@
-//! `snapctl mount`: a store as a read-only file system.
+//! `snapctl mount`: exposes a store as a read-only file system.
 
 use std::path::PathBuf;
 use std::thread;
@@ -10,37 +10,36 @@ use sustain_inspect::{Mount, MountError, Unmounted};
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// How often it is looked whether a signal came.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks for a signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Show a store's snapshots as files, read-only, until Ctrl-C
+/// Mount the snapshots of a store as read-only files, until Ctrl-C
 ///
-/// There is DIR/SERVICE/SNAPSHOT/ with a file for each region (ram, disk0, ...) and manifest.json,
-/// and DIR/SERVICE/latest, a link to the newest snapshot. A former id of a snapshot, or the beginning
-/// of one, works as a name too. Only what is read is decoded, and checked: damaged data is an
-/// input/output error. Pushes and rebases go on meanwhile: new snapshots show within a second, and
-/// open files stay readable.
+/// DIR/SERVICE/SNAPSHOT/ contains manifest.json and one file per region (ram, disk0, ...), and DIR/SERVICE/latest
+/// links to the newest snapshot. A former snapshot ID or an ID prefix also works as a name. Data is decoded and
+/// verified on demand; corrupt data causes an I/O error. Pushes and rebases can run concurrently: new snapshots appear
+/// within a second, and open files stay readable.
 ///
-/// Example, a file of a guest's disk:
-/// mkdir m; snapctl --store ./states mount m &
-/// debugfs -R 'cat /etc/hostname' m/mail/latest/disk0
+/// Example: snapctl --store ./states mount m
+///
+/// Example (read a file from the guest's disk): debugfs -R 'cat /etc/hostname' m/mail/latest/disk0
 #[derive(Debug, Args)]
-#[command(verbatim_doc_comment, after_help = EXIT_CODES)]
+#[command(after_help = EXIT_CODES)]
 pub(crate) struct MountArgs {
-    /// An empty folder
+    /// Mount point, an empty directory
     dir: PathBuf,
 
-    /// Let all users of this machine read, not only the one who mounts
+    /// Allow all users of this machine to read the files
     #[arg(long)]
     allow_other: bool,
 }
 
-/// What is printed when it is mounted.
+/// Printed once the file system is mounted.
 #[derive(Serialize)]
 struct Event {
     event: &'static str,
@@ -49,26 +48,26 @@ struct Event {
     pid: u32,
 }
 
-pub(crate) fn run(args: &MountArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let store = choice.readable_store()?;
-    let folder = store.path().to_owned();
-    // From here on a signal does not end the process, so nothing stays mounted.
+pub(crate) fn run(args: &MountArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let store = selection.readable_store()?;
+    let directory = store.path().to_owned();
+    // Handle signals before mounting, so that an interrupt cannot leave a stale mount.
     let interrupt = Interrupt::watch();
     let mount = Mount::new(store, &args.dir, args.allow_other).map_err(|error| failure(&error))?;
     let path = mount.path().to_owned();
-    let event = Event { event: "mounted", path: path.clone(), store: folder, pid: std::process::id() };
+    let event = Event { event: "mounted", path: path.clone(), store: directory, pid: std::process::id() };
     output.result(&event, |event| format!("mounted on {}; Ctrl-C unmounts", event.path.display()))?;
     while !interrupt.is_set() && mount.is_alive() {
-        thread::sleep(LOOK_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
     if !mount.is_alive() {
-        output.message(&format!("{} was unmounted from outside", path.display()));
+        output.message(&format!("{} was unmounted externally", path.display()));
         return Ok(0);
     }
     match mount.unmount().map_err(|error| failure(&error))? {
         Unmounted::Clean => output.message(&format!("unmounted {}", path.display())),
         Unmounted::Detached => output.message(&format!(
-            "unmounted {}; programs that have files of it open get errors from here on",
+            "unmounted {}; programs that still have its files open will get errors",
             path.display()
         )),
     }

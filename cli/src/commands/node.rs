@@ -15,29 +15,31 @@ use tokio::signal::unix::{self, Signal, SignalKind};
 use crate::cores;
 use crate::interrupt::signal;
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Run a node: hold snapshots, watch the server, take over when it is lost
+/// Run a node: store snapshots, monitor the primary, and take over if it fails
 ///
-/// Runs in the foreground and logs to standard error. Ctrl-C or SIGTERM stops it: the services that run on it are
-/// handed over to other nodes first, with all that they did, which takes seconds; a second one ends it at once. The
-/// configuration is read at the start only: SIGHUP changes nothing, and the log says whether a restart would. If the
-/// log goes to a terminal, SIGHUP tells that the terminal is gone, and stops the node.
+/// Runs in the foreground and logs to standard error. On Ctrl-C or SIGTERM, the node hands its services over to other
+/// nodes without data loss, which takes seconds, and exits. A second signal stops it immediately.
+///
+/// The configuration is read only at startup. SIGHUP logs whether a restart would change it. If standard error is a
+/// terminal, SIGHUP means that the terminal closed, and stops the node.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// Stop when standard input is closed, so as never to outlive the program that started it
+    /// Stop when standard input closes, so that the node never outlives its parent
     #[arg(long)]
     stop_with_stdin: bool,
 }
 
-pub(crate) fn run(args: NodeArgs, choice: &Choice, _output: &Output) -> Result<u8, Failure> {
-    let (path, config) = choice.load_config()?;
+pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Result<u8, Failure> {
+    let (path, config) = selection.load_config()?;
     if let Some(cores) = config.share.cores {
-        cores::keep_to(cores)
-            .map_err(|error| Failure::new(1, format!("can't keep to {cores} cores: {error}")))?;
+        cores::restrict_to(cores).map_err(|error| {
+            Failure::new(1, format!("cannot restrict the process to {cores} cores: {error}"))
+        })?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("can't start the runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
     runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();
@@ -48,20 +50,20 @@ pub(crate) fn run(args: NodeArgs, choice: &Choice, _output: &Output) -> Result<u
         tokio::select! {
             by = daemon.removed() => removed_by = Some(by),
             result = signal() => {
-                result.map_err(|error| Failure::new(1, format!("can't watch for signals: {error}")))?;
+                result.map_err(|error| Failure::new(1, format!("cannot watch for signals: {error}")))?;
                 is_signalled = true;
             }
             () = stdin_closed(), if args.stop_with_stdin => {}
-            () = hangups.terminal_gone() => {}
+            () = hangups.terminal_closed() => {}
         }
         if let Some(by) = removed_by {
-            tracing::error!(by, "this node was removed from the cluster: it stops");
+            tracing::error!(by, "this node was removed from the cluster; stopping");
             daemon.stop().await;
             return Err(removed(format!("this node was removed from the cluster by {by}")));
         }
         tracing::info!("stopping");
-        let insisting = async {
-            // Whoever started this program may close its standard input and send the first signal at the same time.
+        let second_signal = async {
+            // The parent may close standard input and send the first signal at the same time.
             if !is_signalled {
                 let _ = signal().await;
             }
@@ -72,17 +74,17 @@ pub(crate) fn run(args: NodeArgs, choice: &Choice, _output: &Output) -> Result<u
                 daemon.hand_over().await;
                 daemon.stop().await;
             } => Ok(0),
-            _ = insisting => Err(Failure::new(130, "stopped at once; QEMU ends with this process")),
+            _ = second_signal => Err(Failure::new(130, "stopped immediately; QEMU exits with this process")),
         }
     })
 }
 
-/// What is done about SIGHUP, which would end the process: without a word, and VMs with it.
+/// Handles SIGHUP, whose default action would silently kill the process and its VMs.
 struct Hangups {
     signals: Signal,
     on_terminal: bool,
     path: PathBuf,
-    /// What the node was started with.
+    /// The configuration at startup.
     config: Config,
 }
 
@@ -90,13 +92,13 @@ impl Hangups {
     fn watch(path: PathBuf, config: Config) -> Result<Self, Failure> {
         let signals = unix::signal(SignalKind::hangup());
         let signals =
-            signals.map_err(|error| Failure::new(1, format!("can't watch for signals: {error}")))?;
+            signals.map_err(|error| Failure::new(1, format!("cannot watch for signals: {error}")))?;
         Ok(Self { signals, on_terminal: std::io::stderr().is_terminal(), path, config })
     }
 
-    /// Resolves when the terminal is gone that the node was started on; each time that somebody means a service
-    /// without a terminal to read its configuration, tells them what would come of it.
-    async fn terminal_gone(&mut self) {
+    /// Resolves when the node's terminal closes. Without a terminal, SIGHUP is a reload request, and this logs what a
+    /// restart would do.
+    async fn terminal_closed(&mut self) {
         while self.signals.recv().await.is_some() {
             if self.on_terminal {
                 return;
@@ -104,15 +106,15 @@ impl Hangups {
             let path = self.path.display();
             match config::load(&self.path) {
                 Ok(found) if found == self.config => {
-                    tracing::warn!(config = %path, "SIGHUP: the configuration is as it was when this node started");
+                    tracing::warn!(config = %path, "SIGHUP: the configuration is unchanged");
                 }
                 Ok(_) => tracing::warn!(
                     config = %path,
-                    "SIGHUP: the configuration has changed, and holds from this node's next start on: restart it"
+                    "SIGHUP: the configuration has changed; restart the node to apply it"
                 ),
                 Err(error) => tracing::error!(
                     config = %path, error = %error_chain(&error),
-                    "SIGHUP: with its configuration as it is, this node would not start again"
+                    "SIGHUP: the configuration is invalid; this node would fail to restart"
                 ),
             }
         }
@@ -124,34 +126,32 @@ impl Hangups {
 const REMOVED: u8 = 15;
 
 fn removed(error: String) -> Failure {
-    Failure::new(REMOVED, error).with_hint(
-        "to have the machine back, join with a new key: `snapctl invite` at a node, `snapctl join` here",
-    )
+    Failure::new(REMOVED, error)
+        .with_hint("to rejoin with a new key, run `snapctl invite` on a member and `snapctl join` here")
 }
 
 fn failure(error: &DaemonError) -> Failure {
     let failure = Failure::new(error.exit_code(), error_chain(error));
     match error {
         DaemonError::Cluster(_) if failure.exit_code == REMOVED => removed(failure.error),
-        DaemonError::Cluster(_) if failure.exit_code == 13 => failure.with_hint(
-            "move that file away: it is made anew from the configuration, and from what other nodes tell",
-        ),
+        DaemonError::Cluster(_) if failure.exit_code == 13 => failure
+            .with_hint("move that file away: it is rebuilt from the configuration and from other nodes"),
         DaemonError::Bind { source, .. } => failure.with_hint(match source.kind() {
             std::io::ErrorKind::InvalidInput => {
-                "the path is too long for a socket: move the node's folder, or set `admin-socket`"
+                "the path is too long for a socket: move the node's directory, or set `admin-socket`"
             }
             std::io::ErrorKind::AddrNotAvailable => "this machine does not have that address",
             _ => "is another node running with this configuration?",
         }),
         DaemonError::OtherKey { .. } => {
-            failure.with_hint("`name`, `nodes` and `key-file` must belong together")
+            failure.with_hint("`name`, `nodes` and `key-file` must describe the same node")
         }
         _ => failure,
     }
 }
 
-/// Resolves when standard input is at its end. A thread of its own reads it: the runtime's way would keep
-/// the process from ending before a read returns.
+/// Resolves at the end of standard input. Uses a dedicated thread, because a pending read through the runtime would
+/// keep the process from exiting.
 async fn stdin_closed() {
     let (closed, wait) = tokio::sync::oneshot::channel();
     let reader = std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
@@ -160,7 +160,7 @@ async fn stdin_closed() {
         let _ = closed.send(());
     });
     if let Err(error) = reader {
-        tracing::error!(%error, "can't watch standard input");
+        tracing::error!(%error, "cannot watch standard input");
         return;
     }
     let _ = wait.await;

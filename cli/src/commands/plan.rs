@@ -1,4 +1,4 @@
-//! `snapctl plan`: what a cluster would store, move and survive.
+//! `snapctl plan`: estimates the storage, traffic and durability of a cluster.
 
 use clap::Args;
 use serde::Serialize;
@@ -9,65 +9,65 @@ use crate::output::Output;
 use crate::sizes::size;
 use crate::text;
 
-/// Most nodes: a study of more takes minutes.
+/// Maximum cluster size. Larger simulations take minutes.
 const NODES_MAX: u64 = 1_000;
 const DEGREE_MAX: u64 = 64;
-/// Bytes a second of the slowest line: the least that a node's upload may be limited to.
+/// Minimum link rate in bytes per second, equal to the lowest upload limit that a node accepts.
 const RATE_MIN: u64 = 256 << 10;
-/// Longest round trip. Connections don't come about over longer ones.
+/// Maximum round-trip time. Connections cannot be established over slower links.
 const ROUND_TRIP_MS_MAX: i64 = 1_000;
 
-/// Tell what a cluster of some size would store, move and survive
+/// Estimate the storage, traffic and durability of a cluster
 ///
-/// Plays it through from a seed: nodes leave and join one by one, and catastrophes take a share of all nodes at once.
-/// Each node is to be able to rebuild everything with its neighbours, also after the loss of any --tolerate of them.
-/// Two ways are compared: fragments, of which some number rebuilds the data, and plain copies. Clusters that are not
-/// larger than --degree + 1 hold copies of everything on every node.
+/// Runs a seeded simulation in which nodes leave and join one at a time, and disasters destroy a fraction of all
+/// nodes at once. Each node must be able to rebuild all data from its neighbours after losing any --tolerate of them.
+/// The output compares erasure-coded fragments with plain copies. Clusters of at most --degree + 1 nodes keep a full
+/// copy on every node.
 ///
-/// With --data and --upload it also tells how long a node that has nothing takes to gather all data from fragments.
+/// With --data and --upload, also estimates how long an empty node takes to gather all data from fragments.
 ///
 /// Example: snapctl plan --nodes 100 --degree 8 --tolerate 1 --data 20GiB --upload 4MiB
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
-    /// Nodes of the cluster
+    /// Number of nodes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2..=NODES_MAX))]
     nodes: u64,
 
-    /// Neighbours of each node
+    /// Number of neighbours per node
     #[arg(long, value_name = "D", default_value_t = 8, value_parser = clap::value_parser!(u64).range(2..=DEGREE_MAX))]
     degree: u64,
 
-    /// Losses that each neighbourhood is to survive
+    /// Number of node losses that each neighbourhood must survive
     #[arg(long, value_name = "F", default_value_t = 1, value_parser = clap::value_parser!(u64).range(0..DEGREE_MAX))]
     tolerate: u64,
 
-    /// Bytes of all that is kept, so that shares are told as sizes, too
+    /// Total data size, to show fractions as sizes too
     #[arg(long, value_name = "SIZE", value_parser = size)]
     data: Option<u64>,
 
-    /// Bytes a second that each node can send, so that the time of gathering is told, too
+    /// Upload rate per node in bytes per second, to estimate the gather time
     #[arg(long, value_name = "SIZE", value_parser = rate, requires = "data")]
     upload: Option<u64>,
 
-    /// Bytes a second that the node which gathers can receive [default: all that it is sent]
+    /// Download rate of the gathering node in bytes per second [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = rate, requires = "upload")]
     download: Option<u64>,
 
-    /// Milliseconds from one node to another and back, on average
+    /// Average round-trip time between nodes in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 40, requires = "upload")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=ROUND_TRIP_MS_MAX))]
     round_trip: u32,
 
-    /// Nodes that leave, and others that join
+    /// Number of times that a node leaves and another joins
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     changes: u64,
 
-    /// Where chance begins: the same seed gives the same answer
+    /// Random seed; the same seed gives the same result
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     seed: u64,
 }
 
-/// What is printed.
+/// The command's result.
 #[derive(Serialize)]
 struct Plan {
     nodes: u64,
@@ -75,7 +75,7 @@ struct Plan {
     tolerate: u64,
     #[serde(flatten)]
     study: Study,
-    /// None unless it was asked for, and there are fragments.
+    /// `None` unless it was requested and the cluster uses fragments.
     gather_ms: Option<u64>,
 }
 
@@ -88,7 +88,7 @@ fn rate(text: &str) -> Result<u64, String> {
 
 pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {
     if args.tolerate >= args.nodes {
-        return Err(Failure::new(2, "--tolerate must be less than --nodes: somebody has to be left"));
+        return Err(Failure::new(2, "--tolerate must be less than --nodes: at least one node must remain"));
     }
     let question = Question {
         nodes: args.nodes as usize,
@@ -112,11 +112,11 @@ pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {
         study: question.answer(),
         gather_ms,
     };
-    output.result(&plan, |plan| words(plan, args))?;
+    output.result(&plan, |plan| describe(plan, args))?;
     Ok(0)
 }
 
-fn words(plan: &Plan, args: &PlanArgs) -> String {
+fn describe(plan: &Plan, args: &PlanArgs) -> String {
     let Study { needed, total, coded, copies } = &plan.study;
     let coded_name =
         if *needed == 1 { "copies on all".to_owned() } else { format!("any {needed} of {total}") };
@@ -125,37 +125,35 @@ fn words(plan: &Plan, args: &PlanArgs) -> String {
         None => format!("{value:.3}"),
     };
     let percent = |value: f64| format!("{:.0} %", value * 100.0);
-    let mut rows = vec![vec!["of all data".to_owned(), coded_name, "plain copies".to_owned()]];
-    let mut add = |what: &str, tell: &dyn Fn(&Answer) -> String| {
-        rows.push(vec![what.to_owned(), tell(coded), tell(copies)]);
+    let mut rows = vec![vec!["fraction of all data".to_owned(), coded_name, "plain copies".to_owned()]];
+    let mut add = |what: &str, format_cell: &dyn Fn(&Answer) -> String| {
+        rows.push(vec![what.to_owned(), format_cell(coded), format_cell(copies)]);
     };
     add("a node stores", &|answer| share(answer.stored));
     add("the fullest node stores", &|answer| share(answer.stored_most));
     add("downloaded when one leaves and one joins", &|answer| share(answer.moved));
-    add("in 95 of 100 such changes less than", &|answer| share(answer.moved_p95));
-    add("neighbourhoods short after a loss, until mended", &|answer| format!("{:.2}", answer.short));
+    add("the same, 95th percentile", &|answer| share(answer.moved_p95));
+    add("degraded neighbourhoods after a loss, until repair", &|answer| format!("{:.2}", answer.short));
     for (number, tenths) in (1..10).enumerate() {
-        let what = format!("{tenths}0 % of all nodes lost at once: nothing is lost in");
+        let what = format!("{tenths}0 % of nodes lost at once: runs without data loss");
         add(&what, &|answer| percent(answer.survived[number]));
     }
     for (number, tenths) in (1..10).enumerate().step_by(2) {
-        let what = format!("{tenths}0 % lost: nodes that can go on with their neighbours alone");
+        let what = format!("{tenths}0 % lost: nodes that can recover from neighbours alone");
         add(&what, &|answer| percent(answer.survived_nearby[number]));
     }
     let mut text = text::table(&rows);
     if let Some(gather_ms) = plan.gather_ms {
         let seconds = gather_ms as f64 / 1e3;
         text.push_str(&format!(
-            "a node that has nothing gathers all data in {seconds:.1} s, if only the lines take time\n"
+            "an empty node gathers all data in {seconds:.1} s, counting network time only\n"
         ));
     } else if args.upload.is_some() {
-        text.push_str(
-            "no time of gathering: it is played through only where data are gathered from fragments\n",
-        );
+        text.push_str("no gather time: it is simulated only for clusters that use fragments\n");
     }
     if coded.short_for_good > 0 {
         text.push_str(&format!(
-            "{} neighbourhoods stay short: --degree {} is too small for --tolerate {}\n",
+            "{} neighbourhoods stay degraded: --degree {} is too small for --tolerate {}\n",
             coded.short_for_good, plan.degree, plan.tolerate
         ));
     }

@@ -1,4 +1,4 @@
-//! `snapctl rebase`: the newest snapshot becomes the base.
+//! `snapctl rebase`: makes the newest snapshot the base.
 
 use clap::Args;
 use serde_json::Value;
@@ -7,56 +7,55 @@ use sustain_node::upkeep::{self, RebaseCall};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 
-use super::gc::not_yet_freed;
-use super::push::to_value;
-use crate::args::EXIT_CODES;
-use crate::output::Output;
+use super::gc::describe_deferred;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::{Output, to_value};
 use crate::progress::Bar;
+use crate::target::{Selection, Target};
 use crate::text;
-use crate::whereabouts::{Choice, Place};
 
-/// Make the newest snapshot the base of a new generation, and drop the older ones
+/// Make the newest snapshot the new base, and drop older ones
 ///
-/// This is how space is freed: what only older snapshots needed goes, but for pinned snapshots. What is kept restores
-/// as before, and the promoted snapshot is still found under its old id. `snapctl gc` keeps older ones by rules.
+/// Frees the data that only older, unpinned snapshots need. Retained snapshots restore as before, and the promoted
+/// snapshot is still found by its old ID. To retain older snapshots by rule, use `snapctl gc`.
 ///
 /// Example: snapctl --store ./states rebase mail
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct RebaseArgs {
-    /// The service
+    /// Service name
     service: ServiceName,
 
-    /// Only if it has grown: 60 deltas, deltas larger than their base, or as much dead as alive
+    /// Rebase only after 60 deltas, when the deltas exceed the base in size, or when half of the data is unused
     #[arg(long)]
     if_due: bool,
 
-    /// Say what would be done, and change nothing; takes as long as doing it
+    /// Report what would be done, without changes; takes as long as a real run
     #[arg(long)]
     dry_run: bool,
 }
 
-pub(crate) fn run(args: RebaseArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+pub(crate) fn run(args: RebaseArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let RebaseArgs { service, if_due, dry_run } = args;
     let call = RebaseCall { service, if_due, dry_run };
-    let value = match choice.place(false)? {
-        Place::Folder(store) => {
+    let value = match selection.target(false)? {
+        Target::Store(store) => {
             let bar = Bar::new("rebase", output.is_json());
             let report = upkeep::rebase(&store, &call, false, &bar);
             bar.finish();
             to_value(&report?)?
         }
-        Place::Daemon(client) => client.post("/v1/rebase", &call)?,
+        Target::Daemon(client) => client.post("/v1/rebase", &call)?,
     };
-    output.result(&value, |value| words(value, dry_run))?;
+    output.result(&value, |value| describe(value, dry_run))?;
     Ok(0)
 }
 
-fn words(value: &Value, dry_run: bool) -> String {
+fn describe(value: &Value, dry_run: bool) -> String {
     if let Some(growth) = value.get("growth") {
         let number = |key: &str| growth[key].as_u64().unwrap_or(0);
         return format!(
-            "not due: {} of {} beside a base of {}, {} needed by nobody",
+            "not due: {} of {} on a base of {}, {} unused",
             counted(number("deltas"), "delta", "deltas"),
             text::bytes(number("delta_bytes")),
             text::bytes(number("base_bytes")),
@@ -82,6 +81,6 @@ fn words(value: &Value, dry_run: bool) -> String {
     } else {
         format!("{freed} freed")
     });
-    not_yet_freed(value).iter().for_each(|line| text.push_str(&format!("\n{line}")));
+    describe_deferred(value).iter().for_each(|line| text.push_str(&format!("\n{line}")));
     text
 }

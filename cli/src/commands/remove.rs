@@ -1,4 +1,4 @@
-//! `snapctl remove`: takes a node out of the cluster for ever.
+//! `snapctl remove`: permanently removes a node from the cluster.
 
 use std::io::{BufRead, IsTerminal};
 
@@ -7,33 +7,34 @@ use serde_json::Value;
 use sustain_node::admin::RemoveCall;
 use sustain_node::operations::Failure;
 
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Remove a node from the cluster for ever
+/// Remove a node from the cluster permanently
 ///
-/// No node talks to it any more; if it runs it is told, and stops. Its key never belongs to the cluster again: to have
-/// the machine back, join with a new one. What it had admitted stays. Run it at any other node.
+/// All nodes refuse the removed node from then on; if it is running, it is notified and stops. Its key can never
+/// rejoin, so the machine must join with a new one. Nodes that it admitted remain members. Run this command on any
+/// other node.
 ///
 /// Example: snapctl remove attic --config node-1/config.toml
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct RemoveArgs {
-    /// Its name, or the beginning of its id
+    /// Node name or ID prefix
     node: String,
 
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 
-    /// Also if it is a server, or the last other node
+    /// Remove the node even if it is a primary or the last other node
     #[arg(long)]
     force: bool,
 }
 
-pub(crate) fn run(args: RemoveArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let client = choice.client()?;
+pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let client = selection.client()?;
     let call = |dry_run| RemoveCall { node: args.node.clone(), force: args.force, dry_run };
     let found: Value = client.post("/v1/remove", &call(true))?;
     let shown = |value: &Value| {
@@ -41,9 +42,9 @@ pub(crate) fn run(args: RemoveArgs, choice: &Choice, output: &Output) -> Result<
         format!("{} ({} at {})", of("name"), of("id").get(..12).unwrap_or("?"), of("address"))
     };
     if !args.yes {
-        ask(&format!("remove {} for ever?", shown(&found)), output)?;
+        confirm(&format!("remove {} permanently?", shown(&found)), output)?;
     }
-    // What is removed is what was asked about, whatever is called so by now.
+    // Remove by ID: the name may refer to another node by now.
     let id = found["id"].as_str().unwrap_or_default().to_owned();
     let removed: Value =
         client.post("/v1/remove", &RemoveCall { node: id, force: args.force, dry_run: false })?;
@@ -51,9 +52,11 @@ pub(crate) fn run(args: RemoveArgs, choice: &Choice, output: &Output) -> Result<
     Ok(0)
 }
 
-fn ask(question: &str, output: &Output) -> Result<(), Failure> {
+fn confirm(question: &str, output: &Output) -> Result<(), Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::new(2, "nobody is there to be asked").with_hint("`--yes` asks nothing"));
+        return Err(
+            Failure::new(2, "cannot ask for confirmation without a terminal").with_hint("use `--yes`")
+        );
     }
     output.message(&format!("{question} [y/N]"));
     let mut answer = String::new();

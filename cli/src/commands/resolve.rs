@@ -7,12 +7,12 @@ use sustain_node::admin::{NodeHealth, NodeStatus, ResolveCall, Resolved};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Between two requests for the node's status.
-const POLL: Duration = Duration::from_millis(100);
+/// Interval between status queries.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Settle a conflict or rollback by choosing the branch that continues
 ///
@@ -24,10 +24,10 @@ const POLL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct ResolveArgs {
-    /// The service
+    /// Service name
     service: ServiceName,
 
-    /// The id of a snapshot of the branch to continue, or a prefix of it
+    /// ID or ID prefix of a snapshot on the branch to continue
     #[arg(long, value_name = "SNAPSHOT")]
     keep: String,
 
@@ -35,13 +35,13 @@ pub(crate) struct ResolveArgs {
     #[arg(long)]
     force: bool,
 
-    /// How long to wait for the restored service
+    /// Wait this long for the restored service
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
 }
 
-pub(crate) fn run(args: ResolveArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let client = choice.client()?;
+pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let client = selection.client()?;
     let resolved: Resolved =
         client.post("/v1/resolve", &ResolveCall::new(args.service, args.keep, args.force))?;
     let started = Instant::now();
@@ -51,9 +51,9 @@ pub(crate) fn run(args: ResolveArgs, choice: &Choice, output: &Output) -> Result
                 format!("the branch is chosen, but {} is not running from it yet", resolved.service);
             return Err(Failure::new(3, message).with_hint("`snapctl status` shows the progress"));
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    output.result(&resolved, words)?;
+    output.result(&resolved, describe)?;
     Ok(0)
 }
 
@@ -67,7 +67,7 @@ fn is_in_effect((status, health): &(NodeStatus, NodeHealth), resolved: &Resolved
     })
 }
 
-fn words(resolved: &Resolved) -> String {
+fn describe(resolved: &Resolved) -> String {
     let Resolved { service, kept, .. } = resolved;
     let mut text = match resolved.restored_seq {
         Some(seq) => format!("{service} continues from snapshot {seq} ({})\n", kept.short()),

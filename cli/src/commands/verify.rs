@@ -1,4 +1,4 @@
-//! `snapctl verify`: everything is read and checked, or a part of it; what is damaged is set aside.
+//! `snapctl verify`: checks all or part of a store and quarantines damaged packs.
 
 use clap::Args;
 use serde_json::Value;
@@ -7,54 +7,53 @@ use sustain_node::verify::{self, VerifyCall};
 use sustain_proto::human::counted;
 use sustain_store::{Pace, Sample};
 
-use super::push::to_value;
-use crate::args::EXIT_CODES;
-use crate::output::Output;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::sizes::size;
+use crate::target::{Selection, Target};
 use crate::text;
-use crate::whereabouts::{Choice, Place};
 
-/// Read and check what is in the store, and set damaged packs aside
+/// Verify the store and quarantine damaged packs
 ///
-/// Exits with 13 and names every file that is damaged. A pack that is set aside counts as not here: it is sent again by
-/// the other nodes if there are any, and the next push stores anew all that it needs. What can still be read of it is
-/// read until then. A sample compares packs with their ids; otherwise all chunks are decoded and compared with theirs.
+/// Lists every damaged file, and exits with 13 if there is one. A quarantined pack counts as missing: other nodes
+/// send it again, and the next push stores any data that it needs from it. Its intact parts stay readable until then.
+/// A sample checks packs against their IDs; a full run also decodes and checks every chunk.
 ///
-/// Example, what one snapshot needs: snapctl --store ./states verify mail@latest
+/// Example (one snapshot): snapctl --store ./states verify mail@latest
 ///
-/// Example, some of the packs, slowly: snapctl --store ./states verify --sample 5% --rate 20M
+/// Example (a rate-limited sample): snapctl --store ./states verify --sample 5% --rate 20M
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct VerifyArgs {
-    /// A service, or a snapshot as gather names one [default: everything]
+    /// Service name, or a snapshot as for `gather` [default: everything]
     #[arg(value_name = "SERVICE|SNAPSHOT")]
     what: Option<String>,
 
-    /// Check only some of the packs, such as 5% or 20: half of them those that were checked longest ago, half at random
+    /// Check a sample of the packs, such as 5% or 20: half the least recently checked, half at random
     #[arg(long, value_name = "PERCENT|N", value_parser = sample, conflicts_with = "resume")]
     sample: Option<Sample>,
 
-    /// Decides which packs a sample takes at random [default: another one each time]
+    /// Seed for the random half of the sample [default: random]
     #[arg(long, value_name = "N", requires = "sample")]
     seed: Option<u64>,
 
-    /// Read at most so much in a second, such as 20M
+    /// Read at most this many bytes per second, such as 20M [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
 
-    /// Go on where the last run was stopped, by Ctrl-C or otherwise
+    /// Continue an interrupted run
     #[arg(long)]
     resume: bool,
 
-    /// Change nothing: leave damaged packs where they are
+    /// Report damaged packs without quarantining them
     #[arg(long)]
     dry_run: bool,
 }
 
-/// A share in percent, or a number of packs.
+/// Parses a percentage or a number of packs.
 fn sample(text: &str) -> Result<Sample, String> {
-    let expected = || "it must be a share like 5% or 0.25%, or a number of packs like 20".to_owned();
+    let expected = || "expected a percentage like 5% or 0.25%, or a number of packs like 20".to_owned();
     let Some(percent) = text.strip_suffix('%') else {
         let packs = text.parse().ok().filter(|packs| *packs > 0);
         return packs.map(Sample::Packs).ok_or_else(expected);
@@ -72,24 +71,24 @@ fn rate(text: &str) -> Result<u64, String> {
     size(text).and_then(|bytes| if bytes == 0 { Err("it must not be 0".to_owned()) } else { Ok(bytes) })
 }
 
-pub(crate) fn run(args: VerifyArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+pub(crate) fn run(args: VerifyArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let VerifyArgs { what, sample, seed, rate, resume, dry_run } = args;
     let call = VerifyCall { what, sample, seed, rate_bytes: rate, resume, dry_run };
-    let value: Value = match choice.place(false)? {
-        Place::Folder(store) => {
+    let value: Value = match selection.target(false)? {
+        Target::Store(store) => {
             let bar = Bar::new("verify", output.is_json());
             let report = verify::verify(&store, &call, Pace::Full, &bar);
             bar.finish();
             to_value(&report?)?
         }
-        Place::Daemon(client) => client.post("/v1/verify", &call)?,
+        Target::Daemon(client) => client.post("/v1/verify", &call)?,
     };
-    output.result(&value, words)?;
+    output.result(&value, describe)?;
     let good = value["bad"].as_array().is_none_or(Vec::is_empty);
     Ok(if good { 0 } else { 13 })
 }
 
-fn words(value: &Value) -> String {
+fn describe(value: &Value) -> String {
     let number = |key: &str| value[key].as_u64().unwrap_or(0);
     let count = |key: &str| value[key].as_array().map_or(0, Vec::len) as u64;
     let mut text = String::new();
@@ -100,7 +99,7 @@ fn words(value: &Value) -> String {
     if count("set_aside") > 0 {
         let packs = counted(count("set_aside"), "pack", "packs");
         text.push_str(&format!(
-            "{packs} set aside: to be sent again by other nodes, and read as far as possible until then\n"
+            "{packs} quarantined: intact parts stay readable until other nodes send replacements\n"
         ));
     }
     for damaged in value["damaged"].as_array().into_iter().flatten() {
@@ -112,15 +111,15 @@ fn words(value: &Value) -> String {
             of("service")
         ));
     }
-    let sealed = match number("packs_sealed") {
+    let encrypted = match number("packs_sealed") {
         0 => String::new(),
-        sealed => format!(" ({sealed} of them sealed, without their key here)"),
+        encrypted => format!(" ({encrypted} of them encrypted with a key that is not here)"),
     };
     let left_out = match number("packs_left_out") {
         0 => String::new(),
         left_out => format!(" of {}", number("packs") + left_out),
     };
-    let mut parts = vec![format!("{}{left_out}{sealed}", counted(number("packs"), "pack", "packs"))];
+    let mut parts = vec![format!("{}{left_out}{encrypted}", counted(number("packs"), "pack", "packs"))];
     if number("snapshots") > 0 {
         parts.insert(0, counted(number("snapshots"), "snapshot", "snapshots"));
         parts.push(counted(number("chunks"), "chunk", "chunks"));
@@ -142,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_shares_or_numbers() {
+    fn samples_parse_as_percentages_or_counts() {
         for (text, expected) in [
             ("5%", Sample::TenThousandths(500)),
             ("0.25%", Sample::TenThousandths(25)),

@@ -1,4 +1,4 @@
-//! Waiting until a snapshot survives losses of nodes, as the node says at which it was pushed.
+//! Waits until the node that stored a snapshot reports that it survives enough node losses.
 
 use std::time::{Duration, Instant};
 
@@ -13,14 +13,13 @@ use sustain_proto::{SnapshotId, Term};
 use crate::client::Client;
 use crate::output::Output;
 
-/// Between two looks at the node's status. On a local network a small snapshot is durable within some tens of
-/// milliseconds.
-const LOOK: Duration = Duration::from_millis(50);
+/// Interval between status queries. On a LAN, a small snapshot becomes durable in tens of milliseconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What takes no longer is not talked about.
+/// Shorter waits print no progress.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// How much a snapshot is to survive.
+/// The number of node losses that a snapshot must survive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Losses(u32);
 
@@ -31,11 +30,11 @@ impl std::str::FromStr for Losses {
         if text == "durable" {
             return Ok(Self(FILES_TOLERANCE));
         }
-        text.parse().map(Self).map_err(|_| "it must be `durable`, or a number of nodes".to_owned())
+        text.parse().map(Self).map_err(|_| "expected `durable` or a number of nodes".to_owned())
     }
 }
 
-/// A snapshot that was pushed, as the node has named it.
+/// A pushed snapshot, as the node reported it.
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub(super) struct Pushed {
     pub(super) snapshot: SnapshotId,
@@ -44,7 +43,8 @@ pub(super) struct Pushed {
 }
 
 impl Pushed {
-    /// Losses that it survives. Where another node has described it anew meanwhile it has another id by now.
+    /// The number of losses that it survives. Also matches by term and number, because a concurrent rebase on another
+    /// node changes the ID.
     fn survives(&self, levels: &[SnapshotLevel]) -> Option<u32> {
         let is_same = |level: &&SnapshotLevel| {
             let has_its_number = self.term.is_some() && (level.term, level.seq) == (self.term, self.seq);
@@ -54,7 +54,7 @@ impl Pushed {
     }
 }
 
-/// Refuses to wait for what so few nodes can't give.
+/// Fails if the cluster has too few nodes to survive the requested losses.
 pub(super) fn check_possible(client: &Client, Losses(wanted): Losses) -> Result<(), Failure> {
     let status: NodeStatus = client.get("/v1/status")?;
     let others = status.peers.len();
@@ -68,44 +68,48 @@ pub(super) fn check_possible(client: &Client, Losses(wanted): Losses) -> Result<
     );
     let most = others.saturating_sub(1);
     Err(Failure::new(2, message).with_hint(match others {
-        0 => "`snapctl invite` lets another machine join".to_owned(),
-        _ => format!("--wait {most} waits for the most that there can be"),
+        0 => "add another machine with `snapctl invite`".to_owned(),
+        _ => format!("the highest possible value is --wait {most}"),
     }))
 }
 
-/// Waits until a snapshot survives so many losses besides that of its node, and says how many it survives.
-pub(super) fn until_safe(
+/// Waits until a snapshot survives the requested losses besides that of its node, and returns how many it survives.
+pub(super) fn wait_until_durable(
     client: &Client,
     pushed: Pushed,
-    (Losses(wanted), patience): (Losses, Duration),
+    (Losses(wanted), timeout): (Losses, Duration),
     output: &Output,
 ) -> Result<u32, Failure> {
     let started = Instant::now();
-    let mut said = None;
+    let mut reported = None;
     loop {
         let status: NodeStatus = client.get("/v1/status")?;
         let survives = pushed.survives(&status.keeping.unwrap_or_default().snapshots);
         match survives {
             Some(losses) if losses >= wanted => return Ok(losses),
-            now if said != Some(now) && started.elapsed() > QUIET => {
-                said = Some(now);
-                output.message(&format!("it {}; it is to survive {}", words(now), losses(wanted)));
+            now if reported != Some(now) && started.elapsed() > QUIET => {
+                reported = Some(now);
+                output.message(&format!(
+                    "the snapshot {}; waiting until it survives {}",
+                    describe(now),
+                    losses(wanted)
+                ));
             }
             _ => {}
         }
-        if started.elapsed() >= patience {
+        if started.elapsed() >= timeout {
             let message = format!(
-                "snapshot {} is stored here, and {} after {} s; it is to survive {}",
+                "snapshot {} is stored here, and {} after {} s; the target is {}",
                 pushed.snapshot.short(),
-                words(survives),
-                patience.as_secs(),
+                describe(survives),
+                timeout.as_secs(),
                 losses(wanted)
             );
             return Err(Failure::new(3, message).with_hint(
-                "it goes on spreading; `snapctl status` says who can't be reached or takes no more",
+                "replication continues; `snapctl status` shows which nodes are unreachable or refuse data",
             ));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -113,7 +117,7 @@ fn losses(count: u32) -> String {
     counted(count.into(), "loss", "losses")
 }
 
-fn words(survives: Option<u32>) -> String {
+fn describe(survives: Option<u32>) -> String {
     match survives {
         None => "is on no other node yet".to_owned(),
         Some(losses) => format!("survives {} besides this node's", self::losses(losses)),
@@ -127,16 +131,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn losses_are_a_number_or_the_usual_one() {
+    fn losses_parse_as_a_number_or_durable() {
         assert_eq!("durable".parse(), Ok(Losses(FILES_TOLERANCE)));
         assert_eq!("3".parse(), Ok(Losses(3)));
         assert!("often".parse::<Losses>().is_err() && "-1".parse::<Losses>().is_err());
     }
 
-    /// Another node rebased a service right after a push: all had the snapshot by its new id, and the push waited for
-    /// the old one until its time was over.
+    /// Regression: another node rebased the service right after a push. All nodes had the snapshot under its new ID,
+    /// and the push timed out waiting for the old one.
     #[test]
-    fn a_snapshot_that_was_described_anew_is_as_safe_as_that() {
+    fn a_rebased_snapshot_is_found_by_term_and_number() {
         let node = NodeId::from_bytes([1; 32]);
         let (term, service) = (Term { counter: 1, node, nonce: 5 }, ServiceName::new("files").unwrap());
         let level = |id: u8, term, seq, survives| SnapshotLevel {
@@ -148,11 +152,11 @@ mod tests {
         };
         let pushed = Pushed { snapshot: SnapshotId::of_manifest(&[1]), term: Some(term), seq: 3 };
         let other = Some(Term { nonce: 6, ..term });
-        let beside =
+        let unrelated =
             [level(2, Some(term), 2, Some(2)), level(3, other, 3, Some(2)), level(4, None, 3, Some(2))];
-        assert_eq!(pushed.survives(&beside), None);
+        assert_eq!(pushed.survives(&unrelated), None);
         assert_eq!(pushed.survives(&[level(1, None, 3, Some(0)), level(5, Some(term), 3, Some(1))]), Some(1));
-        // A node of an older version says no term.
+        // An older node reports no term.
         assert_eq!(Pushed { term: None, ..pushed }.survives(&[level(6, None, 3, Some(1))]), None);
         assert_eq!(Pushed { term: None, ..pushed }.survives(&[level(1, None, 3, Some(1))]), Some(1));
     }

@@ -1,4 +1,4 @@
-//! The demo's nodes: processes in a folder of their own, on loopback addresses of their own.
+//! The demo's cluster: node processes with a temporary directory and dedicated loopback addresses.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,15 +19,13 @@ use tokio::process::{Child, Command};
 
 use super::Settings;
 use crate::client::Client;
-use crate::commands::demo::planned_service;
+use crate::guest::planned_service;
 
 /// A node of the demo.
 pub(crate) struct DemoNode {
-    /// Its name.
     pub(crate) name: String,
-    /// Its id.
     pub(crate) id: NodeId,
-    /// Where it accepts the service's clients.
+    /// The address at which the node accepts the service's clients.
     pub(crate) service: SocketAddr,
     config: PathBuf,
     process: Option<Child>,
@@ -35,44 +33,44 @@ pub(crate) struct DemoNode {
     seen: u64,
 }
 
-/// The demo's cluster. Dropping it kills its processes and removes its folder.
+/// The demo's cluster. Dropping it kills its processes and removes its directory.
 pub(crate) struct DemoCluster {
     /// The nodes, in order of priority.
     pub(crate) nodes: Vec<DemoNode>,
-    folder: TempDir,
+    directory: TempDir,
 }
 
-/// A kill, as it happened.
+/// The record of a kill.
 pub(crate) struct Killed {
-    /// When, by the wall clock.
+    /// Wall-clock time of the kill.
     pub(crate) time_ms: u64,
     /// The QEMU process that was killed too.
     pub(crate) vm_pid: Option<u32>,
 }
 
-/// The same ports for every node, since each has a loopback address of its own.
+/// All nodes use the same ports, since each has its own loopback address.
 const NODE_PORT: u16 = 7411;
 const SERVICE_PORT: u16 = 8080;
 
-/// Sets of addresses tried: two demos at once choose the same one of 60,000 once in a while.
+/// Number of subnets to try. Concurrent demos occasionally pick the same one out of about 60,000.
 const ADDRESS_TRIES: usize = 8;
 
-/// How long a node may take to answer on its admin socket.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a node may take to respond on its admin socket.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long killed processes may take to be gone.
-const DEATH_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a killed process may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn failed(doing: &str, error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(1, format!("can't {doing}: {error}"))
+fn failed(action: &str, error: &dyn std::fmt::Display) -> Failure {
+    Failure::new(1, format!("cannot {action}: {error}"))
 }
 
-/// One address a node, in a /24 of 127/8 that nobody listens in.
+/// Finds one address per node in an unused /24 of 127/8.
 fn free_addresses(nodes: usize) -> Result<Vec<IpAddr>, Failure> {
     let last = u8::try_from(nodes).map_err(|error| failed("number the nodes", &error))?;
     for _ in 0..ADDRESS_TRIES {
         let [second, third] = rand::random::<[u8; 2]>();
-        // 127.0.0.0/16 is where other programs listen.
+        // Avoid 127.0.0.0/16, where other programs listen.
         let addresses: Vec<IpAddr> =
             (1..=last).map(|node| Ipv4Addr::new(127, second.max(1), third, node).into()).collect();
         let free = addresses.iter().all(|address| {
@@ -83,22 +81,26 @@ fn free_addresses(nodes: usize) -> Result<Vec<IpAddr>, Failure> {
             return Ok(addresses);
         }
     }
-    Err(Failure::new(1, format!("can't find free loopback addresses (UDP {NODE_PORT}, TCP {SERVICE_PORT})")))
+    Err(Failure::new(1, format!("cannot find free loopback addresses (UDP {NODE_PORT}, TCP {SERVICE_PORT})")))
 }
 
 impl DemoCluster {
     /// Writes the configurations and starts the nodes.
     pub(crate) async fn start(settings: &Settings) -> Result<Self, Failure> {
-        let folder = tempfile::Builder::new().prefix("sustain-demo-").tempdir();
-        let folder = folder.map_err(|error| failed("make a folder", &error))?;
+        let directory = tempfile::Builder::new().prefix("sustain-demo-").tempdir();
+        let directory = directory.map_err(|error| failed("create a directory", &error))?;
         let addresses = free_addresses(settings.nodes)?;
         let at = |port| addresses.iter().map(move |address| SocketAddr::new(*address, port));
         let plan = ClusterPlan {
             cluster: "demo".to_owned(),
             addresses: at(NODE_PORT).collect(),
-            services: vec![planned_service(&settings.guest, &settings.folder, at(SERVICE_PORT).collect())?],
+            services: vec![planned_service(
+                &settings.guest,
+                &settings.guest_dir,
+                at(SERVICE_PORT).collect(),
+            )?],
         };
-        let written = plan.write(folder.path()).map_err(|error| Failure::new(1, error_chain(&error)))?;
+        let written = plan.write(directory.path()).map_err(|error| Failure::new(1, error_chain(&error)))?;
         let node = |planned: &PlannedNode| DemoNode {
             name: planned.node.name.clone(),
             id: planned.node.id,
@@ -108,24 +110,24 @@ impl DemoCluster {
             process: None,
             seen: 0,
         };
-        let mut cluster = Self { nodes: written.iter().map(node).collect(), folder };
+        let mut cluster = Self { nodes: written.iter().map(node).collect(), directory };
         for node in &mut cluster.nodes {
             node.spawn()?;
         }
         for node in 0..cluster.nodes.len() {
-            cluster.wait_ready(node).await.map_err(|failure| cluster.explain(failure))?;
+            cluster.wait_ready(node).await.map_err(|failure| cluster.attach_logs(failure))?;
         }
         Ok(cluster)
     }
 
-    /// Where it all is, for people.
-    pub(crate) fn place(&self) -> String {
+    /// Describes the cluster's addresses and directory.
+    pub(crate) fn location(&self) -> String {
         let first = self.nodes.first().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |node| node.service.ip());
-        format!("from {first} on, files in {}", self.folder.path().display())
+        format!("addresses from {first}, files in {}", self.directory.path().display())
     }
 
     async fn wait_ready(&mut self, number: usize) -> Result<(), Failure> {
-        let deadline = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let failure = match self.status(number).await {
                 Ok(_) => return Ok(()),
@@ -133,7 +135,7 @@ impl DemoCluster {
             };
             let node = &mut self.nodes[number];
             if let Some(Ok(Some(status))) = node.process.as_mut().map(Child::try_wait) {
-                return Err(Failure::new(1, format!("{} has ended at its start: {status}", node.name)));
+                return Err(Failure::new(1, format!("{} exited at startup: {status}", node.name)));
             }
             if Instant::now() > deadline {
                 return Err(failure);
@@ -147,7 +149,7 @@ impl DemoCluster {
         self.nodes[node].client.get_async("/v1/status").await
     }
 
-    /// A node's events since the last look.
+    /// Returns a node's events since the previous call.
     pub(crate) async fn drain_events(&mut self, node: usize) -> Result<Vec<NodeEvent>, Failure> {
         let node = &mut self.nodes[node];
         let path = format!("/v1/events?after={}", node.seen);
@@ -156,23 +158,23 @@ impl DemoCluster {
         Ok(events)
     }
 
-    /// Kills a node and its QEMU with SIGKILL, as a power cut would.
+    /// Kills a node and its QEMU with SIGKILL, simulating a power failure.
     pub(crate) async fn kill(&mut self, number: usize) -> Result<Killed, Failure> {
         let vm_pid = self.status(number).await?.services.first().and_then(|service| service.vm_pid);
         let node = &mut self.nodes[number];
-        let mut process = node.process.take().ok_or_else(|| Failure::new(1, "the server is not running"))?;
+        let mut process = node.process.take().ok_or_else(|| Failure::new(1, "the primary is not running"))?;
         let time_ms = wall_ms();
-        process.start_kill().map_err(|error| failed("kill the server", &error))?;
+        process.start_kill().map_err(|error| failed("kill the primary", &error))?;
         let qemu = vm_pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         if let Some(qemu) = qemu {
             // It may have died with its daemon already.
             let _ = kill_process(qemu, Signal::KILL);
         }
-        process.wait().await.map_err(|error| failed("wait for the server's end", &error))?;
-        let deadline = Instant::now() + DEATH_PATIENCE;
+        process.wait().await.map_err(|error| failed("wait for the primary to exit", &error))?;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while vm_pid.is_some_and(is_running) {
             if Instant::now() > deadline {
-                return Err(Failure::new(1, "the killed QEMU process is still there"));
+                return Err(Failure::new(1, "the killed QEMU process is still running"));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -186,8 +188,8 @@ impl DemoCluster {
         self.wait_ready(number).await
     }
 
-    /// Adds what the nodes' logs say last to a failure.
-    pub(crate) fn explain(&self, mut failure: Failure) -> Failure {
+    /// Appends the last lines of each node's log to a failure.
+    pub(crate) fn attach_logs(&self, mut failure: Failure) -> Failure {
         if failure.exit_code == 130 {
             return failure;
         }
@@ -204,7 +206,7 @@ impl DemoCluster {
         failure
     }
 
-    /// Ends all nodes and removes the folder, or returns where it is.
+    /// Stops all nodes. Returns the directory if `keep` is set, and removes it otherwise.
     pub(crate) async fn stop(mut self, keep: bool) -> Option<PathBuf> {
         for node in &mut self.nodes {
             if let Some(process) = &node.process {
@@ -215,13 +217,13 @@ impl DemoCluster {
         }
         for node in &mut self.nodes {
             if let Some(mut process) = node.process.take() {
-                if tokio::time::timeout(DEATH_PATIENCE, process.wait()).await.is_err() {
-                    // It had its time; a killed child is reaped by this call.
+                if tokio::time::timeout(EXIT_TIMEOUT, process.wait()).await.is_err() {
+                    // The grace period is over. This call also reaps the child.
                     let _ = process.kill().await;
                 }
             }
         }
-        keep.then(|| self.folder.keep())
+        keep.then(|| self.directory.keep())
     }
 }
 
@@ -247,7 +249,7 @@ impl DemoNode {
             .stdout(Stdio::null())
             .stderr(log)
             .env("NO_COLOR", "1")
-            // Ctrl-C at the terminal reaches the demo alone, which then ends its nodes in order.
+            // Ctrl-C then reaches only the demo, which stops its nodes in order.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -257,7 +259,7 @@ impl DemoNode {
     }
 }
 
-/// Whether a process still runs. One that has ended but was not reaped yet has no command line.
+/// Whether a process is still running. A zombie has an empty command line.
 fn is_running(pid: u32) -> bool {
     std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
 }

@@ -1,9 +1,9 @@
-//! The demo: a cluster of real processes, a real VM, a real loss.
+//! The demo: starts a cluster of processes and a VM, kills the primary, and verifies the failover.
 
 mod cluster;
-mod judge;
-mod story;
-mod visitor;
+mod timeline;
+mod verdict;
+mod workload;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,164 +13,174 @@ use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
-use crate::commands::demo::GuestArgs;
+use crate::guest::GuestArgs;
 use crate::interrupt::signal;
 use crate::output::Output;
 
 use cluster::DemoCluster;
-use judge::{Facts, judge};
-use story::Story;
-use visitor::Visitor;
+use timeline::Timeline;
+use verdict::{Outcome, evaluate};
+use workload::Workload;
 
-/// What the user chose.
+/// The demo's options.
 pub(crate) struct Settings {
     /// Number of nodes.
     pub(crate) nodes: usize,
     /// Durable snapshots before the kill.
     pub(crate) snapshots: u64,
-    /// Keep the folder.
+    /// Whether to keep the cluster's directory.
     pub(crate) keep: bool,
-    /// The guest.
+    /// The guest's service.
     pub(crate) guest: GuestArgs,
-    /// The folder with its kernel.
-    pub(crate) folder: PathBuf,
+    /// The directory with the guest's kernel.
+    pub(crate) guest_dir: PathBuf,
 }
 
-/// How long the guest may take to boot: half a minute under emulation on a busy machine, and as much again.
-const BOOT_PATIENCE: Duration = Duration::from_secs(90);
+/// Boot timeout. Under emulation on a busy machine, booting takes about 30 s.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How long the wanted snapshots may take to be durable.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(120);
+/// How long the requested snapshots may take to become durable.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a take-over may take before the demo counts as failed.
-const TAKEOVER_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a takeover may take before the demo fails.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two looks at the nodes' events.
-const LOOK: Duration = Duration::from_millis(50);
+/// Interval between queries for the nodes' events.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs the demo. Whatever happens, its processes and its folder are gone afterwards.
+/// Runs the demo, and cleans up its processes and directory whatever the outcome.
 pub(crate) fn run(settings: &Settings, output: &Output) -> Result<u8, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("can't start the runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
     runtime.block_on(async {
         let mut cluster = DemoCluster::start(settings).await?;
         let result = tokio::select! {
-            result = play(settings, output, &mut cluster) => result,
+            result = run_scenario(settings, output, &mut cluster) => result,
             _ = signal() => Err(Failure::new(130, "interrupted; nothing is left behind")),
         };
-        let result = result.map_err(|failure| cluster.explain(failure));
-        let folder = cluster.stop(settings.keep).await;
-        if let Some(folder) = folder {
-            output.message(&format!("the nodes' stores and logs are in {}", folder.display()));
+        let result = result.map_err(|failure| cluster.attach_logs(failure));
+        let directory = cluster.stop(settings.keep).await;
+        if let Some(directory) = directory {
+            output.message(&format!("the nodes' stores and logs are in {}", directory.display()));
         }
         result
     })
 }
 
-async fn play(settings: &Settings, output: &Output, cluster: &mut DemoCluster) -> Result<u8, Failure> {
-    let mut story = Story::new(*output);
-    story.tell("start", &format!("{} nodes as processes, {}", cluster.nodes.len(), cluster.place()))?;
-    let server = wait_for_server(cluster, &mut story, BOOT_PATIENCE, "the first server").await?;
+async fn run_scenario(
+    settings: &Settings,
+    output: &Output,
+    cluster: &mut DemoCluster,
+) -> Result<u8, Failure> {
+    let mut timeline = Timeline::new(*output);
+    timeline.note("start", &format!("{} nodes as processes, {}", cluster.nodes.len(), cluster.location()))?;
+    let primary = wait_for_primary(cluster, &mut timeline, BOOT_TIMEOUT, "the first primary").await?;
     let last = cluster.nodes.len() - 1;
-    let visitor = Visitor::start(cluster.nodes[last].service);
-    let booted = |_: &Story, _: &[_]| visitor.answers() > 0;
-    wait_until(cluster, &mut story, BOOT_PATIENCE, "the guest's first answer", booted).await?;
+    let workload = Workload::start(cluster.nodes[last].service);
+    let booted = |_: &Timeline, _: &[_]| workload.responses() > 0;
+    wait_until(cluster, &mut timeline, BOOT_TIMEOUT, "the guest's first response", booted).await?;
     let at = &cluster.nodes[last].name;
-    story.tell("serving", &format!("the guest has booted; a client counts through the port of {at}"))?;
-    watch_snapshots(settings, cluster, &mut story).await?;
+    timeline.note("serving", &format!("the guest has booted; a client sends requests through {at}"))?;
+    watch_snapshots(settings, cluster, &mut timeline).await?;
 
-    story.listen(cluster).await?;
-    // Before the kill: the first failed request may come at once, and there may be no second.
-    visitor.expect_outage();
-    let killed = cluster.kill(server).await?;
-    visitor.server_is_lost();
-    story.kill(&cluster.nodes[server].name, killed.time_ms, killed.vm_pid)?;
-    let successor = wait_for_server(cluster, &mut story, TAKEOVER_PATIENCE, "a new server").await?;
-    let went_on = |_: &Story, _: &[_]| visitor.went_on();
-    wait_until(cluster, &mut story, TAKEOVER_PATIENCE, "an answer after the take-over", went_on).await?;
-    let visits = visitor.stop();
-    story.told_by_client(&visits)?;
-    let returned = bring_back(cluster, &mut story, server).await?;
+    timeline.poll(cluster).await?;
+    // Set before the kill: the first failed request may come immediately, and may be the only one.
+    workload.expect_outage();
+    let killed = cluster.kill(primary).await?;
+    workload.primary_is_dead();
+    timeline.kill(&cluster.nodes[primary].name, killed.time_ms, killed.vm_pid)?;
+    let successor = wait_for_primary(cluster, &mut timeline, TAKEOVER_TIMEOUT, "a new primary").await?;
+    let has_continued = |_: &Timeline, _: &[_]| workload.has_continued();
+    wait_until(cluster, &mut timeline, TAKEOVER_TIMEOUT, "a response after the takeover", has_continued)
+        .await?;
+    let observations = workload.stop();
+    timeline.report_client(&observations)?;
+    let returned = rejoin(cluster, &mut timeline, primary).await?;
 
-    let facts = Facts { nodes: cluster.nodes.len(), successor, killed_ms: killed.time_ms, returned };
-    let verdict = judge(&facts, &story, &visits)?;
-    story.end(&verdict)?;
+    let outcome = Outcome { nodes: cluster.nodes.len(), successor, killed_ms: killed.time_ms, returned };
+    let verdict = evaluate(&outcome, &timeline, &observations)?;
+    timeline.end(&verdict)?;
     Ok(if verdict.ok { 0 } else { 1 })
 }
 
-/// Tells what all nodes say until one of them becomes the server.
-async fn wait_for_server(
+/// Reports events until a node becomes the primary, and returns that node.
+async fn wait_for_primary(
     cluster: &mut DemoCluster,
-    story: &mut Story,
-    patience: Duration,
+    timeline: &mut Timeline,
+    timeout: Duration,
     what: &str,
 ) -> Result<usize, Failure> {
-    let mut server = None;
-    wait_until(cluster, story, patience, what, |_, told| {
-        let is_server = |happening: &Happening| matches!(happening, Happening::Role { to: Role::Server, .. });
-        server = server.or(told.iter().find(|(_, event)| is_server(&event.what)).map(|(node, _)| *node));
-        server.is_some()
+    let mut primary = None;
+    wait_until(cluster, timeline, timeout, what, |_, new_events| {
+        let is_primary =
+            |happening: &Happening| matches!(happening, Happening::Role { to: Role::Server, .. });
+        primary =
+            primary.or(new_events.iter().find(|(_, event)| is_primary(&event.what)).map(|(node, _)| *node));
+        primary.is_some()
     })
     .await?;
-    server.ok_or_else(|| Failure::new(1, format!("{what} did not come")))
+    primary.ok_or_else(|| Failure::new(1, format!("timed out waiting for {what}")))
 }
 
-/// Tells what all nodes say, in the order of time, until the condition holds.
+/// Reports the nodes' events in time order until `holds` returns true.
 async fn wait_until(
     cluster: &mut DemoCluster,
-    story: &mut Story,
-    patience: Duration,
+    timeline: &mut Timeline,
+    timeout: Duration,
     what: &str,
-    mut holds: impl FnMut(&Story, &[(usize, NodeEvent)]) -> bool,
+    mut holds: impl FnMut(&Timeline, &[(usize, NodeEvent)]) -> bool,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
-        let told = story.listen(cluster).await?;
-        if holds(story, &told) {
+        let new_events = timeline.poll(cluster).await?;
+        if holds(timeline, &new_events) {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(1, format!("{what} did not come in {} s", patience.as_secs())));
+            return Err(Failure::new(
+                1,
+                format!("timed out waiting for {what} after {} s", timeout.as_secs()),
+            ));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn watch_snapshots(
     settings: &Settings,
     cluster: &mut DemoCluster,
-    story: &mut Story,
+    timeline: &mut Timeline,
 ) -> Result<(), Failure> {
-    // Those from before the first answer show a booting guest; the client must have been seen by some.
+    // Count only snapshots taken from now on. Earlier ones show a booting guest without any client requests.
     let from = wall_ms();
     let mut durable = 0;
-    wait_until(cluster, story, SNAPSHOT_PATIENCE, "the durable snapshots", |_, told| {
+    wait_until(cluster, timeline, SNAPSHOT_TIMEOUT, "the durable snapshots", |_, new_events| {
         let is_durable =
             |event: &NodeEvent| matches!(event.what, Happening::Durable { .. }) && event.time_ms > from;
-        durable += told.iter().filter(|(_, event)| is_durable(event)).count() as u64;
+        durable += new_events.iter().filter(|(_, event)| is_durable(event)).count() as u64;
         durable >= settings.snapshots
     })
     .await
 }
 
-/// Starts the killed node again: it must come back as a candidate that follows the new server.
-async fn bring_back(cluster: &mut DemoCluster, story: &mut Story, node: usize) -> Result<bool, Failure> {
+/// Restarts the killed node, which must return as a standby of the new primary.
+async fn rejoin(cluster: &mut DemoCluster, timeline: &mut Timeline, node: usize) -> Result<bool, Failure> {
     cluster.restart(node).await?;
-    let deadline = Instant::now() + BOOT_PATIENCE;
+    let deadline = Instant::now() + BOOT_TIMEOUT;
     let own = cluster.nodes[node].id;
     loop {
         if let Ok(status) = cluster.status(node).await {
             let service = status.services.first();
-            let follows = service.and_then(|service| service.server).is_some_and(|server| server != own);
+            let follows = service.and_then(|service| service.server).is_some_and(|primary| primary != own);
             if follows && service.is_some_and(|service| service.role == Role::Candidate) {
                 let name = &cluster.nodes[node].name;
-                story.tell("returned", &format!("{name} is started again, and is a candidate"))?;
+                timeline.note("returned", &format!("{name} has restarted and is a standby"))?;
                 return Ok(service.is_some_and(|service| service.vm_pid.is_none()));
             }
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(1, "the killed node did not come back as a candidate in time"));
+            return Err(Failure::new(1, "the killed node did not return as a standby in time"));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

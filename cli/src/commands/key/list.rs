@@ -1,47 +1,47 @@
-//! `snapctl key list`: which keys there are, and what needs them.
+//! `snapctl key list`: lists keys and their use.
 
 use clap::Args;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{KeyInfo, ServiceKeys};
 
-use crate::args::EXIT_CODES;
+use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
+use crate::target::{Selection, Target};
 use crate::text;
-use crate::whereabouts::{Choice, Place};
 
-/// List the keys by their ids, what each is for, and which are missing
+/// List keys, their use, and any that are missing
 ///
-/// An id tells a key from others and reveals nothing of it; every manifest carries the one that it is sealed under.
-/// Ends with 14 if a key is missing that snapshots here are sealed under. Needed when a command ends with 14, and after
-/// `key change`: it says when nothing is sealed under the old key any more, and so when `key forget` may follow.
+/// A key ID reveals nothing about the key; every manifest records the ID of the key that encrypts it. Exits with 14
+/// if a snapshot here needs a missing key. Use it when another command exits with 14, and after `key change` to see
+/// when the old key is unused and `key forget` can remove it.
 ///
 /// Example: snapctl --store ./states key list mail
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct ListArgs {
-    /// The service [default: all]
+    /// Service name [default: all]
     service: Option<ServiceName>,
 }
 
-pub(super) fn run(args: ListArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let mut all: Vec<ServiceKeys> = match choice.place(false)? {
-        Place::Folder(store) => store.all_keys(),
-        Place::Daemon(client) => client.get("/v1/keys")?,
+pub(super) fn run(args: ListArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let mut all: Vec<ServiceKeys> = match selection.target(false)? {
+        Target::Store(store) => store.all_keys(),
+        Target::Daemon(client) => client.get("/v1/keys")?,
     };
     if let Some(service) = &args.service {
         all.retain(|keys| keys.service == *service);
         if all.is_empty() {
-            return Err(Failure::new(10, format!("nothing of {service} is here, and no key of it"))
-                .with_hint("`snapctl key list` without a name lists all"));
+            return Err(Failure::new(10, format!("no snapshots or keys of {service} here"))
+                .with_hint("omit the name to list all keys"));
         }
     }
-    output.result(&all, |all| words(all))?;
+    output.result(&all, |all| describe(all))?;
     let is_missing = all.iter().flat_map(|keys| &keys.keys).any(|key| !key.here);
     Ok(if is_missing { 14 } else { 0 })
 }
 
-fn words(all: &[ServiceKeys]) -> String {
+fn describe(all: &[ServiceKeys]) -> String {
     let mut rows = vec![["service", "key", "snapshots", "use"].map(str::to_owned).to_vec()];
     for keys in all {
         for key in &keys.keys {
@@ -49,7 +49,7 @@ fn words(all: &[ServiceKeys]) -> String {
             rows.push(vec![of.0, of.1, of.2, purpose(key).to_owned()]);
         }
         if !keys.can_seal() {
-            let what = "no key here: nothing of it can be sealed or run here";
+            let what = "no key here: the service cannot be encrypted or run here";
             rows.push(vec![keys.service.to_string(), "-".to_owned(), "-".to_owned(), what.to_owned()]);
         }
     }
@@ -58,10 +58,10 @@ fn words(all: &[ServiceKeys]) -> String {
 
 const fn purpose(key: &KeyInfo) -> &'static str {
     match (key.here, key.seals, key.snapshots) {
-        (false, ..) => "missing: what it sealed is kept, checked and handed on, and can't be read here",
-        (true, true, 0) => "seals everything at the next rebase",
-        (true, true, _) => "seals",
-        (true, false, 0) => "nothing here is sealed under it",
-        (true, false, _) => "only opens, until a rebase has sealed everything anew",
+        (false, ..) => "missing: its snapshots are stored, verified and replicated, but cannot be read here",
+        (true, true, 0) => "encrypts all data from the next rebase",
+        (true, true, _) => "encrypts",
+        (true, false, 0) => "unused here",
+        (true, false, _) => "decrypts only, until a rebase re-encrypts the data",
     }
 }

@@ -1,4 +1,4 @@
-//! `snapctl key`: what services are sealed under, a copy of it for a safe place, and its change.
+//! `snapctl key`: lists, rotates and backs up encryption keys.
 
 mod change;
 mod export;
@@ -14,13 +14,13 @@ use sustain_proto::ServiceName;
 use sustain_store::{Secrets, error_chain};
 
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// List, change and export the keys that services are sealed under
+/// Manage the encryption keys of services
 ///
-/// Every service has a key of its own. Who lacks it can keep its snapshots, check them and hand them on, and reads
-/// nothing. If it is lost, so is what was sealed under it: keep a copy (`snapctl key export`) where none of the nodes
-/// is. docs/sealing.md explains it all.
+/// Each service has its own key. A node without the key can store, verify and replicate the service's snapshots, but
+/// cannot read them. If the key is lost, so is the data: keep a backup (`snapctl key export`) away from the nodes.
+/// See docs/operations/encryption.md.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     #[command(subcommand)]
@@ -35,12 +35,12 @@ enum KeyCommand {
     Forget(forget::ForgetArgs),
 }
 
-pub(crate) fn run(args: KeyArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+pub(crate) fn run(args: KeyArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     match args.command {
-        KeyCommand::List(args) => list::run(args, choice, output),
-        KeyCommand::Change(args) => change::run(args, choice, output),
-        KeyCommand::Export(args) => export::run(args, choice, output),
-        KeyCommand::Forget(args) => forget::run(args, choice, output),
+        KeyCommand::List(args) => list::run(args, selection, output),
+        KeyCommand::Change(args) => change::run(args, selection, output),
+        KeyCommand::Export(args) => export::run(args, selection, output),
+        KeyCommand::Forget(args) => forget::run(args, selection, output),
     }
 }
 
@@ -52,24 +52,24 @@ fn secret_failure(error: &SecretError) -> Failure {
         }
         SecretError::File { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
             Failure::new(14, error_chain(error))
-                .with_hint("put it back from a copy, or bring it from another node")
+                .with_hint("restore it from a backup, or copy it from another node")
         }
         _ => failure,
     }
 }
 
-/// The file with a service's own secrets, or that of the cluster's.
+/// The service's own secret file, or the cluster's if `service` is `None`.
 fn secret_file(config: &Config, service: Option<&ServiceName>) -> Result<Option<PathBuf>, Failure> {
     let Some(name) = service else { return Ok(config.secret_file.clone()) };
     let known = config.services.iter().find(|known| known.name == *name);
     let known = known.ok_or_else(|| {
         Failure::new(10, format!("{} has no service {name} in its configuration", config.name))
-            .with_hint("`snapctl service ls` lists them; without a name the cluster's secret is meant")
+            .with_hint("`snapctl service ls` lists the services; omit the name to use the cluster secret")
     })?;
     Ok(known.secret_file.clone())
 }
 
-/// Short words for what secrets are told apart by.
+/// The ID of the newest secret, for display.
 fn newest(secrets: &Secrets) -> String {
     secrets.newest().id().to_string()
 }

@@ -1,10 +1,10 @@
-//! A service as the command that adds it.
+//! Formats a service as the command that adds it.
 
 use std::path::Path;
 
 use sustain_node::config::ServiceConfig;
 
-/// The command that adds a service like this one to a configuration. What it has no option for keeps its default.
+/// Returns the command that adds an equivalent service to `config`. Settings without an option keep their defaults.
 pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: &Path) -> String {
     let mut words =
         vec!["snapctl".to_owned(), "service".to_owned(), "add".to_owned(), service.name.to_string()];
@@ -40,7 +40,7 @@ pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: 
     words.join(" ")
 }
 
-/// As a shell takes it for one word.
+/// Quotes `text` as a single shell word.
 fn quoted(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-:=+,@%[]".contains(&byte);
     if !text.is_empty() && text.bytes().all(is_plain) {
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_quoted_where_a_shell_would_split_or_change_them() {
+    fn shell_metacharacters_are_quoted() {
         assert_eq!(quoted("192.0.2.1:25:25"), "192.0.2.1:25:25");
         assert_eq!(quoted("console=ttyS0 quiet"), "'console=ttyS0 quiet'");
         assert_eq!(quoted("it's $HOME"), r"'it'\''s $HOME'");

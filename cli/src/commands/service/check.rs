@@ -1,4 +1,4 @@
-//! `snapctl service check`: what a service would be, take and cost, before anything starts.
+//! `snapctl service check`: reports a service's requirements and cost without starting it.
 
 use clap::Args;
 use sustain_node::config::{Config, ServiceConfig};
@@ -7,27 +7,27 @@ use sustain_proto::ServiceName;
 
 use super::definition::DefinitionArgs;
 use super::explain::{Explanation, explain};
-use super::host::{HostView, look_at_host};
-use super::ls::is_served;
+use super::host::{HostReport, check_host};
+use super::ls::is_registered;
 use super::proposal::propose;
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Explain type, policy and cost of a service, and whether this node can run it
+/// Describe a service and check that this node can run it
 ///
-/// Of the services in the configuration, or of the one that the options describe: what `service add` refuses is
-/// refused here, too. Nothing is started or changed. Ends with 1 if something keeps it from running on this node.
+/// Checks the configured services, or the service that the options describe, with the same validation as `service
+/// add`. Starts and changes nothing. Exits with 1 if a service cannot run on this node.
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
-    /// The service [default: all that are configured]
+    /// Service name [default: all configured services]
     name: Option<ServiceName>,
 
     #[command(flatten)]
     definition: DefinitionArgs,
 }
 
-pub(super) fn run(args: CheckArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let configs = choice.load_configs()?;
+pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let configs = selection.load_configs()?;
     let wanted: Vec<(Config, ServiceConfig)> = if args.definition.is_given() {
         let name = args.name.ok_or_else(|| {
             Failure::new(2, "the service has no name")
@@ -44,21 +44,21 @@ pub(super) fn run(args: CheckArgs, choice: &Choice, output: &Output) -> Result<u
         wanted
     };
     let mut found: Vec<Explanation> = Vec::new();
-    let mut looked: Option<(ServiceConfig, HostView)> = None;
+    let mut cached: Option<(ServiceConfig, HostReport)> = None;
     for (config, service) in &wanted {
-        // Only the ports differ between nodes of one machine, and a look takes a second.
-        let host = match looked.take() {
+        // The host check takes a second, and nodes on one machine differ only in their ports.
+        let host = match cached.take() {
             Some((before, host)) if before.vm == service.vm && before.command == service.command => host,
-            _ => look_at_host(service),
+            _ => check_host(service),
         };
-        found.push(explain(config, service, &host, is_served(config, service, output)));
-        looked = Some((service.clone(), host));
+        found.push(explain(config, service, &host, is_registered(config, service, output)));
+        cached = Some((service.clone(), host));
     }
     output.result(&found, |found| {
         if found.is_empty() {
             return "no service is configured; `snapctl service add` adds one".to_owned();
         }
-        found.iter().map(Explanation::words).collect::<Vec<_>>().join("\n")
+        found.iter().map(Explanation::describe).collect::<Vec<_>>().join("\n")
     })?;
     Ok(u8::from(found.iter().any(|explanation| !explanation.problems.is_empty())))
 }

@@ -1,20 +1,20 @@
-//! Whether services' ports on one machine get into each other's way.
+//! Detects port conflicts between services on one machine.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use sustain_proto::ServiceName;
 
-/// A port that a node is to listen on.
+/// An address on which a node will listen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listener<'a> {
-    /// The node.
+    /// The node's name.
     pub(super) node: &'a str,
-    /// The address at which its peers reach it: it stands for the machine.
+    /// The node's cluster address, which identifies its machine.
     pub(super) machine: IpAddr,
-    /// Whose port it is.
+    /// The service that uses the port.
     pub(super) service: &'a ServiceName,
-    /// The address.
+    /// The listen address.
     pub(super) listen: SocketAddr,
 }
 
@@ -24,7 +24,7 @@ impl fmt::Display for Listener<'_> {
     }
 }
 
-/// The first two of which only one can be listened on.
+/// Returns the first pair of listeners that conflict.
 pub(super) fn collision<'a>(listeners: &[Listener<'a>]) -> Option<(Listener<'a>, Listener<'a>)> {
     let pairs = listeners
         .iter()
@@ -46,7 +46,7 @@ fn collide(one: &Listener<'_>, two: &Listener<'_>) -> bool {
 mod tests {
     use super::*;
 
-    /// Whether node `a` on the one machine and node `b` on the other can't listen on these two.
+    /// Whether nodes `a` and `b` conflict, given their machines and listen addresses.
     fn found(machines: [&str; 2], listen: [&str; 2]) -> bool {
         let service: ServiceName = "web".parse().unwrap();
         let listener = |at: usize| Listener {
@@ -62,11 +62,14 @@ mod tests {
     fn ports_collide_on_one_machine_only() {
         let (here, there) = ("192.0.2.1", "192.0.2.2");
         assert!(found([here, here], ["192.0.2.1:80", "192.0.2.1:80"]));
-        assert!(found([here, here], ["0.0.0.0:80", "192.0.2.1:80"]), "all addresses are that one too");
+        assert!(found([here, here], ["0.0.0.0:80", "192.0.2.1:80"]), "the wildcard covers that address");
         assert!(!found([here, here], ["192.0.2.1:80", "192.0.2.1:81"]));
         assert!(!found([here, there], ["0.0.0.0:80", "0.0.0.0:80"]));
-        assert!(!found([here, there], ["127.0.0.1:80", "127.0.0.1:80"]), "each machine has its own");
-        assert!(found(["127.0.0.1", "127.0.0.2"], ["0.0.0.0:80", "0.0.0.0:80"]), "both are this machine's");
+        assert!(!found([here, there], ["127.0.0.1:80", "127.0.0.1:80"]), "each machine has its own loopback");
+        assert!(
+            found(["127.0.0.1", "127.0.0.2"], ["0.0.0.0:80", "0.0.0.0:80"]),
+            "both nodes are on this machine"
+        );
         assert!(!found(["127.0.0.1", "127.0.0.2"], ["127.0.0.1:80", "127.0.0.2:80"]));
     }
 }

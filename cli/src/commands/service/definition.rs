@@ -1,4 +1,4 @@
-//! The options that define a service, and what becomes of them in each node's configuration.
+//! The options that define a service, and their translation into each node's configuration.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -16,91 +16,98 @@ use sustain_vmdriver::Accel;
 
 use crate::sizes;
 
-/// What a service is.
+/// The definition of a service.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DefinitionArgs {
-    /// Disk image that the virtual machine begins with, raw or qcow2; it is never written to
+    /// Initial disk image of the VM, raw or qcow2; never modified
     #[arg(long, value_name = "FILE")]
     disk: Option<PathBuf>,
 
-    /// Kernel to boot; without one the machine boots from its disk
+    /// Kernel to boot [default: boot from the disk]
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
 
-    /// Initial file system for the kernel
+    /// Initial RAM file system for the kernel
     #[arg(long, value_name = "FILE", requires = "kernel")]
     initramfs: Option<PathBuf>,
 
-    /// The kernel's command line
+    /// Kernel command line
     #[arg(long, value_name = "TEXT", requires = "kernel")]
     kernel_args: Option<String>,
 
-    /// Folder of programs that run the service instead of a virtual machine (docs/command-driver.md)
+    /// Directory of programs that run the service instead of a VM (docs/reference/command-driver.md)
     #[arg(long, value_name = "DIR", conflicts_with_all = ["disk", "kernel"])]
     command_dir: Option<PathBuf>,
 
-    /// Memory of the virtual machine, such as 512M, 2GiB or 1T
+    /// Memory of the VM, such as 512M, 2GiB or 1T
     #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = memory)]
     memory: Bytes,
 
-    /// Processors of the virtual machine
+    /// Number of virtual CPUs
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     cpus: u32,
 
-    /// TCP port for clients: PORT, or HOST:GUEST where they differ, or ADDRESS:HOST:GUEST (can be repeated);
-    /// without an address the node's own. Nodes that share an address take HOST, HOST + 1 and so on, in the order
-    /// of `nodes` in their configurations
+    /// Forward a TCP port: PORT, HOST:GUEST or ADDRESS:HOST:GUEST (can be repeated)
+    ///
+    /// ADDRESS defaults to the node's address. Nodes that share an address use HOST, HOST + 1 and so on, in the order
+    /// of `nodes` in their configurations.
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
 
-    /// Let the virtual machine open connections itself, as a mail server does that sends: to all that its node reaches,
-    /// and to the node's own ports, too
+    /// Allow the VM to open connections, for example to send mail
+    ///
+    /// The VM can then reach everything that its node can, including the node's own ports.
     #[arg(long, conflicts_with = "command_dir")]
     outbound: bool,
 
-    /// Time between two snapshots: what a failure may cost
+    /// Time between snapshots, which determines how much work a failure can lose
     #[arg(long, default_value = "1s")]
     interval: Duration,
 
-    /// Losses of nodes that a durable snapshot survives, the server not counted
+    /// Number of node losses that a durable snapshot survives, besides the primary
     #[arg(long, value_name = "N", default_value_t = 1)]
     tolerance: u32,
 
-    /// What the service may be put through while the cluster is cut in two: 0, 1, 2, 3, or `cannot`; `check` explains
-    /// the one given (docs/types.md)
+    /// Behaviour during a network partition: 0, 1, 2, 3 or `cannot`
+    ///
+    /// `snapctl service check` explains the chosen type. See docs/guide/types.md.
     #[arg(long = "type", value_name = "TYPE", default_value = "1")]
     kind: ServiceType,
 
-    /// Program that merges the work of two servers after a cut: its path in the guest, or here beside your own programs
-    /// (docs/merging.md)
+    /// Program that merges two branches after a partition
+    ///
+    /// A path in the guest, or on this machine with --command-dir. See docs/guide/merging.md.
     #[arg(long, value_name = "PROGRAM")]
     merge_helper: Option<String>,
 
-    /// What the service is asked every 5 s on its first port; when it does not work another node takes over: `tcp`,
-    /// `http:/PATH`, `banner:TEXT` that it says first, or `command:/PROGRAM` (docs/config.toml has more)
+    /// Health check: `tcp`, `http:/PATH`, `banner:TEXT` or `command:/PROGRAM`
+    ///
+    /// Runs every 5 s against the first port. If it keeps failing, another node takes over. `banner` expects the
+    /// service to send TEXT first. See docs/config.toml.
     #[arg(long, value_name = "PROBE")]
     probe: Option<ProbeConfig>,
 
-    /// How often each candidate tries whether the service would go on from its newest durable snapshot, such as 7d
+    /// Run a drill on each standby at this interval, such as 7d [default: never]
     #[arg(long, value_name = "TIME")]
     drill_every: Option<Duration>,
 
-    /// kvm, tcg (emulation), or auto: KVM where it works
+    /// Accelerator: kvm, tcg (emulation), or auto to use KVM if it works
     #[arg(long, default_value = "auto", value_parser = accel)]
     accel: Accel,
 
-    /// File with a secret of the service's own, mode 0600, if its key is not to follow from the cluster's: a node
-    /// without it keeps the service's snapshots and can't read them. `snapctl key change` and `key export` make such
-    /// files
+    /// File with the service's own secret, mode 0600 [default: derive the key from the cluster secret]
+    ///
+    /// A node without the file stores the service's snapshots but cannot read them. `snapctl key change` and `snapctl
+    /// key export` create such files.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 
-    /// Node that starts the service for the very first time [default: the node of the first configuration]
+    /// Node that first starts the service [default: the node of the first --config]
     #[arg(long, value_name = "NODE")]
     first_server: Option<String>,
 }
 
-/// A port as it is given.
+/// A parsed `--forward` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ForwardArg {
     address: Option<IpAddr>,
@@ -114,7 +121,7 @@ impl FromStr for ForwardArg {
     fn from_str(text: &str) -> Result<Self, String> {
         let port = |text: &str| text.parse::<NonZeroU16>().ok();
         let wrong =
-            || "a forward is PORT, HOST:GUEST or ADDRESS:HOST:GUEST, with ports from 1 to 65535".to_owned();
+            || "expected PORT, HOST:GUEST or ADDRESS:HOST:GUEST, with ports from 1 to 65535".to_owned();
         let Some((front, guest)) = text.rsplit_once(':') else {
             let port = port(text).ok_or_else(wrong)?;
             return Ok(Self { address: None, host: port, guest: port });
@@ -129,23 +136,23 @@ impl FromStr for ForwardArg {
     }
 }
 
-/// Sizes as QEMU's users write them too: 512M is 512MiB.
+/// Parses a memory size. As in QEMU, 512M means 512MiB.
 fn memory(text: &str) -> Result<Bytes, String> {
     sizes::with_unit(text).parse().map_err(|error: sustain_node::config::UnitError| error.to_string())
 }
 
 fn accel(text: &str) -> Result<Accel, String> {
     let known = [Accel::Auto, Accel::Kvm, Accel::Tcg].into_iter().find(|accel| accel.as_str() == text);
-    known.ok_or_else(|| "there are kvm, tcg and auto".to_owned())
+    known.ok_or_else(|| "expected kvm, tcg or auto".to_owned())
 }
 
 impl DefinitionArgs {
-    /// Whether anything was named that could run.
+    /// Whether the options name anything to run.
     pub(super) fn is_given(&self) -> bool {
         self.disk.is_some() || self.kernel.is_some() || self.command_dir.is_some()
     }
 
-    /// The service in each of these nodes' configurations.
+    /// Builds the service for each of the configurations.
     pub(super) fn services(
         &self,
         name: &ServiceName,
@@ -162,10 +169,10 @@ impl DefinitionArgs {
         for (path, config) in configs {
             let own = config
                 .own()
-                .ok_or_else(|| Failure::new(1, format!("{} names no own node", path.display())))?;
+                .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
             let address = own.address.ip();
-            // As `init` does it: nodes that share an address take ports one after the other, whichever of their
-            // configurations are at hand and in whatever order.
+            // As in `init`, nodes that share an address use consecutive ports. The result does not depend on which
+            // configurations were given, or on their order.
             let others = config.nodes.iter().take_while(|node| node.name != own.name);
             let before = others.filter(|node| node.address.ip() == address).count();
             let forwards = self.forwards.iter().map(|forward| forward.at(address, before));
@@ -180,8 +187,8 @@ impl DefinitionArgs {
         first_server: String,
         forwards: Vec<ForwardConfig>,
     ) -> Result<ServiceConfig, Failure> {
-        let command = self.command_dir.as_deref().map(absolute).transpose()?.map(|folder| CommandConfig {
-            folder,
+        let command = self.command_dir.as_deref().map(absolute).transpose()?.map(|directory| CommandConfig {
+            folder: directory,
             snapshot_timeout: CommandConfig::default_snapshot_timeout(),
             start_timeout: CommandConfig::default_start_timeout(),
         });
@@ -199,8 +206,9 @@ impl DefinitionArgs {
             }),
         };
         let merge = self.merge_helper.clone().map(|helper| {
-            let is_here = command.is_some() && helper.contains('/');
-            let helper = if is_here { absolute(Path::new(&helper))?.display().to_string() } else { helper };
+            let is_on_host = command.is_some() && helper.contains('/');
+            let helper =
+                if is_on_host { absolute(Path::new(&helper))?.display().to_string() } else { helper };
             Ok::<_, Failure>(MergeConfig { helper, timeout: MergeConfig::default_timeout() })
         });
         let merge = merge.transpose()?;
@@ -235,24 +243,24 @@ impl DefinitionArgs {
 impl ForwardArg {
     fn at(&self, own: IpAddr, before: usize) -> Result<ForwardConfig, Failure> {
         let step = u16::try_from(before).ok().and_then(|before| self.host.checked_add(before));
-        let port = step.ok_or_else(|| Failure::new(2, "there are not enough ports for so many nodes"))?;
+        let port = step.ok_or_else(|| Failure::new(2, "not enough ports for all nodes"))?;
         let listen = SocketAddr::new(self.address.unwrap_or(own), port.get());
         Ok(ForwardConfig { listen, guest_port: self.guest, refusal: None })
     }
 }
 
-/// The path from the root, without `..`: what is written into a configuration is read by people.
+/// Returns an absolute path without `..`, to keep the configuration readable.
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    let whole =
+    let full =
         std::path::absolute(path).map_err(|error| Failure::new(2, format!("{}: {error}", path.display())))?;
-    if is_process_relative(&whole) {
+    if is_process_relative(&full) {
         return Err(Failure::new(2, format!("{} names a different file in each process", path.display()))
             .with_hint("give the file's real path: the daemon opens it later"));
     }
     let mut plain = PathBuf::new();
-    for part in whole.components() {
+    for part in full.components() {
         if part == Component::ParentDir {
-            // Of a link's target, not of the link; a folder that is not there is no link.
+            // `..` after a symlink is the parent of its target. A missing directory is not a symlink.
             plain = plain.canonicalize().unwrap_or(plain);
             plain.pop();
         } else {
@@ -267,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwards_are_read_in_all_their_forms() {
+    fn all_forward_forms_parse() {
         let read = |text: &str| {
             let forward: ForwardArg = text.parse().ok()?;
             Some((
@@ -287,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_may_be_written_short() {
+    fn memory_accepts_short_units() {
         assert_eq!(memory("512M").unwrap().get(), 512 << 20);
         assert_eq!(memory("2GiB").unwrap().get(), 2 << 30);
         assert_eq!(memory("1T").unwrap().get(), 1 << 40);
@@ -295,15 +303,15 @@ mod tests {
     }
 
     #[test]
-    fn paths_lose_their_detours() {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().canonicalize().unwrap();
+    fn parent_components_are_resolved() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
         std::fs::create_dir_all(root.join("far/away")).unwrap();
         std::os::unix::fs::symlink(root.join("far/away"), root.join("link")).unwrap();
         let plain = |path: &str| absolute(&root.join(path)).unwrap();
         assert_eq!(plain("a/../b.qcow2"), root.join("b.qcow2"));
-        assert_eq!(plain("link/../c"), root.join("far/c"), "as the system sees it");
-        assert_eq!(plain("link/c"), root.join("link/c"), "a link stays one");
+        assert_eq!(plain("link/../c"), root.join("far/c"), "`..` follows the symlink");
+        assert_eq!(plain("link/c"), root.join("link/c"), "other symlinks are preserved");
         assert_eq!(absolute(Path::new("/../../x")).unwrap(), Path::new("/x"));
     }
 }

@@ -1,4 +1,4 @@
-//! What a service would be, take and cost on this node, found out before anything starts.
+//! Determines a service's requirements and cost on this node before it starts.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use sustain_proto::ServiceName;
 use sustain_proto::human::{Size, counted};
 use sustain_vmdriver::{Accel, CheckReport, ImageInfo, Verb, inspect_image, limits};
 
-use super::host::{FREE, HostView, is_here, look_at_port};
-use super::newest::{Newest, look_at_newest};
+use super::host::{FREE, HostReport, is_local, port_state};
+use super::newest::{Newest, check_newest};
 use crate::text;
 
 /// Printed by every command that configures a service with a forwarded port.
@@ -18,7 +18,7 @@ pub(crate) const CLIENT_ADDRESS_WARNING: &str = "all clients appear to the servi
     (10.0.2.2 in a VM, loopback otherwise): a mail server that trusts that address becomes an open relay, and bans \
     or limits by address affect all clients at once (docs/clients.md)";
 
-/// All of it, for people and as JSON.
+/// The report on a service, for text and JSON output.
 #[derive(Debug, Serialize)]
 pub(super) struct Explanation {
     service: ServiceName,
@@ -32,20 +32,20 @@ pub(super) struct Explanation {
     nodes: usize,
     nodes_needed: u32,
     first_server: String,
-    /// The program that merges the work of two servers.
+    /// The program that merges two branches.
     merge_helper: Option<String>,
-    /// What its server takes of memory; none where that is its programs' affair.
+    /// Memory use on the primary. `None` for the command driver, where it depends on the programs.
     memory_bytes: Option<u64>,
     disk: Option<ImageInfo>,
-    /// Most that the first snapshot can have to send to each other node.
+    /// Upper bound on the bytes that the first snapshot sends to each other node.
     first_snapshot_bytes_max: Option<u64>,
     store_free_bytes: Option<u64>,
     /// Whether and how this node can run it.
     host: Option<CheckReport>,
     ports: Vec<PortReport>,
-    /// What keeps the service from running on this node.
+    /// Problems that prevent the service from running on this node.
     pub(super) problems: Vec<String>,
-    /// What works, and should be known.
+    /// Caveats that do not prevent it from running.
     pub(super) warnings: Vec<String>,
 }
 
@@ -56,18 +56,18 @@ struct PortReport {
     state: &'static str,
 }
 
-/// What keeps a service's own secret file from being one.
-fn no_secret(service: &ServiceConfig) -> Option<String> {
+/// The error from loading the service's own secret file, if any.
+fn secret_problem(service: &ServiceConfig) -> Option<String> {
     let error = load_secrets(service.secret_file.as_deref()?).err()?;
     Some(sustain_store::error_chain(&error))
 }
 
-/// Looks at everything. `host` is what this machine says; `served` says that the node's daemon has the service's
-/// ports already.
+/// Runs all checks. `host` describes this machine; `served` means that the node's daemon already holds the service's
+/// ports.
 pub(super) fn explain(
     config: &Config,
     service: &ServiceConfig,
-    host: &HostView,
+    host: &HostReport,
     served: bool,
 ) -> Explanation {
     let mut problems = Vec::new();
@@ -78,30 +78,30 @@ pub(super) fn explain(
     let first_snapshot_bytes_max =
         vm.map(|vm| vm.memory.get().saturating_add(disk.as_ref().map_or(0, |disk| disk.allocated_bytes)));
     let (nodes, nodes_needed) = (config.nodes.len(), service.nodes_needed());
-    problems.extend(lacks_secret(config, service).or_else(|| no_secret(service)));
-    problems.extend(can_not_merge(service));
-    let here = config.own().is_none_or(|own| is_here(own.address.ip()));
+    problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
+    problems.extend(merge_problem(service));
+    let here = config.own().is_none_or(|own| is_local(own.address.ip()));
     let mut store_free_bytes = None;
     if here {
         problems.extend(host.problems.iter().cloned());
         warnings.extend(host.warnings.iter().cloned());
-        match look_at_newest(config, service).filter(|_| !served) {
+        match check_newest(config, service).filter(|_| !served) {
             Some(Newest::Files(problem)) => problems.push(problem),
-            Some(Newest::GoesOn(warning)) => warnings.push(warning),
+            Some(Newest::Resumes(warning)) => warnings.push(warning),
             None => {}
         }
         store_free_bytes = free_bytes(&config.store);
-        warnings.extend(short_of_space(store_free_bytes, first_snapshot_bytes_max));
+        warnings.extend(space_warning(store_free_bytes, first_snapshot_bytes_max));
     } else {
         warnings.push(format!(
-            "{} is another machine's, by its address: what that one can run, `snapctl service check` says there",
+            "the address of {} belongs to another machine: run `snapctl service check` there",
             config.name
         ));
     }
     let ports = service.forwards.iter().map(|forward| {
         let state = match (served, here) {
             (true, _) => "served by the running node",
-            (false, true) => look_at_port(forward.listen),
+            (false, true) => port_state(forward.listen),
             (false, false) => "on another machine",
         };
         if here && !served && state != FREE {
@@ -133,7 +133,7 @@ pub(super) fn explain(
     }
 }
 
-/// What a user should know of a service in a cluster of so many nodes, whatever the machine.
+/// Warnings that depend only on the service and the number of nodes.
 fn risks(service: &ServiceConfig, nodes: usize) -> Vec<String> {
     let unmerged = service.kind.unmerged().filter(|_| service.merge.is_none());
     let mut warnings: Vec<String> = unmerged.map(str::to_owned).into_iter().collect();
@@ -146,53 +146,53 @@ fn risks(service: &ServiceConfig, nodes: usize) -> Vec<String> {
     }
     if service.kind.wants_one_server() && nodes < 3 {
         warnings.push(format!(
-            "a service of type {} is served where more than half of the nodes are reached: with {nodes} of them, the \
-             loss of one ends it",
+            "a service of type {} runs only where a majority of the nodes is reachable: with {nodes} nodes, \
+             the loss of one stops it",
             service.kind
         ));
     }
     if service.forwards.is_empty() {
-        warnings.push("no port leads to the service: no client can reach it".to_owned());
+        warnings.push("no port is forwarded to the service: no client can reach it".to_owned());
     } else {
         warnings.push(CLIENT_ADDRESS_WARNING.to_owned());
     }
     warnings
 }
 
-/// What keeps a service's helper from being run.
-fn can_not_merge(service: &ServiceConfig) -> Option<String> {
+/// The reason that the service's merge helper cannot run, if any.
+fn merge_problem(service: &ServiceConfig) -> Option<String> {
     let merge = service.merge.as_ref()?;
     let Some(command) = &service.command else {
         let what = format!("the helper {} must be an absolute path in the guest", merge.helper);
         return (!merge.helper.starts_with('/')).then_some(what);
     };
-    // One without a slash is looked for where `run-in-guest` looks.
+    // `run-in-guest` resolves a name without a slash itself.
     if merge.helper.contains('/') && !Path::new(&merge.helper).exists() {
         return Some(format!("there is no helper {}", merge.helper));
     }
     let program = command.folder.join(Verb::RunInGuest.as_str());
-    let what = format!("the helper {} can't be run: there is no {}", merge.helper, program.display());
+    let what = format!("the helper {} cannot run: there is no {}", merge.helper, program.display());
     (!program.exists()).then_some(what)
 }
 
-/// A base, its deltas, and the next base while the old one is still there.
-fn short_of_space(free: Option<u64>, first: Option<u64>) -> Option<String> {
+/// Warns if the store cannot hold a base, its deltas and the next base at the same time.
+fn space_warning(free: Option<u64>, first: Option<u64>) -> Option<String> {
     let (free, needed) = (free?, first?.saturating_mul(2));
-    let (free_words, needed_words) = (Size(free), Size(needed));
+    let (free_size, needed_size) = (Size(free), Size(needed));
     (free < needed)
-        .then(|| format!("the store's file system has {free_words} left, where {needed_words} may be needed"))
+        .then(|| format!("the store's file system has {free_size} free, but {needed_size} may be needed"))
 }
 
-/// Bytes that are free where this folder is or will be.
-fn free_bytes(folder: &Path) -> Option<u64> {
-    let there: PathBuf = folder.ancestors().find(|folder| folder.exists())?.to_owned();
+/// Free bytes on the file system that contains, or will contain, `directory`.
+fn free_bytes(directory: &Path) -> Option<u64> {
+    let there: PathBuf = directory.ancestors().find(|path| path.exists())?.to_owned();
     let found = rustix::fs::statvfs(&there).ok()?;
     found.f_bavail.checked_mul(found.f_frsize)
 }
 
 impl Explanation {
-    /// For people.
-    pub(super) fn words(&self) -> String {
+    /// Formats the report as text.
+    pub(super) fn describe(&self) -> String {
         let mut rows: Vec<Vec<String>> = Vec::new();
         let mut row = |what: &str, text: String| rows.push(vec![what.to_owned(), text]);
         row(
@@ -201,20 +201,20 @@ impl Explanation {
         );
         row("type", format!("{}: {}", self.kind, self.type_words));
         let interval = text::seconds(self.interval_ms as f64 / 1e3);
-        row("loses", format!("at most about {interval} of its work, and what was not durable yet"));
+        row("loses", format!("at most about {interval} of work, plus snapshots that are not yet durable"));
         row(
             "survives",
             format!(
-                "its server and {} more; {} nodes needed, {} there",
+                "the loss of its primary and {} more; {} nodes needed, {} configured",
                 self.tolerance, self.nodes_needed, self.nodes
             ),
         );
-        row("begins on", self.first_server.clone());
+        row("starts on", self.first_server.clone());
         if let Some(helper) = &self.merge_helper {
             row("merged by", helper.clone());
         }
         if let Some(bytes) = self.memory_bytes {
-            row("memory", format!("{} on the node that serves, QEMU's own included", text::bytes(bytes)));
+            row("memory", format!("{} on the primary, including QEMU's overhead", text::bytes(bytes)));
         }
         if let Some(disk) = &self.disk {
             let (size, taken) = (text::bytes(disk.virtual_bytes), text::bytes(disk.allocated_bytes));
@@ -223,13 +223,10 @@ impl Explanation {
         if let Some(bytes) = self.first_snapshot_bytes_max {
             row(
                 "first snapshot",
-                format!("at most {} to each other node{}", Size(bytes), self.first_snapshot_guess()),
+                format!("at most {} to each other node{}", Size(bytes), self.first_snapshot_estimate()),
             );
         }
-        row(
-            "later ones",
-            "what changes in an interval: unknown until it is measured (`snapctl log`)".to_owned(),
-        );
+        row("later snapshots", "the changes of one interval; measure them with `snapctl log`".to_owned());
         if let Some(bytes) = self.store_free_bytes {
             row("store", format!("{} free", text::bytes(bytes)));
         }
@@ -237,11 +234,14 @@ impl Explanation {
             let accel = if host.accel == Accel::Auto {
                 String::new()
             } else {
-                format!(", by {}", host.accel.as_str())
+                format!(", using {}", host.accel.as_str())
             };
             let memory = text::bytes(host.memory_available_bytes);
-            let can = if host.boot_problem.is_none() { "run it" } else { "restore it, not begin it" };
-            row("this node", format!("can {can}: {}{accel}; {memory} of memory left", host.qemu_version));
+            let can = if host.boot_problem.is_none() { "run it" } else { "restore it but not boot it" };
+            row(
+                "this node",
+                format!("can {can}: {}{accel}; {memory} of memory available", host.qemu_version),
+            );
         }
         for port in &self.ports {
             row("port", format!("{} to {} in the guest: {}", port.listen, port.guest_port, port.state));
@@ -249,14 +249,14 @@ impl Explanation {
         text::table(&rows) + &marked("warning", &self.warnings) + &marked("problem", &self.problems)
     }
 
-    /// What is to be expected of it. Images of Debian with a mail server took a third of their size once compressed;
-    /// how much memory the guest will have written by then, nobody knows before.
-    fn first_snapshot_guess(&self) -> String {
-        let memory = "of the memory only what the guest has written, compressed";
+    /// Estimates the size of the first snapshot. Debian images with a mail server compressed to a third of their
+    /// size. The amount of memory that the guest will have written is unknown.
+    fn first_snapshot_estimate(&self) -> String {
+        let memory = "only the memory that the guest has written, compressed";
         match &self.disk {
             Some(disk) => {
                 format!(
-                    "; of the disk about {} (a third of the image), {memory}",
+                    "; expect about {} for the disk (a third of the image), and {memory}",
                     Size(disk.allocated_bytes / 3)
                 )
             }
@@ -264,15 +264,15 @@ impl Explanation {
         }
     }
 
-    /// The ports in one line: where the node listens, and what that leads to.
-    pub(super) fn ports_words(&self) -> String {
-        let words = |port: &PortReport| format!("{} to {}", port.listen, port.guest_port);
-        let ports: Vec<String> = self.ports.iter().map(words).collect();
+    /// Formats the forwarded ports on one line.
+    pub(super) fn describe_ports(&self) -> String {
+        let describe = |port: &PortReport| format!("{} to {}", port.listen, port.guest_port);
+        let ports: Vec<String> = self.ports.iter().map(describe).collect();
         if ports.is_empty() { "no port".to_owned() } else { ports.join(", ") }
     }
 }
 
-/// Lines with a word before each.
+/// Prefixes each line with `mark`.
 pub(super) fn marked(mark: &str, lines: &[String]) -> String {
     lines.iter().map(|line| format!("{mark}: {line}\n")).collect()
 }

@@ -1,4 +1,4 @@
-//! What this machine says to a service: whether it can run it, and whether its ports are free.
+//! Checks whether this machine can run a service and whether its ports are free.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
@@ -10,34 +10,34 @@ use sustain_proto::human::counted;
 use sustain_store::error_chain;
 use sustain_vmdriver::{Accel, CheckError, CheckReport, QemuDriver, TrackingReport, VmDriver, inspect_image};
 
-use super::kernel::look_at_kernel;
+use super::kernel::check_kernel;
 
-/// The same for all nodes on this machine.
+/// The result of the host check, which applies to all nodes on this machine.
 #[derive(Debug, Clone, Default)]
-pub(super) struct HostView {
-    /// How it can run the service; none if it can't.
+pub(super) struct HostReport {
+    /// How this machine can run the service. `None` if it cannot.
     pub(super) report: Option<CheckReport>,
-    /// What keeps it from that.
+    /// Problems that prevent the service from running.
     pub(super) problems: Vec<String>,
-    /// What works, and should be known.
+    /// Caveats that do not prevent it from running.
     pub(super) warnings: Vec<String>,
 }
 
-/// Looks.
-pub(super) fn look_at_host(service: &ServiceConfig) -> HostView {
-    let mut view = HostView::default();
+/// Checks whether this machine can run `service`.
+pub(super) fn check_host(service: &ServiceConfig) -> HostReport {
+    let mut view = HostReport::default();
     let vm = service.vm.as_ref();
-    view.problems.extend(vm.and_then(|vm| look_at_kernel(vm.kernel.as_deref()?)));
+    view.problems.extend(vm.and_then(|vm| check_kernel(vm.kernel.as_deref()?)));
     let disk = vm.and_then(|vm| inspect_image(vm.disk.as_deref()?).err());
     view.problems.extend(disk.as_ref().map(|error| error_chain(error)));
     let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
     match driver_of(service, &vms).check(&spec_of(service)) {
         Ok(report) => {
-            // What the image lacks was said already.
+            // A bad image was already reported above.
             view.problems.extend(report.boot_problem.clone().filter(|_| disk.is_none()));
             view.report = Some(report);
         }
-        // Said already.
+        // Already reported above.
         Err(CheckError::GuestFile { what: "disk", .. }) if disk.is_some() => {}
         Err(error) => view.problems.push(error_chain(&error)),
     }
@@ -45,7 +45,7 @@ pub(super) fn look_at_host(service: &ServiceConfig) -> HostView {
     if let Some(TrackingReport::Comparison { reason, hint }) = tracking {
         let hint = if hint.is_empty() { String::new() } else { format!(" ({hint})") };
         view.warnings.push(format!(
-            "writes to the guest's memory are found by comparing it, which takes as much again: {reason}{hint}"
+            "writes to guest memory are detected by comparison, which doubles memory use: {reason}{hint}"
         ));
     }
     let accel = view.report.as_ref().map(|report| report.accel);
@@ -56,7 +56,7 @@ pub(super) fn look_at_host(service: &ServiceConfig) -> HostView {
     if let Some(vm) = vm.filter(|vm| vm.cpus > cores) {
         let here = counted(cores.into(), "core", "cores");
         view.warnings.push(format!(
-            "{} processors for the guest share {here} of this machine: it stutters rather than gains",
+            "the guest's {} virtual CPUs share {here} on this machine, which slows it down",
             vm.cpus
         ));
     }
@@ -65,31 +65,30 @@ pub(super) fn look_at_host(service: &ServiceConfig) -> HostView {
 
 fn why_no_kvm() -> &'static str {
     match std::fs::File::options().read(true).write(true).open("/dev/kvm").map_err(|error| error.kind()) {
-        Ok(_) => {
-            "KVM can be opened and yet runs nothing here (a virtual machine without nested virtualisation?)"
-        }
+        Ok(_) => "/dev/kvm opens but cannot run a guest (is this a VM without nested virtualisation?)",
         Err(ErrorKind::PermissionDenied) => {
-            "/dev/kvm may not be opened by this user (add it to the group kvm: `adduser USER kvm`)"
+            "this user cannot open /dev/kvm (add it to the group kvm: `adduser USER kvm`)"
         }
         Err(_) => {
-            "there is no usable /dev/kvm (switched off in the firmware, or module kvm_intel or kvm_amd missing)"
+            "there is no usable /dev/kvm (disabled in the firmware, or module kvm_intel or kvm_amd not \
+             loaded)"
         }
     }
 }
 
-/// Whether an address is one of this machine's: only then can a node with it run here.
-pub(super) fn is_here(address: IpAddr) -> bool {
+/// Whether `address` belongs to this machine, which a node needs in order to run here.
+pub(super) fn is_local(address: IpAddr) -> bool {
     match UdpSocket::bind(SocketAddr::new(address, 0)) {
         Ok(_) => true,
         Err(error) => error.kind() != ErrorKind::AddrNotAvailable,
     }
 }
 
-/// The state of a port that nobody has.
+/// The state of an unused port.
 pub(super) const FREE: &str = "free";
 
-/// The state of a port.
-pub(super) fn look_at_port(listen: SocketAddr) -> &'static str {
+/// Returns the state of a port. These strings are also JSON values, so they must not change.
+pub(super) fn port_state(listen: SocketAddr) -> &'static str {
     match TcpListener::bind(listen).map_err(|error| error.kind()) {
         Ok(_) => FREE,
         Err(ErrorKind::AddrInUse) => "in use by another program",

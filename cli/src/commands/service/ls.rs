@@ -1,4 +1,4 @@
-//! `snapctl service ls`: the configured services.
+//! `snapctl service ls`: lists the configured services.
 
 use clap::Args;
 use serde::Serialize;
@@ -10,12 +10,12 @@ use sustain_proto::ServiceName;
 
 use crate::client::Client;
 use crate::output::Output;
+use crate::target::Selection;
 use crate::text;
-use crate::whereabouts::Choice;
 
-/// List the services of a node's configuration
+/// List the services in a node's configuration
 ///
-/// With this node's role for each, if it is running.
+/// If the node is running, also shows its role for each service.
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {}
 
@@ -30,37 +30,37 @@ struct Row {
     command_folder: Option<std::path::PathBuf>,
     forwards: Vec<ForwardConfig>,
     first_server: String,
-    /// None where no daemon answers, or where it does not know the service yet.
+    /// `None` if no daemon responds or it does not know the service yet.
     role: Option<Role>,
 }
 
-/// What the node's daemon says, if one is running. One that does not answer is a failure.
-pub(super) fn running(config: &Config) -> Result<Option<NodeStatus>, Failure> {
+/// Returns the daemon's status, or `None` if it is not running. Fails if it runs but does not respond.
+pub(super) fn daemon_status(config: &Config) -> Result<Option<NodeStatus>, Failure> {
     let client = Client::new(config.admin_socket.clone());
     match client.get("/v1/status") {
         Ok(status) => Ok(Some(status)),
-        Err(failure) if client.is_there() => Err(failure),
+        Err(failure) if client.is_listening() => Err(failure),
         Err(_) => Ok(None),
     }
 }
 
-/// The same for those who can do without, and say so.
-fn running_or_said(config: &Config, output: &Output) -> Option<NodeStatus> {
-    running(config).unwrap_or_else(|failure| {
+/// Like [`daemon_status`], but turns a failure into a warning.
+fn daemon_status_or_warn(config: &Config, output: &Output) -> Option<NodeStatus> {
+    daemon_status(config).unwrap_or_else(|failure| {
         output.message(&format!("warning: {}", failure.error));
         None
     })
 }
 
-/// Whether the node's daemon runs with this service already, and so has its ports.
-pub(super) fn is_served(config: &Config, service: &ServiceConfig, output: &Output) -> bool {
-    let status = running_or_said(config, output);
+/// Whether the node's daemon already runs with this service, and therefore holds its ports.
+pub(super) fn is_registered(config: &Config, service: &ServiceConfig, output: &Output) -> bool {
+    let status = daemon_status_or_warn(config, output);
     status.is_some_and(|status| status.services.iter().any(|known| known.service == service.name))
 }
 
-pub(super) fn run(_args: LsArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let (_, config) = choice.load_config()?;
-    let status = running_or_said(&config, output);
+pub(super) fn run(_args: LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let (_, config) = selection.load_config()?;
+    let status = daemon_status_or_warn(&config, output);
     let role = |service: &ServiceConfig| {
         let services = status.iter().flat_map(|status| &status.services);
         services.filter(|known| known.service == service.name).map(|known| known.role).next()
@@ -77,15 +77,15 @@ pub(super) fn run(_args: LsArgs, choice: &Choice, output: &Output) -> Result<u8,
         role: role(service),
     };
     let rows: Vec<Row> = config.services.iter().map(row).collect();
-    output.result(&rows, |rows| words(rows))?;
+    output.result(&rows, |rows| describe(rows))?;
     Ok(0)
 }
 
-fn words(rows: &[Row]) -> String {
+fn describe(rows: &[Row]) -> String {
     if rows.is_empty() {
         return "no service is configured; `snapctl service add` adds one".to_owned();
     }
-    let header = ["service", "type", "driver", "memory", "runs", "forwards", "first server", "role here"];
+    let header = ["service", "type", "driver", "memory", "runs", "forwards", "first primary", "role here"];
     let mut table = vec![header.map(str::to_owned).to_vec()];
     let none = || "-".to_owned();
     for row in rows {
@@ -103,7 +103,7 @@ fn words(rows: &[Row]) -> String {
             runs.map_or_else(|| "a kernel".to_owned(), |path| path.display().to_string()),
             if forwards.is_empty() { none() } else { forwards.join(", ") },
             row.first_server.clone(),
-            row.role.map_or_else(none, |role| role.as_str().to_owned()),
+            row.role.map_or_else(none, |role| text::role(role).to_owned()),
         ]);
     }
     text::table(&table)

@@ -1,4 +1,4 @@
-//! `snapctl service`: what is sustained, and what it would take.
+//! `snapctl service`: manages the services in node configurations.
 
 mod add;
 mod as_command;
@@ -13,21 +13,21 @@ mod newest;
 mod proposal;
 mod rm;
 
-pub(crate) use add::edit_failure;
 pub(crate) use as_command::as_command;
 pub(crate) use explain::CLIENT_ADDRESS_WARNING;
+pub(crate) use proposal::edit_failure;
 
 use clap::{Args, Subcommand};
 use sustain_node::operations::Failure;
 
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Add, remove, list and check services in a node's configuration
+/// Add, remove, list and check services
 ///
-/// A service is a disk image (or a kernel) that runs as a virtual machine, or a folder of programs of your own
-/// that run anything else. Every node of the cluster needs the same service in its configuration: give several
-/// --config to change those that are on this machine, and run the same command on the others.
+/// A service is a disk image or kernel that runs as a virtual machine, or a directory of your own programs that run
+/// anything else. Every node needs the same service in its configuration. Repeat --config to update the nodes on this
+/// machine, and run the same command on the others.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceArgs {
     #[command(subcommand)]
@@ -42,11 +42,11 @@ enum ServiceCommand {
     Check(check::CheckArgs),
 }
 
-pub(crate) fn run(args: ServiceArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
+pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     match args.command {
-        ServiceCommand::Add(args) => add::run(args, choice, output),
-        ServiceCommand::Rm(args) => rm::run(args, choice, output),
-        ServiceCommand::Ls(args) => ls::run(args, choice, output),
-        ServiceCommand::Check(args) => check::run(args, choice, output),
+        ServiceCommand::Add(args) => add::run(args, selection, output),
+        ServiceCommand::Rm(args) => rm::run(args, selection, output),
+        ServiceCommand::Ls(args) => ls::run(args, selection, output),
+        ServiceCommand::Check(args) => check::run(args, selection, output),
     }
 }

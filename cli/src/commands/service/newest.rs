@@ -1,4 +1,4 @@
-//! What a service that is to be added would go on from: the newest snapshot that is stored under its name.
+//! Finds the snapshot from which a new service would resume: the newest one stored under its name.
 
 use std::sync::Arc;
 
@@ -6,19 +6,19 @@ use sustain_node::config::{Config, ServiceConfig};
 use sustain_node::{driver_of, of_pushed_files};
 use sustain_vmdriver::{QemuDriver, VmDriver};
 
-use crate::whereabouts::store_of;
+use crate::target::store_of;
 
-/// What is to be said of it.
+/// A message about that snapshot.
 pub(super) enum Newest {
-    /// The service can't go on from it.
+    /// The snapshot holds pushed files, from which the service cannot resume.
     Files(String),
-    /// It does, and does not begin anew.
-    GoesOn(String),
+    /// The service will resume from the snapshot instead of booting.
+    Resumes(String),
 }
 
-/// Looks into the node's store. One that can't be opened tells nothing: a node that never ran has none, and what is
-/// wrong with others their node says.
-pub(super) fn look_at_newest(config: &Config, service: &ServiceConfig) -> Option<Newest> {
+/// Checks the node's store. Returns `None` if the store cannot be opened: a node that never ran has none, and the
+/// daemon reports other errors.
+pub(super) fn check_newest(config: &Config, service: &ServiceConfig) -> Option<Newest> {
     let store = store_of(config).ok()?;
     let newest = store.snapshots(Some(&service.name)).ok()?.pop()?;
     let (manifest, _) = store.manifest(newest.id).ok()?;
@@ -28,8 +28,8 @@ pub(super) fn look_at_newest(config: &Config, service: &ServiceConfig) -> Option
     }
     let names: Vec<&str> = manifest.regions.iter().map(|region| region.name.as_str()).collect();
     let (name, seq, names) = (&service.name, newest.seq, names.join(", "));
-    Some(Newest::GoesOn(format!(
-        "there are snapshots of {name}: it goes on from the newest (number {seq}, of {names}) and does not begin anew; \
-         if those are other files that were pushed, it needs another name"
+    Some(Newest::Resumes(format!(
+        "snapshots of {name} exist: it will resume from the newest (number {seq}, with {names}) instead of \
+         booting; if those are unrelated pushed files, choose another name"
     )))
 }

@@ -1,4 +1,4 @@
-//! `snapctl service rm`: a service is sustained no longer.
+//! `snapctl service rm`: removes a service from node configurations.
 
 use clap::Args;
 use serde_json::json;
@@ -8,30 +8,31 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 
-use super::add::edit_failure;
-use super::ls::running;
+use super::ls::daemon_status;
+use super::proposal::edit_failure;
 use crate::output::Output;
-use crate::whereabouts::Choice;
+use crate::target::Selection;
 
-/// Remove a service from nodes' configurations, and keep its snapshots
+/// Remove a service from node configurations, keeping its snapshots
 ///
-/// Refused while the service runs on one of these nodes, unless with --force. A running node must be restarted.
+/// Fails if the service is running on one of these nodes, unless --force is given. Restart running nodes to apply the
+/// change.
 #[derive(Debug, Args)]
 pub(crate) struct RmArgs {
-    /// The service
+    /// Service name
     name: ServiceName,
 
-    /// Remove it even while it runs here: the restart of the node then ends it
+    /// Remove the service even if it is running; it stops when the node restarts
     #[arg(long)]
     force: bool,
 }
 
-pub(super) fn run(args: RmArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let configs = choice.load_configs()?;
+pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let configs = selection.load_configs()?;
     let mut texts = Vec::new();
     for (path, config) in &configs {
         let text = std::fs::read_to_string(path)
-            .map_err(|error| Failure::new(1, format!("can't read {}: {error}", path.display())))?;
+            .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))?;
         texts.push(remove_service(&text, path, &args.name).map_err(|error| edit_failure(&error))?);
         if !args.force && runs_here(config, &args.name)? {
             let node = &config.name;
@@ -43,7 +44,7 @@ pub(super) fn run(args: RmArgs, choice: &Choice, output: &Output) -> Result<u8, 
         save(path, text).map_err(|error| {
             let failure = Failure::new(if number == 0 { 1 } else { 3 }, error_chain(&error));
             failure.with_hint(format!(
-                "{number} of {} configurations are without the service now",
+                "the service was removed from {number} of {} configurations",
                 configs.len()
             ))
         })?;
@@ -61,9 +62,9 @@ pub(super) fn run(args: RmArgs, choice: &Choice, output: &Output) -> Result<u8, 
             text.push_str(&format!("removed from {path}; its snapshots stay in {store}\n"));
         }
         text.push_str(
-            "restart the node, if it is running, and do the same on the other nodes\n\
-             snapshots of a single service can't be deleted yet: a store that holds nothing else may be removed \
-             as a folder, while its node is stopped\n",
+            "restart the node if it is running, and repeat this on the other nodes\n\
+             the snapshots of a single service cannot be deleted yet; if a store holds nothing else, stop its node \
+             and remove its directory\n",
         );
         text
     })?;
@@ -71,7 +72,7 @@ pub(super) fn run(args: RmArgs, choice: &Choice, output: &Output) -> Result<u8, 
 }
 
 fn runs_here(config: &Config, name: &ServiceName) -> Result<bool, Failure> {
-    let Some(status) = running(config)? else { return Ok(false) };
+    let Some(status) = daemon_status(config)? else { return Ok(false) };
     let runs = |role: Role| !matches!(role, Role::Candidate | Role::Electing);
     let mut services = status.services.iter().filter(|service| service.service == *name);
     Ok(services.any(|service| runs(service.role) || service.vm_pid.is_some()))

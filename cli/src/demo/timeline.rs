@@ -1,4 +1,4 @@
-//! What the demo tells: a line an event, with the time since the kill.
+//! The demo's output: one line per event, with the time since the kill.
 
 use serde_json::{Value, json};
 use sustain_node::clock::wall_ms;
@@ -7,23 +7,23 @@ use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
 use super::cluster::DemoCluster;
-use super::judge::Verdict;
-use super::visitor::Visits;
+use super::verdict::Verdict;
+use super::workload::Observations;
 use crate::output::Output;
 
-/// The teller; it also remembers what the verdict needs.
-pub(crate) struct Story {
+/// Prints events and records them for the verdict.
+pub(crate) struct Timeline {
     output: Output,
     started_ms: u64,
     killed_ms: Option<u64>,
-    /// All that was heard, with the node's number.
-    pub(crate) heard: Vec<(usize, NodeEvent)>,
+    /// All events received, each with the index of its node.
+    pub(crate) events: Vec<(usize, NodeEvent)>,
 }
 
-impl Story {
-    /// A story that begins now.
+impl Timeline {
+    /// Creates a timeline that starts now.
     pub(crate) fn new(output: Output) -> Self {
-        Self { output, started_ms: wall_ms(), killed_ms: None, heard: Vec::new() }
+        Self { output, started_ms: wall_ms(), killed_ms: None, events: Vec::new() }
     }
 
     fn clock(&self, time_ms: u64) -> String {
@@ -33,75 +33,88 @@ impl Story {
         }
     }
 
-    fn line(&self, time_ms: u64, who: &str, event: &str, words: &str, details: Value) -> Result<(), Failure> {
+    fn line(
+        &self,
+        time_ms: u64,
+        source: &str,
+        event: &str,
+        description: &str,
+        details: Value,
+    ) -> Result<(), Failure> {
         if !self.output.is_json() {
-            return self.output.line(&format!("{}  {who:8} {words}", self.clock(time_ms)));
+            return self.output.line(&format!("{}  {source:8} {description}", self.clock(time_ms)));
         }
         let since_kill = self.killed_ms.map(|killed| i128::from(time_ms) - i128::from(killed));
         let value = json!({
-            "event": event, "time_ms": time_ms, "node": who, "words": words, "details": details,
+            "event": event, "time_ms": time_ms, "node": source, "words": description, "details": details,
             "since_kill_ms": since_kill.and_then(|value| i64::try_from(value).ok()),
         });
         self.output.line(&value.to_string())
     }
 
-    /// Tells something of the demo's own.
-    pub(crate) fn tell(&mut self, event: &str, words: &str) -> Result<(), Failure> {
-        self.line(wall_ms(), "demo", event, words, Value::Null)
+    /// Prints an event of the demo itself.
+    pub(crate) fn note(&mut self, event: &str, description: &str) -> Result<(), Failure> {
+        self.line(wall_ms(), "demo", event, description, Value::Null)
     }
 
-    /// Tells of the kill.
+    /// Prints the kill, to which later times are relative.
     pub(crate) fn kill(&mut self, name: &str, time_ms: u64, vm_pid: Option<u32>) -> Result<(), Failure> {
         self.killed_ms = Some(time_ms);
         let qemu = vm_pid.map_or_else(String::new, |pid| format!(" and its QEMU (process {pid})"));
         self.line(time_ms, "demo", "kill", &format!("kill -9 {name}{qemu}"), json!({"killed": name}))
     }
 
-    /// Hears what the living nodes have to say, and tells what is worth a line, in the order of time.
-    pub(crate) async fn listen(
+    /// Fetches new events from the running nodes and prints the notable ones in time order.
+    pub(crate) async fn poll(
         &mut self,
         cluster: &mut DemoCluster,
     ) -> Result<Vec<(usize, NodeEvent)>, Failure> {
-        let mut told = Vec::new();
+        let mut new_events = Vec::new();
         for node in
             (0..cluster.nodes.len()).filter(|node| cluster.nodes[*node].is_alive()).collect::<Vec<_>>()
         {
-            told.extend(cluster.drain_events(node).await?.into_iter().map(|event| (node, event)));
+            new_events.extend(cluster.drain_events(node).await?.into_iter().map(|event| (node, event)));
         }
-        told.sort_by_key(|(_, event)| event.time_ms);
-        for (node, event) in &told {
-            if let Some((kind, words)) = words(&event.what) {
+        new_events.sort_by_key(|(_, event)| event.time_ms);
+        for (node, event) in &new_events {
+            if let Some((kind, description)) = describe(&event.what) {
                 let details = serde_json::to_value(&event.what).unwrap_or(Value::Null);
-                self.line(event.time_ms, &cluster.nodes[*node].name, kind, &words, details)?;
+                self.line(event.time_ms, &cluster.nodes[*node].name, kind, &description, details)?;
             }
         }
-        self.heard.extend(told.iter().cloned());
-        Ok(told)
+        self.events.extend(new_events.iter().cloned());
+        Ok(new_events)
     }
 
-    /// Tells what the client saw.
-    pub(crate) fn told_by_client(&self, visits: &Visits) -> Result<(), Failure> {
-        if let (Some(last), Some(look)) = (visits.before.last(), &visits.look) {
-            let ago = look.answered_ms.saturating_sub(last.answered_ms);
-            let (before, restored) = (last.answer.count, look.answer.count);
-            let words =
-                format!("first answer, {ago} ms after the last, which was {before}; restored: {restored}");
+    /// Prints what the client observed.
+    pub(crate) fn report_client(&self, observations: &Observations) -> Result<(), Failure> {
+        if let (Some(last), Some(peek)) = (observations.before.last(), &observations.peek) {
+            let ago = peek.received_ms.saturating_sub(last.received_ms);
+            let (before, restored) = (last.response.count, peek.response.count);
+            let description =
+                format!("first response after {ago} ms; last count: {before}, restored: {restored}");
             let details = json!({"before": before, "restored": restored, "outage_ms": ago});
-            self.line(look.answered_ms, "client", "first-answer", &words, details)?;
+            self.line(peek.received_ms, "client", "first-answer", &description, details)?;
         }
-        let Some(after) = &visits.after else { return Ok(()) };
-        let words = format!("counts on: {}", after.answer.count);
-        self.line(after.answered_ms, "client", "counts-on", &words, json!({"count": after.answer.count}))
+        let Some(after) = &observations.after else { return Ok(()) };
+        let description = format!("count continues: {}", after.response.count);
+        self.line(
+            after.received_ms,
+            "client",
+            "counts-on",
+            &description,
+            json!({"count": after.response.count}),
+        )
     }
 
-    /// Ends with the verdict.
+    /// Prints the verdict.
     pub(crate) fn end(&self, verdict: &Verdict) -> Result<(), Failure> {
         self.output.result(verdict, |verdict| format!("\n{}", verdict.table()))
     }
 }
 
-/// The kind of an event that is worth a line, and the line.
-fn words(what: &Happening) -> Option<(&'static str, String)> {
+/// The JSON name and the description of a notable event.
+fn describe(what: &Happening) -> Option<(&'static str, String)> {
     let kind = match what {
         Happening::Role { from, to, .. } if from == to => return None,
         Happening::Role { to: Role::Server, .. } => "server",

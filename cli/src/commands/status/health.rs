@@ -3,7 +3,7 @@
 use sustain_node::{ConflictKind, ServiceHealth};
 use sustain_proto::SnapshotId;
 
-pub(super) fn words(health: &ServiceHealth) -> String {
+pub(super) fn describe(health: &ServiceHealth) -> String {
     let (name, mut lines) = (&health.service, Vec::new());
     let keep = |snapshot: Option<SnapshotId>| match snapshot {
         Some(id) => format!("`snapctl resolve {name} --keep {}`", id.short()),

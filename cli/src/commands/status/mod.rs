@@ -1,4 +1,6 @@
-//! `snapctl status`: a node, its peers and its services.
+//! `snapctl status`: shows a node, its peers and its services.
+
+mod health;
 
 use std::collections::BTreeMap;
 
@@ -14,23 +16,23 @@ use sustain_proto::human::counted;
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::output::Output;
+use crate::target::Selection;
 use crate::text;
-use crate::whereabouts::Choice;
 
-/// Show the node, its peers, its services and what clients may rely on
+/// Show the node, its peers, and the state and durability of its services
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Exit with code 1 if there is any problem, such as a conflict, an unreachable node, or a standby that could not
-    /// take over
+    /// Exit with 1 if there is any problem, such as a conflict, an unreachable node, or a standby that could not take
+    /// over
     #[arg(long)]
     check: bool,
 }
 
-pub(crate) fn run(args: StatusArgs, choice: &Choice, output: &Output) -> Result<u8, Failure> {
-    let json: Value = choice.client()?.get("/v1/status")?;
+pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let json: Value = selection.client()?.get("/v1/status")?;
     let (status, health) = parse(&json)?;
-    let notes: String = health.services.iter().map(super::status_health::words).collect();
-    output.result(&json, |_| words(&status) + &notes)?;
+    let notes: String = health.services.iter().map(health::describe).collect();
+    output.result(&json, |_| describe(&status) + &notes)?;
     if !args.check {
         return Ok(0);
     }
@@ -41,13 +43,13 @@ pub(crate) fn run(args: StatusArgs, choice: &Choice, output: &Output) -> Result<
     Ok(u8::from(!problems.is_empty()))
 }
 
-/// Reads the answer to `/v1/status`.
+/// Parses the response to `/v1/status`.
 pub(super) fn parse(json: &Value) -> Result<(NodeStatus, NodeHealth), Failure> {
     let both = NodeStatus::deserialize(json).and_then(|status| Ok((status, NodeHealth::deserialize(json)?)));
     both.map_err(|error| Failure::new(1, format!("cannot read the daemon's status: {error}")))
 }
 
-fn words(status: &NodeStatus) -> String {
+fn describe(status: &NodeStatus) -> String {
     let mut text = format!(
         "cluster {}: {} at {}, id {}\n\n",
         status.cluster,
@@ -58,35 +60,25 @@ fn words(status: &NodeStatus) -> String {
     text.push_str(&node_table(&status.peers, &status.removed));
     for peer in &status.peers {
         if let Some(reason) = &peer.refuses {
-            text.push_str(&format!("{} does not hold all snapshots from here: {reason}\n", peer.name));
+            text.push_str(&format!("{} does not store all snapshots from this node: {reason}\n", peer.name));
         }
         if let Some(ShutOutView { reason, left_ms }) = &peer.shut_out {
             let left = text::seconds(*left_ms as f64 / 1_000.0);
-            text.push_str(&format!("{} is shut out for another {left}: {reason}\n", peer.name));
+            text.push_str(&format!("{} is banned for another {left}: {reason}\n", peer.name));
         }
         if peer.fails_audits {
             let name = &peer.name;
             text.push_str(&format!(
-                "{name} fails audits: it lacks packs that it says it has, or has them damaged\n"
+                "{name} fails audits: packs that it claims to store are missing or damaged\n"
             ));
         }
         if let Some(obstacle) = &peer.obstacle {
             text.push_str(&format!("{} {obstacle}\n", peer.name));
         }
     }
-    // What survives is the newest durable snapshot, not the newest.
-    let header = [
-        "service",
-        "role",
-        "term",
-        "server",
-        "newest",
-        "durable",
-        "which survives",
-        "held",
-        "pause",
-        "listens",
-    ];
+    // The "survives" column refers to the newest durable snapshot, not the newest one.
+    let header =
+        ["service", "role", "term", "primary", "newest", "durable", "survives", "held", "pause", "listens"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(status.services.iter().map(|service| service_row(status, service)));
     text.push('\n');
@@ -102,13 +94,13 @@ fn words(status: &NodeStatus) -> String {
         }
     }
     text.push_str(&files_table(status));
-    text.push_str(&keeping_words(status.keeping.as_ref()));
-    text.push_str(&scrub_words(&status.scrub));
+    text.push_str(&describe_replication(status.keeping.as_ref()));
+    text.push_str(&describe_scrub(&status.scrub));
     status.services.iter().for_each(|service| text.push_str(&service_notes(status, service)));
     text
 }
 
-/// What was pushed as files: everything kept that is no service of this node's.
+/// The table of pushed files: everything replicated here that is not a service of this node.
 fn files_table(status: &NodeStatus) -> String {
     let header = ["files", "newest", "snapshot", "pushed at", "survives"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
@@ -136,7 +128,7 @@ fn files_table(status: &NodeStatus) -> String {
     if rows.len() > 1 { format!("\n{}", text::table(&rows)) } else { String::new() }
 }
 
-/// What the numbers of the table don't show.
+/// Notes on a service that do not fit in the table.
 fn service_notes(status: &NodeStatus, service: &ServiceStatus) -> String {
     let mut text = warnings(service);
     if !service.copies.is_empty() {
@@ -146,60 +138,61 @@ fn service_notes(status: &NodeStatus, service: &ServiceStatus) -> String {
     if let Some(drill) = &service.drill {
         let ago_ms = sustain_node::clock::wall_ms().saturating_sub(drill.at_ms);
         let (ago, name) = (text::seconds(ago_ms as f64 / 1_000.0), &service.service);
-        text.push_str(&format!("\ndrill {ago} ago: {name} {}\n", super::drill::words(drill)));
+        text.push_str(&format!("\ndrill {ago} ago: {name} {}\n", super::drill::describe(drill)));
     }
     for Unmerged { node, seq } in &service.unmerged {
         let (name, node) = (&service.service, name_of(status, *node));
         text.push_str(&format!(
-            "\n{name}: what {node} did up to its snapshot {seq} is not merged (`snapctl log {name} --graph`)\n"
+            "\n{name}: the branch of {node}, up to snapshot {seq}, is not merged (`snapctl log {name} \
+             --graph`)\n"
         ));
     }
     if let Some(loss) = service.losses.last() {
         let (count, name) = (service.losses.len() as u64, &service.service);
-        let states = counted(count, "state of another server was", "states of other servers were");
-        let last = format!("{}'s up to snapshot {}, {}", loss.node, loss.seq, loss.why);
-        text.push_str(&format!("\n{name}: {states} given up here; the last one {last}\n"));
+        let branches = counted(count, "branch was", "branches were");
+        let last = format!("{}'s, up to snapshot {}, {}", loss.node, loss.seq, loss.why);
+        text.push_str(&format!("\n{name}: {branches} abandoned here; the last was {last}\n"));
     }
     if let Some(left) = service.bytes_left {
         let (name, left) = (&service.service, text::bytes(left));
         text.push_str(&format!(
-            "\n{name}: {left} of the restored disk come later; no snapshots until then\n"
+            "\n{name}: {left} of the restored disk are still loading; no snapshots until then\n"
         ));
     }
     text
 }
 
-/// What the node holds for the cluster, what it lacks, and how safe each snapshot is that it is the server of.
-fn keeping_words(keeping: Option<&KeepingStatus>) -> String {
+/// Describes what the node stores and lacks, and the durability of the snapshots for which it is the primary.
+fn describe_replication(keeping: Option<&KeepingStatus>) -> String {
     let Some(keeping) = keeping else {
-        return "\nwhat this node keeps for the cluster can't be said now\n".to_owned();
+        return "\nreplication status is currently unavailable\n".to_owned();
     };
-    let mut text = format!("\nkeeps {} as packs", text::bytes(keeping.pack_bytes));
+    let mut text = format!("\nstores {} as packs", text::bytes(keeping.pack_bytes));
     if keeping.needed > 1 || keeping.fragment_bytes > 0 {
         let index = keeping.index.map_or_else(|| "none yet".to_owned(), |index| index.to_string());
         let (bytes, needed) = (text::bytes(keeping.fragment_bytes), keeping.needed);
         text.push_str(&format!(
-            " and {bytes} as fragments with number {index}, of which {needed} make a pack"
+            " and {bytes} as fragments with index {index}, of which {needed} rebuild a pack"
         ));
     }
-    text.push_str(&format!("; {}", margin_words(keeping)));
+    text.push_str(&format!("; {}", describe_margin(keeping)));
     if keeping.missing_parts > 0 {
         let parts = counted(keeping.missing_parts as u64, "part is", "parts are");
-        text.push_str(&format!("; {parts} still to come"));
+        text.push_str(&format!("; {parts} still missing"));
     }
     if keeping.short_bytes > 0 {
         let bytes = text::bytes(keeping.short_bytes);
-        text.push_str(&format!("; its limit on storage leaves out {bytes}"));
+        text.push_str(&format!("; the storage limit excludes {bytes}"));
     }
     text.push('\n');
     for (service, parts) in &keeping.given_by_nobody {
         let parts = counted(*parts as u64, "part", "parts");
         text.push_str(&format!(
-            "{parts} of {service} can't be had now: no node that is reached has given them for long\n"
+            "{parts} of {service} unavailable: no reachable node has supplied them recently\n"
         ));
     }
     if let Some(trouble) = &keeping.trouble {
-        text.push_str(&format!("problem: this node can't write what it is to keep: {trouble}\n"));
+        text.push_str(&format!("problem: this node cannot write replicated data: {trouble}\n"));
     }
     for (service, counts) in levels(&keeping.snapshots) {
         let counts: Vec<String> = counts
@@ -214,18 +207,18 @@ fn keeping_words(keeping: Option<&KeepingStatus>) -> String {
     text
 }
 
-/// How far what this node and its neighbours hold is from too little.
-fn margin_words(keeping: &KeepingStatus) -> String {
+/// Describes the redundancy that this node and its neighbours have above or below the target.
+fn describe_margin(keeping: &KeepingStatus) -> String {
     let (one, several) = if keeping.needed > 1 { ("fragment", "fragments") } else { ("copy", "copies") };
     let count = counted(keeping.margin.unsigned_abs(), one, several);
     match keeping.margin {
-        0 => "it and its neighbours hold just what they need".to_owned(),
+        0 => "it and its neighbours hold exactly what they need".to_owned(),
         1.. => format!("it and its neighbours hold {count} more than they need"),
-        _ => format!("it and its neighbours lack {count}: fewer losses are survived than should be"),
+        _ => format!("it and its neighbours lack {count}: redundancy is below the target"),
     }
 }
 
-/// How many snapshots of each service survive how many losses.
+/// Counts each service's snapshots by the number of node losses that they survive.
 fn levels(snapshots: &[SnapshotLevel]) -> BTreeMap<&ServiceName, BTreeMap<Option<u32>, usize>> {
     let mut levels: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
     for snapshot in snapshots {
@@ -234,8 +227,8 @@ fn levels(snapshots: &[SnapshotLevel]) -> BTreeMap<&ServiceName, BTreeMap<Option
     levels
 }
 
-/// When the packs were last checked, and what is wrong with them.
-fn scrub_words(scrub: &ScrubStatus) -> String {
+/// Describes when the packs were last scrubbed, and any damage.
+fn describe_scrub(scrub: &ScrubStatus) -> String {
     let now_ms = sustain_node::clock::wall_ms();
     let ago = |ms: u64| format!("{} ago", text::seconds(now_ms.saturating_sub(ms) as f64 / 1_000.0));
     let (all, checked) = (scrub.packs, scrub.packs.saturating_sub(scrub.packs_unchecked));
@@ -243,24 +236,24 @@ fn scrub_words(scrub: &ScrubStatus) -> String {
         _ if all == 0 => "\nthere are no packs to check yet".to_owned(),
         Some(ms) if checked == all => format!("\nall packs were last checked {}", ago(ms)),
         Some(ms) if checked == 0 => {
-            format!("\nno pack was checked yet: those that are here came after the last pass, {}", ago(ms))
+            format!("\nno pack was checked yet: all arrived after the last pass, {}", ago(ms))
         }
         Some(ms) => {
             let ago = ago(ms);
-            format!("\n{checked} of {all} packs were checked; the others came after the last pass, {ago}")
+            format!("\n{checked} of {all} packs were checked; the others arrived after the last pass, {ago}")
         }
         None => format!("\n{checked} of {all} packs were checked so far"),
     };
     if scrub.began_ms.is_some() && scrub.bytes_total > 0 {
         let percent = u128::from(scrub.bytes_done) * 100 / u128::from(scrub.bytes_total);
-        text.push_str(&format!("; {percent}% of a pass are done"));
+        text.push_str(&format!("; the current pass is {percent}% done"));
     }
     if !scrub.enabled {
         text.push_str("; scrubbing is off");
     }
     if scrub.mended > 0 {
         let packs = counted(scrub.mended, "bad pack was", "bad packs were");
-        text.push_str(&format!("; {packs} sent again"));
+        text.push_str(&format!("; {packs} repaired"));
     }
     text.push('\n');
     for bad in &scrub.bad {
@@ -270,25 +263,23 @@ fn scrub_words(scrub: &ScrubStatus) -> String {
     text
 }
 
-/// What the numbers of the table don't show: they stand still together.
+/// Warns about stalls, which the table hides because all of its numbers stop advancing together.
 fn warnings(service: &ServiceStatus) -> String {
     let mut text = String::new();
     let name = &service.service;
     if service.stalled {
-        text.push_str(&format!(
-            "\n{name}: the guest stands still, since its disk can't be read or written now\n"
-        ));
+        text.push_str(&format!("\n{name}: the guest is paused because its disk cannot be read or written\n"));
     }
     if let Some(age_ms) = service.snapshot_age_ms.filter(|_| service.snapshot_late) {
         let seconds = age_ms / 1_000;
         text.push_str(&format!(
-            "\n{name}: no snapshot for {seconds} s; what the guest did since then is on this node only\n"
+            "\n{name}: no snapshot for {seconds} s; changes since then exist on this node only\n"
         ));
     }
     text
 }
 
-/// The node table, and who is lost or was removed.
+/// The node table, followed by the lost and removed nodes.
 fn node_table(peers: &[PeerView], removed: &[RemovedView]) -> String {
     let header = ["node", "id", "address", "domain", "priority", "state", "health", "neighbour", "rtt"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
@@ -300,7 +291,7 @@ fn node_table(peers: &[PeerView], removed: &[RemovedView]) -> String {
     if !lost.is_empty() {
         text.push_str(&format!("lost: {}\n", lost.join(", ")));
     }
-    // Another one may have its name by now.
+    // Include the ID, because another node may have reused the name.
     let name = |it: &RemovedView| match &it.name {
         Some(name) => format!("{name} ({})", it.id.short()),
         None => it.id.short(),
@@ -334,7 +325,7 @@ fn peer_row(peer: &PeerView) -> Vec<String> {
     ]
 }
 
-/// The name of a node that this one knows or knew, or is.
+/// The name of this node, a peer or a removed node, or else the short ID.
 fn name_of(status: &NodeStatus, id: NodeId) -> String {
     let peers = status.peers.iter().map(|peer| (peer.id, Some(&peer.name)));
     let removed = status.removed.iter().map(|removed| (removed.id, removed.name.as_ref()));
@@ -347,7 +338,7 @@ fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     vec![
         service.service.to_string(),
-        service.role.as_str().to_owned(),
+        text::role(service.role).to_owned(),
         service.term.map_or_else(|| "-".to_owned(), |term| term.counter.to_string()),
         service.server.map_or_else(|| "-".to_owned(), |id| name_of(status, id)),
         number(service.running_seq),
@@ -366,17 +357,17 @@ fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// It was shown only where packs were cut, and less than none as "-2 more than it needs".
+    /// Regression: the margin was shown only with erasure coding, and a deficit as "-2 more than it needs".
     #[test]
-    fn what_a_neighbourhood_lacks_is_said() {
-        for (needed, margin, words) in [
+    fn redundancy_margin_is_described() {
+        for (needed, margin, expected) in [
             (1, 3, "it and its neighbours hold 3 copies more than they need"),
-            (1, -1, "it and its neighbours lack 1 copy: fewer losses are survived than should be"),
-            (6, 0, "it and its neighbours hold just what they need"),
-            (6, -2, "it and its neighbours lack 2 fragments: fewer losses are survived than should be"),
+            (1, -1, "it and its neighbours lack 1 copy: redundancy is below the target"),
+            (6, 0, "it and its neighbours hold exactly what they need"),
+            (6, -2, "it and its neighbours lack 2 fragments: redundancy is below the target"),
         ] {
             let status = KeepingStatus { needed, margin, ..KeepingStatus::default() };
-            assert!(keeping_words(Some(&status)).contains(words), "{words}");
+            assert!(describe_replication(Some(&status)).contains(expected), "{expected}");
         }
     }
 
@@ -401,17 +392,17 @@ mod tests {
     }
 
     #[test]
-    fn who_is_lost_is_listed_with_the_time() {
+    fn lost_nodes_are_listed_with_their_downtime() {
         let text = node_table(&[peer("attic", true), peer("cellar", false)], &[]);
         assert!(text.ends_with("\nlost: cellar (for 1 m 5 s)\n"), "{text}");
         assert!(!node_table(&[peer("attic", true)], &[]).contains("lost"));
     }
 
-    /// A pass that had met no pack made all that came later count as checked.
+    /// Regression: after a pass over an empty store, all later packs counted as checked.
     #[test]
-    fn only_what_a_pass_has_met_counts_as_checked() {
-        let words = |full_ms, packs, packs_unchecked| {
-            scrub_words(&ScrubStatus {
+    fn only_packs_that_a_pass_visited_count_as_checked() {
+        let describe = |full_ms, packs, packs_unchecked| {
+            describe_scrub(&ScrubStatus {
                 enabled: true,
                 full_ms,
                 packs,
@@ -421,13 +412,13 @@ mod tests {
             })
         };
         for (full_ms, packs, unchecked, expected) in [
-            (Some(1), 0, 0, "there are no packs to check yet; 2 bad packs were sent again"),
+            (Some(1), 0, 0, "there are no packs to check yet; 2 bad packs were repaired"),
             (Some(1), 3, 0, "all packs were last checked"),
-            (Some(1), 3, 3, "no pack was checked yet: those that are here came after the last pass"),
-            (Some(1), 3, 1, "2 of 3 packs were checked; the others came after the last pass"),
+            (Some(1), 3, 3, "no pack was checked yet: all arrived after the last pass"),
+            (Some(1), 3, 1, "2 of 3 packs were checked; the others arrived after the last pass"),
             (None, 3, 1, "2 of 3 packs were checked so far"),
         ] {
-            let text = words(full_ms, packs, unchecked);
+            let text = describe(full_ms, packs, unchecked);
             assert!(text.contains(expected), "{text}");
         }
     }

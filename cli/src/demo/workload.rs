@@ -1,0 +1,175 @@
+//! The demo's client: sends counting requests through a node's port and records every response.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use serde::Deserialize;
+use sustain_node::clock::wall_ms;
+
+/// Response timeout. A node holds requests while there is no primary, and retrying is cheap.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval between requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Maximum response size.
+const RESPONSE_BYTES_MAX: u64 = 4_096;
+
+/// The service's response.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(crate) struct Response {
+    /// Requests counted so far.
+    pub(crate) count: u64,
+    /// The guest kernel's boot id.
+    pub(crate) boot_id: String,
+}
+
+/// A response and its timing.
+#[derive(Debug, Clone)]
+pub(crate) struct Observation {
+    /// Wall clock before the request.
+    pub(crate) sent_ms: u64,
+    /// Wall clock after the response.
+    pub(crate) received_ms: u64,
+    pub(crate) response: Response,
+}
+
+/// Everything that the client observed.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Observations {
+    /// Responses before the outage, in order.
+    pub(crate) before: Vec<Observation>,
+    /// The first response after the outage, to a request that does not increment the count.
+    pub(crate) peek: Option<Observation>,
+    /// The response to the next counting request.
+    pub(crate) after: Option<Observation>,
+    /// Failed requests.
+    pub(crate) failures: u64,
+}
+
+struct Shared {
+    observations: Mutex<Observations>,
+    outage: AtomicBool,
+    lost: AtomicBool,
+    stop: AtomicBool,
+}
+
+/// A client running on its own thread.
+pub(crate) struct Workload {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Workload {
+    /// Starts sending requests to `address`.
+    pub(crate) fn start(address: SocketAddr) -> Self {
+        let shared = Arc::new(Shared {
+            observations: Mutex::default(),
+            outage: AtomicBool::new(false),
+            lost: AtomicBool::new(false),
+            stop: AtomicBool::new(false),
+        });
+        let work = shared.clone();
+        let thread =
+            thread::Builder::new().name("client".to_owned()).spawn(move || run_client(&work, address)).ok();
+        Self { shared, thread }
+    }
+
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.shared.observations.lock()
+    }
+
+    /// The number of responses before the outage.
+    pub(crate) fn responses(&self) -> usize {
+        self.observations().before.len()
+    }
+
+    /// Treats the next failed request as the start of the outage.
+    pub(crate) fn expect_outage(&self) {
+        self.shared.outage.store(true, Ordering::Release);
+    }
+
+    /// Records that the primary is dead, so later requests are answered by its successor. This is needed because a
+    /// node may hold a request until the takeover, in which case none fails.
+    pub(crate) fn primary_is_dead(&self) {
+        self.shared.lost.store(true, Ordering::Release);
+    }
+
+    /// Whether the count has continued after the outage.
+    pub(crate) fn has_continued(&self) -> bool {
+        self.observations().after.is_some()
+    }
+
+    /// Stops the client and returns its observations.
+    pub(crate) fn stop(mut self) -> Observations {
+        self.end();
+        self.observations().clone()
+    }
+
+    fn end(&mut self) {
+        self.shared.stop.store(true, Ordering::Release);
+        if let Some(thread) = self.thread.take() {
+            // A panic shows up as missing responses.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for Workload {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+fn run_client(shared: &Shared, address: SocketAddr) {
+    let mut down = false;
+    while !shared.stop.load(Ordering::Acquire) {
+        let sent_ms = wall_ms();
+        let outage = shared.outage.load(Ordering::Acquire);
+        let lost = || shared.lost.load(Ordering::Acquire);
+        let has_peeked = || shared.observations.lock().peek.is_some();
+        down = down || (lost() && !has_peeked());
+        let result = request(address, if down { "/peek" } else { "/count" });
+        let mut observations = shared.observations.lock();
+        match result {
+            // Either the old or the new primary may have counted this request.
+            Ok(_) if !down && lost() && observations.peek.is_none() => {}
+            Ok(response) => {
+                let observation = Observation { sent_ms, received_ms: wall_ms(), response };
+                match (down, observations.peek.is_some(), observations.after.is_some()) {
+                    (true, ..) => {
+                        down = false;
+                        observations.peek = Some(observation);
+                    }
+                    (false, false, _) => observations.before.push(observation),
+                    (false, true, false) => observations.after = Some(observation),
+                    (false, true, true) => {}
+                }
+            }
+            Err(error) => {
+                tracing::debug!(%error, "the client received no response");
+                observations.failures += 1;
+                down = down || (outage && observations.peek.is_none());
+            }
+        }
+        drop(observations);
+        thread::sleep(REQUEST_INTERVAL);
+    }
+}
+
+fn request(address: SocketAddr, path: &str) -> io::Result<Response> {
+    let mut stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: counter\r\n\r\n").as_bytes())?;
+    let mut text = String::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut text)?;
+    let body = text.split_once("\r\n\r\n").map(|(_, body)| body).filter(|_| text.starts_with("HTTP/1."));
+    let body = body.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "incomplete response"))?;
+    serde_json::from_str(body).map_err(io::Error::other)
+}

@@ -1,0 +1,82 @@
+//! The example guest that `init` and `demo` configure as a service.
+
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use sustain_node::PlannedService;
+use sustain_node::config::{Bytes, Duration, VmConfig};
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+
+/// Options of the service that runs in the guest.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct GuestArgs {
+    /// Service name
+    #[arg(long, default_value = "counter")]
+    pub(crate) service: ServiceName,
+
+    /// Time between snapshots
+    #[arg(long, default_value = "1s")]
+    interval: Duration,
+
+    /// Number of node losses that a durable snapshot survives, besides the primary
+    #[arg(long, default_value_t = 1)]
+    tolerance: u32,
+
+    /// Rebase after this many snapshots, dropping the older ones
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=500))]
+    rebase_after: u32,
+
+    /// Guest memory
+    #[arg(long, default_value = "256MiB")]
+    memory: Bytes,
+
+    /// TCP port of the service inside the guest
+    #[arg(long, default_value = "8080")]
+    guest_port: NonZeroU16,
+}
+
+impl GuestArgs {
+    /// The number of node losses that a durable snapshot must survive.
+    pub(crate) fn tolerance(&self) -> u32 {
+        self.tolerance
+    }
+}
+
+/// Describes the guest in `directory` as a service for every node's configuration.
+pub(crate) fn planned_service(
+    guest: &GuestArgs,
+    directory: &Path,
+    listen: Vec<SocketAddr>,
+) -> Result<PlannedService, Failure> {
+    let file = |name: &str| -> Result<PathBuf, Failure> {
+        let path = directory.join(name);
+        let missing = |error| {
+            Failure::new(1, format!("guest not found: {}: {error}", path.display())).with_hint(
+                "run `make setup` to build one in target/guest, or name another directory with --guest",
+            )
+        };
+        std::fs::metadata(&path).map_err(missing)?;
+        std::path::absolute(&path).map_err(missing)
+    };
+    Ok(PlannedService {
+        name: guest.service.clone(),
+        interval: guest.interval,
+        tolerance: guest.tolerance,
+        rebase_after: guest.rebase_after,
+        listen,
+        vm: VmConfig {
+            memory: guest.memory,
+            cpus: 1,
+            kernel: Some(file("vmlinuz")?),
+            initramfs: Some(file("initramfs.cpio.gz")?),
+            kernel_args: None,
+            outbound: false,
+            disk: None,
+            accel: sustain_vmdriver::Accel::Auto,
+        },
+        guest_port: guest.guest_port,
+    })
+}
