@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
+use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::Cluster;
 use crate::command_failover::example;
-use crate::host::{Need, lacks};
 use crate::support::{Bench, snapctl};
 
 const SHARED: &str = "10.77.0.100";
@@ -68,7 +68,7 @@ fn clients_reach_the_next_server_at_the_address_that_they_know() {
     let (before, card) = cluster.wait("an answer", || ask(&cluster, "/count"));
     cluster.wait_for_durability(first);
     cluster.kill(first);
-    cluster.network().plug(first as u8, false);
+    cluster.network().set_link(first as u8, false);
     let (after, next_card) = cluster.wait("an answer of the next server", || ask(&cluster, "/peek"));
     assert_eq!(after["boot_id"], before["boot_id"]);
     assert!(after["count"].as_u64() >= before["count"].as_u64(), "{before}, then {after}");
@@ -79,7 +79,7 @@ fn clients_reach_the_next_server_at_the_address_that_they_know() {
     let has =
         || cluster.network().run(first as u8, &["ip", "address", "show", "dev", "eth0"]).contains(SHARED);
     cluster.wait("the old server to give the address back", || (!has()).then_some(()));
-    cluster.network().plug(first as u8, true);
+    cluster.network().set_link(first as u8, true);
     cluster.wait("the old server to follow", || {
         let status = cluster.status(first)?;
         let service = &status["services"][0];

@@ -7,10 +7,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
+use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::{Cluster, events_at};
 use crate::cold_standby;
-use crate::host::{Need, lacks};
 use crate::sharing::{add_table, share};
 use crate::support::guest;
 use crate::telling::now_ms;

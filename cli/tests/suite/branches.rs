@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::{Cluster, get_text};
 use crate::command_failover::{add_to, example};
-use crate::host::{Need, lacks};
 use crate::marks::{answer_http, http_of};
 use crate::support::{Bench, PROGRAM, snapctl};
 
@@ -74,7 +74,7 @@ fn an_isolated_primary_with_the_only_client_continues_with_its_connections_and_m
         BufReader::new(connection).lines().next().unwrap().unwrap()
     };
     let connection = connect(&cluster, 0);
-    cluster.network_mut().part(&[&[0], &[1, 2]]);
+    cluster.network_mut().partition(&[&[0], &[1, 2]]);
     let standby = 3 - cluster.server(Some(0));
     let probed = bench.path(&format!("probe.{}", cluster.status(standby).unwrap()["pid"]));
     let _ = std::fs::remove_file(&probed);
@@ -104,7 +104,7 @@ fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_o
     }
     let bench = Bench::new();
     let mut cluster = start(&example(&bench), &[]);
-    cluster.network_mut().part(&[&[0], &[1, 2]]);
+    cluster.network_mut().partition(&[&[0], &[1, 2]]);
     cluster.server(Some(0));
     let minority = (0..9).map(|_| ask(&cluster, 0, "/count")).max().unwrap();
     let majority = ask(&cluster, 2, "/count");

@@ -3,8 +3,9 @@
 use std::fs;
 use std::process::{Command, Output};
 
+use sustain_testkit::host::{Need, lacks};
+
 use crate::cluster::Cluster;
-use crate::host::{Need, lacks};
 use crate::support::{PROGRAM, noise, set_environment};
 
 /// A node with one snapshot of the file `disk`.

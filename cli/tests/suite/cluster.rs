@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use sustain_node::events::NodeEvent;
+use sustain_testkit::network::Network;
 
-use crate::network::Network;
 use crate::support::{PROGRAM, run_of, set_environment};
 
 const PORT: u16 = 8080;

@@ -10,9 +10,8 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use sustain_testkit::network::Network;
 use sustain_vmdriver::VmSpec;
-
-use crate::network::Network;
 
 /// The address that moves.
 const ADDRESS: &str = "10.77.0.100";
@@ -127,12 +126,12 @@ pub(crate) fn lose_often(rounds: usize, guest: &Path, accel: &str) -> Result<Vec
         std::thread::sleep(Duration::from_secs(5));
         let killed = Instant::now();
         // A dead machine has no address any more.
-        network.plug(0, false);
+        network.set_link(0, false);
         first.kill();
         wait_for_answer("of the second machine");
         lost.push(killed.elapsed().as_millis() as u64);
         network.run(0, &["ip", "address", "delete", &format!("{ADDRESS}/24"), "dev", "eth0"]);
-        network.plug(0, true);
+        network.set_link(0, true);
     }
     Ok(lost)
 }

@@ -4,14 +4,15 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use sustain_testkit::example::copy_example;
+
 use crate::cluster::Cluster;
-use crate::example_folder::copy_example;
 use crate::support::{Bench, PROGRAM, files_below, processes_with, run_of, snapctl};
 
 /// The programs of `testdata/command-example`.
 pub(crate) fn example(bench: &Bench) -> PathBuf {
     let folder = bench.path("programs");
-    copy_example(&folder);
+    copy_example(env!("CARGO_TARGET_TMPDIR"), &folder);
     folder
 }
 

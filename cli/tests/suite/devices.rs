@@ -8,9 +8,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
+use sustain_testkit::host::{Need, lacks, tool};
 
 use crate::cluster::Cluster;
-use crate::host::{Need, lacks, tool};
 use crate::support::{Bench, flip, noise, pack_of, patch};
 
 const MIB: usize = 1 << 20;

@@ -18,9 +18,8 @@ mod workload;
 
 use schedule::{Clients, parse_kinds};
 use settings::Settings;
+use sustain_testkit::host::{Need, lacks};
 use workload::{List, Postgres};
-
-use crate::host::{Need, lacks};
 
 fn check(settings: &Settings) {
     if !lacks(Need::NetworkNamespaces) && !lacks(Need::Mounts) {

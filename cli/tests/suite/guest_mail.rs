@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use sustain_node::events::Happening;
+use sustain_testkit::mail::{MailServer, counted_by_imap, delete_first, mailbox, send};
 use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 
 use crate::cluster::Cluster;
 use crate::mail_clients::{Accepted, Elsewhere, Writer};
 use crate::marks::{answer_http, fate_of, http_of};
-use crate::post::{Post, counted_by_imap, delete_first, mailbox, send};
 use crate::support::{processes_with, snapctl};
 use crate::telling::{Story, now_ms};
 
@@ -45,9 +45,9 @@ fn add_service(cluster: &Cluster, nodes: usize, more: &[&str]) {
 }
 
 /// The service through a node's ports.
-fn post_at(address: Ipv4Addr) -> Post {
+fn post_at(address: Ipv4Addr) -> MailServer {
     let at = |port| SocketAddr::from((address, port));
-    Post { smtp: at(2525), pop3: at(2110), imap: at(2143) }
+    MailServer { smtp: at(2525), pop3: at(2110), imap: at(2143) }
 }
 
 /// Prints what each step took.
@@ -62,7 +62,7 @@ impl Laps {
 }
 
 /// Waits until both users have exactly these mails.
-fn assert_has(post: &Post, ids: &[String]) {
+fn assert_has(post: &MailServer, ids: &[String]) {
     for user in ["user1", "user2"] {
         // What was accepted may wait in the queue, and be delivered only now.
         post.wait_for_mails(user, ids.len());
@@ -72,7 +72,7 @@ fn assert_has(post: &Post, ids: &[String]) {
     }
 }
 
-fn send_all(post: &Post, name: &str, count: usize, ids: &mut Vec<String>) {
+fn send_all(post: &MailServer, name: &str, count: usize, ids: &mut Vec<String>) {
     for number in 0..count {
         let id = format!("{name}-{number:02}@mail.test");
         send(post, &["user1", "user2"], &id, number);
@@ -177,13 +177,13 @@ impl Parted {
         story.tell("demo", "4 nodes, each in a network namespace; node-1 boots Postfix and Dovecot");
         let parted = Self { cluster, story };
         assert_eq!(parted.cluster.server(None), 0);
-        parted.at(1, Post::wait_for_banner);
+        parted.at(1, MailServer::wait_for_banner);
         parted.story.tell("demo", "the mail server has booted; its clock is held ten minutes behind");
         Ok(parted)
     }
 
     /// As clients on a side's machine, through its node's ports.
-    fn at<T: Send>(&self, side: usize, work: impl FnOnce(&Post) -> T + Send) -> T {
+    fn at<T: Send>(&self, side: usize, work: impl FnOnce(&MailServer) -> T + Send) -> T {
         let post = post_at(self.cluster.address(CLIENTS_AT[side]));
         self.cluster.network().at(CLIENTS_AT[side], || work(&post))
     }
@@ -207,7 +207,12 @@ impl Parted {
 fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
     let mut parted = match Parted::start() {
         Ok(parted) => parted,
-        Err(why) => return assert!(crate::host::lacks(crate::host::Need::NetworkNamespaces), "{why}"),
+        Err(why) => {
+            return assert!(
+                sustain_testkit::host::lacks(sustain_testkit::host::Need::NetworkNamespaces),
+                "{why}"
+            );
+        }
     };
     let outside = CLIENTS_AT.map(|node| Elsewhere::start(parted.cluster.network(), node));
     let fetched = ["fetched-before@mail.test", "fetched-after@mail.test"];
@@ -264,13 +269,13 @@ fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
 /// Cuts the network, and waits until both sides serve. A user fetches a mail there that the other side still has.
 fn part(parted: &mut Parted, writers: &[Writer; 2]) {
     let [north, south] = writers.each_ref().map(Writer::count);
-    parted.cluster.network_mut().part(&SIDES);
+    parted.cluster.network_mut().partition(&SIDES);
     let words = format!(
         "THE NETWORK IS CUT: node-1 and node-2 are north, node-3 and node-4 south; accepted: {north} and {south} mails"
     );
     parted.story.tell_and_count("demo", &words);
     let second = parted.cluster.server(Some(0));
-    parted.at(1, Post::wait_for_banner);
+    parted.at(1, MailServer::wait_for_banner);
     parted
         .story
         .tell("demo", &format!("two mail servers: node-1 for the north, node-{} for the south", second + 1));

@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use sustain_testkit::mail::{MailServer, try_send};
+use sustain_testkit::network::Network;
+
 use crate::marks::mark_of;
-use crate::network::Network;
-use crate::post::{Post, try_send};
 
 /// Between two mails of one writer.
 const PACE: Duration = Duration::from_millis(300);
@@ -34,7 +35,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Begins, on a node's machine; `http` is where that node tells marks.
-    pub(crate) fn start(network: &Network, node: u8, name: &str, post: Post, http: SocketAddr) -> Self {
+    pub(crate) fn start(network: &Network, node: u8, name: &str, post: MailServer, http: SocketAddr) -> Self {
         let (accepted, stop) = (Arc::<Mutex<Vec<Accepted>>>::default(), Arc::new(AtomicBool::new(false)));
         let (filed, stopped, name) = (accepted.clone(), stop.clone(), name.to_owned());
         let write = move || {

@@ -41,7 +41,6 @@ mod merging;
 mod messages;
 mod mounting;
 mod names;
-mod network;
 mod network_faults;
 mod ownership;
 mod planning;
@@ -62,15 +61,6 @@ mod upgrade;
 mod upkeep;
 mod usage;
 mod zones;
-
-#[path = "../../../vmdriver/tests/command/example_folder.rs"]
-mod example_folder;
-
-#[path = "../../../testdata/host.rs"]
-mod host;
-
-#[path = "../../../vmdriver/tests/mail/post.rs"]
-mod post;
 
 /// A file that nobody lists is a test that never runs.
 #[test]

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use sustain_testkit::host::{Need, lacks};
 
-use crate::host::{Need, lacks};
 use crate::support::{Bench, noise, snapctl};
 
 /// A process that has a store mounted; it is ended with the test.

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::Cluster;
-use crate::host::{Need, lacks};
 use crate::support::{Bench, noise};
 
 /// A cluster in a network, and what was pushed into it.
@@ -157,7 +157,7 @@ fn halves_of_a_cluster_that_meet_again_have_what_both_took() {
     let Some(mut world) = World::new(6) else { return };
     world.push(0, "before", 400_000);
     world.wait_durable(0);
-    world.cluster.network_mut().part(&[&[0, 1, 2], &[3, 4, 5]]);
+    world.cluster.network_mut().partition(&[&[0, 1, 2], &[3, 4, 5]]);
     (0..6).for_each(|node| world.hears(node, 2));
     world.push(1, "north", 400_000);
     world.wait_durable(1);
@@ -175,7 +175,7 @@ fn halves_of_a_cluster_that_meet_again_have_what_both_took() {
 #[test]
 fn who_was_removed_by_one_half_is_out_in_both_once_they_meet() {
     let Some(mut world) = World::new(5) else { return };
-    world.cluster.network_mut().part(&[&[0, 1], &[2, 3, 4]]);
+    world.cluster.network_mut().partition(&[&[0, 1], &[2, 3, 4]]);
     (0..2).for_each(|node| world.hears(node, 1));
     (2..5).for_each(|node| world.hears(node, 2));
     // The other half is dead for this one, and the removed node is in it.
@@ -198,7 +198,7 @@ fn who_was_removed_by_one_half_is_out_in_both_once_they_meet() {
 #[test]
 fn a_node_that_does_not_hear_the_server_gets_its_data_from_the_others() {
     let Some(mut world) = World::new(5) else { return };
-    world.cluster.network_mut().cut(0, 4);
+    world.cluster.network_mut().block(0, 4);
     world.hears(4, 3);
     // One that only this node does not hear is no dead one.
     (0..5).for_each(|node| world.calls_alive(node, 4));
@@ -213,7 +213,7 @@ fn a_node_that_does_not_hear_the_server_gets_its_data_from_the_others() {
 #[test]
 fn heartbeats_are_not_delayed_by_data_on_slow_links() {
     let Some(mut world) = World::new(4) else { return };
-    (0..4).for_each(|node| world.cluster.network_mut().slow(node, 10));
+    (0..4).for_each(|node| world.cluster.network_mut().limit_upload(node, 10));
     // Three copies of this keep the link busy for some 10 s.
     world.push(0, "files", 4_000_000);
     world.wait_durable(0);
@@ -225,7 +225,7 @@ fn heartbeats_are_not_delayed_by_data_on_slow_links() {
 #[test]
 fn links_that_lose_packets_delay_and_lose_nothing() {
     let Some(mut world) = World::new(5) else { return };
-    world.cluster.network_mut().lose(5);
+    world.cluster.network_mut().set_loss(5);
     for node in 0..3 {
         world.push(node, "files", 1_000_000);
         world.wait_durable(node);

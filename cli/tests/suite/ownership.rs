@@ -4,7 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use crate::host::{NOBODY, Need, as_nobody, copy_for_nobody, lacks, tool};
+use sustain_testkit::host::{NOBODY, Need, as_nobody, copy_for_nobody, lacks, tool};
+
 use crate::support::{PROGRAM, set_environment, snapctl};
 
 #[test]

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
+use sustain_testkit::host::{Need, lacks};
 
-use crate::host::{Need, lacks};
 use crate::support::{Bench, noise, patch};
 
 /// A small file system that nobody else sees.

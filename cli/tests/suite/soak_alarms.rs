@@ -6,10 +6,10 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::Cluster;
 use crate::command_failover::{add_to, example};
-use crate::host::{Need, lacks};
 use crate::support::{Bench, PROGRAM};
 
 const NODES: u8 = 5;
@@ -99,7 +99,7 @@ fn nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy() {
     let bench = Bench::new();
     let mut cluster = start(&bench).unwrap();
     let server = cluster.server(None);
-    cluster.network_mut().lose(LOSS_PERCENT);
+    cluster.network_mut().set_loss(LOSS_PERCENT);
     let _busy = BusyCores::start();
     let (before, started) = (lines(&cluster), Instant::now());
     let mut told = Vec::new();

@@ -1,1 +1,11 @@
 //! Helpers shared by the tests, benchmarks and experiments.
+//!
+//! This crate depends on no product crate, because their tests depend on it.
+
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
+
+pub mod example;
+pub mod host;
+pub mod http;
+pub mod mail;
+pub mod network;

@@ -156,9 +156,9 @@ impl Nemesis {
             bed.nodes().iter().partition(|node| self.record.side.contains(node));
         let network = bed.cluster.network_mut();
         match self.fault.kind {
-            Kind::Deaf => network.cut_groups(&rest, &side),
-            Kind::Mute => network.cut_groups(&side, &rest),
-            _ => network.part(&[&side, &rest]),
+            Kind::Deaf => network.block_groups(&rest, &side),
+            Kind::Mute => network.block_groups(&side, &rest),
+            _ => network.partition(&[&side, &rest]),
         }
         let from_ms = bed.journal.now_ms();
         bed.note(&format!("  cut off {} for {duration:?}", names(&side)));

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use sustain_inspect::{FileKind, FilesDiff, RegionDiff, Span, compare};
 use sustain_store::NoProgress;
+use sustain_testkit::host::{Need, lacks, tool};
 
-use crate::host::{Need, lacks, tool};
 use crate::support::{Fixture, noise};
 
 const PAGE: u64 = 4_096;

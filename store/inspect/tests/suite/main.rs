@@ -11,9 +11,6 @@ mod mounted;
 mod reading;
 mod support;
 
-#[path = "../../../../testdata/host.rs"]
-mod host;
-
 /// The tests of an unlisted file would never run.
 #[test]
 fn every_file_of_the_suite_is_a_module_of_it() {

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use rustix::fs::SeekFrom;
 use sustain_inspect::{Mount, MountError, Unmounted};
+use sustain_testkit::host::{Need, lacks};
 
-use crate::host::{Need, lacks};
 use crate::support::{Fixture, TIME_MS, name, names, noise, wait_for};
 
 const CHUNK: usize = 65_536;

@@ -9,8 +9,7 @@ use rand::{RngCore, SeedableRng};
 use sustain_inspect::Mount;
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{PushLineage, PushRequest, RegionSource, Store, StoreOptions};
-
-use crate::host::{Need, lacks};
+use sustain_testkit::host::{Need, lacks};
 
 /// The time of the first snapshot; later ones follow at intervals of a minute.
 pub(crate) const TIME_MS: u64 = 1_700_000_000_000;

@@ -1,8 +1,7 @@
-//! A network of namespaces: one a node, all on one bridge, with faults that are put between them.
+//! A virtual network with fault injection: one namespace per node, all on one bridge.
 //!
-//! It takes the right to make namespaces (root, or CAP_SYS_ADMIN and CAP_NET_ADMIN), `ip` and `tc` from iproute2, and
-//! `nft` for what drops packets. Namespaces are removed when a network is dropped; those of a test that was killed are
-//! removed by the next one.
+//! Requires root (or `CAP_SYS_ADMIN` and `CAP_NET_ADMIN`), `ip` and `tc` from iproute2, and `nft`. Dropping a network
+//! removes its namespaces. Namespaces left by a killed process are removed when the next network is created.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,41 +16,42 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 const PREFIX: &str = "sustain-test-";
 
-/// Some namespaces, each with an address on a common bridge.
-pub(crate) struct Network {
+/// Network namespaces, each with an address on a common bridge.
+pub struct Network {
     name: String,
     nodes: u8,
-    /// For each node the nodes that it doesn't hear.
-    deaf_to: Vec<BTreeSet<u8>>,
-    /// Packets of a hundred that every node loses of what comes in.
+    /// For each node, the nodes whose packets it drops.
+    blocked: Vec<BTreeSet<u8>>,
+    /// The percentage of incoming packets that each node drops.
     loss_percent: u8,
 }
 
 impl Network {
-    /// Makes a network; an error says why that can't be had here.
-    pub(crate) fn new(nodes: u8) -> Result<Self, String> {
-        remove_those_of_the_dead();
+    /// Creates a network, or reports why this host cannot.
+    pub fn new(nodes: u8) -> Result<Self, String> {
+        remove_stale_namespaces();
         let name = format!("{PREFIX}{}-{}", std::process::id(), unique());
-        let deaf_to = vec![BTreeSet::new(); nodes.into()];
-        let mut network = Self { name, nodes, deaf_to, loss_percent: 1 };
+        let blocked = vec![BTreeSet::new(); nodes.into()];
+        let mut network = Self { name, nodes, blocked, loss_percent: 1 };
         run("ip", &["netns", "add", &network.hub()])?;
         network.inside_hub(&["ip", "link", "add", "bridge", "type", "bridge"])?;
         network.inside_hub(&["ip", "link", "set", "bridge", "up"])?;
         (0..nodes).try_for_each(|node| network.add(node))?;
-        // All that is used later on can be had, or the reason is told now.
-        network.rule(0)?;
+        // Try each kind of fault once, so that a missing kernel feature is reported here.
+        network.apply_rules(0)?;
         network.loss_percent = 0;
-        network.rule(0)?;
+        network.apply_rules(0)?;
         network.shape(0, 1_000)?;
         network.inside(0, &["tc", "qdisc", "delete", "dev", "eth0", "root"])?;
         Ok(network)
     }
 
     fn add(&self, node: u8) -> Result<(), String> {
-        let (space, hub, port) = (self.space(node), self.hub(), format!("port{node}"));
-        run("ip", &["netns", "add", &space])?;
-        let pair =
-            ["link", "add", &port, "netns", &hub, "type", "veth", "peer", "name", "eth0", "netns", &space];
+        let (namespace, hub, port) = (self.namespace(node), self.hub(), format!("port{node}"));
+        run("ip", &["netns", "add", &namespace])?;
+        let pair = [
+            "link", "add", &port, "netns", &hub, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
+        ];
         run("ip", &pair)?;
         self.inside_hub(&["ip", "link", "set", &port, "master", "bridge", "up"])?;
         let address = format!("{}/24", self.address(node));
@@ -60,36 +60,37 @@ impl Network {
         self.inside(node, &["ip", "link", "set", "lo", "up"])
     }
 
-    pub(crate) fn address(&self, node: u8) -> Ipv4Addr {
+    /// A node's address.
+    pub fn address(&self, node: u8) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, node + 1)
     }
 
     /// A command that runs a program inside a node's namespace.
-    pub(crate) fn command(&self, node: u8, program: &Path) -> Command {
+    pub fn command(&self, node: u8, program: &Path) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.space(node)]).arg(program);
+        command.args(["netns", "exec", &self.namespace(node)]).arg(program);
         command
     }
 
-    /// Connects a node's cable, or pulls it out.
-    pub(crate) fn plug(&self, node: u8, is_in: bool) {
+    /// Brings a node's link up or down.
+    pub fn set_link(&self, node: u8, is_up: bool) {
         let port = format!("port{node}");
-        self.inside_hub(&["ip", "link", "set", &port, if is_in { "up" } else { "down" }]).unwrap();
+        self.inside_hub(&["ip", "link", "set", &port, if is_up { "up" } else { "down" }]).unwrap();
     }
 
-    /// What a command says inside a node's namespace.
-    pub(crate) fn run(&self, node: u8, command: &[&str]) -> String {
+    /// Runs a command inside a node's namespace and returns its standard output.
+    pub fn run(&self, node: u8, command: &[&str]) -> String {
         let output = self.command(node, command[0].as_ref()).args(&command[1..]).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Does something as a program on a node's machine would.
-    pub(crate) fn at<T: Send>(&self, node: u8, work: impl FnOnce() -> T + Send) -> T {
+    /// Runs `work` inside a node's namespace.
+    pub fn at<T: Send>(&self, node: u8, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| scope.spawn(self.inside_thread(node, work)).join()).unwrap()
     }
 
-    /// The same, while other things go on.
-    pub(crate) fn spawn_at<T: Send + 'static>(
+    /// Like [`Self::at`], in the background.
+    pub fn spawn_at<T: Send + 'static>(
         &self,
         node: u8,
         work: impl FnOnce() -> T + Send + 'static,
@@ -97,45 +98,45 @@ impl Network {
         std::thread::spawn(self.inside_thread(node, work))
     }
 
-    /// For a thread of its own: it is in that namespace for good.
+    /// The closure needs its own thread, which it moves into the namespace permanently.
     fn inside_thread<T, W: FnOnce() -> T>(&self, node: u8, work: W) -> impl FnOnce() -> T + use<T, W> {
-        let space = File::open(Path::new("/var/run/netns").join(self.space(node))).unwrap();
+        let namespace = File::open(Path::new("/var/run/netns").join(self.namespace(node))).unwrap();
         move || {
-            move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
             work()
         }
     }
 
-    /// Cuts the network: nodes of different groups don't hear each other, and those in none hear nobody.
-    pub(crate) fn part(&mut self, groups: &[&[u8]]) {
+    /// Partitions the network into groups. A node that is in no group is isolated.
+    pub fn partition(&mut self, groups: &[&[u8]]) {
         for node in 0..self.nodes {
             let near = groups.iter().find(|group| group.contains(&node)).copied().unwrap_or(&[]);
-            self.deaf_to[usize::from(node)] = (0..self.nodes).filter(|other| !near.contains(other)).collect();
+            self.blocked[usize::from(node)] = (0..self.nodes).filter(|other| !near.contains(other)).collect();
         }
-        self.rule_all();
+        self.apply_all_rules();
     }
 
-    /// Cuts one way: what one node says no longer reaches the other.
-    pub(crate) fn cut(&mut self, from: u8, to: u8) {
-        self.cut_groups(&[from], &[to]);
+    /// Drops all packets from one node to another, but not those in the opposite direction.
+    pub fn block(&mut self, from: u8, to: u8) {
+        self.block_groups(&[from], &[to]);
     }
 
     /// Drops all packets from one group of nodes to another, but not those in the opposite direction.
-    pub(crate) fn cut_groups(&mut self, from: &[u8], to: &[u8]) {
+    pub fn block_groups(&mut self, from: &[u8], to: &[u8]) {
         for &node in to {
-            self.deaf_to[usize::from(node)].extend(from);
+            self.blocked[usize::from(node)].extend(from);
         }
-        self.rule_all();
+        self.apply_all_rules();
     }
 
-    /// Has every node lose a share of what comes in, each packet by chance.
-    pub(crate) fn lose(&mut self, percent: u8) {
+    /// Makes every node drop a percentage of its incoming packets at random.
+    pub fn set_loss(&mut self, percent: u8) {
         self.loss_percent = percent;
-        self.rule_all();
+        self.apply_all_rules();
     }
 
-    /// Packets that were lost by chance since that was last set.
-    pub(crate) fn lost_packets(&self) -> u64 {
+    /// The number of packets dropped at random since the rules last changed.
+    pub fn lost_packets(&self) -> u64 {
         let lost = |node| {
             let rules = self.run(node, &["nft", "list", "table", "inet", "faults"]);
             let (_, rest) = rules.split_once("counter packets ").unwrap_or_default();
@@ -144,14 +145,14 @@ impl Network {
         (0..self.nodes).map(lost).sum::<u64>()
     }
 
-    /// Mends all cuts and losses.
-    pub(crate) fn heal(&mut self) {
-        self.deaf_to.iter_mut().for_each(BTreeSet::clear);
-        self.lose(0);
+    /// Removes all partitions and packet loss.
+    pub fn heal(&mut self) {
+        self.blocked.iter_mut().for_each(BTreeSet::clear);
+        self.set_loss(0);
     }
 
-    /// Limits what a node sends, by a token bucket.
-    pub(crate) fn slow(&self, node: u8, megabits: u32) {
+    /// Limits a node's upload rate with a token bucket.
+    pub fn limit_upload(&self, node: u8, megabits: u32) {
         self.shape(node, megabits).unwrap();
     }
 
@@ -162,20 +163,20 @@ impl Network {
     }
 
     /// Updates all nodes in parallel, so that a partition begins and ends at nearly the same time for each.
-    fn rule_all(&self) {
+    fn apply_all_rules(&self) {
         std::thread::scope(|scope| {
             for node in 0..self.nodes {
-                scope.spawn(move || self.rule(node).unwrap());
+                scope.spawn(move || self.apply_rules(node).unwrap());
             }
         });
     }
 
-    /// Tells a node's namespace what it drops.
-    fn rule(&self, node: u8) -> Result<(), String> {
+    /// Installs a node's packet filter.
+    fn apply_rules(&self, node: u8) -> Result<(), String> {
         let mut rules =
             String::from("table inet faults {\n}\nflush table inet faults\ntable inet faults {\n");
         rules.push_str("chain incoming {\ntype filter hook input priority 0;\n");
-        for other in &self.deaf_to[usize::from(node)] {
+        for other in &self.blocked[usize::from(node)] {
             rules.push_str(&format!("ip saddr {} drop\n", self.address(*other)));
         }
         if self.loss_percent > 0 {
@@ -187,24 +188,24 @@ impl Network {
         rules.push_str("}\n}\n");
         let mut nft = self.command(node, Path::new("nft"));
         let nft = nft.args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut nft = nft.map_err(|error| format!("ip can't be run: {error}"))?;
-        // One that ends before it reads says why.
+        let mut nft = nft.map_err(|error| format!("cannot run ip: {error}"))?;
+        // If nft exits before reading, its standard error has the reason.
         let _ = nft.stdin.take().unwrap().write_all(rules.as_bytes());
         let output = nft.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        if output.status.success() { Ok(()) } else { Err(format!("nft: {}", said.trim())) }
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        if output.status.success() { Ok(()) } else { Err(format!("nft: {}", stderr.trim())) }
     }
 
     fn hub(&self) -> String {
         format!("{}-hub", self.name)
     }
 
-    fn space(&self, node: u8) -> String {
+    fn namespace(&self, node: u8) -> String {
         format!("{}-{node}", self.name)
     }
 
     fn inside(&self, node: u8, command: &[&str]) -> Result<(), String> {
-        run("ip", &[&["netns", "exec", &self.space(node)], command].concat())
+        run("ip", &[&["netns", "exec", &self.namespace(node)], command].concat())
     }
 
     fn inside_hub(&self, command: &[&str]) -> Result<(), String> {
@@ -214,22 +215,22 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for space in (0..self.nodes).map(|node| self.space(node)).chain([self.hub()]) {
-            // One that was never made can't be removed.
-            let _ = run("ip", &["netns", "delete", &space]);
+        for namespace in (0..self.nodes).map(|node| self.namespace(node)).chain([self.hub()]) {
+            // After a failed setup some namespaces do not exist.
+            let _ = run("ip", &["netns", "delete", &namespace]);
         }
     }
 }
 
 /// Removes the namespaces of tests that were killed.
-fn remove_those_of_the_dead() {
+fn remove_stale_namespaces() {
     let Ok(output) = Command::new("ip").args(["netns", "list"]).output() else { return };
     let listed = String::from_utf8_lossy(&output.stdout).into_owned();
-    for space in listed.lines().filter_map(|line| line.split_whitespace().next()) {
-        let process = space.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
+    for namespace in listed.lines().filter_map(|line| line.split_whitespace().next()) {
+        let process = namespace.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
-            // Another test may have been quicker.
-            let _ = run("ip", &["netns", "delete", space]);
+            // Another test may have removed it already.
+            let _ = run("ip", &["netns", "delete", namespace]);
         }
     }
 }
@@ -241,11 +242,11 @@ fn unique() -> u32 {
 
 fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("{program} can't be run: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
         Ok(())
     } else {
-        Err(format!("{program} {}: {}", arguments.join(" "), said.trim()))
+        Err(format!("{program} {}: {}", arguments.join(" "), stderr.trim()))
     }
 }
