@@ -1,12 +1,11 @@
-//! An address that moves with the service, in a network of namespaces with real ARP caches.
+//! A floating address that follows the service, tested in network namespaces with real ARP caches.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
 use sustain_testkit::host::{Need, lacks};
+use sustain_testkit::http;
 
 use crate::cluster::Cluster;
 use crate::command_failover::example;
@@ -15,24 +14,20 @@ use crate::support::{Bench, snapctl};
 const SHARED: &str = "10.77.0.100";
 const CLIENT: u8 = 4;
 
-/// What the service answers at the shared address on the client's machine, and whose card that has.
+/// The service's response at the floating address, as seen from the client's machine, and the MAC address it came
+/// from.
 fn ask(cluster: &Cluster, path: &str) -> Option<(Value, String)> {
     let asked = cluster.network().at(CLIENT, || {
         let address = format!("{SHARED}:8080").parse().unwrap();
-        let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500)).ok()?;
-        stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
-        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).ok()?;
-        serde_json::from_str::<Value>(text.split_once("\r\n\r\n")?.1).ok()
+        http::get_with(address, path, Duration::from_millis(500), Duration::from_secs(2)).ok()?.json().ok()
     });
     let known = cluster.network().run(CLIENT, &["ip", "neigh", "show", SHARED]);
     let card = known.split_whitespace().skip_while(|word| *word != "lladdr").nth(1)?.to_owned();
     Some((asked?, card))
 }
 
-/// The service on four of five nodes, with the hook of `testdata/hooks`.
-fn start(bench: &Bench) -> Result<Cluster, String> {
+/// Starts the service on four of five nodes, with the hook in `testdata/hooks`.
+fn start(bench: &Bench) -> std::io::Result<Cluster> {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), CLIENT + 1)?;
     let mut add = snapctl();
     add.args(["service", "add", "counter", "--interval", "250ms", "--forward", "8080:80", "--command-dir"]);
@@ -74,7 +69,7 @@ fn clients_reach_the_next_server_at_the_address_that_they_know() {
     assert!(after["count"].as_u64() >= before["count"].as_u64(), "{before}, then {after}");
     assert_ne!(card, next_card, "the neighbours were not told");
 
-    // Its node gives the address back before it is on the network again.
+    // The old primary releases the address before it is reconnected.
     cluster.spawn(first as u8);
     let has =
         || cluster.network().run(first as u8, &["ip", "address", "show", "dev", "eth0"]).contains(SHARED);

@@ -1,5 +1,5 @@
-//! Files of a store that are not what they should be, and files that change while they are pushed: the right bytes or
-//! an error with its exit code, and the store works on.
+//! Corrupt store files, and input files that change during a push. Each command returns the correct bytes or fails
+//! with its exit code, and the store remains usable.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::support::{Bench, files_below, noise, pack_of, patch};
 
-/// A store with a base and a delta, what each holds, and their packs, the base's first.
+/// A store with a base and a delta. Also returns their contents and their packs, base first.
 fn two_snapshots() -> (Bench, [Vec<u8>; 2], [PathBuf; 2]) {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 300_000));
@@ -23,7 +23,7 @@ fn two_snapshots() -> (Bench, [Vec<u8>; 2], [PathBuf; 2]) {
     (bench, contents.try_into().unwrap(), packs.try_into().unwrap())
 }
 
-/// Gathers a snapshot, which must fail with this code and write nothing; returns what was said.
+/// Runs a gather that must fail with `code` and write nothing. Returns its standard error.
 fn gather_fails(bench: &Bench, snapshot: &str, code: i32) -> String {
     let out = bench.path("nothing");
     let output = bench.run(&["gather", snapshot, "--to", out.to_str().unwrap()]);
@@ -34,13 +34,13 @@ fn gather_fails(bench: &Bench, snapshot: &str, code: i32) -> String {
     said
 }
 
-/// `verify` must fail and name these files.
+/// Asserts that `verify` fails and names these files.
 fn verify_names(bench: &Bench, bad: &[&PathBuf]) {
     let output = bench.run(&["verify"]);
     assert_eq!(output.status.code(), Some(13));
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     for path in bad {
-        // By its name: packs may have been set aside.
+        // Match the file name only: the pack may have been quarantined.
         let name = path.file_name().unwrap().to_str().unwrap();
         assert!(said.contains(name), "{} is not named: {said}", path.display());
     }
@@ -88,7 +88,7 @@ fn a_base_whose_manifest_is_gone_is_named() {
     fs::remove_file(&manifest).unwrap();
     gather_fails(&bench, "s@latest", 13);
     verify_names(&bench, &[&manifest]);
-    // Also when the database, which knew it, is gone too: what it lists stays until somebody lets go of it.
+    // The same holds without the journal: the packs remain until the user forgets the lost snapshots.
     fs::remove_file(bench.store().join("journal")).unwrap();
     for _ in 0..2 {
         verify_names(&bench, &[&manifest]);
@@ -105,7 +105,7 @@ fn a_base_whose_manifest_is_gone_is_named() {
     assert!(fs::read(bench.gather("s@latest", "out").join("ram")).unwrap() == fs::read(&path).unwrap());
 }
 
-/// It was exit code 1, and nothing said what to do.
+/// Regression: the command exited with code 1 and gave no hint.
 #[test]
 fn a_folder_in_place_of_the_database_is_named_with_what_to_do_about_it() {
     let (bench, [_, second], _) = two_snapshots();
@@ -124,14 +124,14 @@ fn a_damaged_key_is_to_be_had_from_a_copy() {
     patch(&bench.store().join("keys/s"), 40, b"!");
     let said = gather_fails(&bench, "s@latest", 13);
     assert!(said.contains("put the key back from a copy"), "{said}");
-    // Another service is not concerned.
+    // Other services are unaffected.
     let path = bench.write("other", &noise(7, 90_000));
     bench.push("other", &[("ram", &path)]);
     assert!(fs::read(bench.gather("other@latest", "out").join("ram")).unwrap() == fs::read(&path).unwrap());
     verify_names(&bench, &[&bench.store().join("keys/s")]);
 }
 
-/// It was said that they would be made anew.
+/// Regression: the hint claimed that these directories would be recreated.
 #[test]
 fn a_file_in_place_of_the_keys_or_the_data_is_not_said_to_be_made_anew() {
     for (name, remedy) in [("keys", "from the copy that `snapctl key export` made"), ("packs", "from a copy")]
@@ -148,7 +148,7 @@ fn a_file_in_place_of_the_keys_or_the_data_is_not_said_to_be_made_anew() {
     }
 }
 
-/// Only an exit code said that something was wrong.
+/// Regression: only the exit code reported the error.
 #[test]
 fn a_folder_that_is_no_store_or_nobodys_to_read_is_told_with_what_to_do() {
     let bench = Bench::new();
@@ -164,7 +164,7 @@ fn a_folder_that_is_no_store_or_nobodys_to_read_is_told_with_what_to_do() {
     }
 }
 
-/// What was stored was half of one state and half of the next, which the file had never had.
+/// Regression: the snapshot mixed two versions of the file, a state that had never existed.
 #[test]
 fn a_file_that_is_written_to_while_it_is_pushed_is_refused() {
     let bench = Bench::new();
@@ -191,7 +191,7 @@ fn a_file_that_is_written_to_while_it_is_pushed_is_refused() {
     assert!(fs::read(out.join("ram")).unwrap() == fs::read(&path).unwrap());
 }
 
-/// It was called a buffer that could not be filled.
+/// Regression: the error said only that a buffer could not be filled.
 #[test]
 fn a_file_that_becomes_shorter_while_it_is_pushed_is_refused_with_the_reason() {
     let bench = Bench::new();
@@ -199,7 +199,7 @@ fn a_file_that_becomes_shorter_while_it_is_pushed_is_refused_with_the_reason() {
     bench.push("s", &[("ram", &bench.write("small", b"before"))]);
     let region = format!("ram={}", path.display());
     let bytes = fs::read(&path).unwrap();
-    // Cut at moments that come later and later, until one is in the middle of the push.
+    // Truncate after increasing delays until one falls within the push.
     for delay_ms in (0..400).step_by(5).cycle().take(200) {
         fs::write(&path, &bytes).unwrap();
         let mut push = crate::support::snapctl();
@@ -215,7 +215,7 @@ fn a_file_that_becomes_shorter_while_it_is_pushed_is_refused_with_the_reason() {
             assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
             return;
         }
-        // It was cut when all of it had been read, or later.
+        // The truncation came after the whole file had been read.
         assert!(output.status.success() || said.contains("changed while it was read"), "{output:?}");
     }
     panic!("no cut came in time");

@@ -1,4 +1,4 @@
-//! How long a VM's service is away when its primary is killed, and which acknowledged writes a client loses.
+//! How long a VM's service is unavailable after its primary is killed, and which acknowledged writes a client loses.
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The client's pause between two writes. With the time of a request, it is the resolution of the measured loss.
 const WRITE_PAUSE: Duration = Duration::from_millis(10);
 
-/// How one loss went, in milliseconds after it.
+/// The phases of one failover, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 struct Loss {
     detect: u64,
@@ -40,7 +40,7 @@ struct Loss {
     writes: u64,
 }
 
-/// When a node took on a role after a moment.
+/// When a node first assumed `role` at or after the time `after`.
 fn became(events: &[NodeEvent], role: Role, after: u64) -> u64 {
     let is = |event: &&NodeEvent| {
         event.time_ms >= after && matches!(event.what, Happening::Role { to, .. } if to == role)
@@ -92,7 +92,7 @@ fn lose(cluster: &mut Cluster, server: usize, asked: u8, phase: Duration) -> Los
     }
 }
 
-/// Takes everything from a node, and has it keep nothing for others.
+/// Deletes a node's store and restarts the node with a quota that admits no replicas.
 fn empty(cluster: &mut Cluster, node: usize) {
     cluster.kill(node);
     fs::remove_dir_all(cluster.config(node).with_file_name("store")).unwrap();
@@ -108,8 +108,8 @@ fn empty(cluster: &mut Cluster, node: usize) {
     });
 }
 
-/// The node with the greatest priority takes over, with all or nothing of the state. Tells, too, whether the VMs had
-/// KVM.
+/// Kills the primary repeatedly. The standby with the highest priority takes over, with a full store or, if
+/// `is_cold`, an empty one. Also returns whether the VMs used KVM.
 fn lose_often(kills: u32, is_cold: bool, profile: &str) -> (Vec<Loss>, bool) {
     let guest = guest();
     let mut cluster = Cluster::planned(5, &["--guest", guest.to_str().unwrap(), "--memory", "256MiB"]);

@@ -12,16 +12,16 @@ use crate::support::{PROGRAM, noise, set_environment};
 fn node() -> Cluster {
     let cluster = Cluster::start(1, &[]);
     cluster.wait("the node", || cluster.status(0));
-    fs::write(cluster.folder().join("disk"), noise(0, 200_000)).unwrap();
+    fs::write(cluster.directory().join("disk"), noise(0, 200_000)).unwrap();
     assert!(shell(&cluster, r#""$S" push s --region d=disk"#).status.success());
     cluster
 }
 
-/// Runs a script in the cluster's folder, with `snapctl` as `$S`.
+/// Runs a script in the cluster's directory, with `snapctl` as `$S`.
 fn shell(cluster: &Cluster, script: &str) -> Output {
     let mut command = Command::new("timeout");
     set_environment(&mut command);
-    command.env("S", PROGRAM).env("SUSTAIN_CONFIG", cluster.config(0)).current_dir(cluster.folder());
+    command.env("S", PROGRAM).env("SUSTAIN_CONFIG", cluster.config(0)).current_dir(cluster.directory());
     command.args(["60", "bash", "-ec", script]).output().unwrap()
 }
 
@@ -45,7 +45,7 @@ fn a_push_at_a_node_reads_the_callers_descriptors_and_pipes() {
     ];
     for (seed, script) in (1..).zip(scripts) {
         let contents = noise(seed, 200_000);
-        fs::write(cluster.folder().join("disk"), &contents).unwrap();
+        fs::write(cluster.directory().join("disk"), &contents).unwrap();
         let pushed = shell(&cluster, script);
         assert!(pushed.status.success(), "{script}: {pushed:?}");
         assert!(shell(&cluster, r#""$S" cat s@latest d"#).stdout == contents, "{script}: stale data");
@@ -80,5 +80,5 @@ fn a_path_that_differs_between_mount_namespaces_is_refused() {
         );
         assert_refused(&cluster, &script, "use a path that both can access");
     }
-    assert_eq!(fs::read_dir(cluster.folder().join("private")).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(cluster.directory().join("private")).unwrap().count(), 1);
 }

@@ -1,4 +1,4 @@
-//! Pushes that are told what changed: the same snapshots for less work, and lists that are none are refused.
+//! Pushes with a change list: they store the same snapshot with less work, and invalid lists are refused.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::support::{Bench, noise, patch};
 
 const CHUNK: u64 = 65_536;
 
-/// Pushes `ram` with a list of its changes; `more` is appended to the command.
+/// Pushes `ram` with a change list. `more` is appended to the command.
 fn push_changes(bench: &Bench, ram: &Path, list: &str, more: &[&str]) -> std::process::Output {
     let list = bench.write("ram.changed", list.as_bytes());
     let (ram, list) = (format!("ram={}", ram.display()), format!("ram={}", list.display()));
@@ -37,7 +37,7 @@ fn a_push_that_is_told_what_changed_stores_what_a_push_of_the_whole_does() {
     patch(&ram, 3 * CHUNK + 5, &noise(2, 9));
     patch(&ram, 7 * CHUNK, &vec![0; CHUNK as usize]);
     patch(&ram, (1 << 20) - 1, b"!");
-    // A region without a list is read whole.
+    // A region without a list is read in full.
     fs::write(&device, b"two").unwrap();
     let list = format!("{} 9\n{} {CHUNK}\n\n{} 1\n", 3 * CHUNK + 5, 7 * CHUNK, (1 << 20) - 1);
     let more = format!("device={}", device.display());
@@ -46,14 +46,14 @@ fn a_push_that_is_told_what_changed_stores_what_a_push_of_the_whole_does() {
     let out = bench.gather("s@latest", "out");
     assert!(fs::read(out.join("ram")).unwrap() == fs::read(&ram).unwrap());
     assert_eq!(fs::read(out.join("device")).unwrap(), b"two");
-    // A push of everything finds nothing that the list had left out.
+    // A full push finds nothing that the list omitted.
     assert_eq!(bench.push("s", &[("ram", &ram), ("device", &device)])["chunks_changed"], 0);
-    // An empty list: nothing changed.
+    // An empty list means that nothing changed.
     let none = pushed(&push_changes(&bench, &ram, "", &["--region", &more]));
     assert_eq!(none["chunks_changed"], 0);
 }
 
-/// What a list does not name is not read: the snapshot has there what the one before has, until somebody names it.
+/// Unlisted ranges are not read. They keep the previous snapshot's contents until a list includes them.
 #[test]
 fn what_a_list_leaves_out_stays_as_it_was_until_it_is_read() {
     let bench = Bench::new();
@@ -68,7 +68,7 @@ fn what_a_list_leaves_out_stays_as_it_was_until_it_is_read() {
     let hidden = 5 * CHUNK as usize..6 * CHUNK as usize;
     expected[hidden.clone()].copy_from_slice(&before[hidden]);
     assert!(fs::read(bench.gather("s@latest", "out").join("ram")).unwrap() == expected);
-    // A list that names more than changed costs reading it, and nothing else.
+    // Listing unchanged ranges costs only the time to read them.
     assert_eq!(pushed(&push_changes(&bench, &ram, "0 1048576", &[]))["chunks_new"], 1);
     assert!(fs::read(bench.gather("s@latest", "out2").join("ram")).unwrap() == fs::read(&ram).unwrap());
 }
@@ -89,7 +89,7 @@ fn lists_that_are_none_or_count_from_another_snapshot_are_refused_and_store_noth
     let twice = format!("ram={}", ram.display());
     let said = push_changes(&bench, &ram, "", &["--changed", &twice]);
     assert!(String::from_utf8_lossy(&said.stderr).contains("--changed names ram twice"));
-    // The region has another size than in the snapshot before.
+    // The region's size differs from that in the previous snapshot.
     patch(&ram, 200_000, b"longer");
     refused(&push_changes(&bench, &ram, "200000 6", &[]), "without a list of changes");
     let missing = bench.run(&["push", "s", "--region", &twice, "--changed", "ram=/nonexistent"]);

@@ -1,29 +1,29 @@
-//! What people do without snapshots: keepalived (VRRP) moves an address when the machine that had it is lost,
-//! and the same guest is booted there.
+//! The baseline without snapshots: keepalived (VRRP) moves an address to a second machine, which boots the same
+//! guest.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use sustain_testkit::http;
 use sustain_testkit::network::Network;
 use sustain_vmdriver::VmSpec;
 
-/// The address that moves.
+/// The floating address.
 const ADDRESS: &str = "10.77.0.100";
 const PORT: u16 = 8080;
 
-/// The machine of the clients; the two before it have the service.
+/// The client's node. Nodes 0 and 1 run the service.
 const CLIENT: u8 = 2;
 
-/// Longest wait for an answer of a guest that boots.
+/// The time allowed for a guest to boot and respond.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A machine that boots the guest as soon as the address is its own.
+/// A machine that boots the guest when it acquires the address.
 struct Machine {
     folder: PathBuf,
     keepalived: Child,
@@ -35,7 +35,7 @@ impl Machine {
         let at = |name: &str| folder.join(name).display().to_string();
         fs::write(at("boot"), boot_script(guest, accel, &at("qemu.pid"))).unwrap();
         fs::set_permissions(at("boot"), PermissionsExt::from_mode(0o700)).unwrap();
-        // As its manual has it: an advertisement each second, and three that stay out are a loss.
+        // As in keepalived's manual: one advertisement per second, and failover after three missed ones.
         let config = format!(
             "global_defs {{\n script_user root\n enable_script_security\n}}\n\
              vrrp_instance service {{\n state BACKUP\n interface eth0\n virtual_router_id 51\n priority {}\n \
@@ -52,7 +52,7 @@ impl Machine {
         Self { folder, keepalived: keepalived.unwrap() }
     }
 
-    /// Ends all at once, as a power cut would.
+    /// Kills all processes at once, as a power failure would.
     fn kill(&mut self) {
         for name in ["vrrp.pid", "pid", "qemu.pid"] {
             let pid =
@@ -73,7 +73,7 @@ impl Drop for Machine {
     }
 }
 
-/// Boots the guest as the service's first server does.
+/// A script that boots the guest as the first primary does.
 fn boot_script(guest: &Path, accel: &str, pid_file: &str) -> String {
     let spec = VmSpec::new("counter".parse().unwrap(), guest.join("vmlinuz"));
     format!(
@@ -91,20 +91,14 @@ fn boot_script(guest: &Path, accel: &str, pid_file: &str) -> String {
 
 fn is_answered() -> bool {
     let address: SocketAddr = format!("{ADDRESS}:{PORT}").parse().unwrap();
-    // Short: what was sent to the lost machine is never answered.
-    let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_millis(100)) else {
-        return false;
-    };
-    stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    let mut text = String::new();
-    stream.write_all(b"GET /peek HTTP/1.0\r\n\r\n").is_ok()
-        && stream.read_to_string(&mut text).is_ok()
-        && text.starts_with("HTTP/1.1 200")
+    // The connect timeout is short because packets sent to the failed machine are never answered.
+    let response = http::get_with(address, "/peek", Duration::from_millis(100), Duration::from_secs(1));
+    response.is_ok_and(|response| response.status == 200)
 }
 
-/// Loses the machine that has the address, and returns how long nobody answered there, in milliseconds. An error says
-/// why that can't be tried here.
-pub(crate) fn lose_often(rounds: usize, guest: &Path, accel: &str) -> Result<Vec<u64>, String> {
+/// Repeatedly kills the machine that has the address, and returns each outage in milliseconds. Fails if this host
+/// cannot create the network.
+pub(crate) fn lose_often(rounds: usize, guest: &Path, accel: &str) -> std::io::Result<Vec<u64>> {
     let network = Network::new(3)?;
     let folder = tempfile::tempdir().unwrap();
     let wait_for_answer = |what: &str| {
@@ -122,10 +116,10 @@ pub(crate) fn lose_often(rounds: usize, guest: &Path, accel: &str) -> Result<Vec
         let mut first = start(0);
         wait_for_answer("of the first machine");
         let _second = start(1);
-        // Until it has heard the first one.
+        // Give the backup time to receive the master's advertisements.
         std::thread::sleep(Duration::from_secs(5));
         let killed = Instant::now();
-        // A dead machine has no address any more.
+        // A failed machine no longer answers for the address.
         network.set_link(0, false);
         first.kill();
         wait_for_answer("of the second machine");

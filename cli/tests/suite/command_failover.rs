@@ -1,5 +1,5 @@
-//! A plain process instead of a virtual machine, the whole way: added by `service add` to four nodes, counted,
-//! killed with its node, and taken over by another with the state that it had.
+//! End-to-end failover with the command driver: a process is added to four nodes, killed with its node, and restored
+//! with its state on another node.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,26 +9,26 @@ use sustain_testkit::example::copy_example;
 use crate::cluster::Cluster;
 use crate::support::{Bench, PROGRAM, files_below, processes_with, run_of, snapctl};
 
-/// The programs of `testdata/command-example`.
+/// Installs the programs of `testdata/command-example`.
 pub(crate) fn example(bench: &Bench) -> PathBuf {
     let folder = bench.path("programs");
     copy_example(env!("CARGO_TARGET_TMPDIR"), &folder);
     folder
 }
 
-/// Four nodes that run the example.
+/// Starts four nodes that run the example.
 pub(crate) fn start(programs: &Path) -> Cluster {
     let mut cluster = planned(programs);
     (0..4).for_each(|node| cluster.spawn(node));
     cluster
 }
 
-/// The same, but none is started.
+/// Configures four nodes with the example, without starting them.
 pub(crate) fn planned(programs: &Path) -> Cluster {
     planned_with(PROGRAM.as_ref(), programs, &[])
 }
 
-/// The same, with another `snapctl` than the one under test, or further options of the service.
+/// Like [`planned`], with a given `snapctl` and extra options for `service add`.
 pub(crate) fn planned_with(program: &Path, programs: &Path, options: &[&str]) -> Cluster {
     let cluster = Cluster::planned_with(program, &std::env::temp_dir(), 4, &[]);
     add_to(&cluster, program, programs, options);
@@ -49,7 +49,7 @@ pub(crate) fn add_to(cluster: &Cluster, program: &Path, programs: &Path, options
     assert_eq!(value["other_nodes"], serde_json::json!([]));
 }
 
-/// Counts until what was counted is durable; returns the count and what the process calls itself.
+/// Increments the counter and waits until that is durable. Returns the count and the boot ID.
 pub(crate) fn count_durably(cluster: &Cluster, server: usize) -> (u64, String) {
     let (_, id) = cluster.wait("the first answer", || cluster.ask(3, "/count"));
     let mut counted = 0;
@@ -60,8 +60,7 @@ pub(crate) fn count_durably(cluster: &Cluster, server: usize) -> (u64, String) {
     (counted, id)
 }
 
-/// Durable meant two copies, and one of them has rotted: the node that takes over had to give up, and the next one
-/// with it.
+/// Regression: one of the two durable copies was corrupt, and both the successor and the next standby gave up.
 #[test]
 fn a_successor_whose_packs_are_damaged_has_them_sent_again() {
     let bench = Bench::new();
@@ -98,7 +97,7 @@ fn a_plain_process_survives_the_loss_of_its_node() {
         snapctl().args(["service", "rm", "counter", "--config"]).arg(cluster.config(server)).output();
     let refused = refused.unwrap();
     assert_eq!(refused.status.code(), Some(11), "{}", String::from_utf8_lossy(&refused.stderr));
-    // It is nobody's VM, and its rebases need no files under another name.
+    // The primary rebases a running service itself, and the refusal must not call the process a VM.
     let mut rebase = snapctl();
     let rebase = rebase.args(["rebase", "counter", "--config"]).arg(cluster.config(server)).output().unwrap();
     let said = String::from_utf8_lossy(&rebase.stderr).into_owned();
@@ -106,12 +105,12 @@ fn a_plain_process_survives_the_loss_of_its_node() {
     assert!(said.contains("hint: `rebase-after`") && !said.contains("VM"), "{said}");
     let listed = cluster.at(server, &["service", "ls"]).unwrap();
     assert_eq!((&listed[0]["role"], &listed[0]["driver"]), (&"server".into(), &"command".into()));
-    // A candidate marked only the snapshots that a heartbeat happened to name.
+    // Regression: a standby marked as durable only the snapshots that a heartbeat happened to name.
     let marked = |node: usize| {
         let log = cluster.at(node, &["log", "counter"])?;
         let first = log.as_array()?.iter().position(|snapshot| snapshot["durable"] == false);
         let durable = &log.as_array()?[..first.unwrap_or(log.as_array()?.len())];
-        // All but the newest ones, which are on their way.
+        // The newest snapshots may still be replicating.
         (durable.len() + 3 >= log.as_array()?.len() && durable.len() >= 5).then_some(())
     };
     (0..4).for_each(|node| cluster.wait("durable marks without gaps", || marked(node)));
@@ -126,22 +125,23 @@ fn a_plain_process_survives_the_loss_of_its_node() {
     assert!(restored >= counted, "{counted} was durable, {restored} came back");
     cluster.wait("it counts on", || cluster.ask(2, "/count").filter(|(count, _)| *count > restored));
     let server_program = programs.join("server");
-    // The killed node's process went with it, and only one serves now.
+    // The killed node's process died with it, so only one remains.
     cluster.wait("one process", || {
         (processes_with(&format!("{}\0127", server_program.display())).len() == 1).then_some(())
     });
 
-    // A process that dies by itself is restored by the same node.
+    // If only the process dies, the same node restores it.
     let pid = |cluster: &Cluster| cluster.status(successor)?["services"][0]["vm_pid"].as_u64();
     let first = cluster.wait("the process", || pid(&cluster));
-    // Were the others to know of no snapshot of this reign, its end would be held against the one before.
+    // Wait for a durable snapshot of this term. Otherwise the failure would be attributed to the previous term's
+    // snapshot.
     cluster.wait_for_durability(successor);
     assert!(Command::new("kill").args(["-KILL", &first.to_string()]).status().unwrap().success());
     cluster.wait("another process", || pid(&cluster).filter(|pid| *pid != first));
     assert_eq!(cluster.wait("an answer again", || cluster.ask(3, "/peek")).1, id);
     assert_eq!(cluster.server(None), successor);
 
-    // The returned node follows, and its clients reach the service.
+    // The restarted node becomes a standby and forwards its clients.
     cluster.spawn(0);
     let new_server = cluster.status(successor).unwrap()["id"].clone();
     cluster.wait("the returned node to follow", || {
@@ -151,7 +151,7 @@ fn a_plain_process_survives_the_loss_of_its_node() {
     assert_eq!(cluster.wait("an answer through it", || cluster.ask(0, "/peek")).1, id);
 }
 
-/// Takes snapshots as the example does. One that is told to is garbage, and the last one until a restore succeeds.
+/// Wraps the example's `snapshot`. On request it writes garbage, and then fails until a restore succeeds.
 const SPOILT_SNAPSHOT: &str = r#"#!/bin/sh
 set -eu
 here=$(dirname "$0")
@@ -169,13 +169,13 @@ tar -C "$SUSTAIN_STATE" -xf "$SUSTAIN_SNAPSHOT/state" || { echo "this is no stat
 rm -f "$here/spoilt"
 "#;
 
-/// The newest snapshot was garbage, and hundreds of good ones were held: the service was down for ever.
+/// Regression: the newest snapshot was garbage, and the service stayed down although hundreds of good ones existed.
 #[test]
 fn a_newest_snapshot_that_is_garbage_is_passed_over_for_the_next_older_one() {
     let bench = Bench::new();
     let programs = example(&bench);
     std::fs::rename(programs.join("snapshot"), programs.join("snapshot-well")).unwrap();
-    // Written over, they stay executable.
+    // Overwriting an existing program keeps it executable.
     std::fs::copy(programs.join("stop"), programs.join("snapshot")).unwrap();
     std::fs::write(programs.join("snapshot"), SPOILT_SNAPSHOT).unwrap();
     std::fs::write(programs.join("restore"), WATCHED_RESTORE).unwrap();

@@ -1,5 +1,5 @@
-//! Many commands on one store at once, killed at random: nothing is lost, nothing is wrong, nobody waits for another's
-//! whole run.
+//! Concurrent commands on one store, killed at random. No data is lost or corrupted, and no command waits for another
+//! to finish.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::support::{Bench, noise, patch, snapctl};
 
 const RAM_BYTES: usize = 2 << 20;
 
-/// How long commands run: longer in `make soak-concurrency`.
+/// The duration of the stress test. `make soak-concurrency` sets a longer one.
 fn duration() -> Duration {
     let seconds = std::env::var("SUSTAIN_CONCURRENCY_SECONDS").ok().and_then(|text| text.parse().ok());
     Duration::from_secs(seconds.unwrap_or(5))
@@ -31,17 +31,17 @@ fn hash(bytes: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// What was pushed of a service, in this order.
+/// The pushes of one service, in order.
 #[derive(Default)]
 struct Pushed {
-    /// All that was tried: by which thread, and a hash of the bytes.
+    /// Every attempt: the thread, and a hash of the contents.
     tried: Vec<(u64, u64)>,
-    /// Of each thread's, the last one that is known to be stored; and how many are.
+    /// For each thread, the number of its last acknowledged attempt.
     told: BTreeMap<u64, usize>,
     count: u64,
 }
 
-/// The work of all threads.
+/// State shared by all threads.
 struct Work {
     bench: Bench,
     until: Instant,
@@ -56,7 +56,7 @@ impl Work {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
-    /// Runs a command, and kills every fifth at some moment. None: it was killed.
+    /// Runs a command. One in five is killed at a random moment, and then the result is `None`.
     fn run(&self, seed: u64, arguments: &[&str]) -> Option<Output> {
         let mut process = self.spawn(arguments);
         let random = u64::from_le_bytes(noise(seed, 8).try_into().unwrap());
@@ -71,7 +71,7 @@ impl Work {
         output.status.code().map(|_| output)
     }
 
-    /// Whether the command did what it was to do, or what else it may say.
+    /// Whether the command succeeded. Panics if it failed with an exit code that is not in `may`.
     fn expect(&self, output: &Output, may: &[i32], what: &str) -> bool {
         let code = output.status.code().unwrap();
         let said = String::from_utf8_lossy(&output.stderr);
@@ -79,7 +79,7 @@ impl Work {
         code == 0
     }
 
-    /// Goes on until the time is up, and until it was done twice.
+    /// Repeats `work` until the deadline has passed and it has succeeded twice.
     fn repeat(&self, thread: u64, mut work: impl FnMut(u64) -> bool) {
         let mut done = 0;
         for round in 0.. {
@@ -91,7 +91,7 @@ impl Work {
         }
     }
 
-    /// Whether these bytes are a state of the service that was pushed, or was to be.
+    /// Asserts that `bytes` are a state that some thread tried to push.
     fn check(&self, service: &str, bytes: &[u8], what: &str) {
         let pushed = self.pushed.lock().unwrap();
         let hashed = hash(bytes);
@@ -101,7 +101,7 @@ impl Work {
         );
     }
 
-    /// One service's states, one after the other.
+    /// Pushes successive states of a service.
     fn push(&self, service: &str, thread: u64) {
         let ram = self.bench.write(&format!("ram-{thread}"), &noise(thread + 1, RAM_BYTES));
         let region = format!("ram={}", ram.display());
@@ -133,7 +133,7 @@ impl Work {
             let to = folder.to_str().unwrap();
             let gather = ["gather", &format!("{service}@latest"), "--force", "--to", to];
             let Some(output) = self.run(seed, &gather) else { return false };
-            // There may be none yet, or what was the latest was rebased in the moment in which it was asked for.
+            // There may be no snapshot yet, or a concurrent rebase may have replaced the latest.
             let done = self.expect(&output, &[10], "gather");
             if done {
                 self.check(&service, &fs::read(folder.join("ram")).unwrap(), "gather");
@@ -168,7 +168,7 @@ impl Work {
                 _ => &["log", &service],
             };
             let Some(output) = self.run(seed, arguments) else { return false };
-            // A pin of this name may be there or not, since the last one may have been killed.
+            // The pin may or may not exist, because the previous command may have been killed.
             self.expect(&output, &[2, 10, 11], arguments[0])
         });
     }
@@ -183,7 +183,7 @@ impl Work {
         });
     }
 
-    /// Reads through a mount that is there all the time.
+    /// Reads through a mount that lasts for the whole test.
     fn read_mounted(&self, mounted: &Mounted, thread: u64) {
         self.repeat(thread, |seed| {
             let service = format!("s{}", seed % 3);
@@ -193,7 +193,7 @@ impl Work {
                     true
                 }
                 Err(error) => {
-                    // The link is followed in the moment in which a rebase replaces what it leads to.
+                    // A rebase replaced the link's target while the link was being followed.
                     assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
                     false
                 }
@@ -217,7 +217,7 @@ fn commands_at_once_of_which_some_are_killed_lose_nothing_and_get_nothing_wrong(
     let until = Instant::now() + duration();
     let work = Work { bench, until, pushed: Mutex::new(pushed), kills: AtomicU64::new(0) };
     std::thread::scope(|scope| {
-        // The last service is pushed by two.
+        // Two threads push the last service.
         for (thread, service) in ["s0", "s1", "s2", "s2"].into_iter().enumerate() {
             let work = &work;
             scope.spawn(move || work.push(service, thread as u64));
@@ -237,7 +237,7 @@ fn commands_at_once_of_which_some_are_killed_lose_nothing_and_get_nothing_wrong(
         let found = fs::read(bench.gather(&format!("{service}@latest"), "found").join("ram")).unwrap();
         let number = pushed.tried.iter().rposition(|(_, tried)| *tried == hash(&found));
         let number = number.unwrap_or_else(|| panic!("{service}: wrong bytes"));
-        // What another thread has pushed meanwhile may have come before it.
+        // Another thread's concurrent push may have committed in either order.
         let told = pushed.told.get(&pushed.tried[number].0).copied().unwrap_or(0);
         assert!(number + 1 >= told, "{service}: number {number} is the newest, {told} was stored");
         let log = bench.json(&["log", &service]);
@@ -256,7 +256,7 @@ fn commands_at_once_of_which_some_are_killed_lose_nothing_and_get_nothing_wrong(
     assert_eq!(gone["unlisted"]["packs"], 0, "packs are left");
 }
 
-/// A command that stands still in the middle, as one does whose output nobody takes.
+/// `cat` blocks midway because its output is not read.
 #[test]
 fn nobody_waits_for_a_command_that_stands_still() {
     let bench = Bench::new();
@@ -280,7 +280,7 @@ fn nobody_waits_for_a_command_that_stands_still() {
     let mut read = first.to_vec();
     cat.stdout.take().unwrap().read_to_end(&mut read).unwrap();
     assert!(cat.wait().unwrap().success() && read == before);
-    // What it needed went with it.
+    // The packs that `cat` had pinned were removed when it exited.
     assert_eq!(bench.json(&["gc", "--dry-run"])["unlisted"]["packs"], 0);
 }
 

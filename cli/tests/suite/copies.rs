@@ -1,10 +1,10 @@
-//! A service that never changes, on several nodes at once (P22).
+//! A type 0 (immutable) service that runs on several nodes at once.
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
 use crate::support::{Bench, PROGRAM, run_of};
 
-/// The example counts in memory, so that one can tell who answers; that its data change is its own affair.
+/// The example's counter is not immutable, which lets the test tell the instances apart.
 fn start(kind: &str) -> (Bench, Cluster) {
     let bench = Bench::new();
     let mut cluster = planned_with(PROGRAM.as_ref(), &example(&bench), &["--type", kind]);
@@ -25,7 +25,7 @@ fn copies_answer_beside_the_server_and_without_it_until_they_are_ended() {
     let copied = cluster.wait("a copy", || cluster.at(1, &["copy", "counter", "node-4"]));
     assert_eq!(copied["nodes"][0]["name"], "node-4");
     let count = |cluster: &Cluster, node: u8| cluster.wait("an answer", || cluster.ask(node, "/count")).0;
-    // From here on the two differ.
+    // The two instances diverge from here.
     let mut served = 0;
     for _ in 0..20 {
         served = count(&cluster, 0);
@@ -42,7 +42,7 @@ fn copies_answer_beside_the_server_and_without_it_until_they_are_ended() {
     let next = cluster.server(Some(0));
     assert_ne!(next, 3, "another one stands before it");
 
-    // It outlives its node's process, and ends when it is to.
+    // The copy returns after a restart of its node, and stops on `shrink`.
     cluster.kill(3);
     cluster.wait("its end to be noticed", || copies(&cluster, next).filter(|count| *count == 0));
     cluster.spawn(3);

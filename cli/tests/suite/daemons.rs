@@ -1,4 +1,4 @@
-//! Daemons without a VM: files pushed at one node are held by the others, and survive it.
+//! Daemons without a VM: files pushed at one node are replicated, and survive the loss of that node.
 
 use std::fs;
 
@@ -23,7 +23,7 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
     };
     let first = push(&cluster, &[]);
     patch(&ram, 1 << 20, &noise(4, 5_000));
-    // A node is told what changed as a lone store is.
+    // A node accepts a change list, as a standalone store does.
     let list = format!("ram={}", bench.write("ram.changed", b"1048576 5000").display());
     let newest = push(&cluster, &["--changed", &list, "--since", &first]);
     let durable = |cluster: &Cluster, node: usize| {
@@ -33,7 +33,7 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
         log.as_array()?.iter().find(held).map(drop)
     };
     cluster.wait("durability", || durable(&cluster, 0));
-    // What was pushed there is known to be durable there alone: "no" was wrong elsewhere.
+    // Only the pushing node knows whether the snapshot is durable. The others must report "unknown", not "no".
     let elsewhere = cluster.wait("the copy", || {
         let log = cluster.at(1, &["log", "files"])?;
         log.as_array()?.iter().find(|snapshot| snapshot["id"] == newest.as_str()).cloned()
@@ -53,12 +53,12 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
     cluster.wait("the returned node", || durable(&cluster, 0));
     let verified = cluster.at(0, &["verify"]).unwrap();
     assert_eq!(verified["bad"].as_array().unwrap().len(), 0);
-    // A second daemon with the same configuration is told so.
+    // A second daemon with the same configuration is refused.
     let second = snapctl().args(["node", "--config"]).arg(cluster.config(0)).output().unwrap();
     assert_eq!(second.status.code(), Some(11), "{}", String::from_utf8_lossy(&second.stderr));
 }
 
-/// A node whose configuration was copied, with a store of its own, removed the first one's disks.
+/// Regression: a node with a copied configuration and its own store removed the first node's disks.
 #[test]
 fn a_second_node_with_the_same_run_folder_is_refused() {
     let cluster = Cluster::start(1, &[]);
@@ -74,7 +74,7 @@ fn a_second_node_with_the_same_run_folder_is_refused() {
     assert!(says.contains("another node keeps its VMs there"), "{says}");
 }
 
-/// SIGHUP, which asks most daemons to read their configuration again, ended a node without a word.
+/// Regression: SIGHUP, which makes most daemons reload their configuration, silently terminated the node.
 #[test]
 fn a_node_outlives_sighup_and_says_what_a_restart_would_do() {
     let cluster = Cluster::start(1, &[]);
@@ -94,12 +94,12 @@ fn a_node_outlives_sighup_and_says_what_a_restart_would_do() {
     cluster.wait("the node is still there", || cluster.status(0));
 }
 
-/// Its name was told, and a command that could not fetch it.
+/// Regression: the message suggested a command that could not fetch the snapshot.
 #[test]
 fn what_only_a_lost_node_had_is_listed_everywhere_and_said_to_be_out_of_reach() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
-    // So slowly that nobody gets it in time.
+    // The upload limit keeps the snapshot from being replicated in time.
     share(&cluster, 0, "upload = \"256KiB\"");
     (0..3).for_each(|node| cluster.spawn(node));
     let region = format!("ram={}", bench.write("ram", &noise(5, 24 << 20)).display());

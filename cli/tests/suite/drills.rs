@@ -1,4 +1,4 @@
-//! Drills: whether a service would go on is tried beside the running one.
+//! Drills: trial restores beside the running service.
 
 use std::fs;
 use std::path::Path;
@@ -44,7 +44,7 @@ fn a_drill_restores_the_newest_durable_snapshot_and_disturbs_nobody() {
     );
 }
 
-/// Fails where it is told to.
+/// Fails while the file `full` exists.
 const RESTORE: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 [ ! -e "$here/full" ] || { echo "the disk is full" >&2; exit 1; }

@@ -1,4 +1,4 @@
-//! Files in, files out: bit for bit, whatever happens in between.
+//! Round trips through a standalone store. Files are restored bit for bit, also after kills and corruption.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -74,7 +74,7 @@ fn a_push_never_rebases_and_a_rebase_says_what_it_drops_and_keeps_the_rest() {
     let rebased = bench.json(&["rebase", "s"]);
     assert_eq!(rebased["dropped"].as_array().unwrap().len(), 4);
     assert_eq!(rebased["kept"][0][0], last["snapshot"]);
-    // Under its old id, the new one, and by position.
+    // The snapshot is reachable by its old ID, its new ID and its position.
     for (number, selector) in
         [last["snapshot"].as_str().unwrap(), rebased["base"].as_str().unwrap(), "s@latest"]
             .into_iter()
@@ -145,7 +145,7 @@ fn a_killed_push_leaves_a_store_that_opens_verifies_and_takes_the_next_push() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        // Any moment will do: what is checked must hold after each.
+        // The exact moment does not matter: the checks must hold after any.
         std::thread::sleep(Duration::from_millis(delay_ms));
         let _ = push.kill();
         push.wait().unwrap();
@@ -157,7 +157,7 @@ fn a_killed_push_leaves_a_store_that_opens_verifies_and_takes_the_next_push() {
     assert_eq!(fs::read(out.join("ram")).unwrap(), fs::read(&path).unwrap());
 }
 
-/// A rebase once promoted a snapshot whose pack was damaged, and dropped the good ones before it.
+/// Regression: a rebase promoted a snapshot with a damaged pack and dropped the intact ones before it.
 #[test]
 fn a_rebase_onto_a_damaged_snapshot_is_refused_and_drops_nothing() {
     let bench = Bench::new();
@@ -173,8 +173,8 @@ fn a_rebase_onto_a_damaged_snapshot_is_refused_and_drops_nothing() {
     assert_eq!(fs::read(out.join("ram")).unwrap(), before);
 }
 
-/// `@latest` once gave an older snapshot when a pack of the newest was missing, a rebase promoted it, and `log` said
-/// nothing of the other.
+/// Regression: when a pack of the newest snapshot was missing, `@latest` resolved to an older one, a rebase promoted
+/// that, and `log` omitted the newest.
 #[test]
 fn an_older_snapshot_is_never_taken_for_the_newest_when_a_file_of_that_is_missing() {
     let bench = Bench::new();
@@ -211,7 +211,7 @@ fn what_has_no_size_is_refused_and_a_pipe_is_not_waited_for() {
     }
 }
 
-/// A store whose snapshots all lacked a file once said that there was none, and how to take the first one.
+/// Regression: when every snapshot lacked a file, the store claimed to be empty and suggested a first push.
 #[test]
 fn snapshots_that_lack_a_file_are_damaged_and_not_absent() {
     let bench = Bench::new();
@@ -230,8 +230,8 @@ fn snapshots_that_lack_a_file_are_damaged_and_not_absent() {
     assert!(said.contains("2 snapshots of s can't be read"), "{said}");
 }
 
-/// A rebase that the user ended once said nothing at all. When the signal comes before the command listens, or after
-/// it is done, there is nothing to say: so it is tried until one comes in between.
+/// Regression: an interrupted rebase printed nothing. A signal that arrives before the handler is installed or after
+/// the rebase has finished produces no message, so the test retries until one arrives in between.
 #[test]
 fn an_interrupted_rebase_says_so_and_loses_nothing() {
     use rustix::process::{Pid, Signal, kill_process};
@@ -241,7 +241,7 @@ fn an_interrupted_rebase_says_so_and_loses_nothing() {
     for (round, delay_ms) in
         [20_u64, 40, 60, 80, 100, 130, 160, 200, 250].into_iter().cycle().take(90).enumerate()
     {
-        // So much that the rebase has half a base to write.
+        // Change enough that the rebase has to write half a base.
         patch(&path, 0, &noise(round as u64 + 2, 8 << 20));
         bench.push("s", &[("ram", &path)]);
         let mut rebase = snapctl();
@@ -261,7 +261,7 @@ fn an_interrupted_rebase_says_so_and_loses_nothing() {
     assert_eq!(fs::read(out.join("ram")).unwrap(), fs::read(&path).unwrap());
 }
 
-/// A gathering wrote over whatever had a region's name.
+/// Regression: a gather overwrote any file that had a region's name.
 #[test]
 fn a_gathering_replaces_other_files_only_by_force() {
     let bench = Bench::new();

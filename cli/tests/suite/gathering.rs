@@ -1,4 +1,4 @@
-//! What daemons gather from one another into folders: over kills, and when the newest snapshot is not whole anywhere.
+//! Gathering from peers into a directory: after kills, and when no node has the newest snapshot complete.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -35,12 +35,12 @@ fn files_in(folder: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
-/// Bytes that the files in a folder take on the disk.
+/// The disk space used by the files in a directory.
 fn bytes_in(folder: &Path) -> u64 {
     files_in(folder).iter().filter_map(|path| fs::metadata(path).ok()).map(|file| 512 * file.blocks()).sum()
 }
 
-/// All of a pack was fetched anew if its transfer had not come to its end.
+/// Regression: a partly transferred pack was fetched again in full.
 #[test]
 fn what_came_before_a_node_was_killed_is_not_fetched_again() {
     let bench = Bench::new();
@@ -49,11 +49,11 @@ fn what_came_before_a_node_was_killed_is_not_fetched_again() {
     (0..3).for_each(|node| cluster.spawn(node));
     let snapshot = push(&cluster, &ram);
     wait_for_copies(&cluster, 1..3, &snapshot);
-    // It would send the last one what it lacks, and there would be nothing to gather.
+    // Otherwise the first node would replicate to the last, leaving nothing to gather.
     cluster.kill(0);
     let out = bench.path("out");
     let gather = ["gather", snapshot.as_str(), "--to", out.to_str().unwrap()];
-    let store = cluster.folder().join("node-4/store");
+    let store = cluster.directory().join("node-4/store");
     let incoming = store.join("incoming");
     let mut came = 0;
     while came < 16 << 20 {
@@ -71,7 +71,7 @@ fn what_came_before_a_node_was_killed_is_not_fetched_again() {
             std::thread::sleep(Duration::from_millis(2));
         }
         cluster.kill(3);
-        // A pack that had its name and was not noted yet comes again, and is not among these.
+        // A pack that was renamed but not yet journaled is fetched again. It is not counted here.
         came = bytes_in(&incoming);
         assert!(!gathering.wait().unwrap().success() || came == 0);
     }
@@ -79,7 +79,7 @@ fn what_came_before_a_node_was_killed_is_not_fetched_again() {
     let gathered = cluster.wait("the gather", || cluster.at(3, &gather));
     let number = |name: &str| gathered[name].as_u64().unwrap();
     assert!(number("bytes_resumed") > 0, "{gathered}");
-    // Both were asked for the same groups at the end, perhaps.
+    // The last groups may have been requested from both peers.
     assert!(number("bytes_fetched") < (160 * MIB) as u64 - came + (8 << 20), "{came} of {gathered}");
     assert!(fs::read(out.join("ram")).unwrap() == fs::read(&ram).unwrap());
     assert_eq!(files_in(&incoming), Vec::<PathBuf>::new());
@@ -90,14 +90,14 @@ fn a_gather_that_is_interrupted_ends_at_the_node_too() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(7, 160 * MIB));
     let mut cluster = Cluster::planned(3, &[]);
-    // It keeps nothing for others: else it would fetch the snapshot by itself.
+    // Without this quota the node would fetch the snapshot as a replica.
     share(&cluster, 2, "storage = \"64B\"");
     (0..2).for_each(|node| cluster.spawn(node));
     let snapshot = push(&cluster, &ram);
     wait_for_copies(&cluster, 1..2, &snapshot);
     cluster.kill(0);
     let out = bench.path("out");
-    let store = cluster.folder().join("node-3/store");
+    let store = cluster.directory().join("node-3/store");
     let interrupted = (0..20).any(|_| {
         let _ = fs::remove_dir_all(&store);
         cluster.spawn(2);
@@ -112,7 +112,7 @@ fn a_gather_that_is_interrupted_ends_at_the_node_too() {
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::INT);
         let ended = gathering.wait().unwrap().code() == Some(130);
         if ended {
-            // Nothing more comes once the node has noticed.
+            // The transfer stops once the node has noticed the interruption.
             std::thread::sleep(Duration::from_millis(500));
             let packs = || bytes_in(&store.join("incoming")) + bytes_in(&store.join("packs"));
             let before = packs();
@@ -130,7 +130,7 @@ fn a_gather_that_is_interrupted_ends_at_the_node_too() {
     assert!(interrupted, "each gather was done before it could be interrupted");
 }
 
-/// The newest snapshot was gathered or none, though an older one could be had.
+/// Regression: the gather failed if the newest snapshot was unavailable, although an older one was complete.
 #[test]
 fn the_newest_whole_snapshot_is_gathered_and_the_others_are_named() {
     let bench = Bench::new();
@@ -139,7 +139,7 @@ fn the_newest_whole_snapshot_is_gathered_and_the_others_are_named() {
     let first = push(&cluster, &ram);
     wait_for_copies(&cluster, 1..3, &first);
     let packs = |node: usize| -> BTreeSet<PathBuf> {
-        files_in(&cluster.folder().join(format!("node-{}/store/packs", node + 1))).into_iter().collect()
+        files_in(&cluster.directory().join(format!("node-{}/store/packs", node + 1))).into_iter().collect()
     };
     let before: Vec<_> = (0..3).map(packs).collect();
     let content = fs::read(&ram).unwrap();
@@ -165,7 +165,7 @@ fn the_newest_whole_snapshot_is_gathered_and_the_others_are_named() {
     let said = snapctl().args(gather).arg("--config").arg(cluster.config(1)).output().unwrap();
     let said = String::from_utf8_lossy(&said.stderr).into_owned();
     assert!(said.contains("passed over") && said.contains(&newest), "{said}");
-    // By its name it is that one or none.
+    // An explicit ID never falls back to another snapshot.
     assert!(cluster.at(1, &["gather", &newest, "--to", out.to_str().unwrap()]).is_none());
 }
 
@@ -174,7 +174,7 @@ fn an_empty_node_gathers_the_newest_by_its_services_name_and_tells_how_far_it_is
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(6, 96 * MIB));
     let mut cluster = Cluster::planned(3, &[]);
-    // So slowly that there is something to tell.
+    // The upload limit leaves time for progress events.
     share(&cluster, 1, "upload = \"32MiB\"");
     (0..2).for_each(|node| cluster.spawn(node));
     let snapshot = push(&cluster, &ram);

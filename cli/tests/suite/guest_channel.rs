@@ -1,4 +1,4 @@
-//! The guest asks its node: a program in it wants to know when what it did is safe, before and after a failover.
+//! The guest channel: a program in the guest waits until its writes are durable, before and after a failover.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 use crate::cluster::Cluster;
 use crate::support::guest;
 
-/// The answers that the guest's program got while its VM was on this node: it prints them on the console.
+/// The replies that the guest's program printed on the console while its VM ran on this node.
 fn answers(cluster: &Cluster, node: usize) -> Vec<Value> {
     let console = cluster.config(node).with_file_name("run").join("asker/console.log");
     let text = String::from_utf8_lossy(&fs::read(console).unwrap_or_default()).into_owned();
@@ -24,7 +24,7 @@ fn guest_learns_when_what_it_did_is_durable_and_asks_again_after_a_failover() {
     for node in 0..4 {
         let path = cluster.config(node.into());
         let config = fs::read_to_string(&path).unwrap();
-        // With this word the test guest asks for one barrier after the other.
+        // This argument makes the test guest request barriers continuously.
         let arguments = format!("[services.vm]\nkernel-args = \"{KERNEL_ARGS_DEFAULT} sustain.ask\"\n");
         fs::write(&path, config.replace("[services.vm]\n", &arguments)).unwrap();
         cluster.spawn(node);
@@ -39,7 +39,7 @@ fn guest_learns_when_what_it_did_is_durable_and_asks_again_after_a_failover() {
         assert!(durable >= seq, "{answer}");
         assert!(ids.insert(answer["id"].to_string()), "each question has one answer: {first:?}");
     }
-    // Each barrier takes a snapshot of its own, that begins after the question.
+    // Each barrier needs its own snapshot, which starts after the request.
     let numbers: BTreeSet<u64> = first.iter().map(|answer| answer["seq"].as_u64().unwrap()).collect();
     assert_eq!(numbers.len(), first.len(), "{first:?}");
     let status = cluster.status(server).unwrap();
@@ -49,7 +49,7 @@ fn guest_learns_when_what_it_did_is_durable_and_asks_again_after_a_failover() {
     cluster.kill(server);
     let _ = kill_process(Pid::from_raw(i32::try_from(qemu).unwrap()).unwrap(), Signal::KILL);
     let successor = cluster.server(Some(server));
-    // Whether it waited for an answer when it was saved or not: it goes on asking, and is answered.
+    // The program continues to get replies, whether or not a request was pending in the restored snapshot.
     let second = cluster.wait("answers in the second life", || {
         let all = answers(&cluster, successor);
         let newest = all.iter().filter_map(|answer| answer["seq"].as_u64()).max()?;

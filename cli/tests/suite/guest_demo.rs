@@ -1,4 +1,4 @@
-//! The demo, as a new user runs it: twice at once, then interrupted; nothing is left behind.
+//! `snapctl demo`: two concurrent runs, and an interrupted one. None leaves processes or files behind.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::{guest, processes_with, snapctl};
 
-/// A demo whose folders are below `temporary`, so that leftovers can be told from those of others.
+/// Starts a demo with its files under `temporary`, so that its leftovers can be identified.
 fn start_demo(temporary: &Path, service: &str) -> Child {
     snapctl()
         .args(["--json", "demo", "--snapshots", "3", "--service", service, "--guest"])
@@ -23,7 +23,7 @@ fn start_demo(temporary: &Path, service: &str) -> Child {
 }
 
 fn assert_nothing_is_left(temporary: &Path, service: &str) {
-    // A killed QEMU is gone once its parent was; give the kernel a moment to reap it.
+    // QEMU dies with its parent. Give the kernel time to reap it.
     let deadline = Instant::now() + Duration::from_secs(10);
     while !processes_with(&format!("sustain:{service}")).is_empty()
         || !processes_with(temporary.to_str().unwrap()).is_empty()
@@ -49,7 +49,7 @@ fn guest_two_demos_at_once_both_go_on_from_the_durable_snapshot_and_leave_nothin
         assert_eq!(verdict["ok"], true, "{verdict}");
         assert_eq!(verdict["same_boot"], true, "{verdict}");
         let count = |key: &str| verdict[key].as_u64().unwrap();
-        // The restored guest may count what reached it unanswered: see the demo's verdict.
+        // The restored guest may have counted requests that got no response: see the demo's verdict.
         let counted = count("counter_after") - count("counter_durable");
         assert!((1..=3).contains(&counted), "{verdict}");
         assert!(count("counter_durable") > 0 && count("restored_seq") >= count("durable_seq"), "{verdict}");
@@ -67,13 +67,13 @@ fn guest_ctrl_c_ends_the_demo_and_leaves_nothing() {
     let temporary = tempfile::tempdir().unwrap();
     let mut demo = start_demo(temporary.path(), "interrupted");
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();
-    // Once a snapshot was taken, everything is there that could be left behind.
+    // After the first snapshot, everything exists that could be left behind.
     let taken = lines.any(|line| line.unwrap().contains("\"event\":\"snapshot\""));
     assert!(taken, "the demo ended before its first snapshot");
     assert!(!processes_with("sustain:interrupted").is_empty(), "no QEMU carries the service's name");
     let pid = Pid::from_raw(i32::try_from(demo.id()).unwrap()).unwrap();
     kill_process(pid, Signal::INT).unwrap();
-    // Reads on, lest the demo stops on a full pipe.
+    // Keep reading, so that the demo does not block on a full pipe.
     for line in lines {
         line.unwrap();
     }

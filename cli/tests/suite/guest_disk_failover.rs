@@ -1,5 +1,5 @@
-//! A VM with a disk, the whole way: added by `service add`, its server killed while the guest writes one growing
-//! number to memory and disk, and both as they were at one instant on the node that goes on.
+//! End-to-end failover of a VM with a disk. The primary is killed while the guest writes an increasing number to
+//! memory and disk. On the successor, both must be from the same instant.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::support::{Bench, guest, snapctl};
 
 const DISK_BYTES: u64 = 64 << 20;
 
-/// What the guest says about its number, by what it was asked through this node's port.
+/// The guest's number in memory and on disk, requested through this node's port.
 fn instants(cluster: &Cluster, node: u8, query: &str) -> Option<(u64, u64)> {
     let value = cluster.get(node, &format!("/instant{query}"))?;
     assert_eq!((&value["mismatches"], &value["errors"]), (&0.into(), &0.into()), "{value}");
@@ -37,7 +37,7 @@ fn add_service(cluster: &Cluster, nodes: usize, image: &Path) {
     let added = add.output().unwrap();
     assert!(added.status.success(), "{}", String::from_utf8_lossy(&added.stderr));
     for node in 0..nodes {
-        // Generations end often, so that the disk that is restored, and read on demand, has been rebased.
+        // Rebase often, so that the restored disk, which is read on demand, comes from a rebased generation.
         let text = std::fs::read_to_string(cluster.config(node)).unwrap();
         assert!(text.contains("rebase-after = 60"), "{text}");
         std::fs::write(cluster.config(node), text.replace("rebase-after = 60", "rebase-after = 3")).unwrap();
@@ -59,7 +59,7 @@ fn guest_disk_and_memory_agree_after_the_loss_of_the_server() {
         cluster.wait("numbers on the disk", || instants(&cluster, 2, "").filter(|(memory, _)| *memory >= 50));
     cluster.wait_for_durability(server);
 
-    // Only what the snapshot has is left: neither the image nor the server's node, QEMU and disk.
+    // Leave only the snapshot: remove the image, and kill the primary with its QEMU and disk.
     std::fs::remove_file(&image).unwrap();
     cluster.kill_with_vm(server);
     let successor = cluster.server(Some(server));
@@ -68,7 +68,7 @@ fn guest_disk_and_memory_agree_after_the_loss_of_the_server() {
     assert!(on_disk >= written, "{written} was durable on the disk, {on_disk} came back");
     assert_eq!(cluster.wait("the boot id", || cluster.ask(2, "/peek")).1, boot, "it booted again");
 
-    // Each write checks first that the disk has the number before it, the first one that of the snapshot.
+    // Each write first checks that the disk holds the previous number, which at first is the snapshot's.
     cluster.wait("the start of writing", || instants(&cluster, 2, "?run=1"));
     cluster.wait("further numbers", || {
         instants(&cluster, 2, "").filter(|(memory, disk)| *memory >= restored + 20 && disk == memory)

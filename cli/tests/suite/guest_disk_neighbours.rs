@@ -1,5 +1,5 @@
-//! A VM whose disk is still on other nodes: the node that takes over has an empty store, and a pack of the disk can't
-//! come whole. The guest reads its disk all the same, chunk by chunk.
+//! A VM whose disk is still on other nodes. The successor has an empty store, and one pack of the disk is corrupt on
+//! every peer. The guest can still read its disk, chunk by chunk.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -17,16 +17,16 @@ use crate::support::{Bench, files_below, guest, noise, snapctl};
 const DISK_BYTES: u64 = 128 << 20;
 const MIB: usize = 1 << 20;
 const PAYLOAD_MIB: usize = 96;
-/// In the middle of the payload, so that its pack has nothing but the disk.
+/// In the middle of the payload, so that its pack contains only disk chunks.
 const ROTTEN_MIB: usize = 60;
 
-/// What the guest says of a MiB of the payload; see `testdata/guest/counter`.
+/// The checksum that the guest reports for one MiB of the payload. See `testdata/guest/counter`.
 fn sum(mib: &[u8]) -> u64 {
     let words = mib.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().unwrap()));
     words.fold(0xcbf2_9ce4_8422_2325, |sum, word| (sum ^ word).wrapping_mul(0x100_0000_01b3))
 }
 
-/// An image with the payload as a file.
+/// Creates an image that contains the payload as a file.
 fn image(bench: &Bench, payload: &[u8]) -> PathBuf {
     std::fs::create_dir(bench.path("files")).unwrap();
     bench.write("files/payload", payload);
@@ -38,7 +38,7 @@ fn image(bench: &Bench, payload: &[u8]) -> PathBuf {
     image
 }
 
-/// Four nodes, of which the last two hold copies and can't run the service.
+/// Four nodes. The last two hold replicas but cannot run the service.
 fn cluster(image: &Path) -> Cluster {
     let (guest, cluster) = (guest(), Cluster::planned(4, &[]));
     let mut add = snapctl();
@@ -62,7 +62,7 @@ fn store(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.config(node).with_file_name("store")
 }
 
-/// Where the disk has the middle of the MiB that is to rot.
+/// The disk chunk that contains the middle of the MiB to be corrupted.
 fn rotten_position(image: &Path, payload: &[u8]) -> u64 {
     let at = ROTTEN_MIB * MIB + MIB / 2;
     let wanted = &payload[at..at + 64];
@@ -72,14 +72,14 @@ fn rotten_position(image: &Path, payload: &[u8]) -> u64 {
     (found / CHUNK_BYTES) as u64
 }
 
-/// The pack that has this chunk of the disk, by its path in a node's store, and a byte of it without which the chunk
-/// can't be read. Packs are sealed: it is found by trying, on a copy.
+/// Finds the pack that holds this disk chunk, and the offset of a byte that is needed to read the chunk. The path is
+/// relative to the store. Packs are encrypted, so the byte is found by trial on a copy.
 fn rotten_byte(cluster: &Cluster, node: usize, bench: &Bench, position: u64) -> (PathBuf, usize) {
     let (from, copy) = (store(cluster, node), bench.path("copy"));
     for path in files_below(&from) {
         let to = copy.join(path.strip_prefix(&from).unwrap());
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
-        // The node goes on: what is gone meanwhile is not needed.
+        // The node is running. Files that disappear meanwhile are not needed.
         let _ = std::fs::copy(&path, to);
     }
     let keys = sustain_node::config::load(&cluster.config(node)).unwrap().cluster_keys().unwrap();
@@ -98,12 +98,12 @@ fn rotten_byte(cluster: &Cluster, node: usize, bench: &Bench, position: u64) -> 
         file.write_all_at(&bytes[*at..=*at], *at as u64).unwrap();
         read.is_err()
     };
-    // The chunk is noise, so its block has more bytes than a step.
+    // The chunk is incompressible, so its block is longer than one step.
     let found = (0..bytes.len()).step_by(CHUNK_BYTES / 2).find(fails).unwrap();
     (path.strip_prefix(&copy).unwrap().to_owned(), found)
 }
 
-/// Flips a byte in a pack of this node.
+/// Flips a bit in one of this node's packs.
 fn spoil(cluster: &Cluster, node: usize, (pack, at): &(PathBuf, usize)) {
     let path = store(cluster, node).join(pack);
     let mut bytes = std::fs::read(&path).unwrap();
@@ -135,7 +135,7 @@ fn guest_disk_is_read_from_neighbours_until_it_is_here() {
     let (counted, boot) = cluster.wait("the guest's first answer", || cluster.ask(2, "/count"));
     cluster.wait_for_durability(0);
 
-    // The first candidate comes back with nothing when the server is lost, and of the image only its name is left.
+    // The first standby returns with an empty store after the primary fails, and the image is zeroed.
     cluster.kill(1);
     std::fs::remove_dir_all(store(&cluster, 1)).unwrap();
     let rotten = rotten_byte(&cluster, 2, &bench, rotten_position(&image, &payload));
@@ -145,7 +145,7 @@ fn guest_disk_is_read_from_neighbours_until_it_is_here() {
     cluster.spawn(1);
     assert_eq!(cluster.server(Some(0)), 1);
 
-    // All of the disk is read but the one MiB that nobody has, from a pack that nobody can fetch whole.
+    // The whole disk is readable except the corrupt MiB, although its pack cannot be fetched complete.
     let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(2, "/peek"));
     assert!(restored >= counted && same == boot, "{counted} at first, {restored} after, {boot} and {same}");
     check(&cluster, &payload, (0..PAYLOAD_MIB).rev().filter(|mib| *mib != ROTTEN_MIB));
@@ -157,7 +157,7 @@ fn guest_disk_is_read_from_neighbours_until_it_is_here() {
     let log = || std::fs::read_to_string(&path).unwrap();
     cluster.wait("the reason", || log().contains("the rest of snapshot").then_some(()));
 
-    // The lost server comes back, and has it.
+    // The old primary returns with an intact copy.
     cluster.spawn(0);
     cluster.wait("the rest", || service(&cluster, 1)?["bytes_left"].is_null().then_some(()));
     check(&cluster, &payload, std::iter::once(ROTTEN_MIB));
@@ -166,7 +166,7 @@ fn guest_disk_is_read_from_neighbours_until_it_is_here() {
     assert!(events.is_sorted(), "{events:?}");
     assert_eq!(log().matches("snapshots are skipped").count(), 1, "{}", log());
 
-    // Snapshots go on from there, and are good for the next loss.
+    // Snapshots continue from the restored one, and survive the next failure.
     cluster.wait_for_durability(1);
     let (counted, _) = cluster.wait("a count", || cluster.ask(2, "/count"));
     cluster.wait_for_durability(1);

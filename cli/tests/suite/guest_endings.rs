@@ -1,5 +1,5 @@
-//! A guest with a disk whose QEMU hangs, is killed, and whose node is killed: each time it goes on from a snapshot, and
-//! nothing of it is left behind, in the end least of all.
+//! A guest with a disk whose QEMU hangs, whose QEMU is killed, and whose node is killed. It resumes from a snapshot
+//! each time, and leaves no processes or files behind.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ fn signal(pid: u64, signal: Signal) {
     kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal).unwrap();
 }
 
-/// Four nodes with the service, not started yet.
+/// Configures four nodes with the service, without starting them.
 fn planned(bench: &Bench) -> Cluster {
     let cluster = Cluster::planned(4, &[]);
     let guest = guest();
@@ -45,7 +45,7 @@ fn planned(bench: &Bench) -> Cluster {
     cluster
 }
 
-/// The node that serves with another process than this one, and its process.
+/// Waits for a primary whose VM process differs from `before`. Returns the node and the process ID.
 fn server_after(cluster: &Cluster, before: Option<u64>) -> (usize, u64) {
     cluster.wait("a VM", || {
         (0..cluster.nodes.len()).find_map(|node| {
@@ -57,16 +57,14 @@ fn server_after(cluster: &Cluster, before: Option<u64>) -> (usize, u64) {
     })
 }
 
-/// Counts, and waits until what was counted would survive.
+/// Increments the counter and waits until that is durable.
 fn count_durably(cluster: &Cluster, server: usize) -> (u64, String) {
     let counted = cluster.wait("a count", || cluster.ask(3, "/count"));
-    let number = |name: &str| cluster.status(server)?["services"][0][name].as_u64();
-    let running = cluster.wait("a snapshot", || number("running_seq"));
-    cluster.wait("a durable snapshot", || number("durable_seq").filter(|durable| *durable >= running + 2));
+    cluster.wait_for_durability(server);
     counted
 }
 
-/// The processes of the disk of this node's VM.
+/// The disk server processes of this node's VM.
 fn disk_servers(run: &Path) -> Vec<u32> {
     let serves = |pid: &u32| command_line(*pid).contains("\0disk-server\0");
     processes_with(run.to_str().unwrap()).into_iter().filter(serves).collect()
@@ -103,7 +101,7 @@ fn guest_outlives_a_qemu_that_hangs_or_dies_and_a_killed_node_and_leaves_nothing
         counted = count_durably(&cluster, server).0;
     }
 
-    // A killed node takes its VM along, and removes the disk when it is back.
+    // The VM dies with its node, and the node removes the disk when it restarts.
     let run = run_folder(&cluster, server);
     cluster.kill(server);
     cluster.wait("the end of the killed node's processes", || {
@@ -143,7 +141,7 @@ fn cluster_nodes(cluster: &Cluster) -> Vec<u32> {
     cluster.nodes.iter().flatten().map(std::process::Child::id).collect()
 }
 
-/// Where this node's VM has its files.
+/// The directory of this node's VM.
 fn run_folder(cluster: &Cluster, node: usize) -> std::path::PathBuf {
     cluster.config(node).with_file_name("run").join("endings")
 }

@@ -1,5 +1,5 @@
-//! The whole way with nothing of the demo's: five daemons by `init` and `node`, a real VM, a killed server,
-//! and the counter and boot id through another node's port.
+//! End-to-end failover without the demo: five daemons, a real VM and a killed primary. The counter and the boot ID
+//! are read through another node's port.
 
 use serde_json::Value;
 
@@ -9,7 +9,7 @@ use crate::support::{guest, processes_with};
 #[test]
 fn guest_survives_the_loss_of_its_server_and_the_killed_node_comes_back_as_a_candidate() {
     let guest = guest();
-    // Generations end often, so that what is lost and restored has been rebased several times.
+    // Rebase often, so that the restored snapshot has been through several rebases.
     let arguments = ["--service", "survivor", "--guest", guest.to_str().unwrap(), "--rebase-after", "4"];
     let mut cluster = Cluster::start(5, &arguments);
     let server = cluster.server(None);
@@ -19,7 +19,7 @@ fn guest_survives_the_loss_of_its_server_and_the_killed_node_comes_back_as_a_can
     for _ in 0..20 {
         counted = cluster.wait("a count", || cluster.ask(4, "/count")).0;
     }
-    // A snapshot that begins after the last count holds it; when it is durable, the count is safe.
+    // A snapshot that starts after the last increment contains it.
     cluster.wait_for_durability(server);
     cluster.kill_with_vm(server);
 
@@ -28,7 +28,7 @@ fn guest_survives_the_loss_of_its_server_and_the_killed_node_comes_back_as_a_can
     let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(4, "/peek"));
     assert_eq!(same, boot, "the guest was rebooted, not resumed");
     assert!(restored >= counted, "{counted} was durable, {restored} came back");
-    // A request without an answer may have been counted all the same.
+    // A request that got no response may still have been counted.
     let mut asked = 0;
     let next = cluster.wait("the next count", || {
         asked += 1;
@@ -45,7 +45,7 @@ fn guest_survives_the_loss_of_its_server_and_the_killed_node_comes_back_as_a_can
     });
     assert!(own["services"][0]["vm_pid"].is_null());
     assert_eq!(processes_with("sustain:survivor").len(), 1, "there is one VM");
-    // It takes part again: the port of the returned node leads to the service, and snapshots reach it.
+    // The restarted node forwards clients and receives snapshots again.
     assert_eq!(cluster.wait("an answer through it", || cluster.ask(0, "/peek")).1, boot);
     cluster.wait("a new snapshot on the returned node", || {
         let log = cluster.at(0, &["log", "survivor"])?;

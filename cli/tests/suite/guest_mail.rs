@@ -1,5 +1,5 @@
-//! The mail guest as a sustained service, the whole way: four daemons by `init`, `service add` and `node`, and two
-//! servers lost one after the other. Run by `make test-mail`.
+//! End-to-end tests of the mail guest on four daemons: two successive failovers, and a partition. `make test-mail`
+//! runs them.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,19 +8,20 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use sustain_node::events::Happening;
+use sustain_testkit::host::{Need, lacks};
 use sustain_testkit::mail::{MailServer, counted_by_imap, delete_first, mailbox, send};
 use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 
 use crate::cluster::Cluster;
 use crate::mail_clients::{Accepted, Elsewhere, Writer};
 use crate::marks::{answer_http, fate_of, http_of};
-use crate::support::{processes_with, snapctl};
+use crate::support::{PROGRAM, processes_with, snapctl};
 use crate::telling::{Story, now_ms};
 
-/// Mails to each of the two users before the first loss.
+/// The number of messages to each of the two users before the first failure.
 const MAILS: usize = 20;
 
-/// In a folder on a disk, not in memory: a gigabyte for the nodes' stores.
+/// On a disk, because the nodes' stores take a gigabyte.
 const SCRATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
 fn mail_guest() -> PathBuf {
@@ -44,13 +45,13 @@ fn add_service(cluster: &Cluster, nodes: usize, more: &[&str]) {
     assert!(added.status.success(), "{}", String::from_utf8_lossy(&added.stderr));
 }
 
-/// The service through a node's ports.
+/// The mail server as reached through a node's ports.
 fn post_at(address: Ipv4Addr) -> MailServer {
     let at = |port| SocketAddr::from((address, port));
     MailServer { smtp: at(2525), pop3: at(2110), imap: at(2143) }
 }
 
-/// Prints what each step took.
+/// Prints the duration of each step.
 struct Laps(Instant);
 
 impl Laps {
@@ -61,10 +62,10 @@ impl Laps {
     }
 }
 
-/// Waits until both users have exactly these mails.
+/// Waits until both users have exactly these messages.
 fn assert_has(post: &MailServer, ids: &[String]) {
     for user in ["user1", "user2"] {
-        // What was accepted may wait in the queue, and be delivered only now.
+        // Accepted messages may still be in the queue.
         post.wait_for_mails(user, ids.len());
         let mut found = mailbox(post, user);
         found.sort();
@@ -83,7 +84,7 @@ fn send_all(post: &MailServer, name: &str, count: usize, ids: &mut Vec<String>) 
 #[test]
 #[ignore = "takes minutes and the mail guest: make test-mail"]
 fn guest_mail_accepted_before_a_durable_snapshot_survives_two_losses() {
-    let mut cluster = Cluster::planned_in(Path::new(SCRATCH), 4, &[]);
+    let mut cluster = Cluster::planned_with(PROGRAM.as_ref(), Path::new(SCRATCH), 4, &[]);
     add_service(&cluster, 4, &[]);
     let post = |cluster: &Cluster, node| post_at(cluster.address(node));
     let mut laps = Laps(Instant::now());
@@ -105,7 +106,7 @@ fn guest_mail_accepted_before_a_durable_snapshot_survives_two_losses() {
     laps.lap("until the banner, through a third node's port");
     assert_has(&post(&cluster, 2), &ids);
     laps.lap("every mail found there, once");
-    // Nobody asked by IMAP before the loss: these programs come from the restored disk.
+    // IMAP was not used before the failure, so its programs are loaded from the restored disk.
     assert_eq!(counted_by_imap(&post(&cluster, 3), "user1"), MAILS);
     laps.lap("a mailbox looked at by IMAP, whose programs come from the disk");
     send_all(&post(&cluster, 3), "later", 2, &mut ids);
@@ -128,9 +129,9 @@ fn guest_mail_accepted_before_a_durable_snapshot_survives_two_losses() {
     laps.lap("new mail accepted and delivered");
 }
 
-/// Kills the process that serves the disk, wherever it runs: there is one.
+/// Kills the cluster's only disk server process.
 fn kill_disk_server(cluster: &Cluster) {
-    let folder = cluster.folder().display().to_string();
+    let folder = cluster.directory().display().to_string();
     let is_server = |pid: &u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&line).contains("disk-server")
@@ -141,29 +142,29 @@ fn kill_disk_server(cluster: &Cluster) {
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 }
 
-/// The sides of the cut, by their nodes. Clients use the second one's ports; there is also another mail server, which
-/// only its own side reaches: `north.test` and `south.test` (the guest's /etc/hosts has their addresses).
+/// The nodes on each side of the partition. Clients use the second node of their side. Each side also has an external
+/// mail server that only it can reach: `north.test` and `south.test`, listed in the guest's /etc/hosts.
 const SIDES: [&[u8]; 2] = [&[0, 1], &[2, 3]];
 const CLIENTS_AT: [u8; 2] = [1, 3];
 const NAMES: [&str; 2] = ["north", "south"];
 
-/// Mails that each side is to accept during the cut, at least.
+/// The minimum number of messages that each side accepts during the partition.
 const MAILS_APART: usize = 15;
 
-/// What is in no mailbox after that time is lost.
+/// A message that has reached no mailbox after this time counts as lost.
 const DELIVERY: Duration = Duration::from_secs(180);
 
-/// How long anything may take on a busy machine.
+/// The time allowed for any step on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// A mail server in a network that is cut in two.
+/// A mail service in a network that can be partitioned.
 struct Parted {
     cluster: Cluster,
     story: Story,
 }
 
 impl Parted {
-    fn start() -> Result<Self, String> {
+    fn start() -> std::io::Result<Self> {
         let mut cluster = Cluster::planned_in_network(Path::new(SCRATCH), 4)?;
         let kernel_args = format!("--kernel-args={KERNEL_ARGS_DEFAULT} sustain.clock-behind");
         add_service(
@@ -182,7 +183,7 @@ impl Parted {
         Ok(parted)
     }
 
-    /// As clients on a side's machine, through its node's ports.
+    /// Runs `work` as a client on one side, through that side's ports.
     fn at<T: Send>(&self, side: usize, work: impl FnOnce(&MailServer) -> T + Send) -> T {
         let post = post_at(self.cluster.address(CLIENTS_AT[side]));
         self.cluster.network().at(CLIENTS_AT[side], || work(&post))
@@ -199,8 +200,7 @@ impl Parted {
     }
 }
 
-/// Figures 2 to 4 of the paper (P38, P39): the network is cut in two, both sides accept mail all the time, and it
-/// heals.
+/// Figures 2 to 4 of the paper: the network is partitioned, both sides accept mail throughout, and the network heals.
 #[test]
 #[ignore = "takes minutes and the mail guest: make demo-mail"]
 #[expect(clippy::print_stdout, reason = "the result, or what was skipped, and why")]
@@ -209,7 +209,7 @@ fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
         Ok(parted) => parted,
         Err(why) => {
             return assert!(
-                sustain_testkit::host::lacks(sustain_testkit::host::Need::NetworkNamespaces),
+                lacks(Need::NetworkNamespaces),
                 "{why}"
             );
         }
@@ -253,7 +253,8 @@ fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
     let accepted: Vec<Accepted> = writers.into_iter().flat_map(Writer::stop).collect();
     let outcome = parted.outcome(&accepted, &fetched, healed_ms);
     for side in [0, 1] {
-        // The lesser server may have sent it just before it stood still, too: who can't know that sends again.
+        // The yielding primary may have sent the message just before it paused. The other cannot know that, and sends
+        // it again.
         let got = outside[side].got();
         assert!(got.iter().all(|id| *id == waiting[1 - side]), "{} got {got:?}", NAMES[side]);
     }
@@ -266,7 +267,8 @@ fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
     assert!(outcome["accepted_durable"].as_u64() > Some(2 * MAILS_APART as u64));
 }
 
-/// Cuts the network, and waits until both sides serve. A user fetches a mail there that the other side still has.
+/// Partitions the network and waits until both sides serve. A user then deletes a message that the other side still
+/// has.
 fn part(parted: &mut Parted, writers: &[Writer; 2]) {
     let [north, south] = writers.each_ref().map(Writer::count);
     parted.cluster.network_mut().partition(&SIDES);
@@ -283,7 +285,7 @@ fn part(parted: &mut Parted, writers: &[Writer; 2]) {
     parted.story.tell("user1", "fetches the second mail in the south; the north still has it");
 }
 
-/// Mends the network, and waits until there is one server, which has merged. Returns when it was mended.
+/// Heals the network and waits for a single primary that has merged. Returns the time of healing.
 fn heal(parted: &mut Parted, writers: &[Writer; 2]) -> u64 {
     let [north, south] = writers.each_ref().map(Writer::count);
     parted.cluster.network_mut().heal();
@@ -314,7 +316,7 @@ impl Parted {
         assert!((599_000..660_000).contains(&(host_ms - guest_ms)), "{host_ms} became {guest_ms}");
     }
 
-    /// Looks for all mails, as their users do.
+    /// Checks the mailboxes for every message.
     fn outcome(&self, accepted: &[Accepted], fetched: &[&str], healed_ms: u64) -> Value {
         let server = self.cluster.server(None);
         self.cluster.wait_for_durability(server);
@@ -327,7 +329,7 @@ impl Parted {
         let durable = accepted.iter().filter(is_durable).count();
         let look = || ["user1", "user2"].map(|user| self.at(0, |post| mailbox(post, user)));
         let has_all = |found: &Vec<String>| accepted.iter().all(|mail| found.contains(&mail.id));
-        // The last ones may still be on their way into the mailboxes.
+        // The last messages may not have been delivered yet.
         let (asked, mut boxes) = (Instant::now(), look());
         while !boxes.iter().all(has_all) && asked.elapsed() < DELIVERY {
             boxes = look();

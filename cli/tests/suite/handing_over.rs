@@ -1,4 +1,4 @@
-//! A server that is stopped in good order hands its service over: nothing that was answered is lost.
+//! Handover: a primary that shuts down cleanly, or is asked to move, loses no acknowledged write.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, start};
 use crate::support::{Bench, snapctl};
 
-/// Waits until a node has ended that was told to. Returns its exit code.
+/// Waits for a signalled node to exit, and returns its exit code.
 fn ended(cluster: &mut Cluster, node: usize) -> Option<i32> {
     let mut process = cluster.nodes[node].take().unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -19,14 +19,14 @@ fn ended(cluster: &mut Cluster, node: usize) -> Option<i32> {
     process.wait().unwrap().code()
 }
 
-/// It was killed with its last snapshot a second old, and whatever was counted since was gone.
+/// Regression: the service was killed when its last snapshot was a second old, and later writes were lost.
 #[test]
 fn a_server_that_is_stopped_hands_over_all_that_it_did() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
     let first = cluster.server(None);
     let (_, id) = count_durably(&cluster, first);
-    // Twice: the second one goes on from a restore itself.
+    // Hand over twice, so that the second primary is itself a restored one.
     let mut server = first;
     for asked in [2, 3] {
         let (before, _) = cluster.wait("a count", || cluster.ask(asked, "/count"));
@@ -40,7 +40,7 @@ fn a_server_that_is_stopped_hands_over_all_that_it_did() {
     }
 }
 
-/// Nobody is left to take over: what was done is in the stores, and the next start goes on from it.
+/// No node is left to take over. The final state is in the stores, and the next start resumes from it.
 #[test]
 fn a_cluster_that_is_stopped_as_a_whole_goes_on_where_it_was() {
     let bench = Bench::new();
@@ -57,7 +57,7 @@ fn a_cluster_that_is_stopped_as_a_whole_goes_on_where_it_was() {
     assert_eq!(counted, (before + 1, id));
 }
 
-/// The node with the least priority gets it, asked for at one that neither has it nor gets it; then it comes back.
+/// A third node moves the service to the node with the lowest priority. Then the service moves back.
 #[test]
 fn a_service_moves_to_the_node_that_is_named() {
     let bench = Bench::new();

@@ -1,34 +1,28 @@
-//! Clients that come while a server is lost and not yet replaced, at every node that is left.
+//! Clients that connect to a surviving node between the failure of the primary and the takeover.
 
 mod load;
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use sustain_testkit::http;
 
 use crate::command_failover::{count_durably, example, start};
 use crate::support::Bench;
 
-/// Longer than a client is held: whoever has no answer after this was forgotten.
+/// Longer than a node holds a client. A client without a response by then was dropped.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Counts by a connection of its own; an error says what became of it.
-pub(crate) fn count(address: SocketAddr) -> Result<Value, String> {
-    let failed = |error: std::io::Error| error.to_string();
-    let mut stream = TcpStream::connect(address).map_err(failed)?;
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.write_all(b"GET /count HTTP/1.0\r\n\r\n").map_err(failed)?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).map_err(failed)?;
-    let (_, body) = text.split_once("\r\n\r\n").ok_or("an empty answer")?;
-    serde_json::from_str(body).map_err(|error| error.to_string())
+/// Increments the counter over a new connection.
+pub(crate) fn count(address: SocketAddr) -> io::Result<Value> {
+    http::get(address, "/count", PATIENCE)?.json()
 }
 
-/// Connections opened up to the detection were reset when it came; those at the losers of the election, until
-/// the winner's VM ran.
+/// Regression: connections opened before the failure was detected were reset on detection. On the nodes that lost the
+/// election, connections were reset until the winner's VM ran.
 #[test]
 fn whoever_connects_to_a_survivor_at_any_moment_after_the_loss_is_answered_once() {
     let bench = Bench::new();
@@ -41,7 +35,7 @@ fn whoever_connects_to_a_survivor_at_any_moment_after_the_loss_is_answered_once(
     let mut clients: Vec<(Duration, SocketAddr, JoinHandle<_>)> = Vec::new();
     let is_server =
         |node: usize| cluster.status(node).is_some_and(|status| status["services"][0]["role"] == "server");
-    // On until half a second after the restore, and with it the last who could have been too early.
+    // Continue until half a second after the restore, to cover the last clients that could be too early.
     let mut restored_at: Option<Instant> = None;
     while restored_at.is_none_or(|at| at.elapsed() < Duration::from_millis(500)) {
         assert!(killed.elapsed() < PATIENCE, "nobody takes over");
@@ -59,7 +53,7 @@ fn whoever_connects_to_a_survivor_at_any_moment_after_the_loss_is_answered_once(
     for (after, address, client) in clients {
         let answer = client.join().unwrap();
         let lost =
-            |what: String| panic!("{address} at +{} ms: {what}\n{}", after.as_millis(), cluster.logs());
+            |what: io::Error| panic!("{address} at +{} ms: {what}\n{}", after.as_millis(), cluster.logs());
         let answer = answer.unwrap_or_else(lost);
         assert_eq!(answer["boot_id"], id.as_str(), "it was begun anew, not restored");
         counts.push(answer["count"].as_u64().unwrap());

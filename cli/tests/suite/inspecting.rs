@@ -1,11 +1,11 @@
-//! `cat` and `diff` as a user sees them.
+//! `snapctl cat` and `snapctl diff`.
 
 use std::process::Stdio;
 
 use crate::support::{Bench, noise, patch, snapctl};
 use crate::usage::fails;
 
-/// What `cat` prints.
+/// The standard output of `cat`.
 fn cat(bench: &Bench, arguments: &[&str]) -> Vec<u8> {
     let output = snapctl().arg("--store").arg(bench.store()).arg("cat").args(arguments).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));

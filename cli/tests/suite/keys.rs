@@ -1,4 +1,4 @@
-//! Keys as a user meets them: listed, exported, changed, missing.
+//! Listing, exporting and changing keys, and the errors for missing keys.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ fn code_and_words(output: &std::process::Output) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// A store of two services, of which one has three snapshots.
+/// Creates two services, one of them with three snapshots.
 fn two_services(bench: &Bench) -> PathBuf {
     let path = bench.write("ram", &noise(1, 300_000));
     bench.push("web", &[("ram", &path)]);
@@ -79,7 +79,7 @@ fn a_key_that_is_nowhere_is_told_by_its_service() {
     }
 }
 
-/// Runs a command for all these configurations.
+/// Runs one command with all of these configurations.
 fn for_all(configs: &[PathBuf], arguments: &[&str]) -> (Option<i32>, String, Value) {
     let mut command = snapctl();
     command.arg("--json").args(arguments);
@@ -108,7 +108,7 @@ fn a_service_gets_a_secret_of_its_own_on_all_nodes_and_a_missing_one_is_told() {
     for config in &configs {
         assert!(fs::read_to_string(config).unwrap().contains("secret-file = \"counter.secret\""));
     }
-    // Another change adds to it, and one of a single node makes the others differ.
+    // A further change appends a secret. After a change on one node only, the nodes differ.
     let (code, said, changed) = for_all(&configs[..1], &["key", "change", "counter"]);
     assert_eq!(code, Some(0), "{said}");
     let (code, said, _) = for_all(&configs, &["key", "change", "counter"]);
@@ -123,14 +123,14 @@ fn a_service_gets_a_secret_of_its_own_on_all_nodes_and_a_missing_one_is_told() {
     let (code, _, checked) = for_all(&configs[1..2], &["service", "check"]);
     assert_eq!(code, Some(1));
     assert!(checked[0]["problems"].to_string().contains("counter.secret is not here"), "{checked}");
-    // The cluster's own.
+    // Without a service name, the command changes the cluster secret.
     let (code, said, _) = for_all(&configs, &["key", "change"]);
     assert_eq!(code, Some(0), "{said}");
     let text = fs::read_to_string(configs[2].with_file_name("cluster.secret")).unwrap();
     assert_eq!(text.lines().filter(|line| line.starts_with("secret ")).count(), 2);
 }
 
-/// With the greatest priority of those that are left it would take over, and could not read what it restores.
+/// The node has the highest remaining priority, but could not decrypt the snapshot if it took over.
 #[test]
 fn a_node_without_the_key_stores_and_serves_and_is_not_elected() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! `kill -9` at any moment of a command on a real disk: what was acknowledged is there, nothing is left behind.
+//! `kill -9` at any moment of a command, on a real disk. Acknowledged data survives, and no temporary file remains.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use crate::support::{Bench, noise, patch, snapctl};
 
-/// A seeded delay, so that the moments differ and a run can be repeated.
+/// A pseudo-random delay, derived from a seed so that runs are repeatable.
 fn delay(seed: u64, most_ms: u64) -> Duration {
     let random = u64::from_le_bytes(noise(seed, 8).try_into().unwrap());
     Duration::from_micros(random % (most_ms * 1_000))
 }
 
-/// Runs a command and kills it after a while. Whether it came to its end before.
+/// Runs a command and kills it after a delay. Returns whether it had already succeeded.
 fn killed(bench: &Bench, arguments: &[&str], after: Duration) -> bool {
     let mut command = snapctl();
     command.arg("--store").arg(bench.store()).args(arguments).stdout(Stdio::null()).stderr(Stdio::null());
     let mut process = command.spawn().unwrap();
-    // Any moment will do: what is checked must hold after each.
+    // The exact moment does not matter: the checks must hold after any.
     std::thread::sleep(after);
     let _ = process.kill();
     process.wait().unwrap().success()
@@ -30,7 +30,7 @@ fn names(folder: &Path) -> Vec<String> {
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// How many rounds: more in `make soak-crash`.
+/// The number of rounds. `make soak-crash` sets a larger one.
 fn rounds() -> u64 {
     std::env::var("SUSTAIN_KILLS").ok().and_then(|text| text.parse().ok()).unwrap_or(12)
 }
@@ -58,14 +58,14 @@ fn commands_killed_at_any_moment_lose_nothing_acknowledged() {
         killed(&bench, &["verify"], delay(round * 4 + 3, 100));
         assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0, "round {round}");
         let found = fs::read(bench.gather("s@latest", "found").join("ram")).unwrap();
-        // A push that was killed may have been done before it could say so.
+        // A killed push may have committed without reporting it.
         assert!(found == newest || found == pushed, "round {round}: the newest is neither of the two");
         newest = found;
         assert_eq!(names(&bench.store().join("tmp")), Vec::<String>::new(), "round {round}");
     }
 }
 
-/// `kill -9` once left `.ram.PID.part` in the folder for good, of the size of the guest's memory.
+/// Regression: `kill -9` left `.ram.PID.part`, as large as the guest's memory, in the directory forever.
 #[test]
 fn a_killed_gather_leaves_no_part_of_a_file() {
     let bench = Bench::new();
@@ -78,7 +78,7 @@ fn a_killed_gather_leaves_no_part_of_a_file() {
         let done = killed(&bench, &arguments, delay(round + 900, 200));
         early += u64::from(!done);
         for name in names(&out) {
-            // Between its hidden name and its own a file is complete, and the next gather removes it.
+            // A file is complete before it gets its hidden name. The next gather removes such a file.
             let whole = fs::read(out.join(&name)).unwrap() == fs::read(&ram).unwrap();
             assert!(whole, "round {round}: {name} is not whole");
         }
@@ -88,7 +88,7 @@ fn a_killed_gather_leaves_no_part_of_a_file() {
     assert_eq!(names(&out), ["ram"]);
 }
 
-/// Where files need a name while they are written (vfat, some network file systems), the next gather cleans up.
+/// Without unnamed temporary files (vfat, some network file systems), the next gather cleans up.
 #[test]
 fn what_a_dead_gather_left_is_removed_and_what_a_living_one_writes_is_not() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! What a lost server did is given up: because somebody says so, or since nobody has it.
+//! Abandoning the branch of a failed primary: on an operator's request, or because no node has its data.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -20,7 +20,7 @@ fn declare(cluster: &Cluster, node: usize, snapshot: &str) -> (Option<i32>, Stri
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// Without a helper every node kept what the first server had done, for ever.
+/// Regression: without a merge helper, every node kept the first primary's branch forever.
 #[test]
 fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
     let bench = Bench::new();
@@ -32,7 +32,7 @@ fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
     // Without traffic of its own the second primary would adopt the branch of the first.
     cluster.wait("a count", || cluster.ask(second as u8, "/count"));
     cluster.spawn(first as u8);
-    // The last snapshot of the first server, once the second one has gone on from an older one and has heard of it.
+    // The first primary's last snapshot, once the second has resumed from an older one and learned of it.
     let lost = cluster.wait("what the first server did alone", || {
         let log = cluster.at(second, &["log", "counter"])?;
         let all = log.as_array()?;
@@ -61,7 +61,7 @@ fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
     assert!(recorded.len() == 1 && recorded[0]["snapshot"] == lost.as_str(), "{recorded:?}");
     let (code, said) = declare(&cluster, second, &lost);
     assert!(code == Some(11) || code == Some(10), "once: {said}");
-    // No node keeps it for its own sake: the next generations go without it.
+    // No node retains the snapshot any longer, so later generations drop it.
     for node in [second, (first + 2) % 4] {
         cluster.wait("the end of what was given up", || {
             let log = cluster.at(node, &["log", "counter"])?;
@@ -70,7 +70,7 @@ fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
     }
 }
 
-/// It stopped at once when it heard of the other server: what it had answered since its last snapshot was nowhere.
+/// Regression: the primary stopped as soon as it learned of the other, and lost the writes since its last snapshot.
 #[test]
 fn what_a_server_did_last_is_stored_though_nobody_can_merge_it() {
     let bench = Bench::new();
@@ -92,7 +92,7 @@ fn what_a_server_did_last_is_stored_though_nobody_can_merge_it() {
     });
 }
 
-/// The server had told of a snapshot, and was lost before anybody else had its bytes.
+/// The primary announces a snapshot and fails before any other node has its data.
 #[test]
 fn what_nobody_could_rebuild_for_the_agreed_time_is_given_up() {
     let bench = Bench::new();

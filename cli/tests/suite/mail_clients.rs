@@ -1,4 +1,4 @@
-//! People who write mail all the time, and other mail servers that get some.
+//! Clients that send mail continuously, and external mail servers that receive some.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -12,21 +12,21 @@ use sustain_testkit::network::Network;
 
 use crate::marks::mark_of;
 
-/// Between two mails of one writer.
+/// The pause between two messages of one writer.
 const PACE: Duration = Duration::from_millis(300);
 
-/// Longest wait for an answer. Then the writer begins another mail, and nobody knows what became of this one.
+/// The timeout of a response. After it the writer starts another message, and the outcome of this one is unknown.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A mail that a server has accepted.
+/// A message that a server has accepted.
 #[derive(Debug, Clone)]
 pub(crate) struct Accepted {
     pub(crate) id: String,
-    /// Stands for the state that has it, if the server is known whose state that is.
+    /// A mark that covers the message, if the same primary served before and after it was sent.
     pub(crate) mark: Option<String>,
 }
 
-/// Somebody who writes to all users, mail by mail.
+/// A client that sends one message after another to all users.
 pub(crate) struct Writer {
     accepted: Arc<Mutex<Vec<Accepted>>>,
     stop: Arc<AtomicBool>,
@@ -34,7 +34,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Begins, on a node's machine; `http` is where that node tells marks.
+    /// Starts in a node's namespace. `http` is that node's address for marks.
     pub(crate) fn start(network: &Network, node: u8, name: &str, post: MailServer, http: SocketAddr) -> Self {
         let (accepted, stop) = (Arc::<Mutex<Vec<Accepted>>>::default(), Arc::new(AtomicBool::new(false)));
         let (filed, stopped, name) = (accepted.clone(), stop.clone(), name.to_owned());
@@ -55,12 +55,12 @@ impl Writer {
         Self { accepted, stop, thread: network.spawn_at(node, write) }
     }
 
-    /// Mails accepted so far.
+    /// The number of messages accepted so far.
     pub(crate) fn count(&self) -> usize {
         self.accepted.lock().unwrap().len()
     }
 
-    /// Ends, and tells what was accepted.
+    /// Stops, and returns the accepted messages.
     pub(crate) fn stop(self) -> Vec<Accepted> {
         self.stop.store(true, Ordering::Release);
         self.thread.join().unwrap();
@@ -68,14 +68,14 @@ impl Writer {
     }
 }
 
-/// Another mail server, which takes everything.
+/// An external mail server that accepts everything.
 pub(crate) struct Elsewhere {
     got: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
 }
 
 impl Elsewhere {
-    /// Starts it on a node's machine.
+    /// Starts in a node's namespace.
     pub(crate) fn start(network: &Network, node: u8) -> Self {
         let (got, stop) = (Arc::<Mutex<Vec<String>>>::default(), Arc::new(AtomicBool::new(false)));
         let (filed, stopped) = (got.clone(), stop.clone());
@@ -85,7 +85,7 @@ impl Elsewhere {
             listener.set_nonblocking(true).unwrap();
             while !stopped.load(Ordering::Acquire) {
                 match listener.accept() {
-                    // Who breaks off sends it again.
+                    // The sender retries after a broken connection.
                     Ok((stream, _)) => drop(receive(&stream, &filed)),
                     Err(_) => std::thread::sleep(Duration::from_millis(50)),
                 }
@@ -94,7 +94,7 @@ impl Elsewhere {
         Self { got, stop }
     }
 
-    /// The ids of the mails that came.
+    /// The IDs of the received messages.
     pub(crate) fn got(&self) -> Vec<String> {
         self.got.lock().unwrap().clone()
     }

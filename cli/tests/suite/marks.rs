@@ -1,4 +1,4 @@
-//! Clients who know whether what they did is safe (P34), over HTTP.
+//! Marks, with which an HTTP client learns whether its writes are durable.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ fn start(programs: &Path) -> Cluster {
     cluster
 }
 
-/// Has all nodes of a cluster answer over HTTP, once they are started.
+/// Enables the HTTP listener in every node's configuration.
 pub(crate) fn answer_http(cluster: &Cluster) {
     for node in 0..cluster.nodes.len() {
         let path = cluster.config(node);
@@ -30,25 +30,25 @@ pub(crate) fn answer_http(cluster: &Cluster) {
     }
 }
 
-/// Where a node answers over HTTP.
+/// The address of a node's HTTP listener.
 pub(crate) fn http_of(cluster: &Cluster, node: u8) -> SocketAddr {
     (cluster.address(node), HTTP).into()
 }
 
-/// Something that was done, and the mark that stands for it.
+/// An increment, and the mark that covers it.
 struct Done {
     count: u64,
     mark: String,
 }
 
-/// A mark of a service; after another one only if that is of the same server.
+/// Requests a mark. With `after`, this succeeds only if that mark came from the same primary.
 pub(crate) fn mark_of(service: &str, at: SocketAddr, after: Option<&str>) -> Option<String> {
     let after = after.map_or_else(String::new, |after| format!("?after={after}"));
     let marked = get_text(at, &format!("/services/{service}/mark{after}"))?;
     serde_json::from_str::<Value>(&marked).ok()?["mark"].as_str().map(str::to_owned)
 }
 
-/// What became of what a mark of a service stands for.
+/// The state of a mark, after waiting up to a second for a decision.
 pub(crate) fn fate_of(service: &str, at: SocketAddr, mark: &str) -> Option<String> {
     let fate = get_text(at, &format!("/services/{service}/marks/{mark}?wait_ms=1000"))?;
     serde_json::from_str::<Value>(&fate).ok()?["state"].as_str().map(str::to_owned)
@@ -58,34 +58,34 @@ fn mark(cluster: &Cluster, node: u8, after: Option<&str>) -> Option<String> {
     mark_of("counter", http_of(cluster, node), after)
 }
 
-/// Counts one up, and has that marked. None if anything is not answered.
+/// Increments the counter and requests a mark. Returns `None` if any request fails.
 fn count(cluster: &Cluster, node: u8) -> Option<Done> {
     let before = mark(cluster, node, None)?;
     let (count, _) = cluster.ask(node, "/count")?;
     Some(Done { count, mark: mark(cluster, node, Some(&before))? })
 }
 
-/// A client that counts something as done only when it is durable never loses it, however often the server is killed.
-/// SUSTAIN_MARKS_KILLS says how often.
+/// A write that was reported durable is never lost, however often the primary is killed. `SUSTAIN_MARKS_KILLS` sets
+/// the number of kills.
 #[test]
 #[expect(clippy::print_stderr, reason = "a long run says what it has seen")]
 fn what_a_client_was_told_is_durable_is_never_lost() {
     let kills = std::env::var("SUSTAIN_MARKS_KILLS").ok().and_then(|text| text.parse().ok()).unwrap_or(3);
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
-    // Before its first durable snapshot nobody could take over.
+    // No standby can take over before the first durable snapshot.
     cluster.wait_for_durability(cluster.server(None));
     let (mut safe, mut parted) = (BTreeSet::new(), 0);
     for round in 0..kills {
         let server = cluster.server(None);
-        // A moment between none and some snapshots later, not the same in each round.
+        // Kill after a varying time, between zero and several snapshots later.
         let until = Instant::now() + Duration::from_millis(200 + u64::from(noise(round, 1)[0]) * 5);
         let asked = (server as u8 + 1) % 4;
         let mut done = Vec::new();
         while Instant::now() < until {
             done.extend(count(&cluster, asked));
         }
-        // The last one is answered, and not marked before its server is lost. The next one must not vouch for it.
+        // The last write is acknowledged but not marked before the primary fails. The next primary must not cover it.
         let before = cluster.wait("a mark", || mark(&cluster, asked, None));
         let _ = cluster.ask(asked, "/count");
         cluster.kill(server);
@@ -96,7 +96,7 @@ fn what_a_client_was_told_is_durable_is_never_lost() {
             let http = http_of(&cluster, asked);
             let decided = || fate_of("counter", http, &mark).filter(|state| state != "pending");
             if cluster.wait("what became of it", decided) == "durable" {
-                // The same number twice: the service went back behind the first.
+                // A repeated count means that the service was rolled back past the first.
                 assert!(safe.insert(count), "round {round}: {count} was safe, and was lost");
             } else {
                 parted += 1;
@@ -113,7 +113,7 @@ fn what_a_client_was_told_is_durable_is_never_lost() {
     assert!(safe.len() > kills as usize);
 }
 
-/// The thread that takes snapshots told the marks, too. Those who asked meanwhile filled its queue, and a merge was
+/// Regression: the snapshot thread also issued marks. Requests during a snapshot filled its queue, and a merge was
 /// refused.
 #[test]
 fn a_mark_does_not_wait_for_the_snapshot_that_is_being_taken() {

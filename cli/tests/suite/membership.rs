@@ -1,4 +1,4 @@
-//! Nodes that join, move and are removed while the cluster runs.
+//! Nodes that join, change their address or are removed while the cluster runs.
 
 use std::fs;
 use std::process::Output;
@@ -17,7 +17,7 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Whether a node sees so many others, all of them reachable, alive and near.
+/// Whether a node has exactly `others` peers, all of them reachable, live neighbours.
 fn is_well(cluster: &Cluster, node: usize, others: usize) -> Option<()> {
     let status = cluster.status(node)?;
     let peers = status["peers"].as_array()?;
@@ -32,7 +32,7 @@ fn wait_well(cluster: &Cluster, nodes: &[usize]) {
     }
 }
 
-/// Has a node join by the inviter with this number, as the next one of the cluster, and starts it.
+/// Joins a new node through `inviter` and starts it. Returns the token.
 fn join(cluster: &mut Cluster, inviter: usize, more: &[&str]) -> String {
     let token =
         cluster.at(inviter, &[&["invite"], more].concat()).unwrap()["token"].as_str().unwrap().to_owned();
@@ -67,7 +67,7 @@ fn a_node_joins_a_running_cluster_by_any_member_and_gets_its_snapshots() {
     let joined = status["peers"].as_array().unwrap().iter().find(|peer| peer["name"] == "node-4").unwrap();
     assert_eq!(joined["domain"], "attic");
     assert!(joined["rtt_ms"].is_u64());
-    // Nobody pushes anything any more: it is given what there is.
+    // The new node receives existing snapshots without a further push.
     let held = || {
         cluster
             .at(3, &["log", "files"])?
@@ -80,7 +80,7 @@ fn a_node_joins_a_running_cluster_by_any_member_and_gets_its_snapshots() {
     let out = bench.path("out");
     cluster.wait("a gather", || cluster.at(3, &["gather", &snapshot, "--to", out.to_str().unwrap()]));
     assert_eq!(fs::read(out.join("ram")).unwrap(), bytes);
-    // What it was given survives the rest, and it is known again after everybody was started anew.
+    // The membership survives a restart of all nodes.
     (0..4).for_each(|node| cluster.kill(node));
     (0..4).for_each(|node| cluster.spawn(node));
     wait_well(&cluster, &[0, 1, 2, 3]);
@@ -99,7 +99,7 @@ fn a_node_joins_a_running_cluster_by_any_member_and_gets_its_snapshots() {
         assert_eq!(wrong.status.code(), Some(code), "{}", said(&wrong));
         assert!(said(&wrong).contains(what), "{}", said(&wrong));
     }
-    // The inviter is away: another exit code, and the token works once it is back.
+    // With the inviter down the exit code differs, and the token works once it is back.
     let invited = cluster.at(1, &["invite", "--holder", "--valid", "1h"]).unwrap();
     assert_eq!(invited["holder"], true);
     let token = invited["token"].as_str().unwrap();
@@ -132,7 +132,7 @@ fn a_removed_node_stops_and_is_refused_for_ever() {
     let id = cluster.status(3).unwrap()["id"].as_str().unwrap().to_owned();
     let removed = run(&["remove", &id[..12], "--yes", "--config", &config(0)]);
     assert!(removed.status.success(), "{}", said(&removed));
-    // It is told, and stops by itself.
+    // The node learns of its removal and exits.
     let mut process = cluster.nodes[3].take().unwrap();
     let ended = cluster.wait("its end", || process.try_wait().unwrap());
     assert_eq!(ended.code(), Some(15), "{}", cluster.log(3));
@@ -143,7 +143,7 @@ fn a_removed_node_stops_and_is_refused_for_ever() {
     let again = run(&["node", "--config", &config(3)]);
     assert_eq!(again.status.code(), Some(15), "{}", said(&again));
     assert!(said(&again).contains("hint: to have the machine back, join with a new key"), "{}", said(&again));
-    // All forgotten on its side, and everybody started anew: it is refused by what the others have kept.
+    // After a restart of all nodes, the others still refuse it, even if it has lost its roster.
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.spawn(node));
     let roster = cluster.config(3).with_file_name("node.roster");
@@ -154,7 +154,7 @@ fn a_removed_node_stops_and_is_refused_for_ever() {
     assert_eq!(ended.code(), Some(15), "{}", cluster.log(3));
     wait_well(&cluster, &[0, 1, 2]);
     assert!((0..3).any(|node| cluster.log(node).contains("a node that was removed calls")));
-    // What can't be read is not guessed.
+    // A corrupt roster is an error.
     fs::write(&roster, b"SURf").unwrap();
     let damaged = run(&["node", "--config", cluster.config(3).to_str().unwrap()]);
     assert_eq!(damaged.status.code(), Some(13), "{}", said(&damaged));
@@ -173,7 +173,7 @@ fn a_node_whose_address_changes_is_found_by_all() {
     fs::write(&path, config.replace(&old, &new)).unwrap();
     cluster.spawn(2);
     wait_well(&cluster, &[0, 1, 2]);
-    // The configurations of the others still have the old one; what they were told counts, also after a restart.
+    // The other configurations still list the old address. The announced one takes precedence, also after a restart.
     (0..2).for_each(|node| cluster.kill(node));
     (0..2).for_each(|node| cluster.spawn(node));
     wait_well(&cluster, &[0, 1, 2]);
@@ -187,7 +187,7 @@ fn a_node_whose_address_changes_is_found_by_all() {
 fn halves_that_never_run_together_find_each_other_once_they_do() {
     let mut cluster = Cluster::start(3, &[]);
     wait_well(&cluster, &[0, 1, 2]);
-    // The fourth joins while the third is away, which hears of it only from the rest.
+    // The fourth node joins while the third is down, so the third can learn of it only from the others.
     cluster.kill(2);
     join(&mut cluster, 0, &[]);
     for node in [0, 1] {
@@ -200,7 +200,7 @@ fn halves_that_never_run_together_find_each_other_once_they_do() {
     cluster.spawn(2);
     cluster.spawn(3);
     let started = Instant::now();
-    // The third has never heard of the fourth, but that one knows it from the roster, calls it, and is refused.
+    // The fourth node finds the third in its roster and connects, but is refused as unknown.
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(cluster.status(2).unwrap()["peers"].as_array().unwrap().len(), 2);
     cluster.spawn(0);
@@ -209,7 +209,7 @@ fn halves_that_never_run_together_find_each_other_once_they_do() {
     assert!(started.elapsed() < Duration::from_secs(60), "{:?}", started.elapsed());
 }
 
-/// Nothing hinted at the services: a machine that joined held their snapshots, and never ran one.
+/// Regression: `join` did not mention the services, so a new node stored their snapshots but never ran one.
 #[test]
 fn a_node_that_joins_is_told_of_the_services_and_what_it_takes_to_run_them() {
     let bench = Bench::new();
@@ -251,13 +251,13 @@ fn a_node_that_joins_is_told_of_the_services_and_what_it_takes_to_run_them() {
     assert_eq!(adopted[0]["forwards"][0]["listen"], format!("{address}:8080"));
     assert_eq!(adopted[0]["first_server"], by_hand[0]["first_server"]);
 
-    // Who is to hold only is told no more than the names.
+    // A storage-only node learns only the names.
     let (config, _, printed) = join(6, &["--holder"], &["--with-services"]);
     assert!(printed.contains("service counter: this node holds its snapshots\n"), "{printed}");
     assert!(!printed.contains("service add"), "{printed}");
     assert_eq!(services(&config), serde_json::json!([]));
 
-    // What is not on the machine is named, and nothing is added that could not run.
+    // Missing files are reported, and a service that could not run is not added.
     let elsewhere = bench.path("elsewhere");
     fs::rename(&programs, &elsewhere).unwrap();
     let (config, _, printed) = join(7, &[], &["--with-services"]);

@@ -1,8 +1,6 @@
-//! Two servers at once, and what both did in the end at one of them (P24).
+//! Two concurrent primaries, and the merge of their writes.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -10,9 +8,10 @@ use rustix::process::Signal;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
+use crate::held_clients;
 use crate::support::{Bench, PROGRAM};
 
-/// Four nodes with a service that is merged by this one of its programs.
+/// Starts four nodes with one of the example's programs as the merge helper.
 fn start(programs: &Path, helper: &str) -> Cluster {
     let helper = programs.join(helper);
     let mut cluster = planned_with(PROGRAM.as_ref(), programs, &["--merge-helper", helper.to_str().unwrap()]);
@@ -20,24 +19,20 @@ fn start(programs: &Path, helper: &str) -> Cluster {
     cluster
 }
 
-/// Where a node's process of the service listens.
+/// The address at which the service's process listens on a node.
 pub(crate) fn process_address(cluster: &Cluster, node: usize) -> String {
     let log = std::fs::read_to_string(cluster.config(node).with_file_name("run/counter/start.log")).unwrap();
-    // Clients that go away leave lines, too.
+    // Disconnecting clients also leave lines in the log.
     let (_, rest) = log.lines().rev().find_map(|line| line.split_once(" at ")).unwrap();
     rest.split_once(',').unwrap().0.to_owned()
 }
 
-/// Counts at the process itself, as clients on its side of a cut do while its node can't be reached.
+/// Increments the counter directly at the process, as clients on its side of a partition would.
 fn count_at_process(cluster: &Cluster, node: usize) {
-    let mut stream = TcpStream::connect(process_address(cluster, node)).unwrap();
-    stream.write_all(b"GET /count HTTP/1.0\r\n\r\n").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
-    assert!(text.starts_with("HTTP/1.0 200"), "{text}");
+    held_clients::count(process_address(cluster, node).parse().unwrap()).unwrap();
 }
 
-/// A helper that does nothing while a file is there, and that file.
+/// A merge helper that blocks while a file exists, and that file.
 pub(crate) fn held_merge(bench: &Bench, programs: &Path) -> (PathBuf, PathBuf) {
     let hold = bench.path("hold");
     std::fs::write(&hold, "").unwrap();
@@ -52,7 +47,7 @@ pub(crate) fn held_merge(bench: &Bench, programs: &Path) -> (PathBuf, PathBuf) {
     (helper, hold)
 }
 
-/// What the process on a node has counted: the names of all counts.
+/// The IDs of all increments that the process on a node has recorded.
 fn counts(cluster: &Cluster, node: usize) -> Vec<String> {
     let file = cluster.config(node).with_file_name("run/counter/state/counts");
     std::fs::read_to_string(file)
@@ -62,7 +57,8 @@ fn counts(cluster: &Cluster, node: usize) -> Vec<String> {
         .collect()
 }
 
-/// Freezes the server until there is another one, and both count. Returns all counts of the first.
+/// Freezes the primary's daemon until a standby takes over, and writes to both. Returns the first primary's
+/// increments.
 pub(crate) fn split(cluster: &Cluster, first: usize) -> Vec<String> {
     cluster.signal(first, Signal::STOP);
     let other = (first + 1) % 4;
@@ -73,7 +69,7 @@ pub(crate) fn split(cluster: &Cluster, first: usize) -> Vec<String> {
     counts(cluster, first)
 }
 
-/// Freezes the others while the server counts and takes snapshots, and kills it then. Returns all its counts.
+/// Freezes the standbys, lets the primary write and take snapshots, and kills it. Returns its increments.
 pub(crate) fn lose_after_work_alone(cluster: &mut Cluster, first: usize) -> Vec<String> {
     let others: Vec<usize> = (0..4).filter(|node| *node != first).collect();
     others.iter().for_each(|node| cluster.signal(*node, Signal::STOP));
@@ -87,7 +83,7 @@ pub(crate) fn lose_after_work_alone(cluster: &mut Cluster, first: usize) -> Vec<
     alone
 }
 
-/// Waits until a server has all of these counts. None of its own is there twice.
+/// Waits until the primary has all of these increments, and asserts that none is duplicated.
 pub(crate) fn wait_for_counts(cluster: &Cluster, server: usize, expected: &[String]) {
     let all = cluster.wait("the counts of both", || {
         let all = counts(cluster, server);
@@ -100,7 +96,8 @@ fn role(cluster: &Cluster, node: usize) -> Option<String> {
     Some(cluster.status(node)?["services"][0]["role"].as_str()?.to_owned())
 }
 
-/// Its node was frozen, others took over, and it served on: what it did stayed in the stores for nobody.
+/// Regression: a service kept running while its daemon was frozen and a standby took over, and its writes were never
+/// merged.
 #[test]
 fn what_two_servers_did_apart_is_merged_and_one_is_left() {
     let bench = Bench::new();
@@ -115,14 +112,14 @@ fn what_two_servers_did_apart_is_merged_and_one_is_left() {
     cluster.wait("the end of the first server", || role(&cluster, first).filter(|role| role == "candidate"));
     assert_eq!(cluster.server(None), second);
     assert_eq!(cluster.ask(first as u8, "/peek").unwrap().1, id);
-    // Once, and not again.
+    // The merge is not repeated.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let log = cluster.log(second);
     assert_eq!(log.matches("merging what another server did").count(), 1, "{log}");
     assert_eq!(log.matches("is durable in snapshot").count(), 1, "{log}");
 }
 
-/// The helper was at work when its node was lost: the next server has to begin again, with the same states.
+/// The primary fails while the helper runs. Its successor must repeat the merge from the same snapshots.
 #[test]
 fn a_merge_whose_server_is_killed_is_made_by_the_next_one() {
     let bench = Bench::new();
@@ -144,8 +141,8 @@ fn a_merge_whose_server_is_killed_is_made_by_the_next_one() {
     wait_for_counts(&cluster, third, &expected);
 }
 
-/// Nobody else was there when it took its last snapshots, and then its machine failed. It came back as a candidate, and
-/// what it had done stayed in its store.
+/// Regression: a primary took its last snapshots in isolation and then failed. It returned as a standby, and those
+/// snapshots were never merged.
 #[test]
 fn what_only_a_lost_server_had_is_merged_when_it_is_back() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! What commands say to whoever does something unexpected, or has to know what is wrong.
+//! Diagnostics for mistaken input and damaged stores.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{Bench, flip, noise, pack_of, patch, snapctl};
 use crate::usage::fails;
 
-/// Exit code, standard output, standard error of a command without `--json`.
+/// The exit code, standard output and standard error of a command without `--json`.
 fn said(bench: &Bench, arguments: &[&str]) -> (Option<i32>, String, String) {
     let output = snapctl().arg("--store").arg(bench.store()).args(arguments).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -21,7 +21,8 @@ fn region(name: &str, path: &Path) -> String {
     format!("{name}={}", path.display())
 }
 
-/// `log` listed nothing where all were damaged, and `verify` named neither snapshots nor where it had moved a pack.
+/// Regression: `log` listed nothing if all snapshots were damaged, and `verify` named neither the snapshots nor the
+/// quarantined pack's path.
 #[test]
 fn damaged_snapshots_are_listed_with_what_is_wrong_and_where_it_is() {
     let bench = Bench::new();
@@ -98,7 +99,7 @@ fn a_list_of_changes_and_a_folder_that_are_none_are_refused_with_a_hint() {
     assert_eq!(fs::read(&path).unwrap(), noise(1, 100_000));
 }
 
-/// A disk that was left out by mistake was lost without a word, and a file of /proc became an empty region.
+/// Regression: an omitted disk was dropped without a warning, and a file in /proc became an empty region.
 #[test]
 fn a_push_tells_of_a_region_that_is_missing_and_takes_no_file_that_only_seems_empty() {
     let bench = Bench::new();
@@ -117,7 +118,7 @@ fn a_push_tells_of_a_region_that_is_missing_and_takes_no_file_that_only_seems_em
     assert_eq!(empty["bytes_in"], 0);
 }
 
-/// The signal may come before the command listens, or after it is done: so it is tried until one comes in between.
+/// The signal may arrive before the handler is installed or after the push has finished, so the test retries.
 #[test]
 fn an_interrupted_push_says_so_and_stores_nothing() {
     let bench = Bench::new();
@@ -135,7 +136,7 @@ fn an_interrupted_push_says_so_and_stores_nothing() {
             assert_eq!(bench.run(&["log", "s"]).status.code(), Some(10), "nothing is there");
             return;
         }
-        // It was over already: anew.
+        // The signal missed the push. Start again.
         fs::remove_dir_all(bench.store()).unwrap_or_default();
     }
     panic!("no signal came in time");

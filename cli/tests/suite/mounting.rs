@@ -1,4 +1,4 @@
-//! `mount` as a process: how it begins, and every way in which it ends. Needs /dev/fuse and the right to mount.
+//! The `mount` process: its start, and every way in which it can end. Requires permission to mount FUSE file systems.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -12,7 +12,7 @@ use sustain_testkit::host::{Need, lacks};
 
 use crate::support::{Bench, noise, snapctl};
 
-/// A process that has a store mounted; it is ended with the test.
+/// A `snapctl mount` process, killed on drop.
 pub(crate) struct Mounted {
     process: Child,
     pub(crate) point: PathBuf,
@@ -20,13 +20,13 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    /// Mounts; none, and a word about it, where this machine can't.
+    /// Mounts the store. Returns `None` if the test must be skipped.
     pub(crate) fn start(bench: &Bench, options: &[&str]) -> Option<Self> {
         if lacks(Need::Fuse) {
             return None;
         }
         let point = bench.path("mount");
-        // It is there already where a mount was killed, and can't be looked at then.
+        // After a killed mount the directory exists, but cannot be examined.
         let _ = fs::create_dir(&point);
         let mut command = snapctl();
         command.arg("--store").arg(bench.store()).args(["--json", "mount"]).arg(&point).args(options);
@@ -43,7 +43,7 @@ impl Mounted {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    /// Its exit code and what it said, once it has ended.
+    /// Waits for the process to exit. Returns its exit code and standard error.
     fn end(mut self) -> (Option<i32>, String) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while self.process.try_wait().unwrap().is_none() {
@@ -60,7 +60,7 @@ impl Drop for Mounted {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        // A test that failed leaves no mount behind.
+        // A failed test must not leave a mount behind.
         wait_for(&self.point, "the watcher takes it away", |point| !is_mount_point(point));
     }
 }
@@ -70,8 +70,8 @@ fn is_mount_point(path: &Path) -> bool {
     mounts.lines().any(|line| line.split(' ').nth(4) == path.to_str())
 }
 
-/// The process that watches a mount. Its command line is empty for a moment after it was started: the kernel lets its
-/// parent go on once the new program has its memory, and writes the arguments there afterwards.
+/// The process that watches a mount. Its command line is briefly empty after it starts, because the kernel resumes
+/// the parent before it copies the arguments.
 fn watcher_of(point: &Path) -> u32 {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -128,7 +128,7 @@ fn a_killed_mount_is_taken_away_by_its_watcher() {
     assert!(fs::read_dir(&point).unwrap().next().is_none());
 }
 
-/// Watchers can be killed, too.
+/// The watcher can be killed too.
 #[test]
 fn a_killed_mount_without_its_watcher_hangs_nobody_and_the_next_one_works() {
     let bench = bench();
@@ -136,7 +136,7 @@ fn a_killed_mount_without_its_watcher_hangs_nobody_and_the_next_one_works() {
     let point = mounted.point.clone();
     let watcher = watcher_of(&point);
     kill_process(Pid::from_raw(watcher as i32).unwrap(), Signal::KILL).unwrap();
-    // It is a child of the mount, and ends there.
+    // The watcher is a child of the mount process, so the test does not reap it.
     mounted.signal(Signal::KILL);
     let mut mounted = mounted;
     mounted.process.wait().unwrap();
@@ -200,8 +200,8 @@ fn all_users_may_read_only_if_they_are_let() {
     }
 }
 
-/// It was refused, and its look at the folder let the kernel answer for the first mount a second longer: the watcher
-/// took that for life, and the folder stayed broken.
+/// Regression: the refused mount's check of the directory made the kernel cache the first mount's attributes for
+/// another second. The watcher took that as a sign of life, and the mount point stayed broken.
 #[test]
 fn a_second_mount_of_the_folder_is_refused_and_the_first_is_taken_away_when_it_is_killed() {
     let bench = bench();

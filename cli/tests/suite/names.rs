@@ -1,4 +1,4 @@
-//! A name in the DNS that leads to the server, kept by a real BIND. Run by `make test-dns`.
+//! A DNS name that follows the primary, served by a real BIND. `make test-dns` runs it.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -15,7 +15,7 @@ const ZONE: &str = "$TTL 60
 ns A 127.0.0.1
 ";
 
-/// BIND, ended when it is dropped.
+/// A BIND process, killed on drop.
 struct Bind {
     process: Child,
     port: u16,
@@ -33,7 +33,7 @@ impl Bind {
         let key = Command::new("tsig-keygen").arg("mail").output().unwrap();
         fs::write(bench.path("mail.key"), &key.stdout).unwrap();
         fs::write(bench.path("zone"), ZONE).unwrap();
-        // Free now, and hardly taken by somebody else in the next moment.
+        // The port is free now, and unlikely to be taken before BIND starts.
         let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let folder = bench.folder.path().display();
         let config = format!(

@@ -1,5 +1,5 @@
-//! Daemons in network namespaces, and what networks and machines do to them. After each fault every snapshot that was
-//! durable is gathered at every node, bit for bit.
+//! Daemons in network namespaces, under network and machine faults. After each fault, every node gathers every
+//! durable snapshot bit for bit.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use sustain_testkit::host::{Need, lacks};
 use crate::cluster::Cluster;
 use crate::support::{Bench, noise};
 
-/// A cluster in a network, and what was pushed into it.
+/// A cluster in a virtual network, and the snapshots pushed into it.
 struct World {
     cluster: Cluster,
     bench: Bench,
@@ -25,12 +25,12 @@ struct Pushed {
 }
 
 impl World {
-    /// None, and a line that says why, where namespaces can't be had.
+    /// Returns `None` if the test must be skipped.
     fn new(nodes: u8) -> Option<Self> {
         Self::with_hold_off(nodes, None)
     }
 
-    /// The same, with another time until a dead node's neighbours take over what it held.
+    /// Like [`Self::new`], with a given delay before the neighbours of a dead node replace its replicas.
     fn with_hold_off(nodes: u8, hold_off: Option<&str>) -> Option<Self> {
         if lacks(Need::NetworkNamespaces) {
             return None;
@@ -47,18 +47,18 @@ impl World {
         Some(world)
     }
 
-    /// Peers that a node reaches.
+    /// The number of peers that a node can reach.
     fn reached(&self, node: usize) -> Option<usize> {
         let status = self.cluster.status(node)?;
         Some(status["peers"].as_array()?.iter().filter(|peer| peer["reachable"] == true).count())
     }
 
-    /// Waits until a node reaches exactly so many peers.
+    /// Waits until a node reaches exactly this many peers.
     fn hears(&self, node: usize, peers: usize) {
         self.cluster.wait("the peers", || self.reached(node).filter(|reached| *reached == peers).map(drop));
     }
 
-    /// Waits until a node takes exactly so many of its peers for alive, by what all nodes say.
+    /// Waits until the membership protocol on a node reports exactly this many peers as alive.
     fn calls_alive(&self, node: usize, peers: usize) {
         self.cluster.wait("the living", || {
             let status = self.cluster.status(node)?;
@@ -67,7 +67,7 @@ impl World {
         });
     }
 
-    /// Pushes noise at a node, as the newest state of a service.
+    /// Pushes random data at a node, as the newest state of a service.
     fn push(&mut self, node: usize, service: &str, bytes: usize) {
         let bytes = noise(self.pushed.len() as u64 + 1, bytes);
         let file = self.bench.write("state", &bytes);
@@ -77,7 +77,7 @@ impl World {
         self.pushed.push(Pushed { service: service.to_owned(), id, bytes });
     }
 
-    /// Waits until the newest push is durable, as the node knows at which it was made.
+    /// Waits until the pushing node reports the newest snapshot as durable.
     fn wait_durable(&self, node: usize) {
         let newest = self.pushed.last().unwrap();
         self.cluster.wait("durability", || {
@@ -88,7 +88,7 @@ impl World {
         });
     }
 
-    /// Waits until a node lists everything that was pushed.
+    /// Waits until a node lists every pushed snapshot.
     fn wait_listed(&self, node: usize) {
         for Pushed { service, id, .. } in &self.pushed {
             self.cluster.wait("a snapshot in the list", || {
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// Waits until a node has all that it is to hold: whole packs, or fragments of them.
+    /// Waits until a node has all packs or fragments that are assigned to it.
     fn wait_kept(&self, node: usize) {
         self.cluster.wait("what is kept", || {
             let keeping = self.cluster.status(node)?["keeping"].clone();
@@ -107,7 +107,7 @@ impl World {
         });
     }
 
-    /// Waits until these nodes have all that they are to hold, and each with its neighbours enough of it.
+    /// Waits until these nodes have all data assigned to them, and each neighbourhood has enough redundancy.
     fn wait_covered(&self, nodes: &[usize]) {
         for node in nodes {
             self.cluster.wait("coverage", || {
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    /// Waits until coverage is back at these nodes, gathers everything there that was pushed, and compares it.
+    /// Waits for coverage at these nodes, then gathers and compares every snapshot on each.
     fn gather_everything(&self, nodes: impl IntoIterator<Item = usize>) {
         let nodes: Vec<usize> = nodes.into_iter().collect();
         self.wait_covered(&nodes);
@@ -132,7 +132,7 @@ impl World {
         }
     }
 
-    /// Whether any node has lost sight of a peer since it started.
+    /// Whether any node has ever considered a peer unreachable.
     fn lost_sight(&self) -> bool {
         let is = |line: &str| line.contains("a peer has changed") && line.contains("reachable=false");
         (0..self.cluster.nodes.len()).any(|node| self.cluster.log(node).lines().any(is))
@@ -149,7 +149,7 @@ fn set_hold_off(config: &Path, hold_off: &str) {
     fs::write(config, lines.join("\n")).unwrap();
 }
 
-/// Nodes that can reach each other again are one cluster within this time.
+/// The time within which a healed cluster must reunite.
 const REUNION: Duration = Duration::from_secs(10);
 
 #[test]
@@ -178,7 +178,7 @@ fn who_was_removed_by_one_half_is_out_in_both_once_they_meet() {
     world.cluster.network_mut().partition(&[&[0, 1], &[2, 3, 4]]);
     (0..2).for_each(|node| world.hears(node, 1));
     (2..5).for_each(|node| world.hears(node, 2));
-    // The other half is dead for this one, and the removed node is in it.
+    // This side considers the other dead, including the node to be removed.
     (0..2).for_each(|node| world.calls_alive(node, 1));
     assert!(world.cluster.at(0, &["remove", "node-5", "--yes"]).is_some());
     assert!(world.cluster.status(4).is_some(), "it can't know yet");
@@ -200,7 +200,7 @@ fn a_node_that_does_not_hear_the_server_gets_its_data_from_the_others() {
     let Some(mut world) = World::new(5) else { return };
     world.cluster.network_mut().block(0, 4);
     world.hears(4, 3);
-    // One that only this node does not hear is no dead one.
+    // A peer that only one node cannot hear is not dead.
     (0..5).for_each(|node| world.calls_alive(node, 4));
     world.push(0, "files", 400_000);
     world.wait_durable(0);
@@ -214,7 +214,7 @@ fn a_node_that_does_not_hear_the_server_gets_its_data_from_the_others() {
 fn heartbeats_are_not_delayed_by_data_on_slow_links() {
     let Some(mut world) = World::new(4) else { return };
     (0..4).for_each(|node| world.cluster.network_mut().limit_upload(node, 10));
-    // Three copies of this keep the link busy for some 10 s.
+    // Three replicas of this keep the link busy for about 10 s.
     world.push(0, "files", 4_000_000);
     world.wait_durable(0);
     (0..4).for_each(|node| world.wait_listed(node));
@@ -250,10 +250,10 @@ fn a_process_that_was_frozen_catches_up() {
     world.gather_everything(0..4);
 }
 
-/// The server and eight of those that have no part in it: what each neighbourhood holds is enough.
+/// The pushing node and eight others fail. The fragments in each neighbourhood must suffice.
 #[test]
 fn nine_of_twenty_nodes_die_at_once() {
-    // Those that are left are to make up for it while the others are still gone.
+    // The survivors must restore redundancy while the others are still down.
     let Some(mut world) = World::with_hold_off(20, Some("2s")) else { return };
     world.push(0, "files", 400_000);
     world.wait_durable(0);
@@ -268,7 +268,7 @@ fn nine_of_twenty_nodes_die_at_once() {
     };
     let holders: Vec<usize> = (1..20).filter(is_neighbour).collect();
     (1..20).for_each(|node| world.wait_kept(node));
-    // All but two of its neighbours, and others: each of those that are left has a fragment of each pack.
+    // Kill all but two of its neighbours, and further nodes. Each survivor has one fragment of every pack.
     let (left, lost) = holders.split_at(2);
     let mut dead: Vec<usize> = [&[0], lost].concat();
     dead.extend((1..20).filter(|node| !left.contains(node) && !lost.contains(node)).take(9 - dead.len()));

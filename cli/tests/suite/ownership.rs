@@ -41,7 +41,7 @@ fn commands_run_by_root_leave_the_store_to_its_owner() {
     assert_eq!(run(owner(), "--store store cat other@latest d"), "private");
     run(owner(), "--store store push other --region d=public");
 
-    // A store that root creates is root's, whoever owns the folder above it.
+    // A store that root creates belongs to root, whoever owns the parent directory.
     run(snapctl(), "--store new push other --region d=private");
     assert_eq!(run(tool("find"), "new ! -uid 0"), "");
     // Root can use a store that is out of its owner's reach.

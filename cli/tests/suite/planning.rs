@@ -1,4 +1,4 @@
-//! `snapctl plan`: answers for a user's own numbers.
+//! `snapctl plan`: capacity estimates for a given cluster.
 
 use crate::support::snapctl;
 use crate::usage::fails;

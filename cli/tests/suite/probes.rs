@@ -1,4 +1,4 @@
-//! Services whose process runs, and which do not work (P17).
+//! Health probes, for a service whose process runs but does not work.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,14 +9,14 @@ use crate::command_failover::{count_durably, example, planned_with};
 use crate::merging::process_address;
 use crate::support::{Bench, PROGRAM};
 
-/// Asks the service as a client does, and finds fault with the process at one address.
+/// Queries the service as a client would, but fails for the address in the file `broken`.
 const PROBE: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 [ "$(cat "$here/broken" 2>/dev/null)" != "$SUSTAIN_ADDRESS" ] || exit 7
 exec "$here/server" --ask "$SUSTAIN_ADDRESS"
 "#;
 
-/// Asks five times a second, so that nobody waits for a quarter of a minute.
+/// Probes five times a second, so that a failure is detected in well under the default 15 s.
 fn ask_often(cluster: &Cluster, node: usize) {
     let text = fs::read_to_string(cluster.config(node)).unwrap();
     let often = text.replacen("interval = \"5s\"", "interval = \"200ms\"", 1);
@@ -35,7 +35,7 @@ fn start(programs: &Path) -> Cluster {
     cluster
 }
 
-/// Its process ran on, its node sent heartbeats, and clients waited for ever.
+/// Regression: the process kept running, its node kept sending heartbeats, and clients waited forever.
 #[test]
 fn a_service_that_does_not_work_any_more_goes_on_at_another_node() {
     let bench = Bench::new();

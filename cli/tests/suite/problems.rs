@@ -1,4 +1,4 @@
-//! `snapctl status` says what is wrong, for as long as it is.
+//! `snapctl status` reports each problem for as long as it lasts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,11 +7,11 @@ use crate::cluster::Cluster;
 use crate::command_failover::example;
 use crate::support::{Bench, snapctl};
 
-/// A cluster that is not started, with the service on all of its nodes.
+/// Configures a cluster with the service on every node, without starting it.
 fn planned(nodes: u8, programs: &Path) -> Cluster {
     let cluster = Cluster::planned(nodes, &[]);
     let mut add = snapctl();
-    // Also what can't run here.
+    // `--force` adds the service even if it cannot run.
     add.args(["service", "add", "counter", "--force", "--interval", "250ms", "--forward", "8080:80"]);
     add.arg("--command-dir").arg(programs);
     for node in 0..nodes {
@@ -22,17 +22,17 @@ fn planned(nodes: u8, programs: &Path) -> Cluster {
     cluster
 }
 
-/// Puts lines at the beginning of a program of the example, or another in its place.
+/// Replaces one of the example's programs with a shell script.
 fn replace(programs: &Path, verb: &str, script: &str) -> PathBuf {
     let path = programs.join(verb);
-    // By another process: a file that is open for writing in one that forks meanwhile can't be run.
+    // A separate process writes the file: if this one forked while it held the file open, executing it would fail.
     let write = "rm -f \"$1\" && printf '#!/bin/sh\\n%s\\n' \"$2\" > \"$1\" && chmod 755 \"$1\"";
     let written = Command::new("sh").args(["-c", write, "sh"]).arg(&path).arg(script).status().unwrap();
     assert!(written.success());
     path
 }
 
-/// Waits until a node's status names this problem.
+/// Waits until a node's status reports a problem that contains this text.
 fn wait_for_problem(cluster: &Cluster, node: usize, words: &str) {
     cluster.wait(words, || {
         let status = cluster.status(node)?;
@@ -102,7 +102,7 @@ fn a_machine_that_cannot_run_the_service_says_so_in_its_status() {
     wait_for_problem(&cluster, 1, "a part is missing");
 }
 
-/// Nodes that don't know the service can't be asked about it, which looked like a node that only waits.
+/// Regression: nodes without the service cannot vote on it, which looked as if the node were merely waiting.
 #[test]
 fn a_service_on_too_few_nodes_is_told_with_the_nodes_that_lack_it() {
     let bench = Bench::new();

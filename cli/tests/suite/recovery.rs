@@ -1,4 +1,4 @@
-//! What docs/recovery.md promises: the whole cluster was down, a machine is set up anew, or only one disk is left.
+//! The procedures in docs/operations/recovery.md: a total outage, a reinstalled machine, and a single surviving disk.
 
 use std::fs;
 use std::time::Duration;
@@ -7,8 +7,7 @@ use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, start};
 use crate::support::{Bench, noise};
 
-/// All nodes are gone at once, and come back one after the other; the last server comes last, or when there is a new
-/// one.
+/// All nodes fail at once and return one by one. The old primary returns last, or only after a new one was elected.
 #[test]
 fn a_cluster_that_lost_power_goes_on_whoever_comes_back_first() {
     let bench = Bench::new();
@@ -39,10 +38,10 @@ fn a_cluster_that_lost_power_goes_on_whoever_comes_back_first() {
     }
 }
 
-/// What docs/recovery.md has people keep of a node.
+/// The files that docs/operations/recovery.md recommends backing up.
 const BACKUP: [&str; 3] = ["config.toml", "node.key", "cluster.secret"];
 
-/// A node's folder is lost but for its backup, and for what else is named.
+/// Deletes a node's directory, except for the backup and `spared`.
 fn set_up_anew(cluster: &Cluster, node: usize, spared: Option<&str>) {
     let folder = cluster.config(node).parent().unwrap().to_owned();
     let old = folder.with_extension("old");
@@ -60,7 +59,7 @@ fn push_durably(cluster: &Cluster, bench: &Bench, bytes: &[u8], wait: &str) -> S
     cluster.wait("a push", || cluster.at(0, &push))["snapshot"].as_str().unwrap().to_owned()
 }
 
-/// Its files were back, and known to nobody as safe: nobody was their server any more.
+/// Regression: the files were restored, but no node reported them as durable because they had no primary.
 #[test]
 fn a_node_that_is_set_up_anew_from_its_backup_has_everything_again() {
     let bench = Bench::new();
@@ -82,7 +81,7 @@ fn a_node_that_is_set_up_anew_from_its_backup_has_everything_again() {
     assert!(fs::read(out.join("state")).unwrap() == bytes);
 }
 
-/// Of all machines one disk is left, and the backup of its node.
+/// Only one disk and its node's backup survive.
 #[test]
 fn one_disk_of_the_whole_cluster_gives_everything_back() {
     let bench = Bench::new();

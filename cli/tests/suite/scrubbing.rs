@@ -1,4 +1,4 @@
-//! Damaged packs: set aside by `verify`, told by `log` and `status`, sent again by the other nodes; runs that go on.
+//! Damaged packs: `verify` quarantines them, `log` and `status` report them, and peers repair them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ fn a_damaged_pack_is_set_aside_and_what_needs_it_is_told() {
         "{words}"
     );
 
-    // The same pushed again makes it whole.
+    // Pushing the same data again repairs the snapshot.
     bench.push("mail", &[("ram", &ram)]);
     assert_eq!(fs::read(bench.gather("mail@latest", "again").join("ram")).unwrap(), noise(1, 1 << 20));
     let (code, report, warned) = said(&bench.run(&["verify"]));
@@ -94,7 +94,7 @@ fn a_run_that_is_killed_goes_on_where_it_was() {
     assert_eq!(bench.run(&["verify", "nobody@latest"]).status.code(), Some(10));
 }
 
-/// A pack that rots on one node is sent again by another, before anybody needs it.
+/// A corrupt pack is repaired from a peer before it is needed.
 #[test]
 fn a_nodes_scrub_finds_a_damaged_pack_and_has_it_sent_again() {
     let bench = Bench::new();
@@ -138,7 +138,7 @@ fn a_nodes_scrub_finds_a_damaged_pack_and_has_it_sent_again() {
     assert!(cluster.log(1).contains("was sent again"), "{}", cluster.log(1));
     cluster.wait("the snapshot again", || holds(1));
 
-    // Another one scrubs once a week, and is asked to now.
+    // This node scrubs weekly, so request a check now.
     let (pack, good) = rot(2);
     let mut verify = snapctl();
     let verified = verify.args(["--json", "verify", "--config"]).arg(cluster.config(2)).output().unwrap();

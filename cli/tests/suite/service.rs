@@ -1,4 +1,4 @@
-//! `snapctl service`: what it explains, writes, and refuses.
+//! `snapctl service`: its reports, the configuration that it writes, and its refusals.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use crate::command_failover::example;
 use crate::support::{Bench, snapctl};
 use crate::usage::fails;
 
-/// The configurations of a planned cluster of three on this machine.
+/// Creates the configurations of three nodes on this machine.
 fn planned(bench: &Bench) -> Vec<PathBuf> {
     let dir = bench.path("cluster");
     let mut init = snapctl();
-    // Ports that other tests don't use; nobody listens on them here.
+    // No other test uses these addresses, and nothing listens on them.
     init.args([
         "init",
         "--cluster",
@@ -91,7 +91,7 @@ fn a_disk_image_becomes_a_service_on_all_nodes_and_is_taken_away_again() {
     let (_, listed, _) = run(&["service", "ls", "--config", paths[0]]);
     assert!(listed.contains("mail     1     qemu"), "{listed}");
 
-    // What is missing is told once, though two look for it.
+    // A missing file is reported once, although two checks find it.
     fs::remove_file(&disk).unwrap();
     let (code, checked, _) = run(&["--json", "service", "check", "mail", "--config", paths[0]]);
     let checked: Value = serde_json::from_str(&checked).unwrap();
@@ -174,7 +174,7 @@ fn what_cannot_be_sustained_is_refused_with_the_reason() {
     let said = refused(&["--disk", &image, "--forward", "25", "--forward", "26:25"], 1);
     assert!(said.contains("same guest-port"), "{said}");
     assert!(refused(&["--disk", &image, "--interval", "1ms"], 1).contains("under 100 ms"));
-    // An image that leads to another file of this machine.
+    // An image with a backing file on the host.
     let backed = bench.path("backed").to_str().unwrap().to_owned();
     let arguments = ["create", "-q", "-f", "qcow2", "-b", "/etc/passwd", "-F", "raw", &backed, "1M"];
     assert!(Command::new("qemu-img").args(arguments).status().unwrap().success());
@@ -191,7 +191,7 @@ fn what_cannot_be_sustained_is_refused_with_the_reason() {
     assert_eq!(fails(&["service", "check", "mail", "--config", path], 10).lines().count(), 2);
 }
 
-/// A socket that takes connections and answers nothing is what a daemon is that was stopped or hangs.
+/// A stopped or hung daemon looks like a socket that accepts connections and never responds.
 #[test]
 fn a_daemon_that_gives_no_answer_is_not_waited_for() {
     let bench = Bench::new();
@@ -231,7 +231,7 @@ fn a_daemon_that_gives_no_answer_is_not_waited_for() {
     assert_eq!(code, Some(0), "{errors}");
 }
 
-/// There was no way to give a service its own secret but to edit each configuration.
+/// Regression: a service could get its own secret only by editing every configuration.
 #[test]
 fn a_service_is_added_with_a_secret_of_its_own() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! What `snapctl service add` refuses, that `check` refuses the same, and how nodes share a machine's ports.
+//! The refusals of `snapctl service add` and `check`, and port assignment for nodes that share a machine.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use crate::service::{disk, run};
 use crate::support::{Bench, snapctl};
 use crate::usage::fails;
 
-/// A cluster whose nodes have these addresses.
+/// Creates a cluster whose nodes have these addresses.
 fn cluster(bench: &Bench, name: &str, addresses: [&str; 3]) -> Vec<String> {
     let dir = bench.path(name);
     let mut init = snapctl();
@@ -22,7 +22,7 @@ fn cluster(bench: &Bench, name: &str, addresses: [&str; 3]) -> Vec<String> {
     (1..=3).map(path).collect()
 }
 
-/// A cluster whose nodes share an address, which no other test listens on.
+/// Creates a cluster whose nodes share one address, which no other test uses.
 fn shared(bench: &Bench) -> Vec<String> {
     let dir = bench.path("shared");
     let arguments = ["init", "--cluster", "shared", "--nodes", "3", "--dir", dir.to_str().unwrap()];
@@ -42,7 +42,7 @@ fn listens(config: &str) -> Vec<String> {
     lines.map(|listen| listen.trim_matches('"').to_owned()).collect()
 }
 
-/// `check` once passed what `add` then refused: it never saw the configuration that there would be.
+/// Regression: `check` accepted what `add` refused, because it did not validate the resulting configuration.
 #[test]
 fn a_check_refuses_what_an_addition_refuses() {
     let bench = Bench::new();
@@ -63,7 +63,7 @@ fn a_check_refuses_what_an_addition_refuses() {
     }
 }
 
-/// Problems were once told, and the service written all the same, with exit code 0.
+/// Regression: `add` reported problems but wrote the service anyway, with exit code 0.
 #[test]
 fn a_service_that_can_not_run_here_is_added_only_by_force() {
     let bench = Bench::new();
@@ -98,7 +98,7 @@ fn a_service_that_can_not_run_here_is_added_only_by_force() {
 #[test]
 fn nodes_of_other_machines_are_not_judged_by_this_one() {
     let bench = Bench::new();
-    // Reserved for ever (RFC 1112): no machine has them.
+    // No machine has these addresses, which RFC 1112 reserves.
     let configs = cluster(&bench, "far", ["240.0.0.1", "240.0.0.2", "240.0.0.3"]);
     let mut arguments = vec!["service", "add", "mail", "--command-dir", "/nosuch", "--forward", "2525:25"];
     configs.iter().for_each(|config| arguments.extend(["--config", config]));
@@ -108,7 +108,7 @@ fn nodes_of_other_machines_are_not_judged_by_this_one() {
     assert_eq!(listens(&configs[2]), ["240.0.0.3:2525"]);
 }
 
-/// Ports were once counted on in the order of `--config`, and met each other only when the nodes started.
+/// Regression: ports were assigned in the order of `--config`, and collisions appeared only when the nodes started.
 #[test]
 fn nodes_of_one_machine_share_its_ports() {
     let bench = Bench::new();
@@ -157,7 +157,7 @@ fn each_configuration_is_given_once_and_all_are_of_one_cluster() {
     assert!(said.contains("are of different clusters") && said.contains("hint: "), "{said}");
 }
 
-/// It was added, and no node could start it: what it would have gone on from was no VM's.
+/// Regression: the service was added, but no node could start it because its snapshots were not of a VM.
 #[test]
 fn a_vm_is_not_added_under_the_name_of_pushed_files() {
     let (bench, cluster) = (Bench::new(), Cluster::start(1, &[]));

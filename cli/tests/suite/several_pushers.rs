@@ -1,4 +1,4 @@
-//! Files of one service that are pushed at several nodes, in a cluster whose nodes hold fragments.
+//! One service pushed at several nodes, including clusters whose nodes hold only fragments.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::support::{Bench, noise, snapctl};
 
-/// Pushes files and waits until they are durable. The snapshot and its number.
+/// Pushes a file and waits until it is durable. Returns the snapshot's ID and sequence number.
 fn push(cluster: &Cluster, bench: &Bench, node: usize, bytes: &[u8]) -> (String, u64) {
     let region = format!("state={}", bench.write("state", bytes).display());
     let command = ["push", "files", "--region", &region, "--wait", "durable"];
@@ -14,8 +14,9 @@ fn push(cluster: &Cluster, bench: &Bench, node: usize, bytes: &[u8]) -> (String,
     (pushed["snapshot"].as_str().unwrap().to_owned(), pushed["seq"].as_u64().unwrap())
 }
 
-/// The second node held fragments only and began at number 1: what `@latest` meant went by the nodes' ids. When it had
-/// gathered the newest snapshot first, its own replaced all the older ones, and they were gone with the first node.
+/// Regression: the second node held only fragments and restarted at number 1, so `@latest` depended on the node IDs.
+/// If it had gathered the newest snapshot first, its own replaced all older ones, which were then lost with the first
+/// node.
 #[test]
 fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_stay() {
     let bench = Bench::new();
@@ -24,14 +25,15 @@ fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_sta
     let mut pushed: Vec<_> = contents[..3].iter().map(|bytes| push(&cluster, &bench, 2, bytes)).collect();
     pushed.push(push(&cluster, &bench, 5, &contents[3]));
     assert_eq!(pushed.iter().map(|(_, seq)| *seq).collect::<Vec<_>>(), [1, 2, 3, 4]);
-    // By name, too, at a node that holds fragments and gathers the newest first: `@-1` was whatever else was whole.
+    // Regression: at a node that holds fragments and gathers the newest first, `@-1` resolved to any other complete
+    // snapshot.
     for (name, bytes) in ["files@latest", "files@-1", "files@-2"].iter().zip(contents.iter().rev()) {
         let to = bench.path(&name.replace('@', ""));
         let to_text = to.display().to_string();
         cluster.wait("a gathering", || cluster.at(8, &["gather", name, "--to", &to_text]));
         assert!(std::fs::read(to.join("state")).unwrap() == *bytes, "{name}");
     }
-    // All of them survive the loss of a node, also of the one that has them whole.
+    // Every snapshot survives the loss of a node, including the one with the complete packs.
     let survives = |cluster: &Cluster| {
         let status = cluster.status(5)?;
         let levels = status["keeping"]["snapshots"].as_array()?.clone();
@@ -48,8 +50,8 @@ fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_sta
     }
 }
 
-/// What a rebase at one node had replaced was looked for by the next push and `gc` elsewhere, and was nowhere any more:
-/// the push began anew at number 1, and the rebase failed.
+/// Regression: a push or `gc` on one node looked for snapshots that a rebase on another had replaced. The push
+/// restarted at number 1, and the rebase failed.
 #[test]
 fn history_goes_on_when_two_nodes_push_and_collect_in_turn() {
     let bench = Bench::new();
@@ -77,7 +79,7 @@ fn history_goes_on_when_two_nodes_push_and_collect_in_turn() {
     assert!(std::fs::read(out.join("state")).unwrap() == contents[5]);
 }
 
-/// The node went on with what its caller had given up, stored it, and had it kept by nobody.
+/// Regression: the node completed a push that its caller had abandoned, but did not replicate it.
 #[test]
 fn what_a_push_stores_that_was_broken_off_is_kept_by_others_too() {
     let bench = Bench::new();
@@ -98,8 +100,8 @@ fn what_a_push_stores_that_was_broken_off_is_kept_by_others_too() {
     });
 }
 
-/// Others let go of snapshots with their generation only. Where the base stayed, they kept what had gone at one node,
-/// and that got it back.
+/// Regression: replicas pruned only whole generations. If the base remained, they kept the collected snapshots and
+/// sent them back.
 #[test]
 fn what_is_collected_at_one_node_goes_at_all() {
     let bench = Bench::new();
@@ -120,7 +122,8 @@ fn what_is_collected_at_one_node_goes_at_all() {
     }
 }
 
-/// What the first had described anew came back after the second, and others listed it by its old and its new id.
+/// Regression: snapshots that the collection had rewritten reappeared after the rebase, under both their old and new
+/// IDs.
 #[test]
 fn what_is_collected_and_then_rebased_at_once_is_listed_once_everywhere() {
     let bench = Bench::new();
@@ -139,7 +142,7 @@ fn what_is_collected_and_then_rebased_at_once_is_listed_once_everywhere() {
     assert_eq!(cluster.at(0, &["rebase", "files"]).unwrap()["dropped"], serde_json::json!([]));
 }
 
-/// Only the nodes that had a snapshot by its old id knew it by that one.
+/// Regression: only nodes that had held a snapshot under its old ID could resolve that ID.
 #[test]
 fn the_id_that_a_push_was_given_leads_to_it_at_a_node_that_comes_later() {
     let bench = Bench::new();
@@ -158,7 +161,7 @@ fn the_id_that_a_push_was_given_leads_to_it_at_a_node_that_comes_later() {
     }
 }
 
-/// It went by what it had when it ended, and the push counted for nothing: `@latest` was an older one.
+/// Regression: a restarted node pushed on top of its stale history, so `@latest` resolved to an older snapshot.
 #[test]
 fn what_is_pushed_right_after_a_nodes_start_goes_on_from_what_was_pushed_meanwhile() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! Limits on what a node gives: each holds, and what it costs is said.
+//! Limits on the resources that a node shares: each is enforced, and its consequences are reported.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::command_failover::{example, planned};
 use crate::support::{Bench, noise, snapctl};
 
-/// Limits what a node gives.
+/// Sets a node's `[share]` limits.
 pub(crate) fn share(cluster: &Cluster, node: usize, limits: &str) {
     add_table(cluster, node, &format!("[share]\n{limits}"));
 }
@@ -17,7 +17,7 @@ pub(crate) fn share(cluster: &Cluster, node: usize, limits: &str) {
 /// Adds a table to a node's configuration.
 pub(crate) fn add_table(cluster: &Cluster, node: usize, text: &str) {
     let path = cluster.config(node);
-    // A table ends where the next one begins: at the front of them all.
+    // Insert it directly before an existing table, so that it captures no other keys.
     let config = fs::read_to_string(&path).unwrap();
     let table = config.find("\n[scrub]").unwrap();
     fs::write(&path, format!("{}\n{text}\n{}", &config[..table], &config[table..])).unwrap();
@@ -89,7 +89,7 @@ fn a_push_can_be_waited_for_until_it_is_durable_or_time_is_over() {
     );
 }
 
-/// A server whose snapshots nobody takes looked well: they are taken in time.
+/// Regression: a primary whose snapshots no peer accepted looked healthy, because it took them on time.
 #[test]
 fn that_nothing_is_durable_since_nobody_takes_it_is_a_problem_of_the_service() {
     let bench = Bench::new();
@@ -116,7 +116,7 @@ fn a_node_sends_no_faster_than_its_limit_on_uploads() {
     let begun = Instant::now();
     let snapshot = push(&cluster, &bench, 4 << 20);
     cluster.wait("durability", || durable(&cluster, &snapshot));
-    // One copy for both, less what the first second had saved up.
+    // The primary uploads one copy for both peers, less the first second's burst allowance.
     assert!(begun.elapsed() >= Duration::from_millis(2_900), "{:?}", begun.elapsed());
 }
 
@@ -127,14 +127,14 @@ fn a_node_keeps_to_its_cores() {
     cluster.spawn(0);
     let pid = cluster.wait("the node", || cluster.status(0)?["pid"].as_u64());
     for thread in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
-        // A thread may end meanwhile.
+        // The thread may have exited.
         let Ok(status) = fs::read_to_string(thread.unwrap().path().join("status")) else { continue };
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap().trim();
         assert!(allowed.parse::<u32>().is_ok(), "a thread may use the cores {allowed}");
     }
 }
 
-/// Both would have given out one number twice in one term.
+/// Regression: both nodes could assign the same sequence number in one term.
 #[test]
 fn two_nodes_that_push_one_service_do_so_in_terms_of_their_own() {
     let bench = Bench::new();

@@ -1,5 +1,5 @@
-//! A disk that is full, and one that is read-only: a real file system of a few MiB, in a mount namespace of its own
-//! that goes with the process that holds it.
+//! Full and read-only disks. Each is a real file system of a few MiB in a private mount namespace, which disappears
+//! with the process that holds it.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -9,16 +9,16 @@ use std::process::{Child, Command, Output, Stdio};
 use serde_json::Value;
 use sustain_testkit::host::{Need, lacks};
 
-use crate::support::{Bench, noise, patch};
+use crate::support::{Bench, noise, patch, set_environment};
 
-/// A small file system that nobody else sees.
+/// A small, private file system.
 struct SmallDisk {
     holder: Child,
     folder: PathBuf,
 }
 
 impl SmallDisk {
-    /// None, and the reason is printed, where mounting is not possible.
+    /// Returns `None` if the test must be skipped.
     fn mount(folder: &Path, size: &str) -> Option<Self> {
         if lacks(Need::Mounts) {
             return None;
@@ -37,11 +37,11 @@ impl SmallDisk {
         Some(disk)
     }
 
-    /// A command that sees the file system.
+    /// A command that runs in the mount namespace.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["-m", "-t", &self.holder.id().to_string(), program]);
-        command.env_remove("SUSTAIN_CONFIG").env("HOME", "/nonexistent").env("SUSTAIN_LOG", "warn");
+        set_environment(&mut command);
         command
     }
 
@@ -62,7 +62,7 @@ impl SmallDisk {
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// Runs a command that must fail with exit code 1; returns what it said.
+    /// Runs a command that must fail with exit code 1. Returns its standard error.
     fn fails(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -74,7 +74,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The namespace, and the mount in it, go with the process.
+        // The namespace and its mount disappear with the process.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
@@ -89,7 +89,7 @@ fn a_full_disk_is_said_and_the_next_push_works_when_there_is_room() {
     let push = ["push", "s", "--region", &region];
     disk.json(&push);
     let before = fs::read(&ram).unwrap();
-    // Room for a third of what comes next.
+    // Leave space for a third of the next push.
     let free = "$(df --output=avail -k \"$1\" | tail -n 1)";
     disk.sh(&format!("dd if=/dev/zero of=\"$1\"/filler bs=1k count=$(({free} - 1024)) 2> /dev/null"));
     patch(&ram, 0, &noise(2, 3 << 20));
@@ -99,7 +99,7 @@ fn a_full_disk_is_said_and_the_next_push_works_when_there_is_room() {
     let gather = ["gather", "s@latest", "--force", "--to", out.to_str().unwrap()];
     disk.json(&gather);
     assert!(fs::read(out.join("ram")).unwrap() == before, "the store is as it was");
-    // A gather that finds no room leaves nothing either.
+    // A gather that runs out of space leaves no files either.
     let small = disk.folder.join("out");
     disk.fails(&["gather", "s@latest", "--to", small.to_str().unwrap()]);
     disk.sh("test -z \"$(ls -A \"$1\"/out)\"");
@@ -110,7 +110,7 @@ fn a_full_disk_is_said_and_the_next_push_works_when_there_is_room() {
     assert_eq!(disk.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
 }
 
-/// No command could open the store: there was no room to register a process.
+/// Regression: no command could open the store, because there was no space to register a process.
 #[test]
 fn a_disk_without_any_room_is_read_and_collected_until_there_is_some() {
     let bench = Bench::new();
@@ -125,7 +125,7 @@ fn a_disk_without_any_room_is_read_and_collected_until_there_is_some() {
         states.push(fs::read(&ram).unwrap());
     }
     disk.json(&["pin", "s@-2", "--name", "keep"]);
-    // No block and no inode is left.
+    // Use up all blocks and inodes.
     disk.sh("cat /dev/zero > \"$1\"/filler 2> /dev/null; n=0; while touch \"$1\"/$n 2> /dev/null; do n=$((n+1)); done");
     assert_eq!(disk.json(&["log", "s"]).as_array().unwrap().len(), 4);
     assert_eq!(disk.json(&["pins"]).as_array().unwrap().len(), 1);
@@ -148,7 +148,7 @@ fn a_disk_without_any_room_is_read_and_collected_until_there_is_some() {
     assert_eq!(disk.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
 }
 
-/// A store on a read-only file system once could not even be listed.
+/// Regression: a store on a read-only file system could not even be listed.
 #[test]
 fn a_read_only_store_can_be_read_and_says_why_it_takes_nothing() {
     let bench = Bench::new();
@@ -157,7 +157,7 @@ fn a_read_only_store_can_be_read_and_says_why_it_takes_nothing() {
     let region = format!("ram={}", ram.display());
     let push = ["push", "s", "--region", &region];
     disk.json(&push);
-    // What an interrupted push left would be swept.
+    // Opening a writable store would remove this leftover of an interrupted push.
     disk.sh("echo half > \"$1\"/store/tmp/pack-0011223344556677 && mount -o remount,ro \"$1\"");
     assert_eq!(disk.json(&["log", "s"]).as_array().unwrap().len(), 1);
     assert_eq!(disk.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
@@ -170,7 +170,7 @@ fn a_read_only_store_can_be_read_and_says_why_it_takes_nothing() {
         said.contains("Read-only file system") && said.contains("mount the file system writable"),
         "{said}"
     );
-    // Twice, so that there is something to drop.
+    // Push a second snapshot, so that the rebase has something to drop.
     disk.sh("mount -o remount,rw \"$1\"");
     disk.json(&push);
     disk.sh("mount -o remount,ro \"$1\"");

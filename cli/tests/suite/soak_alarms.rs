@@ -1,4 +1,4 @@
-//! Whether a server that is well is ever taken for lost: for an hour, where packets get lost and all cores are busy.
+//! Checks for an hour, with packet loss and all cores busy, that a healthy primary is never considered failed.
 
 #![expect(clippy::print_stdout, reason = "a long run says how far it is, and what it has seen")]
 
@@ -14,17 +14,16 @@ use crate::support::{Bench, PROGRAM};
 
 const NODES: u8 = 5;
 
-/// Packets of a hundred that each node loses.
+/// The percentage of packets that each node drops.
 const LOSS_PERCENT: u8 = 1;
 
-/// Between two looks at the nodes.
+/// The pause between two checks of the nodes.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// What a node logs when it takes another one for lost, or the service's role changes anywhere.
+/// Log text that indicates a suspected peer or a change of role.
 const ALARMS: [&str; 3] = ["reachable=false", "can't be reached", " → "];
 
-/// Keeps a core busy until the process named ends. What else runs on the machine goes before it, also where each
-/// session has its own share of the cores.
+/// Keeps a core busy until the given process exits. It has the lowest priority, also under autogroup scheduling.
 const BUSY: &str = "echo 19 > /proc/self/autogroup 2> /dev/null
 while kill -0 \"$0\" 2> /dev/null; do i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; done";
 
@@ -48,13 +47,13 @@ impl Drop for BusyCores {
     }
 }
 
-/// Lines of the nodes' logs.
+/// The lines of each node's log.
 fn lines(cluster: &Cluster) -> Vec<Vec<String>> {
     let of = |node| cluster.log(node).lines().map(str::to_owned).collect();
     (0..NODES.into()).map(of).collect()
 }
 
-/// What any node has said since then that is a false alarm, and what it shows now.
+/// The false alarms that the nodes have logged after `since`, or that their status shows now.
 fn alarms(cluster: &Cluster, since: &[Vec<String>]) -> Vec<String> {
     let mut alarms = Vec::new();
     for (node, lines) in lines(cluster).into_iter().enumerate() {
@@ -69,8 +68,8 @@ fn alarms(cluster: &Cluster, since: &[Vec<String>]) -> Vec<String> {
     alarms
 }
 
-/// Five nodes that hear each other, and a service that they all know.
-fn start(bench: &Bench) -> Result<Cluster, String> {
+/// Starts five nodes, and waits until all are connected and know the primary.
+fn start(bench: &Bench) -> std::io::Result<Cluster> {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), NODES)?;
     add_to(&cluster, PROGRAM.as_ref(), &example(bench), &[]);
     (0..NODES).for_each(|node| cluster.spawn(node));
@@ -88,7 +87,7 @@ fn start(bench: &Bench) -> Result<Cluster, String> {
     Ok(cluster)
 }
 
-/// SUSTAIN_ALARMS_MINUTES says for how long.
+/// `SUSTAIN_ALARMS_MINUTES` sets the duration.
 #[test]
 #[ignore = "an hour: make soak-alarms"]
 fn nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy() {
@@ -118,7 +117,7 @@ fn nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy() {
     assert!(lost > 0, "no packet was lost: this was no test");
     assert!(told.is_empty(), "{}", told.join("\n"));
 
-    // One that would never raise an alarm had passed, too.
+    // A detector that never fires would have passed too, so check that a real failure is detected.
     let killed = Instant::now();
     cluster.signal(server, Signal::KILL);
     cluster.server(Some(server));

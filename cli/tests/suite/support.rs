@@ -1,4 +1,4 @@
-//! Running `snapctl`, files with known bytes, and looking at processes.
+//! Helpers that run `snapctl`, create files with known contents, and inspect processes.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -6,28 +6,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
+pub(crate) use sustain_testkit::process::{run_of, set_environment};
+pub(crate) use sustain_testkit::random::noise;
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_snapctl");
 
-/// A run of the program under test.
+/// A command that runs the program under test.
 pub(crate) fn snapctl() -> Command {
     run_of(PROGRAM.as_ref())
 }
 
-/// A run of it, or of what an earlier commit made of it.
-pub(crate) fn run_of(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    set_environment(&mut command);
-    command
-}
-
-/// Nothing of this user's settings is to reach the program.
-pub(crate) fn set_environment(command: &mut Command) {
-    command.env_remove("SUSTAIN_CONFIG").env("HOME", "/nonexistent").env("SUSTAIN_LOG", "warn");
-}
-
-/// A store in a folder of its own, and files to push into it.
+/// A store in a temporary directory, and files to push into it.
 pub(crate) struct Bench {
     pub(crate) folder: tempfile::TempDir,
 }
@@ -56,7 +46,7 @@ impl Bench {
         snapctl().arg("--store").arg(self.store()).arg("--json").args(arguments).output().unwrap()
     }
 
-    /// Runs a command that must succeed; returns what it printed.
+    /// Runs a command that must succeed, and parses its output.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let output = self.run(arguments);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -72,7 +62,7 @@ impl Bench {
         self.json(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
-    /// Gathers into a folder, which may have the files of another snapshot.
+    /// Gathers into a directory, overwriting any files of another snapshot.
     pub(crate) fn gather(&self, snapshot: &str, to: &str) -> PathBuf {
         let folder = self.path(to);
         self.json(&["gather", snapshot, "--force", "--to", folder.to_str().unwrap()]);
@@ -80,26 +70,12 @@ impl Bench {
     }
 }
 
-/// Bytes that don't compress, from a seed: xorshift64*, Vigna 2016.
-pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut noise = Vec::with_capacity(bytes + 8);
-    while noise.len() < bytes {
-        state ^= state >> 12;
-        state ^= state << 25;
-        state ^= state >> 27;
-        noise.extend_from_slice(&state.wrapping_mul(0x2545_F491_4F6C_DD1D).to_le_bytes());
-    }
-    noise.truncate(bytes);
-    noise
-}
-
 /// Overwrites bytes of a file in place.
 pub(crate) fn patch(path: &Path, offset: u64, bytes: &[u8]) {
     fs::File::options().write(true).open(path).unwrap().write_all_at(bytes, offset).unwrap();
 }
 
-/// Damages a file: a bit of its middle is another one.
+/// Flips one bit in the middle of a file.
 pub(crate) fn flip(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     let middle = bytes.len() / 2;
@@ -114,7 +90,7 @@ pub(crate) fn pack_of(bench: &Bench, pushed: &Value) -> PathBuf {
     files.into_iter().find(|file| file.to_str().unwrap().contains(id)).unwrap()
 }
 
-/// All files below a folder.
+/// All files under a directory.
 pub(crate) fn files_below(folder: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
@@ -142,7 +118,7 @@ pub(crate) fn processes_with(text: &str) -> Vec<u32> {
     found
 }
 
-/// The folder with the test guest; tests with a VM can't run without it, and say so.
+/// The directory of the test guest. Panics if the guest has not been built.
 pub(crate) fn guest() -> PathBuf {
     let program = Path::new(env!("CARGO_BIN_EXE_snapctl"));
     let built = program.parent().unwrap().parent().unwrap().join("guest");

@@ -1,4 +1,4 @@
-//! Tells what happens in a cluster while it happens, for people who watch: a line an event, with the time.
+//! A live timeline of a cluster's events, for demonstrations: one timestamped line per event.
 
 #![expect(clippy::print_stdout, reason = "that is what it is for")]
 
@@ -13,21 +13,21 @@ use sustain_node::events::{Happening, NodeEvent};
 
 use crate::cluster::{Cluster, events_at};
 
-/// Between two looks at the nodes.
+/// The pause between two polls of the nodes.
 const LOOK: Duration = Duration::from_millis(200);
 
 pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// From when on time is counted, and whether that has happened.
+/// The origin of the displayed times, and whether it has been reset.
 #[derive(Debug, Clone, Copy)]
 struct Clock {
     from_ms: u64,
     is_since: bool,
 }
 
-/// What is heard of all nodes, as soon as it is heard.
+/// Collects and prints the events of all nodes.
 pub(crate) struct Story {
     clock: Arc<Mutex<Clock>>,
     heard: Arc<Mutex<Vec<(usize, NodeEvent)>>>,
@@ -42,7 +42,7 @@ fn line(clock: &Mutex<Clock>, time_ms: u64, who: &str, words: &str) {
     println!("{time}  {who:8} {words}");
 }
 
-/// Snapshots come all the time, and that they are durable. At first everybody finds everybody.
+/// Omits the routine events: snapshots, durability, rebases, and the initial discovery of peers.
 fn is_told(what: &Happening, is_since: bool) -> bool {
     match what {
         Happening::Peer { .. } => is_since,
@@ -53,7 +53,7 @@ fn is_told(what: &Happening, is_since: bool) -> bool {
 }
 
 impl Story {
-    /// Begins to tell, with the time from now.
+    /// Starts printing, with times relative to now.
     pub(crate) fn start(cluster: &Cluster) -> Self {
         let clock = Arc::new(Mutex::new(Clock { from_ms: now_ms(), is_since: false }));
         let (heard, stop) = (Arc::<Mutex<Vec<_>>>::default(), Arc::new(AtomicBool::new(false)));
@@ -66,7 +66,7 @@ impl Story {
                 let mut new: Vec<(usize, NodeEvent)> = Vec::new();
                 for (node, socket) in sockets.iter().enumerate() {
                     let after = seen.entry(node).or_insert(0);
-                    // One that is just starting says nothing yet.
+                    // A node that is still starting does not respond.
                     let events = events_at(socket, *after).unwrap_or_default();
                     *after = events.last().map_or(*after, |event| event.number);
                     new.extend(events.into_iter().map(|event| (node, event)));
@@ -83,18 +83,18 @@ impl Story {
         Self { clock, heard, stop, teller: Some(std::thread::spawn(tell)) }
     }
 
-    /// Tells something of the test's own.
+    /// Prints a line on behalf of the test.
     pub(crate) fn tell(&self, who: &str, words: &str) {
         line(&self.clock, now_ms(), who, words);
     }
 
-    /// The same, and from now on tells the time since then.
+    /// Prints a line, and shows later times relative to it.
     pub(crate) fn tell_and_count(&self, who: &str, words: &str) {
         *self.clock.lock().unwrap() = Clock { from_ms: now_ms(), is_since: true };
         self.tell(who, words);
     }
 
-    /// When something happened last.
+    /// The time of the last matching event.
     pub(crate) fn last_ms(&self, is: impl Fn(&Happening) -> bool) -> Option<u64> {
         let heard = self.heard.lock().unwrap();
         heard.iter().rfind(|(_, event)| is(&event.what)).map(|(_, event)| event.time_ms)
@@ -105,7 +105,7 @@ impl Drop for Story {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
         if let Some(teller) = self.teller.take() {
-            // What it panicked of was printed.
+            // Its panic message has already been printed.
             let _ = teller.join();
         }
     }

@@ -1,4 +1,4 @@
-//! What the types of services (P29 to P32) do while too few nodes can be reached, and until all is merged.
+//! How each service type behaves without a quorum and during a merge.
 
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +12,7 @@ use crate::held_clients::count;
 use crate::merging::{held_merge, split, wait_for_counts};
 use crate::support::{Bench, PROGRAM};
 
-/// Four nodes with a service of this type that is merged by this program.
+/// Starts four nodes with a service of this type and this merge helper.
 fn start(programs: &Path, kind: &str, helper: &Path) -> Cluster {
     let options = ["--type", kind, "--merge-helper", helper.to_str().unwrap()];
     let mut cluster = planned_with(PROGRAM.as_ref(), programs, &options);
@@ -23,7 +23,7 @@ fn start(programs: &Path, kind: &str, helper: &Path) -> Cluster {
     cluster
 }
 
-/// Has a node say something to clients that it turns away.
+/// Configures the text that a node sends to refused clients.
 fn refuse_in_words(cluster: &Cluster, node: usize) {
     let text = std::fs::read_to_string(cluster.config(node)).unwrap();
     let told = text.replacen("guest-port = 80\n", "guest-port = 80\nrefusal = \"421 not now\\r\\n\"\n", 1);
@@ -35,7 +35,7 @@ fn port(cluster: &Cluster, node: u8) -> SocketAddr {
     (cluster.address(node), 8080).into()
 }
 
-/// What a client hears that says nothing; none if the port is closed.
+/// The text that a silent client receives, or `None` if the port is closed.
 fn heard(cluster: &Cluster, node: u8) -> Option<String> {
     let mut stream = match TcpStream::connect(port(cluster, node)) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => return None,
@@ -84,12 +84,12 @@ fn type_2_refuses_while_half_of_the_nodes_are_away_and_goes_on_without_those_tha
     assert!(same == id && again > counted, "{counted} {again}");
     cluster.wait_for_durability(0);
 
-    // The two that are left are no majority either, and it is never too late for the others to come back.
+    // The two remaining nodes are no majority either, and the others may return at any time.
     cluster.kill(0);
     cluster.kill(1);
     cluster.wait("refusals", || heard(&cluster, 2).or(heard(&cluster, 3)).is_none().then_some(()));
     assert!(problem(&cluster, 2).unwrap().contains("2 of 4 nodes can be reached"));
-    // By force: one of them was the server, and may be so elsewhere.
+    // `--force` is needed because one of them was the primary and may still be running.
     for gone in ["node-1", "node-2"] {
         cluster.wait("its removal", || cluster.at(2, &["remove", gone, "--yes", "--force"]));
     }

@@ -1,4 +1,4 @@
-//! Pins, retention and collections, as a user meets them.
+//! Pins, retention and garbage collection.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use crate::mounting::Mounted;
 use crate::support::{Bench, files_below, noise, patch, snapctl};
 use crate::usage::fails;
 
-/// A store with so many snapshots of service `s`, and their contents.
+/// Pushes `count` snapshots of service `s`. Returns their IDs and contents.
 fn pushed(bench: &Bench, count: u64) -> Vec<(String, Vec<u8>)> {
     let path = bench.write("ram", &noise(1, 1 << 20));
     let push = |step: u64| {
@@ -106,7 +106,7 @@ fn a_rebase_that_is_not_due_is_not_done_and_a_dry_one_only_told() {
     assert_eq!(bench.json(&["rebase", "s", "--if-due"])["dropped"].as_array().unwrap().len(), 61);
 }
 
-/// Packs that a mount was reading were told to be gone, and took their room.
+/// Regression: packs that a mount was reading were reported as freed while they still used space.
 #[test]
 fn packs_that_somebody_reads_are_held_and_not_gone() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! Help that teaches, errors with a hint, published exit codes.
+//! Help texts, hints in errors, and the published exit codes.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -61,7 +61,7 @@ fn errors_say_what_to_do_next_and_have_their_codes() {
     fails(&["--config", "/nonexistent/config.toml", "status"], 1);
 }
 
-/// Hints once named options that the command could not use.
+/// Regression: hints named options that the command did not accept.
 #[test]
 fn a_hint_names_only_what_the_command_can_use() {
     let bench = Bench::new();
@@ -85,7 +85,7 @@ fn a_hint_names_only_what_the_command_can_use() {
     assert!(help.contains("Global options:") && !help.contains("demo's"), "{help}");
 }
 
-/// The reader of a pipe that has had enough is not told that something failed.
+/// A closed pipe produces no error message.
 #[test]
 fn a_reader_that_goes_away_ends_the_command_quietly() {
     let bench = Bench::new();

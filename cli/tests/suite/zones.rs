@@ -1,4 +1,4 @@
-//! The nodes as name servers: a service's name leads to the node that serves.
+//! The nodes as name servers: a service's name resolves to its primary.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -11,7 +11,7 @@ use crate::support::Bench;
 
 const PORT: u16 = 5_353;
 
-/// What a name server answers: its code, and the address if there is one.
+/// Queries a name server. Returns the response code and the address, if any.
 fn ask(server: Ipv4Addr, name: &str) -> Option<(u8, Option<Ipv4Addr>)> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -25,7 +25,7 @@ fn ask(server: Ipv4Addr, name: &str) -> Option<(u8, Option<Ipv4Addr>)> {
     let mut reply = [0; 512];
     let bytes = socket.recv(&mut reply).ok()?;
     assert_eq!(reply[..2], query[..2]);
-    // An address is the last thing in an answer with nothing but one.
+    // In a response with a single answer, the address is the last field.
     let address = reply[..bytes].last_chunk::<4>().filter(|_| reply[7] == 1);
     Some((reply[3] & 15, address.map(|address| Ipv4Addr::from(*address))))
 }

@@ -43,20 +43,25 @@ impl Response {
 
 /// Requests `path` from a server. `timeout` applies to connecting and to each read.
 pub fn get(server: SocketAddr, path: &str, timeout: Duration) -> io::Result<Response> {
-    call(&config(timeout).new_agent(), &format!("http://{server}{path}"))
+    get_with(server, path, timeout, timeout)
+}
+
+/// Like [`get`], with separate timeouts.
+pub fn get_with(server: SocketAddr, path: &str, connect: Duration, read: Duration) -> io::Result<Response> {
+    call(&config(connect, read).new_agent(), &format!("http://{server}{path}"))
 }
 
 /// Requests `path` from a server on a Unix socket, such as a node's admin API. `timeout` applies to each read.
 pub fn get_unix(socket: &Path, path: &str, timeout: Duration) -> io::Result<Response> {
     let connector = UnixConnector(socket.to_owned());
-    let agent = Agent::with_parts(config(timeout), connector, DefaultResolver::default());
+    let agent = Agent::with_parts(config(timeout, timeout), connector, DefaultResolver::default());
     // The connector ignores the address. A numeric one avoids a name lookup.
     call(&agent, &format!("http://127.0.0.1{path}"))
 }
 
-fn config(timeout: Duration) -> Config {
+fn config(connect: Duration, read: Duration) -> Config {
     let builder = Config::builder().proxy(None).max_redirects(0).http_status_as_error(false);
-    builder.timeout_connect(Some(timeout)).timeout_per_read(Some(timeout)).build()
+    builder.timeout_connect(Some(connect)).timeout_per_read(Some(read)).build()
 }
 
 fn call(agent: &Agent, url: &str) -> io::Result<Response> {

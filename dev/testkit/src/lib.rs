@@ -4,8 +4,11 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+pub mod cluster;
 pub mod example;
 pub mod host;
 pub mod http;
 pub mod mail;
 pub mod network;
+pub mod process;
+pub mod random;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -13,6 +13,8 @@ use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::process::output;
 
 const PREFIX: &str = "sustain-test-";
 
@@ -28,7 +30,7 @@ pub struct Network {
 
 impl Network {
     /// Creates a network, or reports why this host cannot.
-    pub fn new(nodes: u8) -> Result<Self, String> {
+    pub fn new(nodes: u8) -> io::Result<Self> {
         remove_stale_namespaces();
         let name = format!("{PREFIX}{}-{}", std::process::id(), unique());
         let blocked = vec![BTreeSet::new(); nodes.into()];
@@ -46,7 +48,7 @@ impl Network {
         Ok(network)
     }
 
-    fn add(&self, node: u8) -> Result<(), String> {
+    fn add(&self, node: u8) -> io::Result<()> {
         let (namespace, hub, port) = (self.namespace(node), self.hub(), format!("port{node}"));
         run("ip", &["netns", "add", &namespace])?;
         let pair = [
@@ -156,7 +158,7 @@ impl Network {
         self.shape(node, megabits).unwrap();
     }
 
-    fn shape(&self, node: u8, megabits: u32) -> Result<(), String> {
+    fn shape(&self, node: u8, megabits: u32) -> io::Result<()> {
         let rate = format!("{megabits}mbit");
         let shape = ["tc", "qdisc", "replace", "dev", "eth0", "root", "tbf", "rate", &rate];
         self.inside(node, &[&shape[..], &["burst", "32kb", "latency", "100ms"]].concat())
@@ -172,7 +174,7 @@ impl Network {
     }
 
     /// Installs a node's packet filter.
-    fn apply_rules(&self, node: u8) -> Result<(), String> {
+    fn apply_rules(&self, node: u8) -> io::Result<()> {
         let mut rules =
             String::from("table inet faults {\n}\nflush table inet faults\ntable inet faults {\n");
         rules.push_str("chain incoming {\ntype filter hook input priority 0;\n");
@@ -188,12 +190,12 @@ impl Network {
         rules.push_str("}\n}\n");
         let mut nft = self.command(node, Path::new("nft"));
         let nft = nft.args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut nft = nft.map_err(|error| format!("cannot run ip: {error}"))?;
+        let mut nft = nft?;
         // If nft exits before reading, its standard error has the reason.
         let _ = nft.stdin.take().unwrap().write_all(rules.as_bytes());
         let output = nft.wait_with_output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
-        if output.status.success() { Ok(()) } else { Err(format!("nft: {}", stderr.trim())) }
+        if output.status.success() { Ok(()) } else { Err(io::Error::other(format!("nft: {}", stderr.trim()))) }
     }
 
     fn hub(&self) -> String {
@@ -204,11 +206,11 @@ impl Network {
         format!("{}-{node}", self.name)
     }
 
-    fn inside(&self, node: u8, command: &[&str]) -> Result<(), String> {
+    fn inside(&self, node: u8, command: &[&str]) -> io::Result<()> {
         run("ip", &[&["netns", "exec", &self.namespace(node)], command].concat())
     }
 
-    fn inside_hub(&self, command: &[&str]) -> Result<(), String> {
+    fn inside_hub(&self, command: &[&str]) -> io::Result<()> {
         run("ip", &[&["netns", "exec", &self.hub()], command].concat())
     }
 }
@@ -240,13 +242,6 @@ fn unique() -> u32 {
     NETWORKS.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
 }
 
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(format!("{program} {}: {}", arguments.join(" "), stderr.trim()))
-    }
+fn run(program: &str, arguments: &[&str]) -> io::Result<()> {
+    output(Command::new(program).args(arguments)).map(drop)
 }

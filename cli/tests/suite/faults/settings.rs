@@ -20,7 +20,7 @@ pub(super) struct Settings {
     pub(super) clients: Option<Clients>,
     /// Overrides the service's tolerance.
     pub(super) tolerance: Option<u8>,
-    /// Whether the run folder is on the store's file system, and so fills up with it.
+    /// Whether the run directory is on the store's file system, and so fills up with it.
     pub(super) fill_run: bool,
     pub(super) snapctl: PathBuf,
 }

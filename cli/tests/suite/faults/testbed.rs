@@ -40,7 +40,7 @@ impl Testbed {
         let mut add = cluster.network().command(0, &settings.snapctl);
         set_environment(&mut add);
         add.args(["--json", "service", "add", SERVICE, "--tolerance", &tolerance.to_string()]);
-        workload.define(&mut add, &cluster.folder().join("service"));
+        workload.define(&mut add, &cluster.directory().join("service"));
         let configs: Vec<PathBuf> = (0..nodes).map(|node| cluster.config(node.into())).collect();
         for config in &configs {
             add.arg("--config").arg(config);
@@ -66,7 +66,8 @@ impl Testbed {
         for (node, disk) in (0..).zip(&self.disks) {
             if self.cluster.nodes[usize::from(node)].is_none() {
                 let command = disk.wrap(&self.cluster.network().command(node, &self.cluster.programs[0]));
-                self.cluster.spawn_with(node, command, self.log_file(&format!("{}.log", name(node))));
+                let log = self.log_file(&format!("{}.log", name(node)));
+                self.cluster.try_spawn_with(node, command, log).unwrap();
             }
         }
     }

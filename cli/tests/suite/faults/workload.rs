@@ -13,7 +13,7 @@ use crate::cluster::get_text;
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 pub(super) trait Workload: Sync {
-    /// Completes a `snapctl service add` command. Files that the service needs go into `folder`.
+    /// Completes a `snapctl service add` command. Files that the service needs go into `directory`.
     fn define(&self, add: &mut Command, folder: &Path);
     /// The time allowed for each step of a recovery.
     fn recovery_timeout(&self) -> Duration;
