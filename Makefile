@@ -66,7 +66,7 @@ test: ## Set up, lint, and run every test
 test-guests: setup ## Test whole virtual machines at length: hanging, killed, without their disk's data (some minutes)
 	cargo test -p sustain-vmdriver --test qemu $(CARGO_FLAGS) -- --include-ignored --test-threads 1
 	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --include-ignored --test-threads 1 \
-		guest_endings guest_disk guest_failover guest_channel guest_demo held_clients::load
+		guest_crashes guest_disk guest_failover guest_channel guest_demo held_clients::load
 
 .PHONY: test-disk
 test-disk: setup ## Test the guest's disk at length: 200 kills under load, fio with verification
@@ -106,12 +106,12 @@ fixture: ## Write docs/format.md's examples and the fuzzing corpus anew, for who
 .PHONY: soak-concurrency
 soak-concurrency: ## Run all of the store's commands at once on one store, and kill some (2 minutes; SOAK_SECONDS=600 for more)
 	SUSTAIN_CONCURRENCY_SECONDS=$(or $(SOAK_SECONDS),120) \
-		cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- concurrency::commands_at_once --nocapture
+		cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- concurrency::concurrent_commands --nocapture
 
 .PHONY: soak-marks
 soak-marks: ## Kill the server 50 times under a client who counts only what is durable (about 5 minutes; KILLS=N)
 	SUSTAIN_MARKS_KILLS=$(or $(KILLS),50) \
-		cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- marks::what_a_client --nocapture
+		cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- marks::writes_reported_durable --nocapture
 
 # The last line is one JSON object. Root, or the rights to make network namespaces.
 .PHONY: soak-alarms
@@ -119,7 +119,7 @@ soak-alarms: ## Run five nodes where packets get lost and all cores are busy, an
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	SUSTAIN_ALARMS_MINUTES=$(or $(MINUTES),60) \
 		cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
-		soak_alarms::nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy $(WITHOUT_HARNESS)
+		soak_alarms::no_false_alarms_under_packet_loss_and_cpu_load $(WITHOUT_HARNESS)
 
 .PHONY: soak-instant
 soak-instant: setup ## Snapshot and restore a guest 100 times: memory and disk of one instant each time
@@ -134,7 +134,7 @@ demo: setup build ## Kill the server of a five-node cluster and watch its VM liv
 bench-failover: setup ## Lose the server of a VM again and again, beside keepalived and a VM that boots (6 minutes; root for that)
 	dev/scripts/setup-packages keepalived:keepalived
 	PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
-		bench_failover::guest_lost_with_its_server_is_back $(WITHOUT_HARNESS)
+		bench_failover::guest_failover_times $(WITHOUT_HARNESS)
 
 .PHONY: bench-pause
 bench-pause: setup ## Measure a guest's pauses by snapshots, beside QEMU's own ways (about 7 minutes)
@@ -158,7 +158,7 @@ soak-tracking: setup ## Compare 1,000 snapshots under load with all memory, for 
 test-dns: ## Have a name in a real BIND lead to the next server (half a minute)
 	dev/scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate
 	PATH=$$PATH:/usr/sbin cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --nocapture --exact \
-		names::a_name_leads_to_the_next_server
+		dns_hook::a_name_resolves_to_the_next_primary
 
 # Where there is only one QEMU it says so. A script will do, for one in a folder of its own.
 .PHONY: test-qemu-versions
@@ -192,7 +192,7 @@ test-mail: guest-mail ## Save and restore the mail guest, lose its server twice,
 demo-mail: guest-mail ## Cut the network of a mail server in two, have both sides accept mail, and mend it (3 minutes; root)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	cargo test -p sustain-cli --test suite $(CARGO_FLAGS) -- --ignored --exact $(SHOWN) \
-		guest_mail::guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it $(WITHOUT_HARNESS)
+		guest_mail::guest_mail_accepted_on_both_sides_of_a_partition_is_merged $(WITHOUT_HARNESS)
 
 .PHONY: guest-db
 guest-db: setup-mail ## Build the database guest: a self-booting Debian disk with PostgreSQL and nginx

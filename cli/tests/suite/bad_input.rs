@@ -27,27 +27,27 @@ fn two_snapshots() -> (Bench, [Vec<u8>; 2], [PathBuf; 2]) {
 fn gather_fails(bench: &Bench, snapshot: &str, code: i32) -> String {
     let out = bench.path("nothing");
     let output = bench.run(&["gather", snapshot, "--to", out.to_str().unwrap()]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{said}");
-    assert!(!out.join("ram").exists() && !said.contains("panicked"), "{said}");
-    assert!(said.contains("\nhint: "), "{said}");
-    said
+    let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{reported}");
+    assert!(!out.join("ram").exists() && !reported.contains("panicked"), "{reported}");
+    assert!(reported.contains("\nhint: "), "{reported}");
+    reported
 }
 
 /// Asserts that `verify` fails and names these files.
 fn verify_names(bench: &Bench, bad: &[&PathBuf]) {
     let output = bench.run(&["verify"]);
     assert_eq!(output.status.code(), Some(13));
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let reported = String::from_utf8_lossy(&output.stdout).into_owned();
     for path in bad {
         // Match the file name only: the pack may have been quarantined.
         let name = path.file_name().unwrap().to_str().unwrap();
-        assert!(said.contains(name), "{} is not named: {said}", path.display());
+        assert!(reported.contains(name), "{} is not mentioned: {reported}", path.display());
     }
 }
 
 #[test]
-fn packs_with_each_others_bytes_are_found() {
+fn swapped_packs_are_detected() {
     let (bench, _, [base, delta]) = two_snapshots();
     let (of_base, of_delta) = (fs::read(&base).unwrap(), fs::read(&delta).unwrap());
     fs::write(&base, of_delta).unwrap();
@@ -58,7 +58,7 @@ fn packs_with_each_others_bytes_are_found() {
 }
 
 #[test]
-fn a_pack_that_is_cut_short_is_found_and_what_does_not_need_it_is_not_touched() {
+fn a_truncated_pack_is_detected_and_other_snapshots_stay_readable() {
     let (bench, [first, _], [_, delta]) = two_snapshots();
     let bytes = fs::read(&delta).unwrap();
     fs::write(&delta, &bytes[..bytes.len() / 2]).unwrap();
@@ -69,7 +69,7 @@ fn a_pack_that_is_cut_short_is_found_and_what_does_not_need_it_is_not_touched() 
 }
 
 #[test]
-fn a_pack_that_is_there_twice_does_no_harm() {
+fn a_duplicate_pack_is_harmless() {
     let (bench, [_, second], [base, _]) = two_snapshots();
     let other = base.with_file_name(format!("{}.pack", "ab".repeat(32)));
     let elsewhere = bench.store().join("packs").join("zz");
@@ -81,7 +81,7 @@ fn a_pack_that_is_there_twice_does_no_harm() {
 }
 
 #[test]
-fn a_base_whose_manifest_is_gone_is_named() {
+fn a_missing_base_manifest_is_reported() {
     let (bench, _, _) = two_snapshots();
     let id = bench.json(&["log", "s"])[0]["id"].as_str().unwrap().to_owned();
     let manifest = bench.store().join("manifests").join(format!("{id}.manifest"));
@@ -107,23 +107,26 @@ fn a_base_whose_manifest_is_gone_is_named() {
 
 /// Regression: the command exited with code 1 and gave no hint.
 #[test]
-fn a_folder_in_place_of_the_database_is_named_with_what_to_do_about_it() {
+fn a_directory_in_place_of_the_journal_is_reported_with_a_hint() {
     let (bench, [_, second], _) = two_snapshots();
     let index = bench.store().join("journal");
     fs::remove_file(&index).unwrap();
     fs::create_dir(&index).unwrap();
-    let said = gather_fails(&bench, "s@latest", 13);
-    assert!(said.contains("journal is damaged: this is a folder") && said.contains("hint: move "), "{said}");
+    let reported = gather_fails(&bench, "s@latest", 13);
+    assert!(
+        reported.contains("journal is damaged: this is a folder") && reported.contains("hint: move "),
+        "{reported}"
+    );
     fs::rename(&index, bench.path("moved")).unwrap();
     assert!(fs::read(bench.gather("s@latest", "out").join("ram")).unwrap() == second);
 }
 
 #[test]
-fn a_damaged_key_is_to_be_had_from_a_copy() {
+fn a_damaged_key_must_be_restored_from_a_copy() {
     let (bench, _, _) = two_snapshots();
     patch(&bench.store().join("keys/s"), 40, b"!");
-    let said = gather_fails(&bench, "s@latest", 13);
-    assert!(said.contains("put the key back from a copy"), "{said}");
+    let reported = gather_fails(&bench, "s@latest", 13);
+    assert!(reported.contains("put the key back from a copy"), "{reported}");
     // Other services are unaffected.
     let path = bench.write("other", &noise(7, 90_000));
     bench.push("other", &[("ram", &path)]);
@@ -133,24 +136,24 @@ fn a_damaged_key_is_to_be_had_from_a_copy() {
 
 /// Regression: the hint claimed that these directories would be recreated.
 #[test]
-fn a_file_in_place_of_the_keys_or_the_data_is_not_said_to_be_made_anew() {
+fn a_file_in_place_of_the_keys_or_packs_is_reported_as_irreplaceable() {
     for (name, remedy) in [("keys", "from the copy that `snapctl key export` made"), ("packs", "from a copy")]
     {
         let (bench, [_, second], _) = two_snapshots();
-        let (folder, moved) = (bench.store().join(name), bench.path("moved"));
-        fs::rename(&folder, &moved).unwrap();
-        fs::write(&folder, b"what?").unwrap();
-        let said = gather_fails(&bench, "s@latest", 13);
-        assert!(said.contains(remedy) && said.contains("can't be made anew"), "{said}");
-        fs::remove_file(&folder).unwrap();
-        fs::rename(&moved, &folder).unwrap();
+        let (directory, moved) = (bench.store().join(name), bench.path("moved"));
+        fs::rename(&directory, &moved).unwrap();
+        fs::write(&directory, b"what?").unwrap();
+        let reported = gather_fails(&bench, "s@latest", 13);
+        assert!(reported.contains(remedy) && reported.contains("can't be made anew"), "{reported}");
+        fs::remove_file(&directory).unwrap();
+        fs::rename(&moved, &directory).unwrap();
         assert!(fs::read(bench.gather("s@latest", "out").join("ram")).unwrap() == second);
     }
 }
 
 /// Regression: only the exit code reported the error.
 #[test]
-fn a_folder_that_is_no_store_or_nobodys_to_read_is_told_with_what_to_do() {
+fn a_directory_that_is_not_a_store_is_refused_with_a_hint() {
     let bench = Bench::new();
     fs::create_dir(bench.store()).unwrap();
     fs::write(bench.store().join("letter"), b"dear").unwrap();
@@ -158,15 +161,18 @@ fn a_folder_that_is_no_store_or_nobodys_to_read_is_told_with_what_to_do() {
     let region = format!("ram={}", path.display());
     for arguments in [&["log", "s"][..], &["push", "s", "--region", &region]] {
         let output = bench.run(arguments);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.contains("is no store") && said.contains("hint: name the folder of a store"), "{said}");
+        let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{reported}");
+        assert!(
+            reported.contains("is no store") && reported.contains("hint: name the folder of a store"),
+            "{reported}"
+        );
     }
 }
 
 /// Regression: the snapshot mixed two versions of the file, a state that had never existed.
 #[test]
-fn a_file_that_is_written_to_while_it_is_pushed_is_refused() {
+fn a_file_modified_during_a_push_is_refused() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 16 << 20));
     let file = fs::File::options().write(true).open(&path).unwrap();
@@ -182,9 +188,9 @@ fn a_file_that_is_written_to_while_it_is_pushed_is_refused() {
         });
         let output = bench.run(&["push", "s", "--region", &region]);
         stop.store(true, Ordering::Relaxed);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains("changed while it was read; nothing was stored"), "{said}");
+        let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{reported}");
+        assert!(reported.contains("changed while it was read; nothing was stored"), "{reported}");
     });
     bench.push("s", &[("ram", &path)]);
     let out = bench.gather("s@latest", "out");
@@ -193,7 +199,7 @@ fn a_file_that_is_written_to_while_it_is_pushed_is_refused() {
 
 /// Regression: the error said only that a buffer could not be filled.
 #[test]
-fn a_file_that_becomes_shorter_while_it_is_pushed_is_refused_with_the_reason() {
+fn a_file_truncated_during_a_push_is_refused_with_the_reason() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 24 << 20));
     bench.push("s", &[("ram", &bench.write("small", b"before"))]);
@@ -209,14 +215,14 @@ fn a_file_that_becomes_shorter_while_it_is_pushed_is_refused_with_the_reason() {
         std::thread::sleep(std::time::Duration::from_millis(delay_ms));
         fs::File::options().write(true).open(&path).unwrap().set_len(1 << 20).unwrap();
         let output = push.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        if said.contains("has become shorter while it was read") {
+        let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+        if reported.contains("has become shorter while it was read") {
             assert_eq!(output.status.code(), Some(1));
             assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
             return;
         }
         // The truncation came after the whole file had been read.
-        assert!(output.status.success() || said.contains("changed while it was read"), "{output:?}");
+        assert!(output.status.success() || reported.contains("changed while it was read"), "{output:?}");
     }
-    panic!("no cut came in time");
+    panic!("no truncation fell within a push");
 }

@@ -11,9 +11,9 @@ use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::{Cluster, events_at};
 use crate::cold_standby;
-use crate::sharing::{add_table, share};
+use crate::resource_limits::{add_table, share};
 use crate::support::guest;
-use crate::telling::now_ms;
+use crate::timeline::now_ms;
 
 /// Kills with default settings, unless `SUSTAIN_FAILOVER_KILLS` gives a number. The two variants get half as many.
 const KILLS: u32 = 20;
@@ -29,7 +29,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The phases of one failover, in milliseconds.
 #[derive(Debug, Clone, Copy)]
-struct Loss {
+struct Failover {
     detect: u64,
     gather: u64,
     restore: u64,
@@ -50,12 +50,12 @@ fn became(events: &[NodeEvent], role: Role, after: u64) -> u64 {
 
 /// Increments the counter until `phase` after a snapshot has become durable. Returns each acknowledged value with its
 /// time. No request is in flight afterwards, so none can reach the next primary and hide a loss.
-fn write_until(cluster: &Cluster, server: usize, asked: u8, phase: Duration) -> Vec<(u64, u64)> {
+fn write_until(cluster: &Cluster, primary: usize, asked: u8, phase: Duration) -> Vec<(u64, u64)> {
     let write = || cluster.ask(asked, "/count").map(|(count, _)| (count, now_ms()));
     let mut acknowledged = vec![cluster.wait("a first write", write)];
     std::thread::scope(|scope| {
         let timer = scope.spawn(|| {
-            cluster.wait_for_durability(server);
+            cluster.wait_for_durability(primary);
             std::thread::sleep(phase);
         });
         while !timer.is_finished() {
@@ -67,22 +67,23 @@ fn write_until(cluster: &Cluster, server: usize, asked: u8, phase: Duration) -> 
 }
 
 /// Kills the primary under a writing client, and reads the counter back from the next primary.
-fn lose(cluster: &mut Cluster, server: usize, asked: u8, phase: Duration) -> Loss {
+fn fail_over(cluster: &mut Cluster, primary: usize, asked: u8, phase: Duration) -> Failover {
     // Looked up first, so that nothing comes between the last write and the kill.
-    let qemu = cluster.wait("the VM", || cluster.status(server)?["services"][0]["vm_pid"].as_i64());
-    let acknowledged = write_until(cluster, server, asked, phase);
+    let qemu = cluster.wait("the VM", || cluster.status(primary)?["services"][0]["vm_pid"].as_i64());
+    let acknowledged = write_until(cluster, primary, asked, phase);
     let killed = now_ms();
-    cluster.kill(server);
+    cluster.kill(primary);
     let _ = kill_process(Pid::from_raw(qemu.try_into().unwrap()).unwrap(), Signal::KILL);
-    let (restored, _) = cluster.wait("an answer", || cluster.ask(asked, "/peek"));
+    let (restored, _) = cluster.wait("a response", || cluster.ask(asked, "/peek"));
     let answered = now_ms();
-    let next = cluster.server(Some(server));
-    let told = events_at(&cluster.config(next).with_file_name("admin.sock"), 0).unwrap();
-    let gathering = became(&told, Role::Gathering, killed);
-    let (restoring, serving) = (became(&told, Role::Restoring, killed), became(&told, Role::Server, killed));
+    let next = cluster.server(Some(primary));
+    let events = events_at(&cluster.admin_socket(next), 0).unwrap();
+    let gathering = became(&events, Role::Gathering, killed);
+    let (restoring, serving) =
+        (became(&events, Role::Restoring, killed), became(&events, Role::Server, killed));
     assert!(restored >= acknowledged[0].0, "a durable write was lost\n{}", cluster.logs());
     let lost: Vec<_> = acknowledged.iter().filter(|(count, _)| *count > restored).collect();
-    Loss {
+    Failover {
         detect: gathering - killed,
         gather: restoring - gathering,
         restore: serving - restoring,
@@ -110,38 +111,38 @@ fn empty(cluster: &mut Cluster, node: usize) {
 
 /// Kills the primary repeatedly. The standby with the highest priority takes over, with a full store or, if
 /// `is_cold`, an empty one. Also returns whether the VMs used KVM.
-fn lose_often(kills: u32, is_cold: bool, profile: &str) -> (Vec<Loss>, bool) {
+fn measure_failovers(kills: u32, is_cold: bool, profile: &str) -> (Vec<Failover>, bool) {
     let guest = guest();
     let mut cluster = Cluster::planned(5, &["--guest", guest.to_str().unwrap(), "--memory", "256MiB"]);
     for node in 0..5 {
         add_table(&cluster, node, &format!("[timing]\nprofile = {profile:?}"));
         cluster.spawn(node as u8);
     }
-    cluster.wait("the guest's first answer", || cluster.ask(4, "/count"));
-    let mut losses = Vec::new();
+    cluster.wait("the guest's first response", || cluster.ask(4, "/count"));
+    let mut failovers = Vec::new();
     for kill in 0..kills {
         // One random moment in each equal part of the interval, so that few kills cover all of it.
         let phase = INTERVAL.mul_f64((f64::from(kill) + rand::random::<f64>()) / f64::from(kills));
-        let server = cluster.server(None);
-        let next = usize::from(server == 0);
+        let primary = cluster.server(None);
+        let next = usize::from(primary == 0);
         if is_cold {
             empty(&mut cluster, next);
         }
-        losses.push(lose(&mut cluster, server, 4, phase));
-        assert_eq!(cluster.server(Some(server)), next);
+        failovers.push(fail_over(&mut cluster, primary, 4, phase));
+        assert_eq!(cluster.server(Some(primary)), next);
         if kill + 1 == kills {
             break;
         }
-        cluster.spawn(server as u8);
-        cluster.wait("the returned node", || {
-            let status = cluster.status(server)?;
-            let is_whole =
+        cluster.spawn(primary as u8);
+        cluster.wait("the restarted node", || {
+            let status = cluster.status(primary)?;
+            let is_complete =
                 status["keeping"]["missing_parts"] == 0 && status["services"][0]["server"].is_string();
-            is_whole.then_some(())
+            is_complete.then_some(())
         });
     }
     let has_kvm = (0..5).any(|node| cluster.log(node).contains("accel=\"kvm\""));
-    (losses, has_kvm)
+    (failovers, has_kvm)
 }
 
 fn median(values: impl Iterator<Item = u64>) -> u64 {
@@ -151,14 +152,15 @@ fn median(values: impl Iterator<Item = u64>) -> u64 {
 }
 
 #[test]
-#[ignore = "a benchmark: make bench-failover"]
-#[expect(clippy::print_stdout, reason = "what was measured")]
-fn guest_lost_with_its_server_is_back() {
+#[ignore = "a benchmark; make bench-failover runs it"]
+#[expect(clippy::print_stdout, reason = "the benchmark's results")]
+fn guest_failover_times() {
     let kills = std::env::var("SUSTAIN_FAILOVER_KILLS").map_or(KILLS, |text| text.parse().unwrap());
     assert!(kills > 0, "SUSTAIN_FAILOVER_KILLS must be at least 1");
-    let of = |losses: &[Loss], value: fn(&Loss) -> u64| median(losses.iter().map(value));
-    let worst = |losses: &[Loss], value: fn(&Loss) -> u64| losses.iter().map(value).max().unwrap();
-    let columns: [fn(&Loss) -> u64; 6] =
+    let of = |failovers: &[Failover], value: fn(&Failover) -> u64| median(failovers.iter().map(value));
+    let worst =
+        |failovers: &[Failover], value: fn(&Failover) -> u64| failovers.iter().map(value).max().unwrap();
+    let columns: [fn(&Failover) -> u64; 6] =
         [|it| it.detect, |it| it.gather, |it| it.restore, |it| it.total, |it| it.lost, |it| it.writes];
     let row = |name: &str, cells: [u64; 6]| {
         println!("{name:>12}{}", cells.map(|cell| format!("{cell:>8}")).concat())
@@ -169,34 +171,34 @@ fn guest_lost_with_its_server_is_back() {
     for (name, kills, is_cold, profile) in
         [("warm", kills, false, "usual"), ("cold", half, true, "usual"), ("fast", half, false, "fast")]
     {
-        let (losses, has_kvm) = lose_often(kills, is_cold, profile);
+        let (failovers, has_kvm) = measure_failovers(kills, is_cold, profile);
         if has_kvm {
             accel = "kvm";
         }
-        losses.iter().for_each(|loss| row(name, columns.map(|value| value(loss))));
-        row(&format!("{name} median"), columns.map(|value| of(&losses, value)));
-        row(&format!("{name} worst"), columns.map(|value| worst(&losses, value)));
-        measured.push(losses);
+        failovers.iter().for_each(|failover| row(name, columns.map(|value| value(failover))));
+        row(&format!("{name} median"), columns.map(|value| of(&failovers, value)));
+        row(&format!("{name} worst"), columns.map(|value| worst(&failovers, value)));
+        measured.push(failovers);
     }
     let cold_boots = if lacks(Need::NetworkNamespaces) {
         Vec::new()
     } else {
-        cold_standby::lose_often(kills.min(KEEPALIVED_KILLS) as usize, &guest(), accel).unwrap()
+        cold_standby::measure_failovers(kills.min(KEEPALIVED_KILLS) as usize, &guest(), accel).unwrap()
     };
     for total in &cold_boots {
         println!("  keepalived{total:>32}     all     all");
     }
     let result = json!({
-        "detect_ms": of(&measured[0], |loss| loss.detect),
-        "warm_ms": of(&measured[0], |loss| loss.total),
-        "cold_ms": of(&measured[1], |loss| loss.total),
+        "detect_ms": of(&measured[0], |failover| failover.detect),
+        "warm_ms": of(&measured[0], |failover| failover.total),
+        "cold_ms": of(&measured[1], |failover| failover.total),
         "coldboot_ms": (!cold_boots.is_empty()).then(|| median(cold_boots.into_iter())),
-        "detect_fast_ms": of(&measured[2], |loss| loss.detect),
-        "fast_ms": of(&measured[2], |loss| loss.total),
-        "lost_ms": of(&measured[0], |loss| loss.lost),
-        "lost_max_ms": worst(&measured[0], |loss| loss.lost),
-        "lost_writes": of(&measured[0], |loss| loss.writes),
-        "lost_writes_max": worst(&measured[0], |loss| loss.writes),
+        "detect_fast_ms": of(&measured[2], |failover| failover.detect),
+        "fast_ms": of(&measured[2], |failover| failover.total),
+        "lost_ms": of(&measured[0], |failover| failover.lost),
+        "lost_max_ms": worst(&measured[0], |failover| failover.lost),
+        "lost_writes": of(&measured[0], |failover| failover.writes),
+        "lost_writes_max": worst(&measured[0], |failover| failover.writes),
         "kills": kills,
     });
     println!("{result}");

@@ -11,7 +11,7 @@ use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::{Cluster, get_text};
 use crate::command_failover::{add_to, example};
-use crate::marks::{answer_http, http_of};
+use crate::marks::{enable_http, http_of};
 use crate::support::{Bench, PROGRAM, snapctl};
 
 /// Reads the list, and records the process id of the node that succeeded.
@@ -23,7 +23,7 @@ exec 3<> "/dev/tcp/${SUSTAIN_ADDRESS/://}" && echo list >&3 && read -r <&3 && to
 fn start(programs: &Path, options: &[&str]) -> Cluster {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
     add_to(&cluster, PROGRAM.as_ref(), programs, options);
-    answer_http(&cluster);
+    enable_http(&cluster);
     for path in (0..3).map(|node| cluster.config(node)) {
         let config = std::fs::read_to_string(&path).unwrap();
         assert!(config.contains("rebase-after = 60"));
@@ -36,7 +36,7 @@ fn start(programs: &Path, options: &[&str]) -> Cluster {
 }
 
 fn ask(cluster: &Cluster, node: u8, path: &str) -> u64 {
-    cluster.wait("an answer", || cluster.network().at(node, || cluster.ask(node, path))).0
+    cluster.wait("a response", || cluster.network().at(node, || cluster.ask(node, path))).0
 }
 
 fn service(cluster: &Cluster, node: usize) -> Value {
@@ -143,7 +143,7 @@ fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_o
 }
 
 #[test]
-fn a_standby_with_another_definition_is_named_on_every_node_and_passed_over() {
+fn a_standby_with_another_definition_is_reported_on_every_node_and_skipped() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
     add_to(&cluster, PROGRAM.as_ref(), &example(&bench), &["--tolerance", "1"]);

@@ -27,8 +27,8 @@ fn shell(cluster: &Cluster, script: &str) -> Output {
 
 fn assert_refused(cluster: &Cluster, script: &str, reason: &str) {
     let output = shell(cluster, script);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(2) && said.contains(reason), "{script}: {output:?}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && stderr.contains(reason), "{script}: {output:?}");
     assert_eq!(cluster.at(0, &["log", "s"]).unwrap().as_array().unwrap().len(), 1, "{script}");
 }
 

@@ -33,7 +33,8 @@ impl Cluster {
 
     /// Like [`Self::planned`], with a given `snapctl`, and with the nodes' files under `parent`.
     pub(crate) fn planned_with(snapctl: &Path, parent: &Path, nodes: u8, init_arguments: &[&str]) -> Self {
-        let plan = Plan { snapctl, parent, nodes, layout: Layout::Loopback, init_arguments, log_filter: LOG_FILTER };
+        let plan =
+            Plan { snapctl, parent, nodes, layout: Layout::Loopback, init_arguments, log_filter: LOG_FILTER };
         Self(cluster::Cluster::create(&plan).unwrap())
     }
 
@@ -66,6 +67,7 @@ pub(crate) fn get_text(at: SocketAddr, path: &str) -> Option<String> {
 
 /// The events after number `after`, from a node's admin socket.
 pub(crate) fn events_at(socket: &Path, after: u64) -> Option<Vec<NodeEvent>> {
-    let response = http::get_unix(socket, &format!("/v1/events?after={after}&wait_ms=0"), Duration::from_secs(60));
+    let response =
+        http::get_unix(socket, &format!("/v1/events?after={after}&wait_ms=0"), Duration::from_secs(60));
     serde_json::from_str(&response.ok()?.body).ok()
 }

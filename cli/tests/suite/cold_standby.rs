@@ -21,18 +21,18 @@ const PORT: u16 = 8080;
 const CLIENT: u8 = 2;
 
 /// The time allowed for a guest to boot and respond.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A machine that boots the guest when it acquires the address.
 struct Machine {
-    folder: PathBuf,
+    directory: PathBuf,
     keepalived: Child,
 }
 
 impl Machine {
-    fn start(network: &Network, node: u8, folder: PathBuf, (guest, accel): (&Path, &str)) -> Self {
-        fs::create_dir_all(&folder).unwrap();
-        let at = |name: &str| folder.join(name).display().to_string();
+    fn start(network: &Network, node: u8, directory: PathBuf, (guest, accel): (&Path, &str)) -> Self {
+        fs::create_dir_all(&directory).unwrap();
+        let at = |name: &str| directory.join(name).display().to_string();
         fs::write(at("boot"), boot_script(guest, accel, &at("qemu.pid"))).unwrap();
         fs::set_permissions(at("boot"), PermissionsExt::from_mode(0o700)).unwrap();
         // As in keepalived's manual: one advertisement per second, and failover after three missed ones.
@@ -49,18 +49,18 @@ impl Machine {
         command.args(["--dont-fork", "--vrrp", "--log-console", "--use-file", &at("config")]);
         command.args(["--pid", &at("pid"), "--vrrp_pid", &at("vrrp.pid")]);
         let keepalived = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();
-        Self { folder, keepalived: keepalived.unwrap() }
+        Self { directory, keepalived: keepalived.unwrap() }
     }
 
     /// Kills all processes at once, as a power failure would.
     fn kill(&mut self) {
         for name in ["vrrp.pid", "pid", "qemu.pid"] {
             let pid =
-                fs::read_to_string(self.folder.join(name)).ok().and_then(|text| text.trim().parse().ok());
+                fs::read_to_string(self.directory.join(name)).ok().and_then(|text| text.trim().parse().ok());
             if let Some(pid) = pid.and_then(Pid::from_raw) {
                 let _ = kill_process(pid, Signal::KILL);
             }
-            let _ = fs::remove_file(self.folder.join(name));
+            let _ = fs::remove_file(self.directory.join(name));
         }
         let _ = self.keepalived.kill();
         let _ = self.keepalived.wait();
@@ -98,23 +98,24 @@ fn is_answered() -> bool {
 
 /// Repeatedly kills the machine that has the address, and returns each outage in milliseconds. Fails if this host
 /// cannot create the network.
-pub(crate) fn lose_often(rounds: usize, guest: &Path, accel: &str) -> std::io::Result<Vec<u64>> {
+pub(crate) fn measure_failovers(rounds: usize, guest: &Path, accel: &str) -> std::io::Result<Vec<u64>> {
     let network = Network::new(3)?;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let wait_for_answer = |what: &str| {
         let began = Instant::now();
         while !network.at(CLIENT, is_answered) {
-            let log = || fs::read_to_string(folder.path().join("1/log")).unwrap_or_default();
-            assert!(began.elapsed() < PATIENCE, "no answer {what}: {}", log());
+            let log = || fs::read_to_string(directory.path().join("1/log")).unwrap_or_default();
+            assert!(began.elapsed() < TIMEOUT, "no response {what}: {}", log());
             std::thread::sleep(Duration::from_millis(10));
         }
     };
-    let mut lost = Vec::new();
+    let mut outages = Vec::new();
     for _ in 0..rounds {
-        let start =
-            |node: u8| Machine::start(&network, node, folder.path().join(node.to_string()), (guest, accel));
+        let start = |node: u8| {
+            Machine::start(&network, node, directory.path().join(node.to_string()), (guest, accel))
+        };
         let mut first = start(0);
-        wait_for_answer("of the first machine");
+        wait_for_answer("from the first machine");
         let _second = start(1);
         // Give the backup time to receive the master's advertisements.
         std::thread::sleep(Duration::from_secs(5));
@@ -122,10 +123,10 @@ pub(crate) fn lose_often(rounds: usize, guest: &Path, accel: &str) -> std::io::R
         // A failed machine no longer answers for the address.
         network.set_link(0, false);
         first.kill();
-        wait_for_answer("of the second machine");
-        lost.push(killed.elapsed().as_millis() as u64);
+        wait_for_answer("from the second machine");
+        outages.push(killed.elapsed().as_millis() as u64);
         network.run(0, &["ip", "address", "delete", &format!("{ADDRESS}/24"), "dev", "eth0"]);
         network.set_link(0, true);
     }
-    Ok(lost)
+    Ok(outages)
 }

@@ -11,9 +11,9 @@ use crate::support::{Bench, PROGRAM, files_below, processes_with, run_of, snapct
 
 /// Installs the programs of `testdata/command-example`.
 pub(crate) fn example(bench: &Bench) -> PathBuf {
-    let folder = bench.path("programs");
-    copy_example(env!("CARGO_TARGET_TMPDIR"), &folder);
-    folder
+    let directory = bench.path("programs");
+    copy_example(env!("CARGO_TARGET_TMPDIR"), &directory);
+    directory
 }
 
 /// Starts four nodes that run the example.
@@ -50,23 +50,23 @@ pub(crate) fn add_to(cluster: &Cluster, program: &Path, programs: &Path, options
 }
 
 /// Increments the counter and waits until that is durable. Returns the count and the boot ID.
-pub(crate) fn count_durably(cluster: &Cluster, server: usize) -> (u64, String) {
-    let (_, id) = cluster.wait("the first answer", || cluster.ask(3, "/count"));
+pub(crate) fn count_durably(cluster: &Cluster, primary: usize) -> (u64, String) {
+    let (_, id) = cluster.wait("the first response", || cluster.ask(3, "/count"));
     let mut counted = 0;
     for _ in 0..20 {
         counted = cluster.wait("a count", || cluster.ask(3, "/count")).0;
     }
-    cluster.wait_for_durability(server);
+    cluster.wait_for_durability(primary);
     (counted, id)
 }
 
 /// Regression: one of the two durable copies was corrupt, and both the successor and the next standby gave up.
 #[test]
-fn a_successor_whose_packs_are_damaged_has_them_sent_again() {
+fn a_successor_repairs_its_damaged_packs_from_peers() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
-    let server = cluster.server(None);
-    let (counted, id) = count_durably(&cluster, server);
+    let primary = cluster.server(None);
+    let (counted, id) = count_durably(&cluster, primary);
     let store = cluster.config(1).with_file_name("store");
     let packs: Vec<PathBuf> =
         files_below(&store).into_iter().filter(|path| path.extension() == Some("pack".as_ref())).collect();
@@ -76,13 +76,13 @@ fn a_successor_whose_packs_are_damaged_has_them_sent_again() {
         bytes.iter_mut().for_each(|byte| *byte ^= 0x55);
         std::fs::write(pack, bytes).unwrap();
     }
-    cluster.kill(server);
-    assert_eq!(cluster.server(Some(server)), 1, "the greatest priority takes over");
-    let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(3, "/peek"));
-    assert_eq!(same, id, "it was begun anew, not restored");
-    assert!(restored >= counted, "{counted} was durable, {restored} came back");
+    cluster.kill(primary);
+    assert_eq!(cluster.server(Some(primary)), 1, "the standby with the highest priority must take over");
+    let (restored, same) = cluster.wait("a response after the failover", || cluster.ask(3, "/peek"));
+    assert_eq!(same, id, "the service was restarted, not restored");
+    assert!(restored >= counted, "{counted} was durable, but {restored} was restored");
     let log = std::fs::read_to_string(cluster.config(1).with_file_name("log")).unwrap();
-    assert!(log.contains("packs are missing or damaged"), "nothing had to be mended: {log}");
+    assert!(log.contains("packs are missing or damaged"), "no repair was needed: {log}");
 }
 
 #[test]
@@ -90,20 +90,24 @@ fn a_plain_process_survives_the_loss_of_its_node() {
     let bench = Bench::new();
     let programs = example(&bench);
     let mut cluster = start(&programs);
-    let server = cluster.server(None);
-    assert_eq!(server, 0, "the node of the first configuration begins");
-    let (counted, id) = count_durably(&cluster, server);
+    let primary = cluster.server(None);
+    assert_eq!(primary, 0, "the first configured node must be the first primary");
+    let (counted, id) = count_durably(&cluster, primary);
     let refused =
-        snapctl().args(["service", "rm", "counter", "--config"]).arg(cluster.config(server)).output();
+        snapctl().args(["service", "rm", "counter", "--config"]).arg(cluster.config(primary)).output();
     let refused = refused.unwrap();
     assert_eq!(refused.status.code(), Some(11), "{}", String::from_utf8_lossy(&refused.stderr));
     // The primary rebases a running service itself, and the refusal must not call the process a VM.
     let mut rebase = snapctl();
-    let rebase = rebase.args(["rebase", "counter", "--config"]).arg(cluster.config(server)).output().unwrap();
-    let said = String::from_utf8_lossy(&rebase.stderr).into_owned();
-    assert!(rebase.status.code() == Some(2) && said.contains("its server rebases it by itself"), "{said}");
-    assert!(said.contains("hint: `rebase-after`") && !said.contains("VM"), "{said}");
-    let listed = cluster.at(server, &["service", "ls"]).unwrap();
+    let rebase =
+        rebase.args(["rebase", "counter", "--config"]).arg(cluster.config(primary)).output().unwrap();
+    let stderr = String::from_utf8_lossy(&rebase.stderr).into_owned();
+    assert!(
+        rebase.status.code() == Some(2) && stderr.contains("its server rebases it by itself"),
+        "{stderr}"
+    );
+    assert!(stderr.contains("hint: `rebase-after`") && !stderr.contains("VM"), "{stderr}");
+    let listed = cluster.at(primary, &["service", "ls"]).unwrap();
     assert_eq!((&listed[0]["role"], &listed[0]["driver"]), (&"server".into(), &"command".into()));
     // Regression: a standby marked as durable only the snapshots that a heartbeat happened to name.
     let marked = |node: usize| {
@@ -114,16 +118,16 @@ fn a_plain_process_survives_the_loss_of_its_node() {
         (durable.len() + 3 >= log.as_array()?.len() && durable.len() >= 5).then_some(())
     };
     (0..4).for_each(|node| cluster.wait("durable marks without gaps", || marked(node)));
-    let checked = cluster.at(server, &["service", "check"]).unwrap();
+    let checked = cluster.at(primary, &["service", "check"]).unwrap();
     assert_eq!(checked[0]["ports"][0]["state"], "served by the running node");
 
-    cluster.kill(server);
-    let successor = cluster.server(Some(server));
-    assert_eq!(successor, 1, "the greatest priority takes over");
-    let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(3, "/peek"));
-    assert_eq!(same, id, "it was begun anew, not restored");
-    assert!(restored >= counted, "{counted} was durable, {restored} came back");
-    cluster.wait("it counts on", || cluster.ask(2, "/count").filter(|(count, _)| *count > restored));
+    cluster.kill(primary);
+    let successor = cluster.server(Some(primary));
+    assert_eq!(successor, 1, "the standby with the highest priority must take over");
+    let (restored, same) = cluster.wait("a response after the failover", || cluster.ask(3, "/peek"));
+    assert_eq!(same, id, "the service was restarted, not restored");
+    assert!(restored >= counted, "{counted} was durable, but {restored} was restored");
+    cluster.wait("a further increment", || cluster.ask(2, "/count").filter(|(count, _)| *count > restored));
     let server_program = programs.join("server");
     // The killed node's process died with it, so only one remains.
     cluster.wait("one process", || {
@@ -138,21 +142,21 @@ fn a_plain_process_survives_the_loss_of_its_node() {
     cluster.wait_for_durability(successor);
     assert!(Command::new("kill").args(["-KILL", &first.to_string()]).status().unwrap().success());
     cluster.wait("another process", || pid(&cluster).filter(|pid| *pid != first));
-    assert_eq!(cluster.wait("an answer again", || cluster.ask(3, "/peek")).1, id);
+    assert_eq!(cluster.wait("a response after the restore", || cluster.ask(3, "/peek")).1, id);
     assert_eq!(cluster.server(None), successor);
 
     // The restarted node becomes a standby and forwards its clients.
     cluster.spawn(0);
-    let new_server = cluster.status(successor).unwrap()["id"].clone();
-    cluster.wait("the returned node to follow", || {
+    let new_primary = cluster.status(successor).unwrap()["id"].clone();
+    cluster.wait("the restarted node to become a standby", || {
         let service = &cluster.status(0)?["services"][0];
-        (service["server"] == new_server && service["role"] == "candidate").then_some(())
+        (service["server"] == new_primary && service["role"] == "candidate").then_some(())
     });
-    assert_eq!(cluster.wait("an answer through it", || cluster.ask(0, "/peek")).1, id);
+    assert_eq!(cluster.wait("a response through the restarted node", || cluster.ask(0, "/peek")).1, id);
 }
 
 /// Wraps the example's `snapshot`. On request it writes garbage, and then fails until a restore succeeds.
-const SPOILT_SNAPSHOT: &str = r#"#!/bin/sh
+const CORRUPTING_SNAPSHOT: &str = r#"#!/bin/sh
 set -eu
 here=$(dirname "$0")
 [ ! -e "$here/spoilt" ] || { echo "nothing more is taken" >&2; exit 1; }
@@ -162,7 +166,7 @@ mv "$here/spoil" "$here/spoilt"
 "#;
 
 /// Fails on garbage, as tar does.
-const WATCHED_RESTORE: &str = r#"#!/bin/sh
+const CHECKING_RESTORE: &str = r#"#!/bin/sh
 set -eu
 here=$(dirname "$0")
 tar -C "$SUSTAIN_STATE" -xf "$SUSTAIN_SNAPSHOT/state" || { echo "this is no state" >&2; exit 1; }
@@ -171,36 +175,40 @@ rm -f "$here/spoilt"
 
 /// Regression: the newest snapshot was garbage, and the service stayed down although hundreds of good ones existed.
 #[test]
-fn a_newest_snapshot_that_is_garbage_is_passed_over_for_the_next_older_one() {
+fn an_unrestorable_snapshot_is_skipped_for_the_previous_one() {
     let bench = Bench::new();
     let programs = example(&bench);
     std::fs::rename(programs.join("snapshot"), programs.join("snapshot-well")).unwrap();
     // Overwriting an existing program keeps it executable.
     std::fs::copy(programs.join("stop"), programs.join("snapshot")).unwrap();
-    std::fs::write(programs.join("snapshot"), SPOILT_SNAPSHOT).unwrap();
-    std::fs::write(programs.join("restore"), WATCHED_RESTORE).unwrap();
+    std::fs::write(programs.join("snapshot"), CORRUPTING_SNAPSHOT).unwrap();
+    std::fs::write(programs.join("restore"), CHECKING_RESTORE).unwrap();
     let cluster = start(&programs);
-    let server = cluster.server(None);
-    let (counted, id) = count_durably(&cluster, server);
+    let primary = cluster.server(None);
+    let (counted, id) = count_durably(&cluster, primary);
     std::fs::write(programs.join("spoil"), "").unwrap();
-    let refused = || cluster.log(server).contains("nothing more is taken").then_some(());
+    let refused = || cluster.log(primary).contains("nothing more is taken").then_some(());
     cluster.wait("the snapshot after the garbage to fail", refused);
     let service = |node: usize| Some(cluster.status(node)?["services"][0].clone());
     let garbage = cluster.wait("durable garbage", || {
         let (durable, running) =
-            (service(server)?["durable_seq"].clone(), service(server)?["running_seq"].clone());
+            (service(primary)?["durable_seq"].clone(), service(primary)?["running_seq"].clone());
         (durable == running).then_some(durable)
     });
-    let pid = cluster.wait("the process", || service(server)?["vm_pid"].as_u64());
+    let pid = cluster.wait("the process", || service(primary)?["vm_pid"].as_u64());
     assert!(Command::new("kill").args(["-KILL", &pid.to_string()]).status().unwrap().success());
 
-    let (restored, same) = cluster.wait("an answer again", || cluster.ask(3, "/peek"));
-    assert_eq!(same, id, "it was begun anew, not restored");
-    assert!(restored >= counted, "{counted} was durable, {restored} came back");
+    let (restored, same) = cluster.wait("a response after the restore", || cluster.ask(3, "/peek"));
+    assert_eq!(same, id, "the service was restarted, not restored");
+    assert!(restored >= counted, "{counted} was durable, but {restored} was restored");
     let logs: Vec<_> = (0..4).map(|node| cluster.log(node)).collect();
     let tries = logs.iter().filter(|log| log.contains("this is no state")).count();
-    assert_eq!(tries, 4, "every node has tried it");
-    let told =
+    assert_eq!(tries, 4, "every node must try the snapshot");
+    let reports_skip =
         |log: &&String| log.contains(&format!("snapshot {garbage} (")) && log.contains("is passed over");
-    assert_eq!(logs.iter().filter(told).count(), 1, "whoever goes on says so");
+    assert_eq!(
+        logs.iter().filter(reports_skip).count(),
+        1,
+        "the new primary must report the skipped snapshot"
+    );
 }

@@ -14,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::mounting::Mounted;
+use crate::mount::Mounted;
 use crate::support::{Bench, noise, patch, snapctl};
 
 const RAM_BYTES: usize = 2 << 20;
@@ -35,9 +35,9 @@ fn hash(bytes: &[u8]) -> u64 {
 #[derive(Default)]
 struct Pushed {
     /// Every attempt: the thread, and a hash of the contents.
-    tried: Vec<(u64, u64)>,
+    attempts: Vec<(u64, u64)>,
     /// For each thread, the number of its last acknowledged attempt.
-    told: BTreeMap<u64, usize>,
+    acknowledged: BTreeMap<u64, usize>,
     count: u64,
 }
 
@@ -74,8 +74,8 @@ impl Work {
     /// Whether the command succeeded. Panics if it failed with an exit code that is not in `may`.
     fn expect(&self, output: &Output, may: &[i32], what: &str) -> bool {
         let code = output.status.code().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(code == 0 || may.contains(&code), "{what}: {code}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(code == 0 || may.contains(&code), "{what}: {code}: {stderr}");
         code == 0
     }
 
@@ -86,7 +86,7 @@ impl Work {
             if Instant::now() >= self.until && done >= 2 {
                 return;
             }
-            assert!(round < 100_000, "nothing gets done");
+            assert!(round < 100_000, "no command succeeds");
             done += u32::from(work(thread * 1_000_000 + round));
         }
     }
@@ -96,7 +96,7 @@ impl Work {
         let pushed = self.pushed.lock().unwrap();
         let hashed = hash(bytes);
         assert!(
-            pushed[service].tried.iter().any(|(_, tried)| *tried == hashed),
+            pushed[service].attempts.iter().any(|(_, attempts)| *attempts == hashed),
             "{what}: wrong bytes of {service}"
         );
     }
@@ -110,16 +110,16 @@ impl Work {
             let hashed = hash(&fs::read(&ram).unwrap());
             let number = {
                 let mut pushed = self.pushed.lock().unwrap();
-                let tried = &mut pushed.get_mut(service).unwrap().tried;
-                tried.push((thread, hashed));
-                tried.len()
+                let attempts = &mut pushed.get_mut(service).unwrap().attempts;
+                attempts.push((thread, hashed));
+                attempts.len()
             };
             let Some(output) = self.run(seed, &["push", service, "--region", &region]) else { return false };
             let done = self.expect(&output, &[11], "push");
             if done {
                 let mut pushed = self.pushed.lock().unwrap();
                 let pushed = pushed.get_mut(service).unwrap();
-                pushed.told.insert(thread, number);
+                pushed.acknowledged.insert(thread, number);
                 pushed.count += 1;
             }
             done
@@ -129,14 +129,14 @@ impl Work {
     fn gather(&self, thread: u64) {
         self.repeat(thread, |seed| {
             let service = format!("s{}", seed % 3);
-            let folder = self.bench.path(&format!("out-{thread}"));
-            let to = folder.to_str().unwrap();
+            let directory = self.bench.path(&format!("out-{thread}"));
+            let to = directory.to_str().unwrap();
             let gather = ["gather", &format!("{service}@latest"), "--force", "--to", to];
             let Some(output) = self.run(seed, &gather) else { return false };
             // There may be no snapshot yet, or a concurrent rebase may have replaced the latest.
             let done = self.expect(&output, &[10], "gather");
             if done {
-                self.check(&service, &fs::read(folder.join("ram")).unwrap(), "gather");
+                self.check(&service, &fs::read(directory.join("ram")).unwrap(), "gather");
             }
             done
         });
@@ -203,15 +203,15 @@ impl Work {
 }
 
 #[test]
-fn commands_at_once_of_which_some_are_killed_lose_nothing_and_get_nothing_wrong() {
+fn concurrent_commands_with_random_kills_lose_and_corrupt_nothing() {
     let bench = Bench::new();
     let names = ["s0", "s1", "s2"];
     let mut pushed: BTreeMap<String, Pushed> = BTreeMap::new();
     for name in names {
         let ram = bench.write("first", &noise(99, RAM_BYTES));
         bench.push(name, &[("ram", &ram)]);
-        let tried = vec![(u64::MAX, hash(&fs::read(&ram).unwrap()))];
-        pushed.insert(name.to_owned(), Pushed { tried, told: BTreeMap::new(), count: 1 });
+        let attempts = vec![(u64::MAX, hash(&fs::read(&ram).unwrap()))];
+        pushed.insert(name.to_owned(), Pushed { attempts, acknowledged: BTreeMap::new(), count: 1 });
     }
     let mounted = Mounted::start(&bench, &[]);
     let until = Instant::now() + duration();
@@ -235,11 +235,14 @@ fn commands_at_once_of_which_some_are_killed_lose_nothing_and_get_nothing_wrong(
     assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
     for (service, pushed) in pushed.into_inner().unwrap() {
         let found = fs::read(bench.gather(&format!("{service}@latest"), "found").join("ram")).unwrap();
-        let number = pushed.tried.iter().rposition(|(_, tried)| *tried == hash(&found));
+        let number = pushed.attempts.iter().rposition(|(_, attempts)| *attempts == hash(&found));
         let number = number.unwrap_or_else(|| panic!("{service}: wrong bytes"));
         // Another thread's concurrent push may have committed in either order.
-        let told = pushed.told.get(&pushed.tried[number].0).copied().unwrap_or(0);
-        assert!(number + 1 >= told, "{service}: number {number} is the newest, {told} was stored");
+        let acknowledged = pushed.acknowledged.get(&pushed.attempts[number].0).copied().unwrap_or(0);
+        assert!(
+            number + 1 >= acknowledged,
+            "{service}: number {number} is the newest, {acknowledged} was stored"
+        );
         let log = bench.json(&["log", &service]);
         let seq = log.as_array().unwrap().last().unwrap()["seq"].as_u64().unwrap();
         assert!(
@@ -249,16 +252,16 @@ fn commands_at_once_of_which_some_are_killed_lose_nothing_and_get_nothing_wrong(
         );
     }
     assert!(kills.into_inner() > 0, "nothing was killed");
-    for folder in ["tmp", "processes"] {
-        assert_eq!(fs::read_dir(bench.store().join(folder)).unwrap().count(), 0, "{folder}");
+    for directory in ["tmp", "processes"] {
+        assert_eq!(fs::read_dir(bench.store().join(directory)).unwrap().count(), 0, "{directory}");
     }
     let gone = bench.json(&["gc", "--dry-run"]);
-    assert_eq!(gone["unlisted"]["packs"], 0, "packs are left");
+    assert_eq!(gone["unlisted"]["packs"], 0, "unlisted packs remain");
 }
 
 /// `cat` blocks midway because its output is not read.
 #[test]
-fn nobody_waits_for_a_command_that_stands_still() {
+fn a_blocked_command_delays_no_other() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(1, 6 << 20));
     bench.push("s", &[("ram", &ram)]);
@@ -276,7 +279,7 @@ fn nobody_waits_for_a_command_that_stands_still() {
     bench.json(&["gc"]);
     assert_eq!(bench.json(&["log", "s"]).as_array().unwrap().len(), 1);
     assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
-    assert!(cat.try_wait().unwrap().is_none(), "it stands still");
+    assert!(cat.try_wait().unwrap().is_none(), "cat must still be blocked");
     let mut read = first.to_vec();
     cat.stdout.take().unwrap().read_to_end(&mut read).unwrap();
     assert!(cat.wait().unwrap().success() && read == before);
@@ -285,25 +288,25 @@ fn nobody_waits_for_a_command_that_stands_still() {
 }
 
 #[test]
-fn who_was_stopped_in_the_middle_of_a_commit_is_named() {
+fn a_process_stopped_during_a_commit_is_identified() {
     let bench = Bench::new();
     bench.push("s", &[("ram", &bench.write("ram", b"hello"))]);
     let store = fs::File::open(bench.store()).unwrap();
     flock(&store, FlockOperation::LockExclusive).unwrap();
     let output = bench.run(&["log", "s"]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(11), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(11), "{stderr}");
     let own = std::process::id();
     assert!(
-        said.contains(&format!("process {own}")) && said.contains(&format!("kill -CONT {own}")),
-        "{said}"
+        stderr.contains(&format!("process {own}")) && stderr.contains(&format!("kill -CONT {own}")),
+        "{stderr}"
     );
     drop(store);
     bench.json(&["log", "s"]);
 }
 
 #[test]
-fn a_running_node_s_store_is_looked_into() {
+fn the_store_of_a_running_node_is_readable() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(3, 1 << 20));
     let region = format!("ram={}", ram.display());

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::sharing::share;
+use crate::resource_limits::share;
 use crate::support::{Bench, noise, patch, snapctl};
 use crate::usage::fails;
 
@@ -50,7 +50,7 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
     }
 
     cluster.spawn(0);
-    cluster.wait("the returned node", || durable(&cluster, 0));
+    cluster.wait("the restarted node", || durable(&cluster, 0));
     let verified = cluster.at(0, &["verify"]).unwrap();
     assert_eq!(verified["bad"].as_array().unwrap().len(), 0);
     // A second daemon with the same configuration is refused.
@@ -60,7 +60,7 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
 
 /// Regression: a node with a copied configuration and its own store removed the first node's disks.
 #[test]
-fn a_second_node_with_the_same_run_folder_is_refused() {
+fn a_second_node_with_the_same_run_directory_is_refused() {
     let cluster = Cluster::start(1, &[]);
     cluster.wait("the node", || cluster.status(0));
     let config = fs::read_to_string(cluster.config(0)).unwrap();
@@ -69,34 +69,34 @@ fn a_second_node_with_the_same_run_folder_is_refused() {
     let copy = cluster.config(0).with_file_name("copy.toml");
     fs::write(&copy, config).unwrap();
     let second = snapctl().args(["node", "--config"]).arg(copy).output().unwrap();
-    let says = String::from_utf8_lossy(&second.stderr);
-    assert_eq!(second.status.code(), Some(11), "{says}");
-    assert!(says.contains("another node keeps its VMs there"), "{says}");
+    let stderr = String::from_utf8_lossy(&second.stderr);
+    assert_eq!(second.status.code(), Some(11), "{stderr}");
+    assert!(stderr.contains("another node keeps its VMs there"), "{stderr}");
 }
 
 /// Regression: SIGHUP, which makes most daemons reload their configuration, silently terminated the node.
 #[test]
-fn a_node_outlives_sighup_and_says_what_a_restart_would_do() {
+fn a_node_survives_sighup_and_reports_what_a_restart_would_do() {
     let cluster = Cluster::start(1, &[]);
     cluster.wait("the node", || cluster.status(0));
-    let says = |what: &str| {
+    let expect_log = |what: &str| {
         cluster.signal(0, Signal::HUP);
         cluster.wait(what, || cluster.log(0).contains(what).then_some(()));
     };
-    says("is as it was when this node started");
+    expect_log("is as it was when this node started");
     let path = cluster.config(0);
     let config = fs::read_to_string(&path).unwrap();
     fs::write(&path, config.replace("cluster = \"test\"", "cluster = \"other\"")).unwrap();
-    says("the configuration has changed");
+    expect_log("the configuration has changed");
     fs::write(&path, "no configuration").unwrap();
-    says("would not start again");
+    expect_log("would not start again");
     fs::write(&path, config).unwrap();
-    cluster.wait("the node is still there", || cluster.status(0));
+    cluster.wait("the node's status after SIGHUP", || cluster.status(0));
 }
 
 /// Regression: the message suggested a command that could not fetch the snapshot.
 #[test]
-fn what_only_a_lost_node_had_is_listed_everywhere_and_said_to_be_out_of_reach() {
+fn a_snapshot_held_only_by_a_failed_node_is_reported_as_unavailable() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
     // The upload limit keeps the snapshot from being replicated in time.
@@ -104,17 +104,17 @@ fn what_only_a_lost_node_had_is_listed_everywhere_and_said_to_be_out_of_reach() 
     (0..3).for_each(|node| cluster.spawn(node));
     let region = format!("ram={}", bench.write("ram", &noise(5, 24 << 20)).display());
     let pushed = cluster.wait("a push", || cluster.at(0, &["push", "files", "--region", &region]));
-    let newest = cluster.wait("the others to hear of it", || {
+    let newest = cluster.wait("the others to learn of the snapshot", || {
         let newest = cluster.status(1)?["keeping"]["newest"].as_array()?.first()?.clone();
         (newest["snapshot"] == pushed["snapshot"]).then_some(newest)
     });
     assert_eq!((&newest["service"], &newest["seq"]), (&"files".into(), &1.into()));
-    let pusher = cluster.wait("its id", || cluster.status(0))["id"].clone();
+    let pusher = cluster.wait("the node's ID", || cluster.status(0))["id"].clone();
     assert_eq!((&newest["node"], &newest["survives"]), (&pusher, &Value::Null));
     let config = cluster.config(1).display().to_string();
     let log = ["log", "files", "--config", &config];
-    let said = fails(&log, 10);
-    assert!(said.contains("`snapctl gather files@latest"), "{said}");
+    let text = fails(&log, 10);
+    assert!(text.contains("`snapctl gather files@latest"), "{text}");
     cluster.kill(0);
     let is_missed =
         || fails(&log, 10).contains("can't be had now: as far as is known only node-1").then_some(());

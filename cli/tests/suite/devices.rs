@@ -51,8 +51,8 @@ fn gather(bench: &Bench, snapshot: &str, options: &[&str]) -> Output {
 }
 
 fn assert_fails(output: &Output, code: i32, reason: &str) {
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(code) && said.contains(reason), "{output:?}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(code) && stderr.contains(reason), "{output:?}");
 }
 
 #[test]
@@ -62,10 +62,10 @@ fn gather_overwrites_a_device_including_zeros_and_keeps_what_lies_beyond_the_reg
     // The last gap does not end on a sector boundary.
     let disk = [vec![0; MIB], noise(2, MIB), vec![0; 9 * MIB], noise(3, 70_000), vec![0; 200_001]].concat();
     bench.push("s", &[("cpu", &bench.write("cpu", b"registers")), ("disk", &bench.write("disk", &disk))]);
-    let folder = bench.gather("s@latest", "volumes");
+    let directory = bench.gather("s@latest", "volumes");
     expected[..disk.len()].copy_from_slice(&disk);
     volume.assert_holds(&expected);
-    assert_eq!(fs::read(folder.join("cpu")).unwrap(), b"registers");
+    assert_eq!(fs::read(directory.join("cpu")).unwrap(), b"registers");
 }
 
 #[test]

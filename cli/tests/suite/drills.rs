@@ -15,27 +15,29 @@ fn start(programs: &Path, options: &[&str]) -> Cluster {
 }
 
 #[test]
-fn a_drill_restores_the_newest_durable_snapshot_and_disturbs_nobody() {
+fn a_drill_restores_the_newest_durable_snapshot_without_disturbing_the_service() {
     let bench = Bench::new();
     let programs = example(&bench);
     let cluster = start(&programs, &[]);
-    let server = cluster.server(None);
-    let (counted, id) = count_durably(&cluster, server);
+    let primary = cluster.server(None);
+    let (counted, id) = count_durably(&cluster, primary);
     let durable_seq = |node: usize| cluster.status(node)?["services"][0]["durable_seq"].as_u64();
-    let durable = durable_seq(server);
-    cluster.wait("word of it", || durable_seq(2).filter(|seq| Some(*seq) >= durable));
+    let durable = durable_seq(primary);
+    cluster.wait("the standby to learn of the durable snapshot", || {
+        durable_seq(2).filter(|seq| Some(*seq) >= durable)
+    });
     let report = cluster.wait("a drill", || cluster.at(2, &["drill", "counter"]));
     assert!(report["failure"].is_null() && report["answer_ms"].is_u64(), "{report}");
     assert!(report["seq"].as_u64() >= durable, "{durable:?}: {report}");
     let shown = cluster.status(2).unwrap()["services"][0]["drill"].clone();
     assert_eq!(shown, report);
 
-    let (next, same) = cluster.wait("an answer", || cluster.ask(3, "/count"));
+    let (next, same) = cluster.wait("a response", || cluster.ask(3, "/count"));
     assert!(same == id && next > counted, "{counted} was counted, and then {next}");
     let refused =
-        snapctl().args(["drill", "counter", "--config"]).arg(cluster.config(server)).output().unwrap();
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(11) && said.contains("ask another node"), "{said}");
+        snapctl().args(["drill", "counter", "--config"]).arg(cluster.config(primary)).output().unwrap();
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(refused.status.code() == Some(11) && stderr.contains("ask another node"), "{stderr}");
     let server_program = programs.join("server");
     assert_eq!(
         processes_with(&format!("{}\0127", server_program.display())).len(),
@@ -52,23 +54,23 @@ exec "$here/restore-well"
 "#;
 
 #[test]
-fn a_candidate_that_could_not_take_over_finds_out_by_itself() {
+fn scheduled_drills_detect_a_standby_that_could_not_take_over() {
     let bench = Bench::new();
     let programs = example(&bench);
     fs::copy(programs.join("restore"), programs.join("restore-well")).unwrap();
     fs::write(programs.join("restore"), RESTORE).unwrap();
     fs::write(programs.join("full"), "").unwrap();
     let cluster = start(&programs, &["--drill-every", "1s"]);
-    let server = cluster.server(None);
-    let candidate = (server + 1) % 4;
+    let primary = cluster.server(None);
+    let standby = (primary + 1) % 4;
     let problem =
         |node: usize| cluster.status(node)?["services"][0]["problem"]["what"].as_str().map(str::to_owned);
-    let what = cluster.wait("the problem", || problem(candidate));
+    let what = cluster.wait("the problem", || problem(standby));
     assert!(what.contains("a drill failed") && what.contains("the disk is full"), "{what}");
-    assert_eq!(problem(server), None, "the service runs well");
+    assert_eq!(problem(primary), None, "the primary must be unaffected");
     fs::remove_file(programs.join("full")).unwrap();
-    cluster.wait("a drill that goes well", || {
-        let service = cluster.status(candidate)?["services"][0].clone();
+    cluster.wait("a successful drill", || {
+        let service = cluster.status(standby)?["services"][0].clone();
         (service["problem"].is_null() && service["drill"]["failure"].is_null()).then_some(())
     });
 }

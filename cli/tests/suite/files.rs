@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::support::{Bench, files_below, noise, pack_of, patch, snapctl};
 
 #[test]
-fn files_come_back_bit_for_bit_whatever_their_size() {
+fn files_of_any_size_are_restored_exactly() {
     let bench = Bench::new();
     let mut regions = Vec::new();
     for bytes in [0, 1, 65_535, 65_536, 65_537, 300_000] {
@@ -20,14 +20,14 @@ fn files_come_back_bit_for_bit_whatever_their_size() {
     }
     let listed: Vec<_> = regions.iter().map(|(name, path)| (name.as_str(), path.as_path())).collect();
     let pushed = bench.push("files", &listed);
-    let folder = bench.gather(pushed["snapshot"].as_str().unwrap(), "out");
+    let directory = bench.gather(pushed["snapshot"].as_str().unwrap(), "out");
     for (name, path) in listed {
-        assert_eq!(fs::read(folder.join(name)).unwrap(), fs::read(path).unwrap(), "{name}");
+        assert_eq!(fs::read(directory.join(name)).unwrap(), fs::read(path).unwrap(), "{name}");
     }
 }
 
 #[test]
-fn a_sparse_gigabyte_comes_back_sparse() {
+fn a_sparse_gigabyte_is_restored_sparse() {
     let bench = Bench::new();
     let path = bench.write("ram", b"");
     fs::File::options().write(true).open(&path).unwrap().set_len(1 << 30).unwrap();
@@ -59,7 +59,7 @@ fn an_unchanged_push_stores_no_chunk_and_a_changed_one_only_what_changed() {
 }
 
 #[test]
-fn a_push_never_rebases_and_a_rebase_says_what_it_drops_and_keeps_the_rest() {
+fn a_push_never_rebases_and_a_rebase_reports_what_it_drops() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 1 << 20));
     let first = bench.push("s", &[("ram", &path)]);
@@ -90,7 +90,7 @@ fn a_push_never_rebases_and_a_rebase_says_what_it_drops_and_keeps_the_rest() {
 }
 
 #[test]
-fn a_lone_store_makes_its_own_key_which_nobody_else_can_read() {
+fn a_standalone_store_creates_a_private_key() {
     let bench = Bench::new();
     bench.push("s", &[("ram", &bench.write("ram", b"hello"))]);
     let mode = fs::metadata(bench.store().join("keys/s")).unwrap().permissions().mode();
@@ -98,7 +98,7 @@ fn a_lone_store_makes_its_own_key_which_nobody_else_can_read() {
 }
 
 #[test]
-fn a_flipped_byte_in_any_file_gives_the_right_bytes_or_an_error_and_never_wrong_ones() {
+fn a_flipped_bit_in_any_file_never_yields_wrong_data() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(5, 200_000));
     bench.push("s", &[("ram", &path)]);
@@ -111,7 +111,7 @@ fn a_flipped_byte_in_any_file_gives_the_right_bytes_or_an_error_and_never_wrong_
             patch(&file, at as u64, &[bytes[at] ^ 0x40]);
             let out = bench.path("out");
             let output = bench.run(&["gather", "s@latest", "--to", out.to_str().unwrap()]);
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             match output.status.code() {
                 Some(0) => {
                     assert!(
@@ -121,9 +121,9 @@ fn a_flipped_byte_in_any_file_gives_the_right_bytes_or_an_error_and_never_wrong_
                     );
                 }
                 Some(10 | 13) => {}
-                code => panic!("{code:?} after a flip in {} at {at}: {said}", file.display()),
+                code => panic!("{code:?} after a flip in {} at {at}: {stderr}", file.display()),
             }
-            assert!(!said.contains("panicked"), "{said}");
+            assert!(!stderr.contains("panicked"), "{stderr}");
             let _ = fs::remove_dir_all(&out);
             fs::write(&file, &bytes).unwrap();
         }
@@ -131,7 +131,7 @@ fn a_flipped_byte_in_any_file_gives_the_right_bytes_or_an_error_and_never_wrong_
 }
 
 #[test]
-fn a_killed_push_leaves_a_store_that_opens_verifies_and_takes_the_next_push() {
+fn a_killed_push_leaves_a_usable_store() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 1 << 20));
     bench.push("s", &[("ram", &path)]);
@@ -176,7 +176,7 @@ fn a_rebase_onto_a_damaged_snapshot_is_refused_and_drops_nothing() {
 /// Regression: when a pack of the newest snapshot was missing, `@latest` resolved to an older one, a rebase promoted
 /// that, and `log` omitted the newest.
 #[test]
-fn an_older_snapshot_is_never_taken_for_the_newest_when_a_file_of_that_is_missing() {
+fn latest_does_not_fall_back_when_a_pack_is_missing() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 200_000));
     let older = bench.push("s", &[("ram", &path)]);
@@ -191,14 +191,14 @@ fn an_older_snapshot_is_never_taken_for_the_newest_when_a_file_of_that_is_missin
     let rebase = bench.run(&["rebase", "s"]);
     assert_eq!(rebase.status.code(), Some(13), "{}", String::from_utf8_lossy(&rebase.stderr));
     let log = bench.run(&["log", "s"]);
-    let said = String::from_utf8_lossy(&log.stderr).into_owned();
-    assert!(log.status.success() && said.contains("warning: 1 of 2 snapshots can't be read"), "{said}");
+    let stderr = String::from_utf8_lossy(&log.stderr).into_owned();
+    assert!(log.status.success() && stderr.contains("warning: 1 of 2 snapshots can't be read"), "{stderr}");
     let out = bench.gather(older["snapshot"].as_str().unwrap(), "older");
     assert_eq!(fs::read(out.join("ram")).unwrap(), before, "nothing is dropped");
 }
 
 #[test]
-fn what_has_no_size_is_refused_and_a_pipe_is_not_waited_for() {
+fn pipes_and_character_devices_are_refused_without_blocking() {
     let bench = Bench::new();
     let pipe = bench.path("pipe");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -222,22 +222,22 @@ fn snapshots_that_lack_a_file_are_damaged_and_not_absent() {
     fs::remove_file(pack_of(&bench, &first)).unwrap();
     for command in ["log", "rebase"] {
         let output = bench.run(&[command, "s"]);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(13), "{command}: {said}");
-        assert!(said.contains("hint: `snapctl verify`"), "{command}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(13), "{command}: {stderr}");
+        assert!(stderr.contains("hint: `snapctl verify`"), "{command}: {stderr}");
     }
-    let said = String::from_utf8_lossy(&bench.run(&["log", "s"]).stderr).into_owned();
-    assert!(said.contains("2 snapshots of s can't be read"), "{said}");
+    let stderr = String::from_utf8_lossy(&bench.run(&["log", "s"]).stderr).into_owned();
+    assert!(stderr.contains("2 snapshots of s can't be read"), "{stderr}");
 }
 
 /// Regression: an interrupted rebase printed nothing. A signal that arrives before the handler is installed or after
 /// the rebase has finished produces no message, so the test retries until one arrives in between.
 #[test]
-fn an_interrupted_rebase_says_so_and_loses_nothing() {
+fn an_interrupted_rebase_is_reported_and_loses_nothing() {
     use rustix::process::{Pid, Signal, kill_process};
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 16 << 20));
-    let mut said = String::new();
+    let mut stderr = String::new();
     for (round, delay_ms) in
         [20_u64, 40, 60, 80, 100, 130, 160, 200, 250].into_iter().cycle().take(90).enumerate()
     {
@@ -250,12 +250,12 @@ fn an_interrupted_rebase_says_so_and_loses_nothing() {
         std::thread::sleep(Duration::from_millis(delay_ms));
         let _ = kill_process(Pid::from_child(&process), Signal::INT);
         let output = process.wait_with_output().unwrap();
-        said = String::from_utf8_lossy(&output.stderr).into_owned();
+        stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         if output.status.code() == Some(130) {
             break;
         }
     }
-    assert!(said.contains("interrupted; nothing was lost"), "no signal came in time: {said}");
+    assert!(stderr.contains("interrupted; nothing was lost"), "no signal fell within a rebase: {stderr}");
     assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
     let out = bench.gather("s@latest", "out");
     assert_eq!(fs::read(out.join("ram")).unwrap(), fs::read(&path).unwrap());
@@ -263,7 +263,7 @@ fn an_interrupted_rebase_says_so_and_loses_nothing() {
 
 /// Regression: a gather overwrote any file that had a region's name.
 #[test]
-fn a_gathering_replaces_other_files_only_by_force() {
+fn a_gather_overwrites_other_files_only_with_force() {
     let bench = Bench::new();
     let path = bench.write("ram", b"pushed");
     bench.push("s", &[("ram", &path)]);
@@ -272,11 +272,11 @@ fn a_gathering_replaces_other_files_only_by_force() {
     fs::write(out.join("ram"), "theirs").unwrap();
     let gather = ["gather", "s@latest", "--to", out.to_str().unwrap()];
     let output = bench.run(&gather);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("out/ram is there already") && said.contains("--force"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("out/ram is there already") && stderr.contains("--force"), "{stderr}");
     assert_eq!(fs::read(out.join("ram")).unwrap(), b"theirs");
     bench.gather("s@latest", "out");
     assert_eq!(fs::read(out.join("ram")).unwrap(), b"pushed");
-    assert!(bench.run(&gather).status.success(), "the same again");
+    assert!(bench.run(&gather).status.success(), "gathering identical contents needs no --force");
 }

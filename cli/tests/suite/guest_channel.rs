@@ -18,7 +18,7 @@ fn answers(cluster: &Cluster, node: usize) -> Vec<Value> {
 }
 
 #[test]
-fn guest_learns_when_what_it_did_is_durable_and_asks_again_after_a_failover() {
+fn guest_barriers_work_before_and_after_a_failover() {
     let guest = guest();
     let mut cluster = Cluster::planned(4, &["--service", "asker", "--guest", guest.to_str().unwrap()]);
     for node in 0..4 {
@@ -29,28 +29,28 @@ fn guest_learns_when_what_it_did_is_durable_and_asks_again_after_a_failover() {
         fs::write(&path, config.replace("[services.vm]\n", &arguments)).unwrap();
         cluster.spawn(node);
     }
-    let server = cluster.server(None);
+    let primary = cluster.server(None);
     let first =
-        cluster.wait("three answers", || Some(answers(&cluster, server)).filter(|all| all.len() >= 3));
+        cluster.wait("three replies", || Some(answers(&cluster, primary)).filter(|all| all.len() >= 3));
     let mut ids = BTreeSet::new();
     for answer in &first {
         assert_eq!((&answer["ask"], &answer["error"]), (&"barrier".into(), &Value::Null), "{answer}");
         let (seq, durable) = (answer["seq"].as_u64().unwrap(), answer["durable_seq"].as_u64().unwrap());
         assert!(durable >= seq, "{answer}");
-        assert!(ids.insert(answer["id"].to_string()), "each question has one answer: {first:?}");
+        assert!(ids.insert(answer["id"].to_string()), "each request must get one reply: {first:?}");
     }
     // Each barrier needs its own snapshot, which starts after the request.
     let numbers: BTreeSet<u64> = first.iter().map(|answer| answer["seq"].as_u64().unwrap()).collect();
     assert_eq!(numbers.len(), first.len(), "{first:?}");
-    let status = cluster.status(server).unwrap();
+    let status = cluster.status(primary).unwrap();
     assert!(status["services"][0]["durable_seq"].as_u64() >= numbers.last().copied(), "{status}");
 
     let qemu = status["services"][0]["vm_pid"].as_u64().unwrap();
-    cluster.kill(server);
+    cluster.kill(primary);
     let _ = kill_process(Pid::from_raw(i32::try_from(qemu).unwrap()).unwrap(), Signal::KILL);
-    let successor = cluster.server(Some(server));
+    let successor = cluster.server(Some(primary));
     // The program continues to get replies, whether or not a request was pending in the restored snapshot.
-    let second = cluster.wait("answers in the second life", || {
+    let second = cluster.wait("replies after the failover", || {
         let all = answers(&cluster, successor);
         let newest = all.iter().filter_map(|answer| answer["seq"].as_u64()).max()?;
         (all.len() >= 2 && newest > *numbers.last()?).then_some(all)

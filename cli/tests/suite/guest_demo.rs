@@ -32,18 +32,18 @@ fn assert_nothing_is_left(temporary: &Path, service: &str) {
         std::thread::sleep(Duration::from_millis(50));
     }
     let left: Vec<_> = std::fs::read_dir(temporary).unwrap().collect();
-    assert!(left.is_empty(), "folders are left over: {left:?}");
+    assert!(left.is_empty(), "files are left over: {left:?}");
 }
 
 #[test]
-fn guest_two_demos_at_once_both_go_on_from_the_durable_snapshot_and_leave_nothing() {
+fn guest_two_concurrent_demos_resume_from_the_durable_snapshot_and_clean_up() {
     let temporary = tempfile::tempdir().unwrap();
     let demos = ["one", "two"].map(|service| start_demo(temporary.path(), service));
     for demo in demos {
         let output = demo.wait_with_output().unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{said}\n{printed}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{stderr}\n{printed}");
         let events: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let verdict = events.last().unwrap();
         assert_eq!(verdict["ok"], true, "{verdict}");
@@ -63,7 +63,7 @@ fn guest_two_demos_at_once_both_go_on_from_the_durable_snapshot_and_leave_nothin
 }
 
 #[test]
-fn guest_ctrl_c_ends_the_demo_and_leaves_nothing() {
+fn guest_ctrl_c_stops_the_demo_and_cleans_up() {
     let temporary = tempfile::tempdir().unwrap();
     let mut demo = start_demo(temporary.path(), "interrupted");
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();

@@ -45,28 +45,33 @@ fn add_service(cluster: &Cluster, nodes: usize, image: &Path) {
 }
 
 #[test]
-#[ignore = "whole guests at length: make test-guests"]
-fn guest_disk_and_memory_agree_after_the_loss_of_the_server() {
+#[ignore = "long VM test; make test-guests runs it"]
+fn guest_disk_and_memory_agree_after_a_failover() {
     let bench = Bench::new();
     let image = image(&bench);
     let mut cluster = Cluster::planned(3, &[]);
     add_service(&cluster, 3, &image);
     (0..3).for_each(|node| cluster.spawn(node));
-    let server = cluster.server(None);
-    let (_, boot) = cluster.wait("the guest's first answer", || cluster.ask(2, "/peek"));
+    let primary = cluster.server(None);
+    let (_, boot) = cluster.wait("the guest's first response", || cluster.ask(2, "/peek"));
     cluster.wait("the start of writing", || instants(&cluster, 2, "?run=1"));
     let (written, _) =
         cluster.wait("numbers on the disk", || instants(&cluster, 2, "").filter(|(memory, _)| *memory >= 50));
-    cluster.wait_for_durability(server);
+    cluster.wait_for_durability(primary);
 
     // Leave only the snapshot: remove the image, and kill the primary with its QEMU and disk.
     std::fs::remove_file(&image).unwrap();
-    cluster.kill_with_vm(server);
-    let successor = cluster.server(Some(server));
-    let (restored, on_disk) = cluster.wait("an answer after the loss", || instants(&cluster, 2, "?run=0"));
-    assert!(restored >= written, "{written} was durable, {restored} came back");
-    assert!(on_disk >= written, "{written} was durable on the disk, {on_disk} came back");
-    assert_eq!(cluster.wait("the boot id", || cluster.ask(2, "/peek")).1, boot, "it booted again");
+    cluster.kill_with_vm(primary);
+    let successor = cluster.server(Some(primary));
+    let (restored, on_disk) =
+        cluster.wait("a response after the failover", || instants(&cluster, 2, "?run=0"));
+    assert!(restored >= written, "{written} was durable, but {restored} was restored");
+    assert!(on_disk >= written, "{written} was durable on the disk, but {on_disk} was restored");
+    assert_eq!(
+        cluster.wait("the boot id", || cluster.ask(2, "/peek")).1,
+        boot,
+        "the guest was rebooted, not resumed"
+    );
 
     // Each write first checks that the disk holds the previous number, which at first is the snapshot's.
     cluster.wait("the start of writing", || instants(&cluster, 2, "?run=1"));

@@ -7,27 +7,27 @@ use crate::cluster::Cluster;
 use crate::support::{guest, processes_with};
 
 #[test]
-fn guest_survives_the_loss_of_its_server_and_the_killed_node_comes_back_as_a_candidate() {
+fn guest_survives_a_failover_and_the_killed_node_returns_as_a_standby() {
     let guest = guest();
     // Rebase often, so that the restored snapshot has been through several rebases.
     let arguments = ["--service", "survivor", "--guest", guest.to_str().unwrap(), "--rebase-after", "4"];
     let mut cluster = Cluster::start(5, &arguments);
-    let server = cluster.server(None);
-    assert_eq!(server, 0, "the first server is not the one that init names");
-    let (_, boot) = cluster.wait("the guest's first answer", || cluster.ask(4, "/count"));
+    let primary = cluster.server(None);
+    assert_eq!(primary, 0, "the first node must be the first primary");
+    let (_, boot) = cluster.wait("the guest's first response", || cluster.ask(4, "/count"));
     let mut counted = 0;
     for _ in 0..20 {
         counted = cluster.wait("a count", || cluster.ask(4, "/count")).0;
     }
     // A snapshot that starts after the last increment contains it.
-    cluster.wait_for_durability(server);
-    cluster.kill_with_vm(server);
+    cluster.wait_for_durability(primary);
+    cluster.kill_with_vm(primary);
 
-    let successor = cluster.server(Some(server));
-    assert_eq!(successor, 1, "the greatest priority takes over");
-    let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(4, "/peek"));
+    let successor = cluster.server(Some(primary));
+    assert_eq!(successor, 1, "the standby with the highest priority must take over");
+    let (restored, same) = cluster.wait("a response after the failover", || cluster.ask(4, "/peek"));
     assert_eq!(same, boot, "the guest was rebooted, not resumed");
-    assert!(restored >= counted, "{counted} was durable, {restored} came back");
+    assert!(restored >= counted, "{counted} was durable, but {restored} was restored");
     // A request that got no response may still have been counted.
     let mut asked = 0;
     let next = cluster.wait("the next count", || {
@@ -37,19 +37,19 @@ fn guest_survives_the_loss_of_its_server_and_the_killed_node_comes_back_as_a_can
     assert!((restored + 1..=restored + asked).contains(&next.0), "{restored}, then {} after {asked}", next.0);
 
     cluster.spawn(0);
-    let own = cluster.wait("the returned node", || cluster.status(0));
-    let new_server = cluster.status(successor).unwrap()["id"].clone();
-    cluster.wait("the returned node to follow", || {
+    let own = cluster.wait("the restarted node", || cluster.status(0));
+    let new_primary = cluster.status(successor).unwrap()["id"].clone();
+    cluster.wait("the restarted node to become a standby", || {
         let service = &cluster.status(0)?["services"][0];
-        (service["server"] == new_server && service["role"] == "candidate").then_some(())
+        (service["server"] == new_primary && service["role"] == "candidate").then_some(())
     });
     assert!(own["services"][0]["vm_pid"].is_null());
     assert_eq!(processes_with("sustain:survivor").len(), 1, "there is one VM");
     // The restarted node forwards clients and receives snapshots again.
-    assert_eq!(cluster.wait("an answer through it", || cluster.ask(0, "/peek")).1, boot);
-    cluster.wait("a new snapshot on the returned node", || {
+    assert_eq!(cluster.wait("a response through the restarted node", || cluster.ask(0, "/peek")).1, boot);
+    cluster.wait("a new snapshot on the restarted node", || {
         let log = cluster.at(0, &["log", "survivor"])?;
-        let new = |snapshot: &Value| snapshot["term"]["node"] == new_server;
+        let new = |snapshot: &Value| snapshot["term"]["node"] == new_primary;
         log.as_array()?.iter().any(new).then_some(())
     });
 }

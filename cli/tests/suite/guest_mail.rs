@@ -13,10 +13,10 @@ use sustain_testkit::mail::{MailServer, counted_by_imap, delete_first, mailbox, 
 use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 
 use crate::cluster::Cluster;
-use crate::mail_clients::{Accepted, Elsewhere, Writer};
-use crate::marks::{answer_http, fate_of, http_of};
+use crate::mail_clients::{Accepted, ExternalServer, Writer};
+use crate::marks::{enable_http, http_of, mark_state};
 use crate::support::{PROGRAM, processes_with, snapctl};
-use crate::telling::{Story, now_ms};
+use crate::timeline::{Timeline, now_ms};
 
 /// The number of messages to each of the two users before the first failure.
 const MAILS: usize = 20;
@@ -25,10 +25,14 @@ const MAILS: usize = 20;
 const SCRATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
 fn mail_guest() -> PathBuf {
-    let folder = std::env::var_os("SUSTAIN_GUEST_MAIL_DIR")
+    let directory = std::env::var_os("SUSTAIN_GUEST_MAIL_DIR")
         .map_or_else(|| Path::new(SCRATCH).join("guest-mail"), PathBuf::from);
-    assert!(folder.join("disk.raw").exists(), "no guest in {}: run `make guest-mail`", folder.display());
-    folder
+    assert!(
+        directory.join("disk.raw").exists(),
+        "no guest in {}: run `make guest-mail`",
+        directory.display()
+    );
+    directory
 }
 
 fn add_service(cluster: &Cluster, nodes: usize, more: &[&str]) {
@@ -46,7 +50,7 @@ fn add_service(cluster: &Cluster, nodes: usize, more: &[&str]) {
 }
 
 /// The mail server as reached through a node's ports.
-fn post_at(address: Ipv4Addr) -> MailServer {
+fn mail_at(address: Ipv4Addr) -> MailServer {
     let at = |port| SocketAddr::from((address, port));
     MailServer { smtp: at(2525), pop3: at(2110), imap: at(2143) }
 }
@@ -63,80 +67,80 @@ impl Laps {
 }
 
 /// Waits until both users have exactly these messages.
-fn assert_has(post: &MailServer, ids: &[String]) {
+fn assert_has(mail: &MailServer, ids: &[String]) {
     for user in ["user1", "user2"] {
         // Accepted messages may still be in the queue.
-        post.wait_for_mails(user, ids.len());
-        let mut found = mailbox(post, user);
+        mail.wait_for_mails(user, ids.len());
+        let mut found = mailbox(mail, user);
         found.sort();
-        assert_eq!(found, ids, "{user}: what was accepted before the loss is there, once");
+        assert_eq!(found, ids, "{user}: every accepted message must exist exactly once");
     }
 }
 
-fn send_all(post: &MailServer, name: &str, count: usize, ids: &mut Vec<String>) {
+fn send_all(mail: &MailServer, name: &str, count: usize, ids: &mut Vec<String>) {
     for number in 0..count {
         let id = format!("{name}-{number:02}@mail.test");
-        send(post, &["user1", "user2"], &id, number);
+        send(mail, &["user1", "user2"], &id, number);
         ids.push(id);
     }
 }
 
 #[test]
-#[ignore = "takes minutes and the mail guest: make test-mail"]
-fn guest_mail_accepted_before_a_durable_snapshot_survives_two_losses() {
+#[ignore = "takes minutes and needs the mail guest; make test-mail runs it"]
+fn guest_mail_accepted_before_a_durable_snapshot_survives_two_failovers() {
     let mut cluster = Cluster::planned_with(PROGRAM.as_ref(), Path::new(SCRATCH), 4, &[]);
     add_service(&cluster, 4, &[]);
-    let post = |cluster: &Cluster, node| post_at(cluster.address(node));
+    let mail = |cluster: &Cluster, node| mail_at(cluster.address(node));
     let mut laps = Laps(Instant::now());
     (0..4).for_each(|node| cluster.spawn(node));
     let first = cluster.server(None);
-    laps.lap("from the start of the nodes to a server");
-    post(&cluster, 3).wait_for_banner();
+    laps.lap("from the start of the nodes to the first primary");
+    mail(&cluster, 3).wait_for_banner();
     laps.lap("until the mail server's banner, through another node's port");
     let mut ids = Vec::new();
-    send_all(&post(&cluster, 3), "before", MAILS, &mut ids);
-    laps.lap("mails accepted");
+    send_all(&mail(&cluster, 3), "before", MAILS, &mut ids);
+    laps.lap("messages accepted");
     cluster.wait_for_durability(first);
-    laps.lap("until a snapshot that began later was durable");
+    laps.lap("until a later snapshot was durable");
 
     cluster.kill_with_vm(first);
     let second = cluster.server(Some(first));
-    laps.lap("from the loss of the server to the next one");
-    post(&cluster, 2).wait_for_banner();
+    laps.lap("from the failure to the next primary");
+    mail(&cluster, 2).wait_for_banner();
     laps.lap("until the banner, through a third node's port");
-    assert_has(&post(&cluster, 2), &ids);
-    laps.lap("every mail found there, once");
+    assert_has(&mail(&cluster, 2), &ids);
+    laps.lap("every message found exactly once");
     // IMAP was not used before the failure, so its programs are loaded from the restored disk.
-    assert_eq!(counted_by_imap(&post(&cluster, 3), "user1"), MAILS);
-    laps.lap("a mailbox looked at by IMAP, whose programs come from the disk");
-    send_all(&post(&cluster, 3), "later", 2, &mut ids);
+    assert_eq!(counted_by_imap(&mail(&cluster, 3), "user1"), MAILS);
+    laps.lap("a mailbox read by IMAP, whose programs are loaded from the disk");
+    send_all(&mail(&cluster, 3), "later", 2, &mut ids);
     kill_disk_server(&cluster);
-    send_all(&post(&cluster, 2), "later-still", 2, &mut ids);
-    laps.lap("new mails accepted, the disk's process killed among them");
+    send_all(&mail(&cluster, 2), "later-still", 2, &mut ids);
+    laps.lap("new messages accepted, with the disk server killed in between");
     cluster.wait_for_durability(second);
     laps.lap("until these were durable");
 
     cluster.kill_with_vm(second);
     let third = cluster.server(Some(second));
-    laps.lap("from the second loss to the third server");
+    laps.lap("from the second failure to the third primary");
     let last = if third == 3 { 2 } else { 3 };
-    post(&cluster, last).wait_for_banner();
+    mail(&cluster, last).wait_for_banner();
     laps.lap("until the banner");
-    assert_has(&post(&cluster, last), &ids);
-    laps.lap("every mail of both reigns found, once");
-    send(&post(&cluster, last), &["user1"], "last@mail.test", 0);
-    post(&cluster, last).wait_for_mails("user1", ids.len() + 1);
-    laps.lap("new mail accepted and delivered");
+    assert_has(&mail(&cluster, last), &ids);
+    laps.lap("every message of both terms found exactly once");
+    send(&mail(&cluster, last), &["user1"], "last@mail.test", 0);
+    mail(&cluster, last).wait_for_mails("user1", ids.len() + 1);
+    laps.lap("a new message accepted and delivered");
 }
 
 /// Kills the cluster's only disk server process.
 fn kill_disk_server(cluster: &Cluster) {
-    let folder = cluster.directory().display().to_string();
+    let directory = cluster.directory().display().to_string();
     let is_server = |pid: &u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&line).contains("disk-server")
     };
-    let pids: Vec<u32> = processes_with(&folder).into_iter().filter(is_server).collect();
+    let pids: Vec<u32> = processes_with(&directory).into_iter().filter(is_server).collect();
     assert_eq!(pids.len(), 1, "one disk is served: {pids:?}");
     let pid = rustix::process::Pid::from_raw(i32::try_from(pids[0]).unwrap()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
@@ -149,21 +153,21 @@ const CLIENTS_AT: [u8; 2] = [1, 3];
 const NAMES: [&str; 2] = ["north", "south"];
 
 /// The minimum number of messages that each side accepts during the partition.
-const MAILS_APART: usize = 15;
+const MAILS_PER_SIDE: usize = 15;
 
 /// A message that has reached no mailbox after this time counts as lost.
 const DELIVERY: Duration = Duration::from_secs(180);
 
 /// The time allowed for any step on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A mail service in a network that can be partitioned.
-struct Parted {
+struct Testbed {
     cluster: Cluster,
-    story: Story,
+    timeline: Timeline,
 }
 
-impl Parted {
+impl Testbed {
     fn start() -> std::io::Result<Self> {
         let mut cluster = Cluster::planned_in_network(Path::new(SCRATCH), 4)?;
         let kernel_args = format!("--kernel-args={KERNEL_ARGS_DEFAULT} sustain.clock-behind");
@@ -172,21 +176,21 @@ impl Parted {
             4,
             &["--merge-helper", "/usr/local/lib/sustain/helper", "--outbound", &kernel_args],
         );
-        answer_http(&cluster);
+        enable_http(&cluster);
         (0..4).for_each(|node| cluster.spawn(node));
-        let story = Story::start(&cluster);
-        story.tell("demo", "4 nodes, each in a network namespace; node-1 boots Postfix and Dovecot");
-        let parted = Self { cluster, story };
-        assert_eq!(parted.cluster.server(None), 0);
-        parted.at(1, MailServer::wait_for_banner);
-        parted.story.tell("demo", "the mail server has booted; its clock is held ten minutes behind");
-        Ok(parted)
+        let timeline = Timeline::start(&cluster);
+        timeline.print("demo", "4 nodes, each in a network namespace; node-1 boots Postfix and Dovecot");
+        let bed = Self { cluster, timeline };
+        assert_eq!(bed.cluster.server(None), 0);
+        bed.at(1, MailServer::wait_for_banner);
+        bed.timeline.print("demo", "the mail server has booted; its clock is held ten minutes behind");
+        Ok(bed)
     }
 
     /// Runs `work` as a client on one side, through that side's ports.
     fn at<T: Send>(&self, side: usize, work: impl FnOnce(&MailServer) -> T + Send) -> T {
-        let post = post_at(self.cluster.address(CLIENTS_AT[side]));
-        self.cluster.network().at(CLIENTS_AT[side], || work(&post))
+        let mail = mail_at(self.cluster.address(CLIENTS_AT[side]));
+        self.cluster.network().at(CLIENTS_AT[side], || work(&mail))
     }
 
     /// Waits until all nodes have a snapshot taken after this call.
@@ -202,110 +206,106 @@ impl Parted {
 
 /// Figures 2 to 4 of the paper: the network is partitioned, both sides accept mail throughout, and the network heals.
 #[test]
-#[ignore = "takes minutes and the mail guest: make demo-mail"]
-#[expect(clippy::print_stdout, reason = "the result, or what was skipped, and why")]
-fn guest_mail_accepted_on_both_sides_of_a_cut_is_in_one_server_after_it() {
-    let mut parted = match Parted::start() {
-        Ok(parted) => parted,
+#[ignore = "takes minutes and needs the mail guest; make demo-mail runs it"]
+#[expect(clippy::print_stdout, reason = "the demonstration's result")]
+fn guest_mail_accepted_on_both_sides_of_a_partition_is_merged() {
+    let mut bed = match Testbed::start() {
+        Ok(bed) => bed,
         Err(why) => {
-            return assert!(
-                lacks(Need::NetworkNamespaces),
-                "{why}"
-            );
+            return assert!(lacks(Need::NetworkNamespaces), "{why}");
         }
     };
-    let outside = CLIENTS_AT.map(|node| Elsewhere::start(parted.cluster.network(), node));
+    let outside = CLIENTS_AT.map(|node| ExternalServer::start(bed.cluster.network(), node));
     let fetched = ["fetched-before@mail.test", "fetched-after@mail.test"];
     for id in fetched {
-        parted.at(1, |post| send(post, &["user1", "user2"], id, 0));
+        bed.at(1, |mail| send(mail, &["user1", "user2"], id, 0));
     }
-    parted.at(1, |post| post.wait_for_mails("user1", 2));
-    parted.at(1, |post| delete_first(post, "user1"));
-    parted.story.tell("user1", "fetches the first of two mails");
+    bed.at(1, |mail| mail.wait_for_mails("user1", 2));
+    bed.at(1, |mail| delete_first(mail, "user1"));
+    bed.timeline.print("user1", "fetches the first of two messages");
     let writers = [0, 1].map(|side| {
         let node = CLIENTS_AT[side];
-        let (post, http) = (post_at(parted.cluster.address(node)), http_of(&parted.cluster, node));
-        Writer::start(parted.cluster.network(), node, NAMES[side], post, http)
+        let (mail, http) = (mail_at(bed.cluster.address(node)), http_of(&bed.cluster, node));
+        Writer::start(bed.cluster.network(), node, NAMES[side], mail, http)
     });
-    parted.story.tell("clients", "on both sides write to both users from now on, mail by mail");
-    parted.wait_for_common_snapshot();
+    bed.timeline.print("clients", "on both sides now write to both users continuously");
+    bed.wait_for_common_snapshot();
 
-    part(&mut parted, &writers);
+    partition(&mut bed, &writers);
     let waiting = [0, 1].map(|side| {
         let id = format!("from-{}@mail.test", NAMES[side]);
-        parted.at(side, |post| send(post, &[&format!("somebody@{}.test", NAMES[1 - side])], &id, 0));
+        bed.at(side, |mail| send(mail, &[&format!("somebody@{}.test", NAMES[1 - side])], &id, 0));
         id
     });
-    parted.story.tell("clients", "each side has a mail for a server on the other one: it waits in the queue");
+    bed.timeline.print("clients", "each side queues a message for a server on the other side");
     let before = writers.each_ref().map(Writer::count);
-    parted.cluster.wait_up_to(PATIENCE, "mails on both sides", || {
-        let is_enough = |side: usize| writers[side].count() >= before[side] + MAILS_APART;
+    bed.cluster.wait_up_to(TIMEOUT, "messages on both sides", || {
+        let is_enough = |side: usize| writers[side].count() >= before[side] + MAILS_PER_SIDE;
         (is_enough(0) && is_enough(1)).then_some(())
     });
-    assert!(outside.iter().all(|server| server.got().is_empty()), "the cut is none");
+    assert!(outside.iter().all(|primary| primary.received().is_empty()), "the partition is not in effect");
 
-    let healed_ms = heal(&mut parted, &writers);
+    let healed_ms = heal(&mut bed, &writers);
     for side in [0, 1] {
-        let got = || outside[side].got();
-        parted.cluster.wait_up_to(PATIENCE, "what waited in the queue", || (!got().is_empty()).then_some(()));
-        parted.story.tell(NAMES[side], &format!("has got {}, which waited in the queue", waiting[1 - side]));
+        let received = || outside[side].received();
+        bed.cluster.wait_up_to(TIMEOUT, "the queued message", || (!received().is_empty()).then_some(()));
+        bed.timeline.print(NAMES[side], &format!("received the queued message {}", waiting[1 - side]));
     }
     let accepted: Vec<Accepted> = writers.into_iter().flat_map(Writer::stop).collect();
-    let outcome = parted.outcome(&accepted, &fetched, healed_ms);
+    let outcome = bed.outcome(&accepted, &fetched, healed_ms);
     for side in [0, 1] {
         // The yielding primary may have sent the message just before it paused. The other cannot know that, and sends
         // it again.
-        let got = outside[side].got();
-        assert!(got.iter().all(|id| *id == waiting[1 - side]), "{} got {got:?}", NAMES[side]);
+        let received = outside[side].received();
+        assert!(received.iter().all(|id| *id == waiting[1 - side]), "{} got {received:?}", NAMES[side]);
     }
-    parted.check_clock_logs();
-    drop(parted);
+    bed.check_clock_logs();
+    drop(bed);
     println!("{outcome}");
     for (what, count) in [("lost", 0), ("duplicated", 0), ("returned", 0), ("servers", 1)] {
         assert_eq!(outcome[what], count, "{what}");
     }
-    assert!(outcome["accepted_durable"].as_u64() > Some(2 * MAILS_APART as u64));
+    assert!(outcome["accepted_durable"].as_u64() > Some(2 * MAILS_PER_SIDE as u64));
 }
 
 /// Partitions the network and waits until both sides serve. A user then deletes a message that the other side still
 /// has.
-fn part(parted: &mut Parted, writers: &[Writer; 2]) {
+fn partition(bed: &mut Testbed, writers: &[Writer; 2]) {
     let [north, south] = writers.each_ref().map(Writer::count);
-    parted.cluster.network_mut().partition(&SIDES);
-    let words = format!(
-        "THE NETWORK IS CUT: node-1 and node-2 are north, node-3 and node-4 south; accepted: {north} and {south} mails"
+    bed.cluster.network_mut().partition(&SIDES);
+    let text = format!(
+        "NETWORK PARTITIONED: node-1 and node-2 are north, node-3 and node-4 south; accepted: {north} and {south} messages"
     );
-    parted.story.tell_and_count("demo", &words);
-    let second = parted.cluster.server(Some(0));
-    parted.at(1, MailServer::wait_for_banner);
-    parted
-        .story
-        .tell("demo", &format!("two mail servers: node-1 for the north, node-{} for the south", second + 1));
-    parted.at(1, |post| delete_first(post, "user1"));
-    parted.story.tell("user1", "fetches the second mail in the south; the north still has it");
+    bed.timeline.print_and_reset_clock("demo", &text);
+    let second = bed.cluster.server(Some(0));
+    bed.at(1, MailServer::wait_for_banner);
+    bed.timeline
+        .print("demo", &format!("two mail servers: node-1 for the north, node-{} for the south", second + 1));
+    bed.at(1, |mail| delete_first(mail, "user1"));
+    bed.timeline.print("user1", "fetches the second message in the south; the north still has it");
 }
 
 /// Heals the network and waits for a single primary that has merged. Returns the time of healing.
-fn heal(parted: &mut Parted, writers: &[Writer; 2]) -> u64 {
+fn heal(bed: &mut Testbed, writers: &[Writer; 2]) -> u64 {
     let [north, south] = writers.each_ref().map(Writer::count);
-    parted.cluster.network_mut().heal();
+    bed.cluster.network_mut().heal();
     let healed_ms = now_ms();
-    let words =
-        format!("THE NETWORK IS MENDED; accepted so far: {north} mails in the north, {south} in the south");
-    parted.story.tell("demo", &words);
-    let Parted { cluster, story } = &*parted;
+    let text =
+        format!("NETWORK HEALED; accepted so far: {north} messages in the north, {south} in the south");
+    bed.timeline.print("demo", &text);
+    let Testbed { cluster, timeline } = &*bed;
     let is_merged = |what: &Happening| matches!(what, Happening::Merged { .. });
     let service = |node: usize| Some(cluster.status(node)?["services"][0].clone());
-    cluster.wait_up_to(PATIENCE, "a durable merge", || {
-        let server = service(cluster.server(None))?;
+    cluster.wait_up_to(TIMEOUT, "a durable merge", || {
+        let primary = service(cluster.server(None))?;
         let standbys = (0..4).filter_map(service).filter(|service| service["role"] == "candidate").count();
-        let is_one = standbys == 3 && server["unmerged"] == json!([]);
-        (is_one && story.last_ms(is_merged).is_some()).then_some(())
+        let is_one = standbys == 3 && primary["unmerged"] == json!([]);
+        (is_one && timeline.last_ms(is_merged).is_some()).then_some(())
     });
     healed_ms
 }
 
-impl Parted {
+impl Testbed {
     /// The uncorrectable clock was reported once, and SINCE was translated into its time.
     fn check_clock_logs(&self) {
         let log = self.cluster.log(self.cluster.server(None));
@@ -318,25 +318,26 @@ impl Parted {
 
     /// Checks the mailboxes for every message.
     fn outcome(&self, accepted: &[Accepted], fetched: &[&str], healed_ms: u64) -> Value {
-        let server = self.cluster.server(None);
-        self.cluster.wait_for_durability(server);
+        let primary = self.cluster.server(None);
+        self.cluster.wait_for_durability(primary);
         let http = http_of(&self.cluster, CLIENTS_AT[1]);
-        let fate = |mark: &String| {
-            let decided = || fate_of("mail", http, mark).filter(|state| state != "pending");
-            self.cluster.network().at(CLIENTS_AT[1], || self.cluster.wait("a mail's fate", decided))
+        let state_of = |mark: &String| {
+            let decided = || mark_state("mail", http, mark).filter(|state| state != "pending");
+            self.cluster.network().at(CLIENTS_AT[1], || self.cluster.wait("a decision on a mark", decided))
         };
-        let is_durable = |mail: &&Accepted| mail.mark.as_ref().is_some_and(|mark| fate(mark) == "durable");
+        let is_durable =
+            |mail: &&Accepted| mail.mark.as_ref().is_some_and(|mark| state_of(mark) == "durable");
         let durable = accepted.iter().filter(is_durable).count();
-        let look = || ["user1", "user2"].map(|user| self.at(0, |post| mailbox(post, user)));
+        let read = || ["user1", "user2"].map(|user| self.at(0, |mail| mailbox(mail, user)));
         let has_all = |found: &Vec<String>| accepted.iter().all(|mail| found.contains(&mail.id));
         // The last messages may not have been delivered yet.
-        let (asked, mut boxes) = (Instant::now(), look());
+        let (asked, mut boxes) = (Instant::now(), read());
         while !boxes.iter().all(has_all) && asked.elapsed() < DELIVERY {
-            boxes = look();
+            boxes = read();
         }
         let times =
             |id: &str| boxes.each_ref().map(|found| found.iter().filter(|other| *other == id).count());
-        let joined_ms = self.story.last_ms(|what| matches!(what, Happening::Joined { .. }));
+        let joined_ms = self.timeline.last_ms(|what| matches!(what, Happening::Joined { .. }));
         let again = |found: &Vec<String>| found.len() - found.iter().collect::<BTreeSet<_>>().len();
         let is_server = |node: &usize| self.cluster.status(*node).unwrap()["services"][0]["role"] == "server";
         json!({

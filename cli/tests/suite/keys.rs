@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::command_failover::{count_durably, example, planned};
 use crate::support::{Bench, noise, patch, snapctl};
 
-fn code_and_words(output: &std::process::Output) -> (Option<i32>, String) {
+fn code_and_stderr(output: &std::process::Output) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -31,7 +31,7 @@ fn ids(list: &Value, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_changed_key_seals_everything_at_the_next_rebase_and_an_exported_one_brings_it_back() {
+fn a_rebase_reencrypts_with_a_changed_key_and_an_exported_key_restores_access() {
     let bench = Bench::new();
     let path = two_services(&bench);
     let before = bench.json(&["key", "list"]);
@@ -49,22 +49,22 @@ fn a_changed_key_seals_everything_at_the_next_rebase_and_an_exported_one_brings_
     let export = ["key", "export", "mail", "--to", copy.to_str().unwrap()];
     assert_eq!(bench.json(&export)["keys"], serde_json::json!([changed["key"]]));
     assert_eq!(fs::metadata(&copy).unwrap().permissions().mode() & 0o777, 0o600);
-    let (code, said) = code_and_words(&bench.run(&export));
-    assert!(code == Some(1) && said.contains("never overwritten"), "{said}");
+    let (code, stderr) = code_and_stderr(&bench.run(&export));
+    assert!(code == Some(1) && stderr.contains("never overwritten"), "{stderr}");
 
     let file = bench.store().join("keys/mail");
     fs::copy(bench.store().join("keys/web"), &file).unwrap();
-    let (code, said) = code_and_words(&bench.run(&["gather", "mail@latest", "--to", "/nonexistent/x"]));
-    assert!(code == Some(14) && said.contains(changed["key"].as_str().unwrap()), "{said}");
-    assert!(said.contains("docs/sealing.md"), "{said}");
+    let (code, stderr) = code_and_stderr(&bench.run(&["gather", "mail@latest", "--to", "/nonexistent/x"]));
+    assert!(code == Some(14) && stderr.contains(changed["key"].as_str().unwrap()), "{stderr}");
+    assert!(stderr.contains("docs/sealing.md"), "{stderr}");
     assert_eq!(bench.run(&["key", "list"]).status.code(), Some(14));
-    assert_eq!(bench.run(&["verify"]).status.code(), Some(13), "a key that should be here is not");
+    assert_eq!(bench.run(&["verify"]).status.code(), Some(13), "verify must report the missing key");
     fs::copy(&copy, &file).unwrap();
     assert!(fs::read(bench.gather("mail@latest", "out").join("ram")).unwrap() == fs::read(path).unwrap());
 }
 
 #[test]
-fn a_key_that_is_nowhere_is_told_by_its_service() {
+fn a_missing_key_is_reported_with_a_hint() {
     let bench = Bench::new();
     two_services(&bench);
     for (arguments, expected) in [
@@ -73,9 +73,9 @@ fn a_key_that_is_nowhere_is_told_by_its_service() {
         (&["key", "export", "nobody", "--to", "/nonexistent/x"], 14),
         (&["key", "change"], 2),
     ] {
-        let (code, said) = code_and_words(&bench.run(arguments));
-        assert_eq!(code, Some(expected), "{arguments:?}: {said}");
-        assert!(said.contains("hint"), "{arguments:?}: {said}");
+        let (code, stderr) = code_and_stderr(&bench.run(arguments));
+        assert_eq!(code, Some(expected), "{arguments:?}: {stderr}");
+        assert!(stderr.contains("hint"), "{arguments:?}: {stderr}");
     }
 }
 
@@ -87,8 +87,8 @@ fn for_all(configs: &[PathBuf], arguments: &[&str]) -> (Option<i32>, String, Val
         command.arg("--config").arg(config);
     }
     let output = command.output().unwrap();
-    let (code, said) = code_and_words(&output);
-    (code, said, serde_json::from_slice(&output.stdout).unwrap_or_default())
+    let (code, stderr) = code_and_stderr(&output);
+    (code, stderr, serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
 
 fn secret_of(config: &Path) -> PathBuf {
@@ -96,12 +96,12 @@ fn secret_of(config: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_service_gets_a_secret_of_its_own_on_all_nodes_and_a_missing_one_is_told() {
+fn a_service_gets_its_own_secret_on_all_nodes_and_a_missing_one_is_reported() {
     let bench = Bench::new();
     let cluster = planned(&example(&bench));
     let configs: Vec<PathBuf> = (0..4).map(|node| cluster.config(node)).collect();
-    let (code, said, _) = for_all(&configs, &["key", "change", "counter"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, stderr, _) = for_all(&configs, &["key", "change", "counter"]);
+    assert_eq!(code, Some(0), "{stderr}");
     let files: Vec<Vec<u8>> = configs.iter().map(|config| fs::read(secret_of(config)).unwrap()).collect();
     assert!(files.iter().all(|file| *file == files[0]));
     assert_eq!(fs::metadata(secret_of(&configs[0])).unwrap().permissions().mode() & 0o777, 0o600);
@@ -109,23 +109,23 @@ fn a_service_gets_a_secret_of_its_own_on_all_nodes_and_a_missing_one_is_told() {
         assert!(fs::read_to_string(config).unwrap().contains("secret-file = \"counter.secret\""));
     }
     // A further change appends a secret. After a change on one node only, the nodes differ.
-    let (code, said, changed) = for_all(&configs[..1], &["key", "change", "counter"]);
-    assert_eq!(code, Some(0), "{said}");
-    let (code, said, _) = for_all(&configs, &["key", "change", "counter"]);
-    assert!(code == Some(14) && said.contains("same secrets"), "{said}");
+    let (code, stderr, changed) = for_all(&configs[..1], &["key", "change", "counter"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let (code, stderr, _) = for_all(&configs, &["key", "change", "counter"]);
+    assert!(code == Some(14) && stderr.contains("same secrets"), "{stderr}");
     fs::copy(secret_of(&configs[0]), secret_of(&configs[1])).unwrap();
     let copy = bench.path("copy");
-    let (code, said, exported) =
+    let (code, stderr, exported) =
         for_all(&configs[1..2], &["key", "export", "counter", "--to", copy.to_str().unwrap()]);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(0), "{stderr}");
     assert_eq!(exported["keys"].as_array().unwrap().last(), Some(&changed["key"]));
     fs::remove_file(secret_of(&configs[1])).unwrap();
     let (code, _, checked) = for_all(&configs[1..2], &["service", "check"]);
     assert_eq!(code, Some(1));
     assert!(checked[0]["problems"].to_string().contains("counter.secret is not here"), "{checked}");
     // Without a service name, the command changes the cluster secret.
-    let (code, said, _) = for_all(&configs, &["key", "change"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, stderr, _) = for_all(&configs, &["key", "change"]);
+    assert_eq!(code, Some(0), "{stderr}");
     let text = fs::read_to_string(configs[2].with_file_name("cluster.secret")).unwrap();
     assert_eq!(text.lines().filter(|line| line.starts_with("secret ")).count(), 2);
 }
@@ -139,10 +139,10 @@ fn a_node_without_the_key_stores_and_serves_and_is_not_elected() {
     assert_eq!(for_all(&configs, &["key", "change", "counter"]).0, Some(0));
     fs::remove_file(secret_of(&configs[1])).unwrap();
     (0..4).for_each(|node| cluster.spawn(node));
-    let server = cluster.server(None);
-    assert_eq!(server, 0);
-    let (counted, id) = count_durably(&cluster, server);
-    let problem = cluster.wait("the missing key to be told", || {
+    let primary = cluster.server(None);
+    assert_eq!(primary, 0);
+    let (counted, id) = count_durably(&cluster, primary);
+    let problem = cluster.wait("a report of the missing key", || {
         Some(cluster.status(1)?["services"][0]["problem"]["what"].as_str()?.to_owned())
     });
     assert!(problem.contains("counter.secret is not here"), "{problem}");
@@ -151,10 +151,10 @@ fn a_node_without_the_key_stores_and_serves_and_is_not_elected() {
     });
     let verified = cluster.at(1, &["verify"]).unwrap();
     assert!(verified["packs_sealed"].as_u64().unwrap() > 0 && verified["chunks"] == 0, "{verified}");
-    cluster.kill(server);
-    assert_eq!(cluster.server(Some(server)), 2, "the next one that has the key");
-    let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(3, "/peek"));
+    cluster.kill(primary);
+    assert_eq!(cluster.server(Some(primary)), 2, "the next standby with the key must take over");
+    let (restored, same) = cluster.wait("a response after the failover", || cluster.ask(3, "/peek"));
     assert_eq!(same, id);
-    assert!(restored >= counted, "{counted} was durable, {restored} came back");
+    assert!(restored >= counted, "{counted} was durable, but {restored} was restored");
     assert_eq!(cluster.at(3, &["key", "list", "counter"]).unwrap()[0]["keys"][0]["here"], true);
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 use crate::support::{Bench, noise, patch, snapctl};
 
 /// A pseudo-random delay, derived from a seed so that runs are repeatable.
-fn delay(seed: u64, most_ms: u64) -> Duration {
+fn delay(seed: u64, max_ms: u64) -> Duration {
     let random = u64::from_le_bytes(noise(seed, 8).try_into().unwrap());
-    Duration::from_micros(random % (most_ms * 1_000))
+    Duration::from_micros(random % (max_ms * 1_000))
 }
 
 /// Runs a command and kills it after a delay. Returns whether it had already succeeded.
@@ -25,8 +25,8 @@ fn killed(bench: &Bench, arguments: &[&str], after: Duration) -> bool {
     process.wait().unwrap().success()
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+fn names(directory: &Path) -> Vec<String> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
@@ -59,7 +59,10 @@ fn commands_killed_at_any_moment_lose_nothing_acknowledged() {
         assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0, "round {round}");
         let found = fs::read(bench.gather("s@latest", "found").join("ram")).unwrap();
         // A killed push may have committed without reporting it.
-        assert!(found == newest || found == pushed, "round {round}: the newest is neither of the two");
+        assert!(
+            found == newest || found == pushed,
+            "round {round}: the newest snapshot matches neither state"
+        );
         newest = found;
         assert_eq!(names(&bench.store().join("tmp")), Vec::<String>::new(), "round {round}");
     }
@@ -67,7 +70,7 @@ fn commands_killed_at_any_moment_lose_nothing_acknowledged() {
 
 /// Regression: `kill -9` left `.ram.PID.part`, as large as the guest's memory, in the directory forever.
 #[test]
-fn a_killed_gather_leaves_no_part_of_a_file() {
+fn a_killed_gather_leaves_no_partial_file() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(1, 24 << 20));
     bench.push("s", &[("ram", &ram)]);
@@ -79,18 +82,18 @@ fn a_killed_gather_leaves_no_part_of_a_file() {
         early += u64::from(!done);
         for name in names(&out) {
             // A file is complete before it gets its hidden name. The next gather removes such a file.
-            let whole = fs::read(out.join(&name)).unwrap() == fs::read(&ram).unwrap();
-            assert!(whole, "round {round}: {name} is not whole");
+            let is_complete = fs::read(out.join(&name)).unwrap() == fs::read(&ram).unwrap();
+            assert!(is_complete, "round {round}: {name} is incomplete");
         }
     }
-    assert!(early > 0, "no kill came in time");
+    assert!(early > 0, "no kill fell within a gather");
     bench.gather("s@latest", "out");
     assert_eq!(names(&out), ["ram"]);
 }
 
 /// Without unnamed temporary files (vfat, some network file systems), the next gather cleans up.
 #[test]
-fn what_a_dead_gather_left_is_removed_and_what_a_living_one_writes_is_not() {
+fn a_gather_removes_only_the_partial_files_of_dead_processes() {
     let bench = Bench::new();
     bench.push("s", &[("ram", &bench.write("ram", b"hello"))]);
     let out = bench.path("out");

@@ -13,10 +13,10 @@ use sustain_testkit::network::Network;
 use crate::marks::mark_of;
 
 /// The pause between two messages of one writer.
-const PACE: Duration = Duration::from_millis(300);
+const SEND_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The timeout of a response. After it the writer starts another message, and the outcome of this one is unknown.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A message that a server has accepted.
 #[derive(Debug, Clone)]
@@ -35,9 +35,15 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Starts in a node's namespace. `http` is that node's address for marks.
-    pub(crate) fn start(network: &Network, node: u8, name: &str, post: MailServer, http: SocketAddr) -> Self {
+    pub(crate) fn start(
+        network: &Network,
+        node: u8,
+        name: &str,
+        server: MailServer,
+        http: SocketAddr,
+    ) -> Self {
         let (accepted, stop) = (Arc::<Mutex<Vec<Accepted>>>::default(), Arc::new(AtomicBool::new(false)));
-        let (filed, stopped, name) = (accepted.clone(), stop.clone(), name.to_owned());
+        let (recorded, stopped, name) = (accepted.clone(), stop.clone(), name.to_owned());
         let write = move || {
             for number in 0.. {
                 if stopped.load(Ordering::Acquire) {
@@ -45,11 +51,11 @@ impl Writer {
                 }
                 let id = format!("{name}-{number:04}@example.org");
                 let before = mark_of("mail", http, None);
-                if try_send(&post, PATIENCE, &["user1", "user2"], &id, number).is_ok() {
+                if try_send(&server, TIMEOUT, &["user1", "user2"], &id, number).is_ok() {
                     let mark = before.and_then(|before| mark_of("mail", http, Some(&before)));
-                    filed.lock().unwrap().push(Accepted { id, mark });
+                    recorded.lock().unwrap().push(Accepted { id, mark });
                 }
-                std::thread::sleep(PACE);
+                std::thread::sleep(SEND_INTERVAL);
             }
         };
         Self { accepted, stop, thread: network.spawn_at(node, write) }
@@ -69,16 +75,16 @@ impl Writer {
 }
 
 /// An external mail server that accepts everything.
-pub(crate) struct Elsewhere {
-    got: Arc<Mutex<Vec<String>>>,
+pub(crate) struct ExternalServer {
+    received: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
 }
 
-impl Elsewhere {
+impl ExternalServer {
     /// Starts in a node's namespace.
     pub(crate) fn start(network: &Network, node: u8) -> Self {
-        let (got, stop) = (Arc::<Mutex<Vec<String>>>::default(), Arc::new(AtomicBool::new(false)));
-        let (filed, stopped) = (got.clone(), stop.clone());
+        let (received, stop) = (Arc::<Mutex<Vec<String>>>::default(), Arc::new(AtomicBool::new(false)));
+        let (recorded, stopped) = (received.clone(), stop.clone());
         let address = SocketAddr::from((network.address(node), 25));
         network.spawn_at(node, move || {
             let listener = TcpListener::bind(address).unwrap();
@@ -86,29 +92,29 @@ impl Elsewhere {
             while !stopped.load(Ordering::Acquire) {
                 match listener.accept() {
                     // The sender retries after a broken connection.
-                    Ok((stream, _)) => drop(receive(&stream, &filed)),
+                    Ok((stream, _)) => drop(receive(&stream, &recorded)),
                     Err(_) => std::thread::sleep(Duration::from_millis(50)),
                 }
             }
         });
-        Self { got, stop }
+        Self { received, stop }
     }
 
     /// The IDs of the received messages.
-    pub(crate) fn got(&self) -> Vec<String> {
-        self.got.lock().unwrap().clone()
+    pub(crate) fn received(&self) -> Vec<String> {
+        self.received.lock().unwrap().clone()
     }
 }
 
-impl Drop for Elsewhere {
+impl Drop for ExternalServer {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
     }
 }
 
-fn receive(mut stream: &TcpStream, got: &Mutex<Vec<String>>) -> std::io::Result<()> {
+fn receive(mut stream: &TcpStream, received: &Mutex<Vec<String>>) -> std::io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"220 elsewhere\r\n")?;
     let (mut id, mut is_text) = (String::new(), false);
     for line in BufReader::new(stream).lines() {
@@ -120,10 +126,10 @@ fn receive(mut stream: &TcpStream, got: &Mutex<Vec<String>>) -> std::io::Result<
             if line != "." {
                 continue;
             }
-            got.lock().unwrap().push(std::mem::take(&mut id));
+            received.lock().unwrap().push(std::mem::take(&mut id));
         }
         is_text = line == "DATA";
-        let answer = if is_text { "354 go on" } else { "250 well" };
+        let answer = if is_text { "354 continue" } else { "250 ok" };
         stream.write_all(format!("{answer}\r\n").as_bytes())?;
         if line == "QUIT" {
             return Ok(());

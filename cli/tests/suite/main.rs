@@ -1,15 +1,14 @@
-//! `snapctl` as a user sees it: one test binary, one module a subject.
+//! End-to-end tests of `snapctl`, with one module per subject.
 //!
 //! Tests whose names begin with `guest_` start virtual machines.
 
-#![expect(clippy::unwrap_used, reason = "a test's helpers fail by panicking, too")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
-mod addresses;
 mod bad_input;
 mod bench_failover;
 mod branches;
 mod caller_paths;
-mod changed_lists;
+mod change_lists;
 mod cluster;
 mod cold_standby;
 mod command_failover;
@@ -17,59 +16,60 @@ mod concurrency;
 mod copies;
 mod daemons;
 mod devices;
+mod dns_hook;
+mod dns_server;
 mod drills;
 mod faults;
 mod files;
-mod gathering;
+mod floating_address;
+mod gather;
 mod guest_channel;
+mod guest_crashes;
 mod guest_demo;
 mod guest_disk_failover;
-mod guest_disk_neighbours;
-mod guest_endings;
+mod guest_disk_remote;
 mod guest_failover;
 mod guest_mail;
-mod handing_over;
+mod handover;
 mod held_clients;
-mod inspecting;
+mod inspect;
 mod keys;
 mod kills;
-mod losses;
+mod lost_branches;
 mod mail_clients;
 mod marks;
 mod membership;
-mod merging;
+mod merge;
 mod messages;
-mod mounting;
-mod names;
+mod mount;
+mod multiple_pushers;
 mod network_faults;
 mod ownership;
-mod planning;
+mod plan;
 mod probes;
 mod problems;
 mod recovery;
-mod scrubbing;
+mod resource_limits;
+mod retention;
+mod scrub;
 mod service;
 mod service_refusals;
-mod several_pushers;
-mod sharing;
+mod service_types;
 mod small_disk;
 mod soak_alarms;
 mod support;
-mod telling;
-mod types;
+mod timeline;
 mod upgrade;
-mod upkeep;
 mod usage;
-mod zones;
 
-/// A file that nobody lists is a test that never runs.
+/// The tests in an undeclared file would never run.
 #[test]
-fn every_file_of_the_suite_is_a_module_of_it() {
+fn every_file_of_the_suite_is_declared() {
     let suite = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite"));
     let main = suite.join("main.rs");
     for file in support::files_below(suite).into_iter().filter(|file| *file != main) {
-        let folder = file.parent().unwrap();
-        let parent = if folder == suite { main.clone() } else { folder.with_extension("rs") };
+        let directory = file.parent().unwrap();
+        let parent = if directory == suite { main.clone() } else { directory.with_extension("rs") };
         let declaration = format!("mod {};", file.file_stem().unwrap().to_str().unwrap());
         let is_listed = std::fs::read_to_string(&parent).is_ok_and(|text| text.contains(&declaration));
         assert!(is_listed, "{} is not listed in {}", file.display(), parent.display());

@@ -15,13 +15,13 @@ const HTTP: u16 = 7480;
 
 fn start(programs: &Path) -> Cluster {
     let mut cluster = planned(programs);
-    answer_http(&cluster);
+    enable_http(&cluster);
     (0..4).for_each(|node| cluster.spawn(node));
     cluster
 }
 
 /// Enables the HTTP listener in every node's configuration.
-pub(crate) fn answer_http(cluster: &Cluster) {
+pub(crate) fn enable_http(cluster: &Cluster) {
     for node in 0..cluster.nodes.len() {
         let path = cluster.config(node);
         let config = std::fs::read_to_string(&path).unwrap();
@@ -36,7 +36,7 @@ pub(crate) fn http_of(cluster: &Cluster, node: u8) -> SocketAddr {
 }
 
 /// An increment, and the mark that covers it.
-struct Done {
+struct MarkedWrite {
     count: u64,
     mark: String,
 }
@@ -49,7 +49,7 @@ pub(crate) fn mark_of(service: &str, at: SocketAddr, after: Option<&str>) -> Opt
 }
 
 /// The state of a mark, after waiting up to a second for a decision.
-pub(crate) fn fate_of(service: &str, at: SocketAddr, mark: &str) -> Option<String> {
+pub(crate) fn mark_state(service: &str, at: SocketAddr, mark: &str) -> Option<String> {
     let fate = get_text(at, &format!("/services/{service}/marks/{mark}?wait_ms=1000"))?;
     serde_json::from_str::<Value>(&fate).ok()?["state"].as_str().map(str::to_owned)
 }
@@ -59,28 +59,28 @@ fn mark(cluster: &Cluster, node: u8, after: Option<&str>) -> Option<String> {
 }
 
 /// Increments the counter and requests a mark. Returns `None` if any request fails.
-fn count(cluster: &Cluster, node: u8) -> Option<Done> {
+fn count(cluster: &Cluster, node: u8) -> Option<MarkedWrite> {
     let before = mark(cluster, node, None)?;
     let (count, _) = cluster.ask(node, "/count")?;
-    Some(Done { count, mark: mark(cluster, node, Some(&before))? })
+    Some(MarkedWrite { count, mark: mark(cluster, node, Some(&before))? })
 }
 
 /// A write that was reported durable is never lost, however often the primary is killed. `SUSTAIN_MARKS_KILLS` sets
 /// the number of kills.
 #[test]
-#[expect(clippy::print_stderr, reason = "a long run says what it has seen")]
-fn what_a_client_was_told_is_durable_is_never_lost() {
+#[expect(clippy::print_stderr, reason = "the summary of a long run")]
+fn writes_reported_durable_are_never_lost() {
     let kills = std::env::var("SUSTAIN_MARKS_KILLS").ok().and_then(|text| text.parse().ok()).unwrap_or(3);
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
     // No standby can take over before the first durable snapshot.
     cluster.wait_for_durability(cluster.server(None));
-    let (mut safe, mut parted) = (BTreeSet::new(), 0);
+    let (mut durable, mut parted) = (BTreeSet::new(), 0);
     for round in 0..kills {
-        let server = cluster.server(None);
+        let primary = cluster.server(None);
         // Kill after a varying time, between zero and several snapshots later.
         let until = Instant::now() + Duration::from_millis(200 + u64::from(noise(round, 1)[0]) * 5);
-        let asked = (server as u8 + 1) % 4;
+        let asked = (primary as u8 + 1) % 4;
         let mut done = Vec::new();
         while Instant::now() < until {
             done.extend(count(&cluster, asked));
@@ -88,35 +88,38 @@ fn what_a_client_was_told_is_durable_is_never_lost() {
         // The last write is acknowledged but not marked before the primary fails. The next primary must not cover it.
         let before = cluster.wait("a mark", || mark(&cluster, asked, None));
         let _ = cluster.ask(asked, "/count");
-        cluster.kill(server);
-        cluster.server(Some(server));
-        cluster.wait("a mark of the next server", || mark(&cluster, asked, None));
+        cluster.kill(primary);
+        cluster.server(Some(primary));
+        cluster.wait("a mark from the next primary", || mark(&cluster, asked, None));
         assert_eq!(mark(&cluster, asked, Some(&before)), None, "round {round}");
-        for Done { count, mark } in done {
+        for MarkedWrite { count, mark } in done {
             let http = http_of(&cluster, asked);
-            let decided = || fate_of("counter", http, &mark).filter(|state| state != "pending");
-            if cluster.wait("what became of it", decided) == "durable" {
+            let decided = || mark_state("counter", http, &mark).filter(|state| state != "pending");
+            if cluster.wait("a decision on the mark", decided) == "durable" {
                 // A repeated count means that the service was rolled back past the first.
-                assert!(safe.insert(count), "round {round}: {count} was safe, and was lost");
+                assert!(durable.insert(count), "round {round}: {count} was durable but lost");
             } else {
                 parted += 1;
             }
         }
         let (count, _) = cluster.wait("the count", || cluster.ask(asked, "/peek"));
-        assert!(safe.last().is_none_or(|safe| count >= *safe), "round {round}: {count} of {safe:?}");
-        cluster.spawn(server as u8);
+        assert!(
+            durable.last().is_none_or(|durable| count >= *durable),
+            "round {round}: {count} of {durable:?}"
+        );
+        cluster.spawn(primary as u8);
     }
     eprintln!(
-        "{kills} kills: {} counts were durable and are there, {parted} were not and are known to be lost",
-        safe.len()
+        "{kills} kills: {} writes were durable and survived, {parted} were reported lost",
+        durable.len()
     );
-    assert!(safe.len() > kills as usize);
+    assert!(durable.len() > kills as usize);
 }
 
 /// Regression: the snapshot thread also issued marks. Requests during a snapshot filled its queue, and a merge was
 /// refused.
 #[test]
-fn a_mark_does_not_wait_for_the_snapshot_that_is_being_taken() {
+fn a_mark_does_not_wait_for_a_snapshot_in_progress() {
     let bench = Bench::new();
     let (programs, hold, held) = (example(&bench), bench.path("hold"), bench.path("held"));
     let path = programs.join("snapshot");
@@ -124,25 +127,29 @@ fn a_mark_does_not_wait_for_the_snapshot_that_is_being_taken() {
     let wait = format!("while [ -e {} ]; do touch {}; sleep 0.05; done", hold.display(), held.display());
     std::fs::write(&path, script + &wait + "\n").unwrap();
     let cluster = start(&programs);
-    let server = cluster.server(None) as u8;
-    cluster.wait("a count", || cluster.ask(server, "/count"));
+    let primary = cluster.server(None) as u8;
+    cluster.wait("a count", || cluster.ask(primary, "/count"));
     std::fs::write(&hold, "").unwrap();
-    cluster.wait("a snapshot that takes long", || held.exists().then_some(()));
-    let done: Vec<Done> = (0..40).map(|_| count(&cluster, server).unwrap()).collect();
-    assert!(hold.exists() && done.iter().all(|one| one.mark == done[0].mark), "one snapshot has them all");
+    cluster.wait("a blocked snapshot", || held.exists().then_some(()));
+    let done: Vec<MarkedWrite> = (0..40).map(|_| count(&cluster, primary).unwrap()).collect();
+    assert!(
+        hold.exists() && done.iter().all(|one| one.mark == done[0].mark),
+        "one snapshot must cover all writes"
+    );
     std::fs::remove_file(&hold).unwrap();
-    let fate =
-        || fate_of("counter", http_of(&cluster, server), &done[0].mark).filter(|state| state != "pending");
-    assert_eq!(cluster.wait("what became of it", fate), "durable");
+    let fate = || {
+        mark_state("counter", http_of(&cluster, primary), &done[0].mark).filter(|state| state != "pending")
+    };
+    assert_eq!(cluster.wait("a decision on the mark", fate), "durable");
 }
 
 #[test]
-fn monitoring_reads_a_nodes_numbers_and_wrong_questions_are_refused() {
+fn metrics_are_served_and_invalid_requests_are_refused() {
     let bench = Bench::new();
     let cluster = start(&example(&bench));
-    let server = cluster.server(None) as u8;
+    let primary = cluster.server(None) as u8;
     let text = cluster.wait("a durable snapshot", || {
-        let text = cluster.text_from(server, HTTP, "/metrics")?;
+        let text = cluster.text_from(primary, HTTP, "/metrics")?;
         text.contains("sustain_service_durable_seq{service=\"counter\"}").then_some(text)
     });
     for line in [
@@ -153,7 +160,7 @@ fn monitoring_reads_a_nodes_numbers_and_wrong_questions_are_refused() {
     ] {
         assert!(text.lines().any(|found| found == line), "{line} is not in {text}");
     }
-    let said = |path: &str| cluster.text_from(server, HTTP, path).unwrap();
-    assert_eq!(said("/services/mail/mark"), "there is no service mail\n");
-    assert_eq!(said("/services/counter/marks/7"), "no mark: it must be as `mark` gave it\n");
+    let reported = |path: &str| cluster.text_from(primary, HTTP, path).unwrap();
+    assert_eq!(reported("/services/mail/mark"), "there is no service mail\n");
+    assert_eq!(reported("/services/counter/marks/7"), "no mark: it must be as `mark` gave it\n");
 }

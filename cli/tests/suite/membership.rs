@@ -13,22 +13,22 @@ fn run(arguments: &[&str]) -> Output {
     snapctl().args(arguments).output().unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Whether a node has exactly `others` peers, all of them reachable, live neighbours.
-fn is_well(cluster: &Cluster, node: usize, others: usize) -> Option<()> {
+fn is_healthy(cluster: &Cluster, node: usize, others: usize) -> Option<()> {
     let status = cluster.status(node)?;
     let peers = status["peers"].as_array()?;
-    let is_well =
+    let is_healthy =
         |peer: &Value| peer["reachable"] == true && peer["health"] == "alive" && peer["neighbour"] == true;
-    (peers.len() == others && peers.iter().all(is_well)).then_some(())
+    (peers.len() == others && peers.iter().all(is_healthy)).then_some(())
 }
 
-fn wait_well(cluster: &Cluster, nodes: &[usize]) {
+fn wait_until_healthy(cluster: &Cluster, nodes: &[usize]) {
     for node in nodes {
-        cluster.wait("the others", || is_well(cluster, *node, nodes.len() - 1));
+        cluster.wait("the others", || is_healthy(cluster, *node, nodes.len() - 1));
     }
 }
 
@@ -45,7 +45,7 @@ fn join(cluster: &mut Cluster, inviter: usize, more: &[&str]) -> String {
         .arg(config.parent().unwrap())
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", stderr(&output));
     assert!(String::from_utf8_lossy(&output.stdout).contains("start it with: snapctl node --config"));
     cluster.nodes.push(None);
     cluster.spawn(u8::try_from(number).unwrap());
@@ -53,16 +53,16 @@ fn join(cluster: &mut Cluster, inviter: usize, more: &[&str]) -> String {
 }
 
 #[test]
-fn a_node_joins_a_running_cluster_by_any_member_and_gets_its_snapshots() {
+fn a_node_joins_through_any_member_and_receives_snapshots() {
     let bench = Bench::new();
     let bytes = noise(5, 2 << 20);
     let region = format!("ram={}", bench.write("ram", &bytes).display());
     let mut cluster = Cluster::start(3, &[]);
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     let pushed = cluster.at(0, &["push", "files", "--region", &region]).unwrap();
     let snapshot = pushed["snapshot"].as_str().unwrap().to_owned();
     let token = join(&mut cluster, 2, &[]);
-    wait_well(&cluster, &[0, 1, 2, 3]);
+    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
     let status = cluster.status(0).unwrap();
     let joined = status["peers"].as_array().unwrap().iter().find(|peer| peer["name"] == "node-4").unwrap();
     assert_eq!(joined["domain"], "attic");
@@ -83,21 +83,21 @@ fn a_node_joins_a_running_cluster_by_any_member_and_gets_its_snapshots() {
     // The membership survives a restart of all nodes.
     (0..4).for_each(|node| cluster.kill(node));
     (0..4).for_each(|node| cluster.spawn(node));
-    wait_well(&cluster, &[0, 1, 2, 3]);
+    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
 
     let dir = bench.path("second");
     let dir = dir.to_str().unwrap();
     let again = run(&["join", &token, "--dir", dir, "--name", "fifth", "--address", "127.0.0.1:1"]);
-    assert_eq!(again.status.code(), Some(1), "{}", said(&again));
-    assert!(said(&again).contains("hint: make another token with `snapctl invite`"), "{}", said(&again));
+    assert_eq!(again.status.code(), Some(1), "{}", stderr(&again));
+    assert!(stderr(&again).contains("hint: make another token with `snapctl invite`"), "{}", stderr(&again));
     assert!(!bench.path("second/config.toml").exists());
     let four = cluster.config(3);
     let there = run(&["join", &token, "--name", "x", "--dir", four.parent().unwrap().to_str().unwrap()]);
-    assert!(said(&there).contains("a node is there already"), "{}", said(&there));
+    assert!(stderr(&there).contains("a node is there already"), "{}", stderr(&there));
     for (token, code, what) in [("sustain-join-00", 2, "copy all of what"), ("hello", 2, "no invitation")] {
         let wrong = run(&["join", token, "--dir", dir, "--name", "fifth"]);
-        assert_eq!(wrong.status.code(), Some(code), "{}", said(&wrong));
-        assert!(said(&wrong).contains(what), "{}", said(&wrong));
+        assert_eq!(wrong.status.code(), Some(code), "{}", stderr(&wrong));
+        assert!(stderr(&wrong).contains(what), "{}", stderr(&wrong));
     }
     // With the inviter down the exit code differs, and the token works once it is back.
     let invited = cluster.at(1, &["invite", "--holder", "--valid", "1h"]).unwrap();
@@ -106,43 +106,47 @@ fn a_node_joins_a_running_cluster_by_any_member_and_gets_its_snapshots() {
     cluster.kill(1);
     let call = ["join", token, "--dir", dir, "--name", "fifth", "--listen", "127.0.0.1:7499"];
     let away = run(&call);
-    assert_eq!(away.status.code(), Some(12), "{}", said(&away));
+    assert_eq!(away.status.code(), Some(12), "{}", stderr(&away));
     cluster.spawn(1);
     cluster.wait("the inviter", || cluster.status(1));
     let joined = run(&call);
-    assert!(joined.status.success(), "{}", said(&joined));
-    assert!(!bench.path("second/cluster.secret").exists(), "who only holds gets no secret");
+    assert!(joined.status.success(), "{}", stderr(&joined));
+    assert!(!bench.path("second/cluster.secret").exists(), "a storage-only node must not receive the secret");
     let config = fs::read_to_string(bench.path("second/config.toml")).unwrap();
     assert!(!config.contains("secret-file"), "{config}");
 }
 
 #[test]
-fn a_removed_node_stops_and_is_refused_for_ever() {
+fn a_removed_node_stops_and_is_refused_permanently() {
     let mut cluster = Cluster::start(4, &[]);
-    wait_well(&cluster, &[0, 1, 2, 3]);
+    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
     let configs: Vec<String> = (0..4).map(|node| cluster.config(node).to_str().unwrap().to_owned()).collect();
     let config = |node: usize| configs[node].clone();
     let asks = run(&["remove", "node-4", "--config", &config(0)]);
-    assert!(said(&asks).contains("hint: `--yes` asks nothing"), "{}", said(&asks));
+    assert!(stderr(&asks).contains("hint: `--yes` asks nothing"), "{}", stderr(&asks));
     let itself = run(&["remove", "node-1", "--yes", "--config", &config(0)]);
-    assert_eq!(itself.status.code(), Some(2), "{}", said(&itself));
-    assert!(said(&itself).contains("at another node"), "{}", said(&itself));
+    assert_eq!(itself.status.code(), Some(2), "{}", stderr(&itself));
+    assert!(stderr(&itself).contains("at another node"), "{}", stderr(&itself));
     let nobody = run(&["remove", "node-9", "--yes", "--config", &config(0)]);
-    assert_eq!(nobody.status.code(), Some(10), "{}", said(&nobody));
+    assert_eq!(nobody.status.code(), Some(10), "{}", stderr(&nobody));
     let id = cluster.status(3).unwrap()["id"].as_str().unwrap().to_owned();
     let removed = run(&["remove", &id[..12], "--yes", "--config", &config(0)]);
-    assert!(removed.status.success(), "{}", said(&removed));
+    assert!(removed.status.success(), "{}", stderr(&removed));
     // The node learns of its removal and exits.
     let mut process = cluster.nodes[3].take().unwrap();
-    let ended = cluster.wait("its end", || process.try_wait().unwrap());
+    let ended = cluster.wait("the node to exit", || process.try_wait().unwrap());
     assert_eq!(ended.code(), Some(15), "{}", cluster.log(3));
     assert!(cluster.log(3).contains("removed from the cluster by node-1"), "{}", cluster.log(3));
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     let status = cluster.status(2).unwrap();
     assert_eq!(status["removed"][0]["name"], "node-4");
     let again = run(&["node", "--config", &config(3)]);
-    assert_eq!(again.status.code(), Some(15), "{}", said(&again));
-    assert!(said(&again).contains("hint: to have the machine back, join with a new key"), "{}", said(&again));
+    assert_eq!(again.status.code(), Some(15), "{}", stderr(&again));
+    assert!(
+        stderr(&again).contains("hint: to have the machine back, join with a new key"),
+        "{}",
+        stderr(&again)
+    );
     // After a restart of all nodes, the others still refuse it, even if it has lost its roster.
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.spawn(node));
@@ -150,21 +154,21 @@ fn a_removed_node_stops_and_is_refused_for_ever() {
     fs::remove_file(&roster).unwrap();
     cluster.spawn(3);
     let mut process = cluster.nodes[3].take().unwrap();
-    let ended = cluster.wait("its end", || process.try_wait().unwrap());
+    let ended = cluster.wait("the node to exit", || process.try_wait().unwrap());
     assert_eq!(ended.code(), Some(15), "{}", cluster.log(3));
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     assert!((0..3).any(|node| cluster.log(node).contains("a node that was removed calls")));
     // A corrupt roster is an error.
     fs::write(&roster, b"SURf").unwrap();
     let damaged = run(&["node", "--config", cluster.config(3).to_str().unwrap()]);
-    assert_eq!(damaged.status.code(), Some(13), "{}", said(&damaged));
-    assert!(said(&damaged).contains("hint: move that file away"), "{}", said(&damaged));
+    assert_eq!(damaged.status.code(), Some(13), "{}", stderr(&damaged));
+    assert!(stderr(&damaged).contains("hint: move that file away"), "{}", stderr(&damaged));
 }
 
 #[test]
 fn a_node_whose_address_changes_is_found_by_all() {
     let mut cluster = Cluster::start(3, &[]);
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     cluster.kill(2);
     let (old, new) = (format!("{}:7411", cluster.address(2)), format!("{}:7411", cluster.address(9)));
     let path = cluster.config(2);
@@ -172,11 +176,11 @@ fn a_node_whose_address_changes_is_found_by_all() {
     assert!(config.contains(&old));
     fs::write(&path, config.replace(&old, &new)).unwrap();
     cluster.spawn(2);
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     // The other configurations still list the old address. The announced one takes precedence, also after a restart.
     (0..2).for_each(|node| cluster.kill(node));
     (0..2).for_each(|node| cluster.spawn(node));
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     for node in 0..2 {
         let status = cluster.status(node).unwrap();
         assert!(status["peers"].as_array().unwrap().iter().any(|peer| peer["address"] == new.as_str()));
@@ -184,15 +188,15 @@ fn a_node_whose_address_changes_is_found_by_all() {
 }
 
 #[test]
-fn halves_that_never_run_together_find_each_other_once_they_do() {
+fn nodes_that_never_ran_together_meet_through_the_others() {
     let mut cluster = Cluster::start(3, &[]);
-    wait_well(&cluster, &[0, 1, 2]);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
     // The fourth node joins while the third is down, so the third can learn of it only from the others.
     cluster.kill(2);
     join(&mut cluster, 0, &[]);
     for node in [0, 1] {
         let knows = || (cluster.status(node)?["peers"].as_array()?.len() == 3).then_some(());
-        cluster.wait("the fourth", knows);
+        cluster.wait("the fourth node", knows);
     }
     cluster.kill(0);
     cluster.kill(3);
@@ -205,13 +209,13 @@ fn halves_that_never_run_together_find_each_other_once_they_do() {
     assert_eq!(cluster.status(2).unwrap()["peers"].as_array().unwrap().len(), 2);
     cluster.spawn(0);
     cluster.spawn(1);
-    wait_well(&cluster, &[0, 1, 2, 3]);
+    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
     assert!(started.elapsed() < Duration::from_secs(60), "{:?}", started.elapsed());
 }
 
 /// Regression: `join` did not mention the services, so a new node stored their snapshots but never ran one.
 #[test]
-fn a_node_that_joins_is_told_of_the_services_and_what_it_takes_to_run_them() {
+fn join_lists_the_services_and_how_to_run_them() {
     let bench = Bench::new();
     let programs = crate::command_failover::example(&bench);
     let mut cluster = crate::command_failover::planned(&programs);
@@ -227,7 +231,7 @@ fn a_node_that_joins_is_told_of_the_services_and_what_it_takes_to_run_them() {
             .args(more)
             .output()
             .unwrap();
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr(&output));
         (dir.join("config.toml"), address, String::from_utf8(output.stdout).unwrap())
     };
     let services = |config: &std::path::Path| -> Value {
@@ -239,7 +243,7 @@ fn a_node_that_joins_is_told_of_the_services_and_what_it_takes_to_run_them() {
     let command =
         printed.lines().find_map(|line| line.split_once("to have it run here, too: snapctl ")).unwrap().1;
     let added = run(&command.split_whitespace().collect::<Vec<_>>());
-    assert!(added.status.success(), "{command}: {}", said(&added));
+    assert!(added.status.success(), "{command}: {}", stderr(&added));
     let by_hand = services(&config);
     assert_eq!(by_hand[0]["service"], "counter");
     assert_eq!(by_hand[0]["forwards"][0]["listen"], format!("{address}:8080"));

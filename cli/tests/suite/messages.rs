@@ -11,7 +11,7 @@ use crate::support::{Bench, flip, noise, pack_of, patch, snapctl};
 use crate::usage::fails;
 
 /// The exit code, standard output and standard error of a command without `--json`.
-fn said(bench: &Bench, arguments: &[&str]) -> (Option<i32>, String, String) {
+fn run(bench: &Bench, arguments: &[&str]) -> (Option<i32>, String, String) {
     let output = snapctl().arg("--store").arg(bench.store()).args(arguments).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
@@ -24,7 +24,7 @@ fn region(name: &str, path: &Path) -> String {
 /// Regression: `log` listed nothing if all snapshots were damaged, and `verify` named neither the snapshots nor the
 /// quarantined pack's path.
 #[test]
-fn damaged_snapshots_are_listed_with_what_is_wrong_and_where_it_is() {
+fn damaged_snapshots_are_listed_with_the_cause_and_the_path() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 300_000));
     let first = bench.push("mail", &[("ram", &path)]);
@@ -32,7 +32,7 @@ fn damaged_snapshots_are_listed_with_what_is_wrong_and_where_it_is() {
     let second = bench.push("mail", &[("ram", &path)]);
     let pack = pack_of(&bench, &first);
     flip(&pack);
-    let (code, verified, _) = said(&bench, &["verify"]);
+    let (code, verified, _) = run(&bench, &["verify"]);
     assert_eq!(code, Some(13), "{verified}");
     let aside = bench.store().join("aside").join(pack.file_name().unwrap());
     assert!(verified.contains(&format!("bad: {}", aside.display())), "{verified}");
@@ -40,12 +40,12 @@ fn damaged_snapshots_are_listed_with_what_is_wrong_and_where_it_is() {
         let short = &pushed["snapshot"].as_str().unwrap()[..12];
         assert!(verified.contains(&format!("mail number {number}, snapshot {short}")), "{verified}");
     }
-    let (code, listed, warned) = said(&bench, &["log", "mail"]);
+    let (code, listed, warned) = run(&bench, &["log", "mail"]);
     assert_eq!(code, Some(13), "{listed}{warned}");
     assert_eq!(listed.matches("problem: pack ").count(), 2, "{listed}");
     assert!(listed.contains("(set aside): its hash"), "{listed}");
     assert!(warned.contains("2 snapshots of mail can't be read"), "{warned}");
-    let (code, _, error) = said(&bench, &["gc", "mail"]);
+    let (code, _, error) = run(&bench, &["gc", "mail"]);
     assert!(code == Some(13) && error.contains("no snapshot of mail can be read whole"), "{error}");
     let output = bench.run(&["log", "mail"]);
     let listed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -53,12 +53,12 @@ fn damaged_snapshots_are_listed_with_what_is_wrong_and_where_it_is() {
 }
 
 #[test]
-fn a_name_that_is_not_here_is_answered_by_those_that_are() {
+fn the_error_for_an_unknown_name_lists_the_known_ones() {
     let bench = Bench::new();
     let path = bench.write("ram", b"x");
     bench.push("mail", &[("ram", &path)]);
     bench.push("web", &[("ram", &path)]);
-    let (code, _, error) = said(&bench, &["verify", "nope"]);
+    let (code, _, error) = run(&bench, &["verify", "nope"]);
     assert_eq!(code, Some(10), "{error}");
     assert!(error.contains("no service and no snapshot nope here"), "{error}");
     assert!(error.contains("hint: here are snapshots of: mail, web"), "{error}");
@@ -72,14 +72,14 @@ fn a_name_that_is_not_here_is_answered_by_those_that_are() {
         (&["gc", "nope"], 10, "mail, web"),
         (&["key", "forget", "mail"], 2, "`snapctl rebase SERVICE`"),
     ] {
-        let (code, _, error) = said(&bench, arguments);
+        let (code, _, error) = run(&bench, arguments);
         assert_eq!(code, Some(expected), "{arguments:?}: {error}");
         assert!(error.contains(hint), "{arguments:?}: {error}");
     }
 }
 
 #[test]
-fn a_list_of_changes_and_a_folder_that_are_none_are_refused_with_a_hint() {
+fn a_missing_change_list_and_a_file_given_as_a_directory_are_refused_with_a_hint() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 100_000));
     bench.push("s", &[("ram", &path)]);
@@ -101,17 +101,17 @@ fn a_list_of_changes_and_a_folder_that_are_none_are_refused_with_a_hint() {
 
 /// Regression: an omitted disk was dropped without a warning, and a file in /proc became an empty region.
 #[test]
-fn a_push_tells_of_a_region_that_is_missing_and_takes_no_file_that_only_seems_empty() {
+fn a_push_warns_of_an_omitted_region_and_refuses_a_file_that_only_seems_empty() {
     let bench = Bench::new();
     let (ram, disk) = (bench.write("ram", b"ram"), bench.write("disk", b"disk"));
     bench.push("s", &[("ram", &ram), ("disk0", &disk)]);
-    let (code, _, warned) = said(&bench, &["push", "s", "--region", &region("ram", &ram)]);
+    let (code, _, warned) = run(&bench, &["push", "s", "--region", &region("ram", &ram)]);
     assert_eq!(code, Some(0), "{warned}");
     assert!(warned.contains("warning: the snapshot before has a region disk0"), "{warned}");
     let pushed = bench.push("s", &[("disk0", &disk)]);
     assert_eq!(pushed["regions_left_out"], serde_json::json!(["ram"]));
 
-    let (code, _, error) = said(&bench, &["push", "s", "--region", "x=/proc/meminfo"]);
+    let (code, _, error) = run(&bench, &["push", "s", "--region", "x=/proc/meminfo"]);
     assert_eq!(code, Some(1), "{error}");
     assert!(error.contains("size is given as 0") && error.contains("hint: copy what it holds"), "{error}");
     let empty = bench.push("s", &[("x", &bench.write("empty", b""))]);
@@ -120,7 +120,7 @@ fn a_push_tells_of_a_region_that_is_missing_and_takes_no_file_that_only_seems_em
 
 /// The signal may arrive before the handler is installed or after the push has finished, so the test retries.
 #[test]
-fn an_interrupted_push_says_so_and_stores_nothing() {
+fn an_interrupted_push_is_reported_and_stores_nothing() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 64 << 20));
     for delay_ms in [20_u64, 40, 60, 80, 110, 150, 200, 300].into_iter().cycle().take(40) {
@@ -133,11 +133,11 @@ fn an_interrupted_push_says_so_and_stores_nothing() {
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         if output.status.code() == Some(130) {
             assert!(error.contains("interrupted; nothing was stored"), "{error}");
-            assert_eq!(bench.run(&["log", "s"]).status.code(), Some(10), "nothing is there");
+            assert_eq!(bench.run(&["log", "s"]).status.code(), Some(10), "nothing must be stored");
             return;
         }
         // The signal missed the push. Start again.
         fs::remove_dir_all(bench.store()).unwrap_or_default();
     }
-    panic!("no signal came in time");
+    panic!("no signal fell within a push");
 }

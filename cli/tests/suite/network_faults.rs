@@ -43,7 +43,7 @@ impl World {
             cluster.spawn(node);
         }
         let world = Self { cluster, bench: Bench::new(), pushed: Vec::new() };
-        (0..nodes.into()).for_each(|node| world.hears(node, usize::from(nodes) - 1));
+        (0..nodes.into()).for_each(|node| world.wait_reachable(node, usize::from(nodes) - 1));
         Some(world)
     }
 
@@ -54,13 +54,13 @@ impl World {
     }
 
     /// Waits until a node reaches exactly this many peers.
-    fn hears(&self, node: usize, peers: usize) {
+    fn wait_reachable(&self, node: usize, peers: usize) {
         self.cluster.wait("the peers", || self.reached(node).filter(|reached| *reached == peers).map(drop));
     }
 
     /// Waits until the membership protocol on a node reports exactly this many peers as alive.
-    fn calls_alive(&self, node: usize, peers: usize) {
-        self.cluster.wait("the living", || {
+    fn wait_alive(&self, node: usize, peers: usize) {
+        self.cluster.wait("the expected number of live peers", || {
             let status = self.cluster.status(node)?;
             let alive = status["peers"].as_array()?.iter().filter(|peer| peer["health"] == "alive").count();
             (alive == peers).then_some(())
@@ -99,8 +99,8 @@ impl World {
     }
 
     /// Waits until a node has all packs or fragments that are assigned to it.
-    fn wait_kept(&self, node: usize) {
-        self.cluster.wait("what is kept", || {
+    fn wait_replicated(&self, node: usize) {
+        self.cluster.wait("the assigned replicas", || {
             let keeping = self.cluster.status(node)?["keeping"].clone();
             let bytes = keeping["pack_bytes"].as_u64()? + keeping["fragment_bytes"].as_u64()?;
             (keeping["missing_parts"] == 0 && bytes > 0).then_some(())
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Whether any node has ever considered a peer unreachable.
-    fn lost_sight(&self) -> bool {
+    fn has_suspected_a_peer(&self) -> bool {
         let is = |line: &str| line.contains("a peer has changed") && line.contains("reachable=false");
         (0..self.cluster.nodes.len()).any(|node| self.cluster.log(node).lines().any(is))
     }
@@ -145,48 +145,48 @@ fn set_hold_off(config: &Path, hold_off: &str) {
         if line.starts_with("hold-off = ") { format!("hold-off = \"{hold_off}\"") } else { line.to_owned() }
     };
     let lines: Vec<String> = text.lines().map(set).collect();
-    assert_ne!(lines.join("\n"), text.trim_end(), "there is such a line");
+    assert_ne!(lines.join("\n"), text.trim_end(), "the configuration has no hold-off");
     fs::write(config, lines.join("\n")).unwrap();
 }
 
 /// The time within which a healed cluster must reunite.
-const REUNION: Duration = Duration::from_secs(10);
+const REUNION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
-fn halves_of_a_cluster_that_meet_again_have_what_both_took() {
+fn a_healed_partition_has_the_snapshots_of_both_sides() {
     let Some(mut world) = World::new(6) else { return };
     world.push(0, "before", 400_000);
     world.wait_durable(0);
     world.cluster.network_mut().partition(&[&[0, 1, 2], &[3, 4, 5]]);
-    (0..6).for_each(|node| world.hears(node, 2));
+    (0..6).for_each(|node| world.wait_reachable(node, 2));
     world.push(1, "north", 400_000);
     world.wait_durable(1);
     world.push(4, "south", 400_000);
     world.wait_durable(4);
     world.cluster.network_mut().heal();
     let healed = Instant::now();
-    (0..6).for_each(|node| world.hears(node, 5));
-    (0..6).for_each(|node| world.calls_alive(node, 5));
-    assert!(healed.elapsed() < REUNION, "the halves took {:?} to meet", healed.elapsed());
+    (0..6).for_each(|node| world.wait_reachable(node, 5));
+    (0..6).for_each(|node| world.wait_alive(node, 5));
+    assert!(healed.elapsed() < REUNION_TIMEOUT, "the sides took {:?} to reunite", healed.elapsed());
     (0..6).for_each(|node| world.wait_listed(node));
     world.gather_everything(0..6);
 }
 
 #[test]
-fn who_was_removed_by_one_half_is_out_in_both_once_they_meet() {
+fn a_removal_during_a_partition_reaches_both_sides() {
     let Some(mut world) = World::new(5) else { return };
     world.cluster.network_mut().partition(&[&[0, 1], &[2, 3, 4]]);
-    (0..2).for_each(|node| world.hears(node, 1));
-    (2..5).for_each(|node| world.hears(node, 2));
+    (0..2).for_each(|node| world.wait_reachable(node, 1));
+    (2..5).for_each(|node| world.wait_reachable(node, 2));
     // This side considers the other dead, including the node to be removed.
-    (0..2).for_each(|node| world.calls_alive(node, 1));
+    (0..2).for_each(|node| world.wait_alive(node, 1));
     assert!(world.cluster.at(0, &["remove", "node-5", "--yes"]).is_some());
-    assert!(world.cluster.status(4).is_some(), "it can't know yet");
+    assert!(world.cluster.status(4).is_some(), "the node cannot have learned of its removal yet");
     world.cluster.network_mut().heal();
     let mut process = world.cluster.nodes[4].take().unwrap();
-    let ended = world.cluster.wait("its end", || process.try_wait().unwrap());
+    let ended = world.cluster.wait("the node to exit", || process.try_wait().unwrap());
     assert_eq!(ended.code(), Some(15), "{}", world.cluster.log(4));
-    (0..4).for_each(|node| world.hears(node, 3));
+    (0..4).for_each(|node| world.wait_reachable(node, 3));
     for node in 0..4 {
         world.cluster.wait("the removal", || {
             let status = world.cluster.status(node)?;
@@ -196,17 +196,17 @@ fn who_was_removed_by_one_half_is_out_in_both_once_they_meet() {
 }
 
 #[test]
-fn a_node_that_does_not_hear_the_server_gets_its_data_from_the_others() {
+fn a_node_that_cannot_hear_the_pusher_gets_its_data_from_the_others() {
     let Some(mut world) = World::new(5) else { return };
     world.cluster.network_mut().block(0, 4);
-    world.hears(4, 3);
+    world.wait_reachable(4, 3);
     // A peer that only one node cannot hear is not dead.
-    (0..5).for_each(|node| world.calls_alive(node, 4));
+    (0..5).for_each(|node| world.wait_alive(node, 4));
     world.push(0, "files", 400_000);
     world.wait_durable(0);
     world.gather_everything(0..5);
     world.cluster.network_mut().heal();
-    (0..5).for_each(|node| world.hears(node, 4));
+    (0..5).for_each(|node| world.wait_reachable(node, 4));
     (0..5).for_each(|node| world.wait_listed(node));
 }
 
@@ -218,12 +218,12 @@ fn heartbeats_are_not_delayed_by_data_on_slow_links() {
     world.push(0, "files", 4_000_000);
     world.wait_durable(0);
     (0..4).for_each(|node| world.wait_listed(node));
-    assert!(!world.lost_sight(), "a busy link was taken for a dead one");
+    assert!(!world.has_suspected_a_peer(), "a busy link was considered dead");
     world.gather_everything(0..4);
 }
 
 #[test]
-fn links_that_lose_packets_delay_and_lose_nothing() {
+fn packet_loss_causes_no_data_loss_or_false_alarm() {
     let Some(mut world) = World::new(5) else { return };
     world.cluster.network_mut().set_loss(5);
     for node in 0..3 {
@@ -231,21 +231,21 @@ fn links_that_lose_packets_delay_and_lose_nothing() {
         world.wait_durable(node);
     }
     (0..5).for_each(|node| world.wait_listed(node));
-    assert!(!world.lost_sight(), "a peer that loses some packets was taken for dead");
+    assert!(!world.has_suspected_a_peer(), "a peer with packet loss was considered dead");
     world.gather_everything(0..5);
 }
 
 #[test]
-fn a_process_that_was_frozen_catches_up() {
+fn a_frozen_node_catches_up() {
     let Some(mut world) = World::new(4) else { return };
     world.push(0, "files", 400_000);
     world.wait_durable(0);
     world.cluster.signal(2, Signal::STOP);
-    world.hears(0, 2);
+    world.wait_reachable(0, 2);
     world.push(0, "files", 400_000);
     world.wait_durable(0);
     world.cluster.signal(2, Signal::CONT);
-    (0..4).for_each(|node| world.hears(node, 3));
+    (0..4).for_each(|node| world.wait_reachable(node, 3));
     (0..4).for_each(|node| world.wait_listed(node));
     world.gather_everything(0..4);
 }
@@ -267,7 +267,7 @@ fn nine_of_twenty_nodes_die_at_once() {
             .any(|peer| peer["name"] == name.as_str() && peer["neighbour"] == true)
     };
     let holders: Vec<usize> = (1..20).filter(is_neighbour).collect();
-    (1..20).for_each(|node| world.wait_kept(node));
+    (1..20).for_each(|node| world.wait_replicated(node));
     // Kill all but two of its neighbours, and further nodes. Each survivor has one fragment of every pack.
     let (left, lost) = holders.split_at(2);
     let mut dead: Vec<usize> = [&[0], lost].concat();
@@ -276,7 +276,7 @@ fn nine_of_twenty_nodes_die_at_once() {
     dead.iter().for_each(|node| world.cluster.kill(*node));
     world.gather_everything((0..20).filter(|node| !dead.contains(node)));
     dead.iter().for_each(|node| world.cluster.spawn(*node as u8));
-    (0..20).for_each(|node| world.hears(node, 19));
+    (0..20).for_each(|node| world.wait_reachable(node, 19));
     world.gather_everything(dead);
 }
 
@@ -293,7 +293,7 @@ fn nodes_are_restarted_one_by_one() {
         world.push((node + 1) % 4, "files", 200_000);
         world.wait_durable((node + 1) % 4);
         world.cluster.spawn(node as u8);
-        (0..4).for_each(|node| world.hears(node, 3));
+        (0..4).for_each(|node| world.wait_reachable(node, 3));
     }
     (0..4).for_each(|node| world.wait_listed(node));
     world.gather_everything(0..4);

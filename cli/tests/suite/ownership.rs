@@ -13,17 +13,17 @@ fn commands_run_by_root_leave_the_store_to_its_owner() {
     if lacks(Need::OtherUser) {
         return;
     }
-    let folder = copy_for_nobody(&[PROGRAM.as_ref()]);
+    let directory = copy_for_nobody(&[PROGRAM.as_ref()]);
     let run = |mut command: Command, arguments: &str| {
         set_environment(&mut command);
-        let output = command.args(arguments.split(' ')).current_dir(&folder).output().unwrap();
+        let output = command.args(arguments.split(' ')).current_dir(&directory).output().unwrap();
         assert!(output.status.success(), "{arguments}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let owner = || as_nobody(&folder.path().join("snapctl"));
+    let owner = || as_nobody(&directory.path().join("snapctl"));
     for (name, mode) in [("public", 0o644), ("private", 0o600)] {
-        fs::write(folder.path().join(name), name).unwrap();
-        fs::set_permissions(folder.path().join(name), fs::Permissions::from_mode(mode)).unwrap();
+        fs::write(directory.path().join(name), name).unwrap();
+        fs::set_permissions(directory.path().join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
     run(owner(), "--store store push own --region d=public");
     for command in [

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
-use crate::merging::process_address;
+use crate::merge::process_address;
 use crate::support::{Bench, PROGRAM};
 
 /// Queries the service as a client would, but fails for the address in the file `broken`.
@@ -17,7 +17,7 @@ exec "$here/server" --ask "$SUSTAIN_ADDRESS"
 "#;
 
 /// Probes five times a second, so that a failure is detected in well under the default 15 s.
-fn ask_often(cluster: &Cluster, node: usize) {
+fn probe_often(cluster: &Cluster, node: usize) {
     let text = fs::read_to_string(cluster.config(node)).unwrap();
     let often = text.replacen("interval = \"5s\"", "interval = \"200ms\"", 1);
     assert_ne!(often, text);
@@ -30,30 +30,30 @@ fn start(programs: &Path) -> Cluster {
     fs::set_permissions(&probe, fs::Permissions::from_mode(0o755)).unwrap();
     let option = format!("command:{}", probe.display());
     let mut cluster = planned_with(PROGRAM.as_ref(), programs, &["--probe", &option]);
-    (0..4).for_each(|node| ask_often(&cluster, node));
+    (0..4).for_each(|node| probe_often(&cluster, node));
     (0..4).for_each(|node| cluster.spawn(node));
     cluster
 }
 
 /// Regression: the process kept running, its node kept sending heartbeats, and clients waited forever.
 #[test]
-fn a_service_that_does_not_work_any_more_goes_on_at_another_node() {
+fn a_service_that_fails_its_probe_moves_to_another_node() {
     let bench = Bench::new();
     let programs = example(&bench);
     let cluster = start(&programs);
-    let server = cluster.server(None);
-    let (counted, id) = count_durably(&cluster, server);
-    fs::write(programs.join("broken"), process_address(&cluster, server)).unwrap();
-    let next = cluster.server(Some(server));
-    let (restored, same) = cluster.wait("an answer", || cluster.ask(3, "/peek"));
-    assert!(same == id && restored >= counted, "{counted} was durable, {restored} came back");
-    let log = cluster.log(server);
+    let primary = cluster.server(None);
+    let (counted, id) = count_durably(&cluster, primary);
+    fs::write(programs.join("broken"), process_address(&cluster, primary)).unwrap();
+    let next = cluster.server(Some(primary));
+    let (restored, same) = cluster.wait("a response", || cluster.ask(3, "/peek"));
+    assert!(same == id && restored >= counted, "{counted} was durable, but {restored} was restored");
+    let log = cluster.log(primary);
     assert!(
         log.contains("the service does not work, and is given up here") && log.contains("exit status: 7"),
         "{log}"
     );
-    cluster.wait("its node to follow", || {
-        let service = cluster.status(server)?["services"][0].clone();
+    cluster.wait("the old primary to become a standby", || {
+        let service = cluster.status(primary)?["services"][0].clone();
         (service["role"] == "candidate" && service["problem"].is_null()).then_some(())
     });
     assert_eq!(cluster.server(None), next);

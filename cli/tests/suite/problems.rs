@@ -33,11 +33,11 @@ fn replace(programs: &Path, verb: &str, script: &str) -> PathBuf {
 }
 
 /// Waits until a node's status reports a problem that contains this text.
-fn wait_for_problem(cluster: &Cluster, node: usize, words: &str) {
-    cluster.wait(words, || {
+fn wait_for_problem(cluster: &Cluster, node: usize, text: &str) {
+    cluster.wait(text, || {
         let status = cluster.status(node)?;
         let problem = &status["services"][0]["problem"];
-        let is_it = problem["what"].as_str()?.contains(words) && problem["age_ms"].is_u64();
+        let is_it = problem["what"].as_str()?.contains(text) && problem["age_ms"].is_u64();
         is_it.then_some(())
     });
 }
@@ -48,7 +48,7 @@ fn table(cluster: &Cluster, node: usize) -> String {
 }
 
 #[test]
-fn a_node_that_awaits_a_majority_and_snapshots_that_fail_are_told_until_they_are_over() {
+fn a_missing_majority_and_failing_snapshots_are_reported_until_resolved() {
     let bench = Bench::new();
     let programs = example(&bench);
     let flag = bench.write("fail", b"");
@@ -80,7 +80,7 @@ fn a_node_that_awaits_a_majority_and_snapshots_that_fail_are_told_until_they_are
 }
 
 #[test]
-fn a_service_that_does_not_start_is_told_where_it_was_tried_and_where_it_is_missed() {
+fn a_failed_start_is_reported_on_both_nodes() {
     let bench = Bench::new();
     let programs = example(&bench);
     replace(&programs, "start", "echo nothing to serve >&2\nexit 3");
@@ -92,7 +92,7 @@ fn a_service_that_does_not_start_is_told_where_it_was_tried_and_where_it_is_miss
 }
 
 #[test]
-fn a_machine_that_cannot_run_the_service_says_so_in_its_status() {
+fn a_node_that_cannot_run_the_service_reports_it() {
     let bench = Bench::new();
     let programs = example(&bench);
     replace(&programs, "check", "echo a part is missing >&2\nexit 1");
@@ -104,7 +104,7 @@ fn a_machine_that_cannot_run_the_service_says_so_in_its_status() {
 
 /// Regression: nodes without the service cannot vote on it, which looked as if the node were merely waiting.
 #[test]
-fn a_service_on_too_few_nodes_is_told_with_the_nodes_that_lack_it() {
+fn a_service_on_too_few_nodes_reports_the_nodes_that_lack_it() {
     let bench = Bench::new();
     let programs = example(&bench);
     let mut cluster = Cluster::planned(3, &[]);

@@ -9,32 +9,32 @@ use crate::support::{Bench, noise};
 
 /// All nodes fail at once and return one by one. The old primary returns last, or only after a new one was elected.
 #[test]
-fn a_cluster_that_lost_power_goes_on_whoever_comes_back_first() {
+fn a_cluster_recovers_from_a_power_failure_in_any_start_order() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
-    let mut server = cluster.server(None);
-    let (mut counted, id) = count_durably(&cluster, server);
+    let mut primary = cluster.server(None);
+    let (mut counted, id) = count_durably(&cluster, primary);
     for round in 0..3 {
         (0..4).for_each(|node| cluster.kill(node));
-        let mut order: Vec<usize> = (0..4).filter(|node| *node != server).collect();
+        let mut order: Vec<usize> = (0..4).filter(|node| *node != primary).collect();
         order.rotate_left(round);
         if round == 0 {
-            order.push(server);
+            order.push(primary);
         }
         for node in &order {
             cluster.spawn(*node as u8);
             std::thread::sleep(Duration::from_millis(300));
         }
         let asked = order[0] as u8;
-        let (restored, same) = cluster.wait("an answer", || cluster.ask(asked, "/peek"));
-        assert_eq!(same, id, "round {round}: it was begun anew");
-        assert!(restored >= counted, "round {round}: {counted} was durable, and {restored} came back");
-        let before = server;
-        server = cluster.server(None);
+        let (restored, same) = cluster.wait("a response", || cluster.ask(asked, "/peek"));
+        assert_eq!(same, id, "round {round}: the service was restarted, not restored");
+        assert!(restored >= counted, "round {round}: {counted} was durable, but {restored} was restored");
+        let before = primary;
+        primary = cluster.server(None);
         if round > 0 {
             cluster.spawn(before as u8);
         }
-        counted = count_durably(&cluster, server).0;
+        counted = count_durably(&cluster, primary).0;
     }
 }
 
@@ -42,13 +42,13 @@ fn a_cluster_that_lost_power_goes_on_whoever_comes_back_first() {
 const BACKUP: [&str; 3] = ["config.toml", "node.key", "cluster.secret"];
 
 /// Deletes a node's directory, except for the backup and `spared`.
-fn set_up_anew(cluster: &Cluster, node: usize, spared: Option<&str>) {
-    let folder = cluster.config(node).parent().unwrap().to_owned();
-    let old = folder.with_extension("old");
-    fs::rename(&folder, &old).unwrap();
-    fs::create_dir(&folder).unwrap();
+fn reinstall(cluster: &Cluster, node: usize, spared: Option<&str>) {
+    let directory = cluster.config(node).parent().unwrap().to_owned();
+    let old = directory.with_extension("old");
+    fs::rename(&directory, &old).unwrap();
+    fs::create_dir(&directory).unwrap();
     for name in BACKUP.into_iter().chain(spared) {
-        fs::rename(old.join(name), folder.join(name)).unwrap();
+        fs::rename(old.join(name), directory.join(name)).unwrap();
     }
     fs::remove_dir_all(old).unwrap();
 }
@@ -61,13 +61,13 @@ fn push_durably(cluster: &Cluster, bench: &Bench, bytes: &[u8], wait: &str) -> S
 
 /// Regression: the files were restored, but no node reported them as durable because they had no primary.
 #[test]
-fn a_node_that_is_set_up_anew_from_its_backup_has_everything_again() {
+fn a_node_reinstalled_from_its_backup_recovers_its_snapshots() {
     let bench = Bench::new();
     let mut cluster = Cluster::start(4, &[]);
     let bytes = noise(1, 300_000);
     let snapshot = push_durably(&cluster, &bench, &bytes, "durable");
     cluster.kill(0);
-    set_up_anew(&cluster, 0, None);
+    reinstall(&cluster, 0, None);
     cluster.spawn(0);
     cluster.wait("the snapshot", || {
         let log = cluster.at(0, &["log", "files"])?;
@@ -83,16 +83,16 @@ fn a_node_that_is_set_up_anew_from_its_backup_has_everything_again() {
 
 /// Only one disk and its node's backup survive.
 #[test]
-fn one_disk_of_the_whole_cluster_gives_everything_back() {
+fn one_surviving_disk_restores_the_data() {
     let bench = Bench::new();
     let mut cluster = Cluster::start(4, &[]);
     let bytes = noise(1, 300_000);
     push_durably(&cluster, &bench, &bytes, "2");
     (0..4).for_each(|node| cluster.kill(node));
-    set_up_anew(&cluster, 3, Some("store"));
+    reinstall(&cluster, 3, Some("store"));
     cluster.spawn(3);
     let out = bench.path("out");
     let gather = ["gather", "files@latest", "--to", out.to_str().unwrap()];
-    cluster.wait("a gathering", || cluster.at(3, &gather));
+    cluster.wait("a gather", || cluster.at(3, &gather));
     assert!(fs::read(out.join("state")).unwrap() == bytes);
 }

@@ -45,7 +45,7 @@ pub(crate) fn disk(bench: &Bench) -> String {
 }
 
 #[test]
-fn a_disk_image_becomes_a_service_on_all_nodes_and_is_taken_away_again() {
+fn a_disk_image_is_added_as_a_service_and_removed() {
     let bench = Bench::new();
     let (configs, disk) = (planned(&bench), disk(&bench));
     let before: Vec<String> = configs.iter().map(|path| fs::read_to_string(path).unwrap()).collect();
@@ -56,7 +56,7 @@ fn a_disk_image_becomes_a_service_on_all_nodes_and_is_taken_away_again() {
     let mut add = vec!["service", "add"];
     add.extend(definition);
     add.extend(["--accel", "tcg", "--config", paths[0], "--config", paths[1]]);
-    let (code, said, errors) = run(&add);
+    let (code, reported, errors) = run(&add);
     assert_eq!(code, Some(0), "{errors}");
     for line in [
         "type            1: a part of its data is enough and delays are acceptable",
@@ -71,17 +71,17 @@ fn a_disk_image_becomes_a_service_on_all_nodes_and_is_taken_away_again() {
         "run the same command on node-3, with --first-server node-1",
         "restart the node",
     ] {
-        assert!(said.contains(line), "{line}\n{said}");
+        assert!(reported.contains(line), "{line}\n{reported}");
     }
     let text = fs::read_to_string(&configs[1]).unwrap();
-    assert!(text.starts_with(&before[1]), "what was there stays:\n{text}");
+    assert!(text.starts_with(&before[1]), "the existing configuration must be kept:\n{text}");
     assert!(text.contains("listen = \"127.9.1.2:2525\""), "each node has its own address:\n{text}");
     assert_eq!(fs::read_to_string(&configs[2]).unwrap(), before[2]);
 
-    let said = fails(&add, 1);
+    let reported = fails(&add, 1);
     assert!(
-        said.contains("has a service mail already") && said.contains("hint: `snapctl service rm`"),
-        "{said}"
+        reported.contains("has a service mail already") && reported.contains("hint: `snapctl service rm`"),
+        "{reported}"
     );
     let (_, listed, _) = run(&["--json", "service", "ls", "--config", paths[0]]);
     let listed: Value = serde_json::from_str(&listed).unwrap();
@@ -99,11 +99,12 @@ fn a_disk_image_becomes_a_service_on_all_nodes_and_is_taken_away_again() {
     assert_eq!((code, problems.len()), (Some(1), 1), "{problems:?}");
     assert!(problems[0].as_str().unwrap().contains("can't read the disk image"), "{problems:?}");
 
-    let (code, said, errors) = run(&["service", "rm", "mail", "--config", paths[0], "--config", paths[1]]);
+    let (code, reported, errors) =
+        run(&["service", "rm", "mail", "--config", paths[0], "--config", paths[1]]);
     assert_eq!(code, Some(0), "{errors}");
-    assert!(said.contains("its snapshots stay in"), "{said}");
-    let said = fails(&["service", "rm", "mail", "--config", paths[0]], 10);
-    assert!(said.contains("hint: `snapctl service ls`"), "{said}");
+    assert!(reported.contains("its snapshots stay in"), "{reported}");
+    let reported = fails(&["service", "rm", "mail", "--config", paths[0]], 10);
+    assert!(reported.contains("hint: `snapctl service ls`"), "{reported}");
 }
 
 #[test]
@@ -115,8 +116,8 @@ fn a_check_explains_without_changing_anything_and_fails_where_the_service_could_
     let check = |more: &[&str]| {
         let mut arguments = vec!["--json", "service", "check", "--config", path];
         arguments.extend(more);
-        let (code, said, errors) = run(&arguments);
-        (code, serde_json::from_str::<Value>(&said).unwrap_or_else(|_| panic!("{said}{errors}")))
+        let (code, reported, errors) = run(&arguments);
+        (code, serde_json::from_str::<Value>(&reported).unwrap_or_else(|_| panic!("{reported}{errors}")))
     };
     let programs = programs.to_str().unwrap();
     let (code, found) =
@@ -150,7 +151,7 @@ fn a_check_explains_without_changing_anything_and_fails_where_the_service_could_
 }
 
 #[test]
-fn what_cannot_be_sustained_is_refused_with_the_reason() {
+fn an_invalid_definition_is_refused_with_the_reason() {
     let bench = Bench::new();
     let configs = planned(&bench);
     let path = configs[0].to_str().unwrap();
@@ -161,39 +162,39 @@ fn what_cannot_be_sustained_is_refused_with_the_reason() {
         fails(&arguments, code)
     };
     let image = disk(&bench);
-    let said = refused(&["--disk", &image, "--type", "cannot"], 2);
-    assert!(said.contains("one side would answer wrongly"), "{said}");
+    let reported = refused(&["--disk", &image, "--type", "cannot"], 2);
+    assert!(reported.contains("one side would answer wrongly"), "{reported}");
     assert!(refused(&["--disk", &image, "--type", "4"], 2).contains("there is no type 4"));
-    let said = refused(&["--forward", "25"], 2);
-    assert!(said.contains("hint: name a disk image with --disk"), "{said}");
+    let reported = refused(&["--forward", "25"], 2);
+    assert!(reported.contains("hint: name a disk image with --disk"), "{reported}");
     assert!(refused(&["--disk", "/nowhere/disk"], 1).contains("/nowhere/disk"));
     assert!(refused(&["--disk", &image, "--forward", "25:0"], 2).contains("PORT, HOST:GUEST"));
     assert!(refused(&["--disk", &image, "--command-dir", "x"], 2).contains("cannot be used with"));
-    let said = refused(&["--disk", &image, "--first-server", "moon"], 1);
-    assert!(said.contains("first-server `moon` is no node"), "{said}");
-    let said = refused(&["--disk", &image, "--forward", "25", "--forward", "26:25"], 1);
-    assert!(said.contains("same guest-port"), "{said}");
+    let reported = refused(&["--disk", &image, "--first-server", "moon"], 1);
+    assert!(reported.contains("first-server `moon` is no node"), "{reported}");
+    let reported = refused(&["--disk", &image, "--forward", "25", "--forward", "26:25"], 1);
+    assert!(reported.contains("same guest-port"), "{reported}");
     assert!(refused(&["--disk", &image, "--interval", "1ms"], 1).contains("under 100 ms"));
     // An image with a backing file on the host.
     let backed = bench.path("backed").to_str().unwrap().to_owned();
     let arguments = ["create", "-q", "-f", "qcow2", "-b", "/etc/passwd", "-F", "raw", &backed, "1M"];
     assert!(Command::new("qemu-img").args(arguments).status().unwrap().success());
-    let said = refused(&["--disk", &backed], 1);
+    let reported = refused(&["--disk", &backed], 1);
     assert!(
-        said.contains("its guest would read that file") && said.contains("hint: `qemu-img convert"),
-        "{said}"
+        reported.contains("its guest would read that file") && reported.contains("hint: `qemu-img convert"),
+        "{reported}"
     );
     assert_eq!(fs::read_to_string(path).unwrap(), before, "a refusal changes nothing");
 
     let second = configs[1].to_str().unwrap();
-    let said = fails(&["service", "ls", "--config", path, "--config", second], 2);
-    assert!(said.contains("several configurations"), "{said}");
+    let reported = fails(&["service", "ls", "--config", path, "--config", second], 2);
+    assert!(reported.contains("several configurations"), "{reported}");
     assert_eq!(fails(&["service", "check", "mail", "--config", path], 10).lines().count(), 2);
 }
 
 /// A stopped or hung daemon looks like a socket that accepts connections and never responds.
 #[test]
-fn a_daemon_that_gives_no_answer_is_not_waited_for() {
+fn requests_to_an_unresponsive_daemon_time_out() {
     let bench = Bench::new();
     let configs = planned(&bench);
     let (path, disk) = (configs[0].to_str().unwrap(), disk(&bench));
@@ -214,16 +215,16 @@ fn a_daemon_that_gives_no_answer_is_not_waited_for() {
         let (list, check) = (on(&["service", "ls"]), on(&["service", "check"]));
         let (remove, status) = (on(&["service", "rm", "mail"]), on(&["status"]));
         for explained in [list, check] {
-            let (code, said, errors) = explained.join().unwrap();
-            assert!(code == Some(0) && said.contains("mail"), "{said}{errors}");
+            let (code, reported, errors) = explained.join().unwrap();
+            assert!(code == Some(0) && reported.contains("mail"), "{reported}{errors}");
             assert!(
                 errors.contains("warning: the daemon on") && errors.contains("gave no answer"),
                 "{errors}"
             );
         }
         for refused in [remove, status] {
-            let (code, said, errors) = refused.join().unwrap();
-            assert_eq!(code, Some(12), "{said}{errors}");
+            let (code, reported, errors) = refused.join().unwrap();
+            assert_eq!(code, Some(12), "{reported}{errors}");
             assert!(errors.contains("gave no answer") && errors.contains("hint: "), "{errors}");
         }
     });
@@ -233,7 +234,7 @@ fn a_daemon_that_gives_no_answer_is_not_waited_for() {
 
 /// Regression: a service could get its own secret only by editing every configuration.
 #[test]
-fn a_service_is_added_with_a_secret_of_its_own() {
+fn a_service_is_added_with_its_own_secret() {
     let bench = Bench::new();
     let (configs, programs) = (planned(&bench), example(&bench));
     let store = bench.store();
@@ -254,8 +255,8 @@ fn a_service_is_added_with_a_secret_of_its_own() {
     let (_, _, errors) = add(&[]);
     assert!(errors.contains("mode 644") && errors.contains("chmod 600"), "{errors}");
     fs::set_permissions(secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    let (code, said, errors) = add(&[]);
-    assert_eq!(code, Some(0), "{said}{errors}");
+    let (code, reported, errors) = add(&[]);
+    assert_eq!(code, Some(0), "{reported}{errors}");
     let text = fs::read_to_string(&configs[0]).unwrap();
     assert!(text.contains(&format!("secret-file = \"{secret}\"")), "{text}");
 }

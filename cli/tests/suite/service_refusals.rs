@@ -44,10 +44,10 @@ fn listens(config: &str) -> Vec<String> {
 
 /// Regression: `check` accepted what `add` refused, because it did not validate the resulting configuration.
 #[test]
-fn a_check_refuses_what_an_addition_refuses() {
+fn check_refuses_what_add_refuses() {
     let bench = Bench::new();
     let (configs, disk) = (cluster(&bench, "home", ["127.9.3.1", "127.9.3.2", "127.9.3.3"]), disk(&bench));
-    for (wrong, says) in [
+    for (wrong, expected) in [
         (["--first-server", "node-9", "--forward", "2525:25"], "`node-9` is no node"),
         (["--interval", "1ms", "--forward", "2525:25"], "under 100 ms"),
         (["--forward", "2525:25", "--forward", "2525:26"], "same listen address"),
@@ -58,53 +58,56 @@ fn a_check_refuses_what_an_addition_refuses() {
             fails(&arguments, 1)
         };
         let (checked, added) = (refused("check"), refused("add"));
-        assert!(checked.contains(says), "{checked}");
+        assert!(checked.contains(expected), "{checked}");
         assert_eq!(checked, added);
     }
 }
 
 /// Regression: `add` reported problems but wrote the service anyway, with exit code 0.
 #[test]
-fn a_service_that_can_not_run_here_is_added_only_by_force() {
+fn a_service_that_cannot_run_here_is_added_only_with_force() {
     let bench = Bench::new();
     let configs = cluster(&bench, "home", ["127.9.3.1", "127.9.3.2", "127.9.3.3"]);
     let before = fs::read_to_string(&configs[0]).unwrap();
     let kernel = bench.write("kernel", b"this is a text");
     let kernel = kernel.to_str().unwrap();
     let detour = format!("{}/../nosuch", bench.path("away").display());
-    for (wrong, says) in [
+    for (wrong, expected) in [
         (["--kernel", kernel, "--memory", "64M"], "no Linux kernel for x86"),
         (["--kernel", kernel, "--memory", "512T"], "memory of 512.0 TiB is not possible"),
         (["--command-dir", &detour, "--memory", "64M"], "nosuch/start"),
     ] {
         let mut arguments = vec!["service", "add", "mail", "--forward", "2525:25", "--config", &configs[0]];
         arguments.extend(wrong);
-        let said = fails(&arguments, 1);
-        assert!(said.contains(says) && said.contains("hint: ") && said.contains("--force"), "{said}");
+        let reported = fails(&arguments, 1);
+        assert!(
+            reported.contains(expected) && reported.contains("hint: ") && reported.contains("--force"),
+            "{reported}"
+        );
         assert_eq!(fs::read_to_string(&configs[0]).unwrap(), before, "a refusal changes nothing");
     }
     let mut arguments = vec!["service", "add", "mail", "--forward", "2525:25", "--config", &configs[0]];
     arguments.extend(["--force", "--command-dir", &detour]);
-    let (code, said, errors) = run(&arguments);
+    let (code, reported, errors) = run(&arguments);
     assert_eq!(code, Some(3), "{errors}");
-    assert!(said.contains("problem: ") && said.contains("added to "), "{said}");
+    assert!(reported.contains("problem: ") && reported.contains("added to "), "{reported}");
     let text = fs::read_to_string(&configs[0]).unwrap();
-    let folder =
+    let directory =
         format!("folder = \"{}\"", bench.folder.path().canonicalize().unwrap().join("nosuch").display());
-    assert!(text.contains(&folder) && !text.contains(".."), "paths are written without detours: {text}");
+    assert!(text.contains(&directory) && !text.contains(".."), "paths must be normalised: {text}");
 }
 
 /// Configurations are often written on one machine and copied to others.
 #[test]
-fn nodes_of_other_machines_are_not_judged_by_this_one() {
+fn host_checks_are_skipped_for_nodes_on_other_machines() {
     let bench = Bench::new();
     // No machine has these addresses, which RFC 1112 reserves.
     let configs = cluster(&bench, "far", ["240.0.0.1", "240.0.0.2", "240.0.0.3"]);
     let mut arguments = vec!["service", "add", "mail", "--command-dir", "/nosuch", "--forward", "2525:25"];
     configs.iter().for_each(|config| arguments.extend(["--config", config]));
-    let (code, said, errors) = run(&arguments);
+    let (code, reported, errors) = run(&arguments);
     assert_eq!(code, Some(0), "{errors}");
-    assert!(said.contains("warning: node-1 is another machine's"), "{said}");
+    assert!(reported.contains("warning: node-1 is another machine's"), "{reported}");
     assert_eq!(listens(&configs[2]), ["240.0.0.3:2525"]);
 }
 
@@ -130,19 +133,26 @@ fn nodes_of_one_machine_share_its_ports() {
         "{errors}"
     );
 
-    let (code, said, errors) = add("web", ["8080:80", "8090:143"], &[three, one]);
+    let (code, reported, errors) = add("web", ["8080:80", "8090:143"], &[three, one]);
     assert_eq!(code, Some(0), "{errors}");
-    assert!(said.contains("of node node-3: 127.9.2.1:8082 to 80, 127.9.2.1:8092 to 143"), "{said}");
-    assert_eq!(listens(one), ["127.9.2.1:8080", "127.9.2.1:8090"], "its place in the cluster counts");
+    assert!(reported.contains("of node node-3: 127.9.2.1:8082 to 80, 127.9.2.1:8092 to 143"), "{reported}");
+    assert_eq!(
+        listens(one),
+        ["127.9.2.1:8080", "127.9.2.1:8090"],
+        "the offset must be the node's position in the cluster"
+    );
 
     let (code, _, errors) = add("blog", ["8091:80", "9000:81"], &[two, one]);
-    assert_eq!(code, Some(0), "node-3's configuration is not at hand: {errors}");
+    assert_eq!(code, Some(0), "node-3's configuration was not given: {errors}");
     let (code, _, errors) = add("news", ["8089:80", "9100:81"], &[two, one]);
-    assert!(code == Some(1) && errors.contains("service web"), "against services that are there: {errors}");
+    assert!(
+        code == Some(1) && errors.contains("service web"),
+        "ports must be checked against existing services: {errors}"
+    );
 }
 
 #[test]
-fn each_configuration_is_given_once_and_all_are_of_one_cluster() {
+fn duplicate_configurations_and_mixed_clusters_are_refused() {
     let bench = Bench::new();
     let (home, other) = (
         cluster(&bench, "home", ["127.9.3.1", "127.9.3.2", "127.9.3.3"]),
@@ -151,10 +161,10 @@ fn each_configuration_is_given_once_and_all_are_of_one_cluster() {
     let image = disk(&bench);
     let add = ["service", "add", "mail", "--disk", &image, "--forward", "2525:25", "--config", &home[0]];
     let again: PathBuf = bench.path("home/node-2/../node-1/config.toml");
-    let said = fails(&[&add[..], &["--config", again.to_str().unwrap()]].concat(), 2);
-    assert!(said.contains("is given twice") && said.contains("hint: "), "{said}");
-    let said = fails(&[&add[..], &["--config", &other[1]]].concat(), 1);
-    assert!(said.contains("are of different clusters") && said.contains("hint: "), "{said}");
+    let reported = fails(&[&add[..], &["--config", again.to_str().unwrap()]].concat(), 2);
+    assert!(reported.contains("is given twice") && reported.contains("hint: "), "{reported}");
+    let reported = fails(&[&add[..], &["--config", &other[1]]].concat(), 1);
+    assert!(reported.contains("are of different clusters") && reported.contains("hint: "), "{reported}");
 }
 
 /// Regression: the service was added, but no node could start it because its snapshots were not of a VM.
@@ -165,9 +175,9 @@ fn a_vm_is_not_added_under_the_name_of_pushed_files() {
     cluster.wait("a push", || cluster.at(0, &["push", "notes", "--region", &region]));
     let (config, disk) = (cluster.config(0).to_str().unwrap().to_owned(), disk(&bench));
     let add = |name| ["service", "add", name, "--disk", &disk, "--accel", "tcg", "--config", &config];
-    let said = fails(&add("notes"), 1);
-    assert!(said.contains("files were pushed under this name (snapshot 1, of ram)"), "{said}");
-    assert!(said.contains("hint: ") && said.contains("another name"), "{said}");
+    let reported = fails(&add("notes"), 1);
+    assert!(reported.contains("files were pushed under this name (snapshot 1, of ram)"), "{reported}");
+    assert!(reported.contains("hint: ") && reported.contains("another name"), "{reported}");
     let (code, _, errors) = run(&add("mail"));
     assert_eq!(code, Some(0), "{errors}");
 }

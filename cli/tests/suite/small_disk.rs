@@ -14,25 +14,25 @@ use crate::support::{Bench, noise, patch, set_environment};
 /// A small, private file system.
 struct SmallDisk {
     holder: Child,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl SmallDisk {
     /// Returns `None` if the test must be skipped.
-    fn mount(folder: &Path, size: &str) -> Option<Self> {
+    fn mount(directory: &Path, size: &str) -> Option<Self> {
         if lacks(Need::Mounts) {
             return None;
         }
-        fs::create_dir_all(folder).unwrap();
+        fs::create_dir_all(directory).unwrap();
         let script =
             format!("mount -t tmpfs -o size={size} small \"$1\" && echo ready && exec cat > /dev/null");
         let mut holder = Command::new("unshare");
-        holder.args(["-m", "sh", "-c", &script, "sh"]).arg(folder);
+        holder.args(["-m", "sh", "-c", &script, "sh"]).arg(directory);
         holder.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut holder = holder.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let disk = Self { holder, folder: folder.to_owned() };
+        let disk = Self { holder, directory: directory.to_owned() };
         assert_eq!(line, "ready\n");
         Some(disk)
     }
@@ -46,13 +46,13 @@ impl SmallDisk {
     }
 
     fn sh(&self, script: &str) {
-        let status = self.command("sh").args(["-c", script, "sh"]).arg(&self.folder).status().unwrap();
+        let status = self.command("sh").args(["-c", script, "sh"]).arg(&self.directory).status().unwrap();
         assert!(status.success(), "{script}");
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
         let mut command = self.command(env!("CARGO_BIN_EXE_snapctl"));
-        command.arg("--store").arg(self.folder.join("store")).arg("--json").args(arguments);
+        command.arg("--store").arg(self.directory.join("store")).arg("--json").args(arguments);
         command.output().unwrap()
     }
 
@@ -65,10 +65,10 @@ impl SmallDisk {
     /// Runs a command that must fail with exit code 1. Returns its standard error.
     fn fails(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {said}");
-        assert!(said.contains("\nhint: "), "{arguments:?}: {said}");
-        said
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {stderr}");
+        assert!(stderr.contains("\nhint: "), "{arguments:?}: {stderr}");
+        stderr
     }
 }
 
@@ -81,7 +81,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_full_disk_is_said_and_the_next_push_works_when_there_is_room() {
+fn a_full_disk_is_reported_and_pushes_work_once_space_is_freed() {
     let bench = Bench::new();
     let Some(disk) = SmallDisk::mount(&bench.path("small"), "12m") else { return };
     let ram = bench.write("ram", &noise(1, 3 << 20));
@@ -93,14 +93,14 @@ fn a_full_disk_is_said_and_the_next_push_works_when_there_is_room() {
     let free = "$(df --output=avail -k \"$1\" | tail -n 1)";
     disk.sh(&format!("dd if=/dev/zero of=\"$1\"/filler bs=1k count=$(({free} - 1024)) 2> /dev/null"));
     patch(&ram, 0, &noise(2, 3 << 20));
-    let said = disk.fails(&push);
-    assert!(said.contains("No space left") && said.contains("free some space"), "{said}");
+    let stderr = disk.fails(&push);
+    assert!(stderr.contains("No space left") && stderr.contains("free some space"), "{stderr}");
     let out = bench.path("out");
     let gather = ["gather", "s@latest", "--force", "--to", out.to_str().unwrap()];
     disk.json(&gather);
-    assert!(fs::read(out.join("ram")).unwrap() == before, "the store is as it was");
+    assert!(fs::read(out.join("ram")).unwrap() == before, "the failed push must leave the store unchanged");
     // A gather that runs out of space leaves no files either.
-    let small = disk.folder.join("out");
+    let small = disk.directory.join("out");
     disk.fails(&["gather", "s@latest", "--to", small.to_str().unwrap()]);
     disk.sh("test -z \"$(ls -A \"$1\"/out)\"");
     disk.sh("rm \"$1\"/filler");
@@ -112,7 +112,7 @@ fn a_full_disk_is_said_and_the_next_push_works_when_there_is_room() {
 
 /// Regression: no command could open the store, because there was no space to register a process.
 #[test]
-fn a_disk_without_any_room_is_read_and_collected_until_there_is_some() {
+fn a_completely_full_disk_can_be_read_and_collected() {
     let bench = Bench::new();
     let Some(disk) = SmallDisk::mount(&bench.path("small"), "12m,nr_inodes=400") else { return };
     let ram = bench.write("ram", &noise(1, 2 << 20));
@@ -137,8 +137,8 @@ fn a_disk_without_any_room_is_read_and_collected_until_there_is_some() {
     };
     assert!(gathered("s@latest") == states[3] && gathered("s@-3") == states[0]);
     patch(&ram, 0, &noise(9, 1 << 20));
-    let said = disk.fails(&push);
-    assert!(said.contains("No space left") && said.contains("free some space"), "{said}");
+    let stderr = disk.fails(&push);
+    assert!(stderr.contains("No space left") && stderr.contains("free some space"), "{stderr}");
     disk.json(&["unpin", "keep"]);
     let collected = disk.json(&["gc", "s", "--keep-last", "1"]);
     assert_eq!(collected["services"][0]["goes"].as_array().unwrap().len(), 2, "{collected}");
@@ -150,7 +150,7 @@ fn a_disk_without_any_room_is_read_and_collected_until_there_is_some() {
 
 /// Regression: a store on a read-only file system could not even be listed.
 #[test]
-fn a_read_only_store_can_be_read_and_says_why_it_takes_nothing() {
+fn a_read_only_store_is_readable_and_explains_failed_writes() {
     let bench = Bench::new();
     let Some(disk) = SmallDisk::mount(&bench.path("small"), "12m") else { return };
     let ram = bench.write("ram", &noise(1, 2 << 20));
@@ -165,17 +165,17 @@ fn a_read_only_store_can_be_read_and_says_why_it_takes_nothing() {
     disk.json(&["gather", "s@latest", "--to", out.to_str().unwrap()]);
     assert!(fs::read(out.join("ram")).unwrap() == fs::read(&ram).unwrap());
     patch(&ram, 0, b"changed");
-    let said = disk.fails(&push);
+    let stderr = disk.fails(&push);
     assert!(
-        said.contains("Read-only file system") && said.contains("mount the file system writable"),
-        "{said}"
+        stderr.contains("Read-only file system") && stderr.contains("mount the file system writable"),
+        "{stderr}"
     );
     // Push a second snapshot, so that the rebase has something to drop.
     disk.sh("mount -o remount,rw \"$1\"");
     disk.json(&push);
     disk.sh("mount -o remount,ro \"$1\"");
-    let said = disk.fails(&["rebase", "s"]);
-    assert!(said.contains("Read-only file system"), "{said}");
+    let stderr = disk.fails(&["rebase", "s"]);
+    assert!(stderr.contains("Read-only file system"), "{stderr}");
     disk.sh("mount -o remount,rw \"$1\"");
     assert_eq!(disk.json(&push)["seq"], 3);
 }

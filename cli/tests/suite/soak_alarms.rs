@@ -1,6 +1,6 @@
 //! Checks for an hour, with packet loss and all cores busy, that a healthy primary is never considered failed.
 
-#![expect(clippy::print_stdout, reason = "a long run says how far it is, and what it has seen")]
+#![expect(clippy::print_stdout, reason = "the progress and results of a long run")]
 
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ const NODES: u8 = 5;
 const LOSS_PERCENT: u8 = 1;
 
 /// The pause between two checks of the nodes.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Log text that indicates a suspected peer or a change of role.
 const ALARMS: [&str; 3] = ["reachable=false", "can't be reached", " → "];
@@ -58,8 +58,8 @@ fn alarms(cluster: &Cluster, since: &[Vec<String>]) -> Vec<String> {
     let mut alarms = Vec::new();
     for (node, lines) in lines(cluster).into_iter().enumerate() {
         let new = lines.into_iter().skip(since[node].len());
-        let told = new.filter(|line| ALARMS.iter().any(|alarm| line.contains(alarm)));
-        alarms.extend(told.map(|line| format!("node-{}: {line}", node + 1)));
+        let seen = new.filter(|line| ALARMS.iter().any(|alarm| line.contains(alarm)));
+        alarms.extend(seen.map(|line| format!("node-{}: {line}", node + 1)));
         let status = cluster.status(node).unwrap();
         let is_missed = |peer: &&serde_json::Value| peer["health"] != "alive" || peer["reachable"] != true;
         let missed = status["peers"].as_array().unwrap().iter().filter(is_missed);
@@ -73,54 +73,56 @@ fn start(bench: &Bench) -> std::io::Result<Cluster> {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), NODES)?;
     add_to(&cluster, PROGRAM.as_ref(), &example(bench), &[]);
     (0..NODES).for_each(|node| cluster.spawn(node));
-    let server = cluster.server(None);
-    cluster.wait_for_durability(server);
+    let primary = cluster.server(None);
+    cluster.wait_for_durability(primary);
     cluster.wait("all peers", || {
-        let is_well = |node| {
+        let is_healthy = |node| {
             let status = cluster.status(node)?;
-            let hears = |peer: &serde_json::Value| peer["health"] == "alive" && peer["reachable"] == true;
-            (status["services"][0]["server"].is_string() && status["peers"].as_array()?.iter().all(hears))
-                .then_some(())
+            let is_reachable =
+                |peer: &serde_json::Value| peer["health"] == "alive" && peer["reachable"] == true;
+            (status["services"][0]["server"].is_string()
+                && status["peers"].as_array()?.iter().all(is_reachable))
+            .then_some(())
         };
-        (0..NODES.into()).all(|node| is_well(node).is_some()).then_some(())
+        (0..NODES.into()).all(|node| is_healthy(node).is_some()).then_some(())
     });
     Ok(cluster)
 }
 
 /// `SUSTAIN_ALARMS_MINUTES` sets the duration.
 #[test]
-#[ignore = "an hour: make soak-alarms"]
-fn nobody_is_taken_for_lost_where_packets_are_and_all_cores_are_busy() {
+#[ignore = "takes an hour; make soak-alarms runs it"]
+fn no_false_alarms_under_packet_loss_and_cpu_load() {
     let minutes = std::env::var("SUSTAIN_ALARMS_MINUTES").map_or(60, |text| text.parse().unwrap());
     if lacks(Need::NetworkNamespaces) {
         return;
     }
     let bench = Bench::new();
     let mut cluster = start(&bench).unwrap();
-    let server = cluster.server(None);
+    let primary = cluster.server(None);
     cluster.network_mut().set_loss(LOSS_PERCENT);
     let _busy = BusyCores::start();
     let (before, started) = (lines(&cluster), Instant::now());
-    let mut told = Vec::new();
+    let mut seen = Vec::new();
     for minute in 1..=minutes {
         while started.elapsed() < Duration::from_secs(60 * minute) {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
             let found = alarms(&cluster, &before);
-            let new: Vec<String> = found.into_iter().filter(|alarm| !told.contains(alarm)).collect();
+            let new: Vec<String> = found.into_iter().filter(|alarm| !seen.contains(alarm)).collect();
             new.iter().for_each(|alarm| println!("false alarm after {:.0?}: {alarm}", started.elapsed()));
-            told.extend(new);
+            seen.extend(new);
         }
         let lost = cluster.network().lost_packets();
-        println!("{minute} of {minutes} minutes, {lost} packets lost, {} false alarms", told.len());
+        println!("{minute} of {minutes} minutes, {lost} packets lost, {} false alarms", seen.len());
     }
     let lost = cluster.network().lost_packets();
-    assert!(lost > 0, "no packet was lost: this was no test");
-    assert!(told.is_empty(), "{}", told.join("\n"));
+    assert!(lost > 0, "no packet was dropped, so the test proves nothing");
+    assert!(seen.is_empty(), "{}", seen.join("\n"));
 
     // A detector that never fires would have passed too, so check that a real failure is detected.
     let killed = Instant::now();
-    cluster.signal(server, Signal::KILL);
-    cluster.server(Some(server));
+    cluster.signal(primary, Signal::KILL);
+    cluster.server(Some(primary));
     let next_ms = killed.elapsed().as_millis();
     println!(r#"{{"minutes":{minutes},"packets_lost":{lost},"alarms":0,"next_server_ms":{next_ms}}}"#);
 }

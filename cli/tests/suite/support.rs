@@ -49,8 +49,8 @@ impl Bench {
     /// Runs a command that must succeed, and parses its output.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let output = self.run(arguments);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{arguments:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{arguments:?}: {stderr}");
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
@@ -64,9 +64,9 @@ impl Bench {
 
     /// Gathers into a directory, overwriting any files of another snapshot.
     pub(crate) fn gather(&self, snapshot: &str, to: &str) -> PathBuf {
-        let folder = self.path(to);
-        self.json(&["gather", snapshot, "--force", "--to", folder.to_str().unwrap()]);
-        folder
+        let directory = self.path(to);
+        self.json(&["gather", snapshot, "--force", "--to", directory.to_str().unwrap()]);
+        directory
     }
 }
 
@@ -91,9 +91,9 @@ pub(crate) fn pack_of(bench: &Bench, pushed: &Value) -> PathBuf {
 }
 
 /// All files under a directory.
-pub(crate) fn files_below(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn files_below(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(files_below(&path));
@@ -122,7 +122,11 @@ pub(crate) fn processes_with(text: &str) -> Vec<u32> {
 pub(crate) fn guest() -> PathBuf {
     let program = Path::new(env!("CARGO_BIN_EXE_snapctl"));
     let built = program.parent().unwrap().parent().unwrap().join("guest");
-    let folder = std::env::var_os("SUSTAIN_GUEST_DIR").map_or(built, PathBuf::from);
-    assert!(folder.join("vmlinuz").exists(), "no guest in {}: run `make setup` first", folder.display());
-    folder
+    let directory = std::env::var_os("SUSTAIN_GUEST_DIR").map_or(built, PathBuf::from);
+    assert!(
+        directory.join("vmlinuz").exists(),
+        "no guest in {}: run `make setup` first",
+        directory.display()
+    );
+    directory
 }

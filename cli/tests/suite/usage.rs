@@ -6,14 +6,14 @@ use crate::support::{Bench, snapctl};
 
 pub(crate) fn fails(arguments: &[&str], code: i32) -> String {
     let output = snapctl().args(arguments).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
     assert!(output.stdout.is_empty(), "{arguments:?} printed data");
-    said
+    stderr
 }
 
 #[test]
-fn every_command_explains_itself() {
+fn every_command_has_help() {
     let files =
         ["push", "gather", "rebase", "gc", "pin", "pins", "unpin", "log", "verify", "mount", "cat", "diff"];
     let others = ["init", "key", "node", "status", "invite", "join", "remove", "service", "demo", "plan"];
@@ -44,17 +44,17 @@ fn every_command_explains_itself() {
 }
 
 #[test]
-fn errors_say_what_to_do_next_and_have_their_codes() {
+fn errors_have_hints_and_exit_codes() {
     let bench = Bench::new();
     let store = bench.store();
     let store = store.to_str().unwrap();
     assert!(fails(&["log", "s"], 2).contains("hint: name a store with --store DIR"));
-    let said = fails(&["--store", store, "log", "s"], 10);
-    assert!(said.contains("hint: the first `snapctl push` makes the store"), "{said}");
+    let stderr = fails(&["--store", store, "log", "s"], 10);
+    assert!(stderr.contains("hint: the first `snapctl push` makes the store"), "{stderr}");
     fails(&["--store", store, "push", "s", "--region", "ram"], 2);
     fails(&["--store", store, "push", "No Name", "--region", "ram=x"], 2);
-    let said = fails(&["--store", store, "push", "s", "--region", "ram=/nonexistent"], 1);
-    assert!(said.contains("can't read /nonexistent for region ram"), "{said}");
+    let stderr = fails(&["--store", store, "push", "s", "--region", "ram=/nonexistent"], 1);
+    assert!(stderr.contains("can't read /nonexistent for region ram"), "{stderr}");
     bench.push("s", &[("ram", &bench.write("ram", b"x"))]);
     fails(&["--store", store, "log", "other"], 10);
     fails(&["--store", store, "gather", "s@-7", "--to", "/nonexistent"], 10);
@@ -68,15 +68,18 @@ fn a_hint_names_only_what_the_command_can_use() {
     let store = bench.store();
     let store = store.to_str().unwrap();
     for command in [&["status"][..], &["node"], &["service", "ls"], &["service", "check"]] {
-        let said = fails(command, 2);
-        assert!(said.contains("no configuration given") && !said.contains("--store"), "{said}");
-        let said = fails(&[&["--store", store], command].concat(), 2);
-        assert!(said.contains("no use for --store") && said.contains("hint: name the node's"), "{said}");
+        let stderr = fails(command, 2);
+        assert!(stderr.contains("no configuration given") && !stderr.contains("--store"), "{stderr}");
+        let stderr = fails(&[&["--store", store], command].concat(), 2);
+        assert!(
+            stderr.contains("no use for --store") && stderr.contains("hint: name the node's"),
+            "{stderr}"
+        );
     }
     let dir = bench.path("cluster");
     let init = ["init", "--nodes", "3", "--dir", dir.to_str().unwrap(), "--cluster"];
-    let said = fails(&[&["--store", store], &init[..], &["home"]].concat(), 2);
-    assert!(said.contains("`init` has no use for --store"), "{said}");
+    let stderr = fails(&[&["--store", store], &init[..], &["home"]].concat(), 2);
+    assert!(stderr.contains("`init` has no use for --store"), "{stderr}");
     assert!(fails(&[&init[..], &[""]].concat(), 2).contains("needs a name"));
     assert!(!dir.exists());
     assert!(fails(&["demo", "--snapshots", "0"], 2).contains("0 is not in 1..=100"));
@@ -87,7 +90,7 @@ fn a_hint_names_only_what_the_command_can_use() {
 
 /// A closed pipe produces no error message.
 #[test]
-fn a_reader_that_goes_away_ends_the_command_quietly() {
+fn a_command_exits_quietly_on_a_closed_pipe() {
     let bench = Bench::new();
     bench.push("s", &[("ram", &bench.write("ram", b"x"))]);
     let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
@@ -95,7 +98,7 @@ fn a_reader_that_goes_away_ends_the_command_quietly() {
     let mut log = snapctl();
     log.arg("--store").arg(bench.store()).args(["log", "s"]).stdout(std::os::fd::OwnedFd::from(writer));
     let output = log.stderr(std::process::Stdio::piped()).spawn().unwrap().wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(141), "as a program that SIGPIPE ended");
+    assert_eq!(output.status.code(), Some(141), "the exit code of SIGPIPE");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
 }
 
@@ -113,15 +116,15 @@ fn init_writes_private_keys_and_never_overwrites() {
             let mode = std::fs::metadata(config.with_file_name(secret)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{secret}");
         }
-        let said = fails(&["--config", config.to_str().unwrap(), "status"], 12);
-        assert!(said.contains("hint: start it with `snapctl node --config FILE`"), "{said}");
+        let stderr = fails(&["--config", config.to_str().unwrap(), "status"], 12);
+        assert!(stderr.contains("hint: start it with `snapctl node --config FILE`"), "{stderr}");
     }
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(said.contains("warning: no service is configured yet; `snapctl service add`"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(stderr.contains("warning: no service is configured yet; `snapctl service add`"), "{stderr}");
     let again = snapctl().args(arguments).output().unwrap();
     assert_eq!(again.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&again.stderr).into_owned();
-    assert!(said.contains("never overwritten") && !said.contains("warning"), "{said}");
+    let stderr = String::from_utf8_lossy(&again.stderr).into_owned();
+    assert!(stderr.contains("never overwritten") && !stderr.contains("warning"), "{stderr}");
 }
 
 #[test]
@@ -130,9 +133,9 @@ fn init_with_a_service_warns_of_hidden_client_addresses_and_of_conflicts() {
     let mut init = snapctl();
     init.args(["init", "--cluster", "test", "--nodes", "4", "--dir"]).arg(bench.path("cluster"));
     let output = init.arg("--guest").arg(crate::support::guest()).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        output.status.success() && said.contains("open relay") && said.contains("snapctl resolve"),
-        "{said}"
+        output.status.success() && stderr.contains("open relay") && stderr.contains("snapctl resolve"),
+        "{stderr}"
     );
 }

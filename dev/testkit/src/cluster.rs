@@ -24,6 +24,8 @@ const SERVICE_PORT: u16 = 8080;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Shorter than `ADMIN_TIMEOUT`, so that a frozen node does not hold up the search for the primary.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How the nodes are connected.
@@ -70,7 +72,10 @@ pub struct Cluster {
 
 enum Addresses {
     /// The 15 addresses after `base`. A port that is bound on `base` reserves them against other processes.
-    Loopback { base: Ipv4Addr, _reservation: UdpSocket },
+    Loopback {
+        base: Ipv4Addr,
+        _reservation: UdpSocket,
+    },
     Namespaces(Network),
     Shared,
 }
@@ -85,8 +90,12 @@ impl Addresses {
         }
         let first = u32::from(Ipv4Addr::new(127, 200, 0, 0));
         let block = |number| Ipv4Addr::from(first + (std::process::id() + number) % BLOCKS * BLOCK_ADDRESSES);
-        let reserve = |base| Some(Self::Loopback { base, _reservation: UdpSocket::bind((base, SERVICE_PORT)).ok()? });
-        (0..BLOCKS).map(block).find_map(reserve).ok_or_else(|| io::Error::other("no loopback address is free"))
+        let reserve =
+            |base| Some(Self::Loopback { base, _reservation: UdpSocket::bind((base, SERVICE_PORT)).ok()? });
+        (0..BLOCKS)
+            .map(block)
+            .find_map(reserve)
+            .ok_or_else(|| io::Error::other("no loopback address is free"))
     }
 }
 
@@ -109,7 +118,8 @@ impl Cluster {
             last_failure: Mutex::default(),
         };
         let mut init = run_of(plan.snapctl);
-        init.args(["init", "--cluster", "test", "--nodes", &plan.nodes.to_string()]).args(plan.init_arguments);
+        init.args(["init", "--cluster", "test", "--nodes", &plan.nodes.to_string()])
+            .args(plan.init_arguments);
         init.arg("--dir").arg(cluster.directory());
         if plan.layout != Layout::SharedAddress {
             for node in 0..plan.nodes {
@@ -128,7 +138,9 @@ impl Cluster {
 
     /// Like [`Self::network`], for injecting faults.
     pub fn network_mut(&mut self) -> &mut Network {
-        let Addresses::Namespaces(network) = &mut self.addresses else { panic!("the cluster has no namespaces") };
+        let Addresses::Namespaces(network) = &mut self.addresses else {
+            panic!("the cluster has no namespaces")
+        };
         network
     }
 
@@ -157,6 +169,11 @@ impl Cluster {
             Addresses::Namespaces(network) => network.command(node, program),
             _ => Command::new(program),
         }
+    }
+
+    /// The path of a node's admin socket.
+    pub fn admin_socket(&self, node: usize) -> PathBuf {
+        self.config(node).with_file_name("admin.sock")
     }
 
     fn program(&self, node: usize) -> &Path {
@@ -249,7 +266,7 @@ impl Cluster {
 
     /// Requests a path such as `/v1/status` from a node's admin API, which is cheaper than running `snapctl`.
     pub fn admin(&self, node: usize, path: &str) -> io::Result<Value> {
-        http::get_unix(&self.config(node).with_file_name("admin.sock"), path, ADMIN_TIMEOUT)?.json()
+        http::get_unix(&self.admin_socket(node), path, ADMIN_TIMEOUT)?.json()
     }
 
     /// Requests a path from the counter service through a node. Returns the count and the boot ID.
@@ -288,7 +305,9 @@ impl Cluster {
 
     /// Waits for a primary other than `except`, and returns it.
     pub fn server(&self, except: Option<usize>) -> usize {
-        self.wait("a primary", || self.find_primary((0..self.nodes.len()).filter(|node| Some(*node) != except)))
+        self.wait("a primary", || {
+            self.find_primary((0..self.nodes.len()).filter(|node| Some(*node) != except))
+        })
     }
 
     /// Waits until a snapshot that started after this call is durable.
@@ -307,7 +326,8 @@ impl Cluster {
     }
 
     fn service(&self, node: usize) -> Option<Value> {
-        Some(self.admin(node, "/v1/status").ok()?["services"][0].clone())
+        let response = http::get_unix(&self.admin_socket(node), "/v1/status", STATUS_TIMEOUT).ok()?;
+        Some(response.json().ok()?["services"][0].clone())
     }
 }
 

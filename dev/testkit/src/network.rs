@@ -195,7 +195,11 @@ impl Network {
         let _ = nft.stdin.take().unwrap().write_all(rules.as_bytes());
         let output = nft.wait_with_output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
-        if output.status.success() { Ok(()) } else { Err(io::Error::other(format!("nft: {}", stderr.trim()))) }
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("nft: {}", stderr.trim())))
+        }
     }
 
     fn hub(&self) -> String {

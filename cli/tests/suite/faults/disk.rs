@@ -18,18 +18,18 @@ const REFILL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Disk {
     /// Keeps the namespace alive until its standard input closes.
     holder: Child,
-    folder: PathBuf,
+    directory: PathBuf,
     filler: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
 impl Disk {
-    pub(super) fn mount(folder: PathBuf) -> Self {
-        fs::create_dir(&folder).unwrap();
+    pub(super) fn mount(directory: PathBuf) -> Self {
+        fs::create_dir(&directory).unwrap();
         let script = format!("mount -t tmpfs -o size={SIZE_BYTES},mode=700 disk \"$0\" && echo && exec cat");
         let mut unshare = Command::new("unshare");
-        unshare.args(["--mount", "sh", "-c", &script]).arg(&folder);
+        unshare.args(["--mount", "sh", "-c", &script]).arg(&directory);
         let holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut disk = Self { holder, folder, filler: None };
+        let mut disk = Self { holder, directory, filler: None };
         let ready = disk.holder.stdout.as_mut().unwrap().read_exact(&mut [0]);
         assert!(ready.is_ok(), "cannot mount a tmpfs: fault tests need root");
         disk
@@ -73,12 +73,12 @@ impl Disk {
 
     fn resize(&self, bytes: u64) {
         let options = format!("remount,size={bytes}");
-        let mut remount = self.wrap(Command::new("mount").args(["-o", &options]).arg(&self.folder));
-        assert!(remount.status().unwrap().success(), "cannot resize {}", self.folder.display());
+        let mut remount = self.wrap(Command::new("mount").args(["-o", &options]).arg(&self.directory));
+        assert!(remount.status().unwrap().success(), "cannot resize {}", self.directory.display());
     }
 
     fn outside_path(&self) -> PathBuf {
-        Path::new(&format!("/proc/{}/root", self.holder.id())).join(self.folder.strip_prefix("/").unwrap())
+        Path::new(&format!("/proc/{}/root", self.holder.id())).join(self.directory.strip_prefix("/").unwrap())
     }
 }
 

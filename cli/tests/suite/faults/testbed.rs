@@ -14,7 +14,7 @@ use super::disk::Disk;
 use super::settings::Settings;
 use super::workload::Workload;
 use crate::cluster::Cluster;
-use crate::marks::answer_http;
+use crate::marks::enable_http;
 use crate::support::{run_of, set_environment};
 
 pub(super) const SERVICE: &str = "checked";
@@ -34,7 +34,7 @@ impl Testbed {
         let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes)
             .unwrap_or_else(|reason| panic!("fault tests need network namespaces: {reason}"));
         cluster.programs.fill(settings.snapctl.clone());
-        answer_http(&cluster);
+        enable_http(&cluster);
         // With the default of 1, nothing is ever durable on two nodes.
         let tolerance = settings.tolerance.unwrap_or(u8::from(nodes > 2));
         let mut add = cluster.network().command(0, &settings.snapctl);

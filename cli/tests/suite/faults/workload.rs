@@ -14,7 +14,7 @@ const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 pub(super) trait Workload: Sync {
     /// Completes a `snapctl service add` command. Files that the service needs go into `directory`.
-    fn define(&self, add: &mut Command, folder: &Path);
+    fn define(&self, add: &mut Command, directory: &Path);
     /// The time allowed for each step of a recovery.
     fn recovery_timeout(&self) -> Duration;
     /// Prepares a service that has just started; repeated until it succeeds.
@@ -29,10 +29,13 @@ pub(super) trait Workload: Sync {
 pub(super) struct List;
 
 impl Workload for List {
-    fn define(&self, add: &mut Command, folder: &Path) {
+    fn define(&self, add: &mut Command, directory: &Path) {
         let build = Path::new(REPOSITORY).join("testdata/command-list/build");
-        assert!(Command::new(build).arg(folder).status().unwrap().success(), "cannot build the list service");
-        add.args(["--forward", "8080", "--command-dir"]).arg(folder);
+        assert!(
+            Command::new(build).arg(directory).status().unwrap().success(),
+            "cannot build the list service"
+        );
+        add.args(["--forward", "8080", "--command-dir"]).arg(directory);
     }
 
     fn recovery_timeout(&self) -> Duration {

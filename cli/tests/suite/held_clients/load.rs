@@ -88,17 +88,17 @@ async fn stall(address: SocketAddr) -> (Vec<TcpStream>, Vec<TcpStream>) {
     (readers, writers)
 }
 
-#[expect(clippy::print_stdout, reason = "the figures in docs/clients.md come from here")]
+#[expect(clippy::print_stdout, reason = "the figures in docs/guide/clients.md come from here")]
 async fn load(node: u8) {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let bench = Bench::new();
-    let folder = bench.path("guest");
+    let directory = bench.path("guest");
     let build = concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/guest-load/build");
-    assert!(Command::new(build).arg(guest()).arg(&folder).status().unwrap().success());
+    assert!(Command::new(build).arg(guest()).arg(&directory).status().unwrap().success());
     // Only the first snapshot is taken, so that memory growth is due to the clients.
     let cluster =
-        Cluster::start(2, &["--service", "load", "--interval", "1h", "--guest", folder.to_str().unwrap()]);
+        Cluster::start(2, &["--service", "load", "--interval", "1h", "--guest", directory.to_str().unwrap()]);
     assert_eq!(cluster.server(None), 0);
     let address = SocketAddr::from((cluster.address(node), 8080));
     let started = Instant::now();

@@ -14,13 +14,13 @@ fn packs(store: &Path) -> Vec<PathBuf> {
     files_below(&store.join("packs"))
 }
 
-fn said(output: &Output) -> (Option<i32>, Value, String) {
+fn parse(output: &Output) -> (Option<i32>, Value, String) {
     let value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     (output.status.code(), value, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 #[test]
-fn a_damaged_pack_is_set_aside_and_what_needs_it_is_told() {
+fn a_damaged_pack_is_quarantined_and_its_snapshots_are_reported() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(1, 1 << 20));
     bench.push("good", &[("ram", &bench.write("other", &noise(2, 70_000)))]);
@@ -30,40 +30,44 @@ fn a_damaged_pack_is_set_aside_and_what_needs_it_is_told() {
     flip(&pack);
     let name = pack.file_name().unwrap().to_str().unwrap().to_owned();
 
-    let (code, report, _) = said(&bench.run(&["verify", "good"]));
+    let (code, report, _) = parse(&bench.run(&["verify", "good"]));
     assert_eq!((code, report["packs"].as_u64()), (Some(0), Some(1)), "{report}");
-    let (code, report, _) = said(&bench.run(&["verify", "--dry-run"]));
+    let (code, report, _) = parse(&bench.run(&["verify", "--dry-run"]));
     assert_eq!((code, report["set_aside"].as_array().map(Vec::len)), (Some(13), Some(0)), "{report}");
-    assert!(pack.exists(), "it was asked to change nothing");
-    let (code, report, _) = said(&bench.run(&["verify", "--sample", "100%", "--rate", "100M"]));
+    assert!(pack.exists(), "a dry run must change nothing");
+    let (code, report, _) = parse(&bench.run(&["verify", "--sample", "100%", "--rate", "100M"]));
     assert_eq!(code, Some(13));
-    let aside = bench.store().join("aside").join(&name);
-    assert_eq!(report["bad"][0]["path"], aside.to_str().unwrap(), "where it is now");
+    let quarantined = bench.store().join("aside").join(&name);
+    assert_eq!(
+        report["bad"][0]["path"],
+        quarantined.to_str().unwrap(),
+        "the report must have the pack's new path"
+    );
     assert_eq!(report["set_aside"].as_array().map(Vec::len), Some(1), "{report}");
     assert_eq!(report["damaged"].as_array().map(Vec::len), Some(1), "{report}");
-    assert!(!pack.exists() && aside.exists());
+    assert!(!pack.exists() && quarantined.exists());
 
-    let (code, _, warned) = said(&bench.run(&["log", "mail"]));
+    let (code, _, warned) = parse(&bench.run(&["log", "mail"]));
     assert_eq!(code, Some(13), "{warned}");
     let (code, ..) =
-        said(&bench.run(&["gather", "mail@latest", "--to", bench.path("out").to_str().unwrap()]));
+        parse(&bench.run(&["gather", "mail@latest", "--to", bench.path("out").to_str().unwrap()]));
     assert_eq!(code, Some(13));
-    let words = snapctl().arg("--store").arg(bench.store()).arg("verify").output().unwrap();
-    let words = String::from_utf8_lossy(&words.stdout).into_owned();
+    let text = snapctl().arg("--store").arg(bench.store()).arg("verify").output().unwrap();
+    let text = String::from_utf8_lossy(&text.stdout).into_owned();
     assert!(
-        words.contains("it is set aside") && words.contains("damaged, at least in part: mail number 1"),
-        "{words}"
+        text.contains("it is set aside") && text.contains("damaged, at least in part: mail number 1"),
+        "{text}"
     );
 
     // Pushing the same data again repairs the snapshot.
     bench.push("mail", &[("ram", &ram)]);
     assert_eq!(fs::read(bench.gather("mail@latest", "again").join("ram")).unwrap(), noise(1, 1 << 20));
-    let (code, report, warned) = said(&bench.run(&["verify"]));
+    let (code, report, warned) = parse(&bench.run(&["verify"]));
     assert_eq!((code, report["bad"].as_array().map(Vec::len)), (Some(0), Some(0)), "{report} {warned}");
 }
 
 #[test]
-fn a_run_that_is_killed_goes_on_where_it_was() {
+fn a_killed_verify_resumes() {
     let bench = Bench::new();
     for number in 0..12 {
         let ram = bench.write("ram", &noise(number, 60_000));
@@ -74,7 +78,10 @@ fn a_run_that_is_killed_goes_on_where_it_was() {
     let mut process = verify.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let deadline = Instant::now() + Duration::from_secs(120);
     while !bench.store().join("checked").exists() {
-        assert!(Instant::now() < deadline && process.try_wait().unwrap().is_none(), "nothing is noted");
+        assert!(
+            Instant::now() < deadline && process.try_wait().unwrap().is_none(),
+            "no progress was recorded"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     process.kill().unwrap();
@@ -83,7 +90,7 @@ fn a_run_that_is_killed_goes_on_where_it_was() {
     let number = |key: &str| report[key].as_u64().unwrap();
     assert!(number("packs_left_out") > 0 && number("packs") > 0, "{report}");
     assert_eq!(number("packs_left_out") + number("packs"), 12);
-    assert_eq!(bench.json(&["verify"])["packs"], 12, "without --resume nothing is left out");
+    assert_eq!(bench.json(&["verify"])["packs"], 12, "without --resume every pack must be checked");
     for wrong in [
         &["verify", "--sample", "0%"][..],
         &["verify", "--sample", "5%", "--resume"],
@@ -96,7 +103,7 @@ fn a_run_that_is_killed_goes_on_where_it_was() {
 
 /// A corrupt pack is repaired from a peer before it is needed.
 #[test]
-fn a_nodes_scrub_finds_a_damaged_pack_and_has_it_sent_again() {
+fn a_scrub_finds_and_repairs_a_damaged_pack() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(3, 3 << 20));
     let mut cluster = Cluster::planned(4, &[]);
@@ -109,27 +116,27 @@ fn a_nodes_scrub_finds_a_damaged_pack_and_has_it_sent_again() {
     let snapshot = pushed["snapshot"].as_str().unwrap().to_owned();
     let holds = |node: usize| {
         let log = cluster.at(node, &["log", "files"])?;
-        let is_whole = |listed: &&Value| listed["id"] == snapshot.as_str() && listed["problem"].is_null();
-        log.as_array()?.iter().find(is_whole).map(drop)
+        let is_complete = |listed: &&Value| listed["id"] == snapshot.as_str() && listed["problem"].is_null();
+        log.as_array()?.iter().find(is_complete).map(drop)
     };
     (0..3).for_each(|node| cluster.wait("the copies", || holds(node)));
     let scrub = |node: usize| Some(cluster.status(node)?["scrub"].clone());
     cluster.wait("a first pass", || scrub(2)?["full_ms"].as_u64());
 
-    let rot = |node: usize| {
+    let corrupt = |node: usize| {
         let pack = packs(&cluster.config(node).with_file_name("store")).remove(0);
         let good = fs::read(&pack).unwrap();
         flip(&pack);
         (pack, good)
     };
-    let mended = |node: usize, count: u64| {
-        cluster.wait("a mended pack", || {
+    let wait_for_repairs = |node: usize, count: u64| {
+        cluster.wait("a repaired pack", || {
             let scrub = scrub(node)?;
             (scrub["mended"] == count && scrub["bad"].as_array()?.is_empty()).then_some(())
         });
     };
-    let (pack, good) = rot(1);
-    mended(1, 1);
+    let (pack, good) = corrupt(1);
+    wait_for_repairs(1, 1);
     assert_eq!(fs::read(&pack).unwrap(), good);
     assert_eq!(
         files_below(&pack.parent().unwrap().parent().unwrap().with_file_name("aside")),
@@ -139,16 +146,16 @@ fn a_nodes_scrub_finds_a_damaged_pack_and_has_it_sent_again() {
     cluster.wait("the snapshot again", || holds(1));
 
     // This node scrubs weekly, so request a check now.
-    let (pack, good) = rot(2);
+    let (pack, good) = corrupt(2);
     let mut verify = snapctl();
     let verified = verify.args(["--json", "verify", "--config"]).arg(cluster.config(2)).output().unwrap();
-    let (code, report, warned) = said(&verified);
+    let (code, report, warned) = parse(&verified);
     assert_eq!(
         (code, report["set_aside"].as_array().map(Vec::len)),
         (Some(13), Some(1)),
         "{report} {warned}"
     );
-    mended(2, 1);
+    wait_for_repairs(2, 1);
     assert_eq!(fs::read(&pack).unwrap(), good);
     let shown = snapctl().args(["status", "--config"]).arg(cluster.config(2)).output().unwrap();
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();

@@ -11,19 +11,19 @@ use crate::cluster::Cluster;
 use crate::command_failover::example;
 use crate::support::{Bench, snapctl};
 
-const SHARED: &str = "10.77.0.100";
+const FLOATING: &str = "10.77.0.100";
 const CLIENT: u8 = 4;
 
 /// The service's response at the floating address, as seen from the client's machine, and the MAC address it came
 /// from.
 fn ask(cluster: &Cluster, path: &str) -> Option<(Value, String)> {
-    let asked = cluster.network().at(CLIENT, || {
-        let address = format!("{SHARED}:8080").parse().unwrap();
+    let response = cluster.network().at(CLIENT, || {
+        let address = format!("{FLOATING}:8080").parse().unwrap();
         http::get_with(address, path, Duration::from_millis(500), Duration::from_secs(2)).ok()?.json().ok()
     });
-    let known = cluster.network().run(CLIENT, &["ip", "neigh", "show", SHARED]);
-    let card = known.split_whitespace().skip_while(|word| *word != "lladdr").nth(1)?.to_owned();
-    Some((asked?, card))
+    let neighbours = cluster.network().run(CLIENT, &["ip", "neigh", "show", FLOATING]);
+    let mac = neighbours.split_whitespace().skip_while(|word| *word != "lladdr").nth(1)?.to_owned();
+    Some((response?, mac))
 }
 
 /// Starts the service on four of five nodes, with the hook in `testdata/hooks`.
@@ -38,7 +38,7 @@ fn start(bench: &Bench) -> std::io::Result<Cluster> {
     assert!(add.output().unwrap().status.success());
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/hooks/address");
     let hook = format!(
-        "hook = [{:?}, \"{SHARED}/24\", \"eth0\"]\ndriver = \"command\"",
+        "hook = [{:?}, \"{FLOATING}/24\", \"eth0\"]\ndriver = \"command\"",
         program.display().to_string()
     );
     for node in 0..4_u8 {
@@ -53,34 +53,34 @@ fn start(bench: &Bench) -> std::io::Result<Cluster> {
 }
 
 #[test]
-fn clients_reach_the_next_server_at_the_address_that_they_know() {
+fn clients_reach_the_next_primary_at_the_same_address() {
     if lacks(Need::NetworkNamespaces) {
         return;
     }
     let bench = Bench::new();
     let mut cluster = start(&bench).unwrap();
     let first = cluster.server(None);
-    let (before, card) = cluster.wait("an answer", || ask(&cluster, "/count"));
+    let (before, mac) = cluster.wait("a response", || ask(&cluster, "/count"));
     cluster.wait_for_durability(first);
     cluster.kill(first);
     cluster.network().set_link(first as u8, false);
-    let (after, next_card) = cluster.wait("an answer of the next server", || ask(&cluster, "/peek"));
+    let (after, next_mac) = cluster.wait("a response from the next primary", || ask(&cluster, "/peek"));
     assert_eq!(after["boot_id"], before["boot_id"]);
     assert!(after["count"].as_u64() >= before["count"].as_u64(), "{before}, then {after}");
-    assert_ne!(card, next_card, "the neighbours were not told");
+    assert_ne!(mac, next_mac, "the client's ARP cache was not updated");
 
     // The old primary releases the address before it is reconnected.
     cluster.spawn(first as u8);
     let has =
-        || cluster.network().run(first as u8, &["ip", "address", "show", "dev", "eth0"]).contains(SHARED);
-    cluster.wait("the old server to give the address back", || (!has()).then_some(()));
+        || cluster.network().run(first as u8, &["ip", "address", "show", "dev", "eth0"]).contains(FLOATING);
+    cluster.wait("the old primary to release the address", || (!has()).then_some(()));
     cluster.network().set_link(first as u8, true);
-    cluster.wait("the old server to follow", || {
+    cluster.wait("the old primary to become a standby", || {
         let status = cluster.status(first)?;
         let service = &status["services"][0];
         (service["server"].is_string() && service["server"] != status["id"]).then_some(())
     });
-    let (_, same) = cluster.wait("an answer after that", || ask(&cluster, "/count"));
-    assert_eq!(same, next_card);
+    let (_, same) = cluster.wait("a response after the reconnection", || ask(&cluster, "/count"));
+    assert_eq!(same, next_mac);
     assert!(!has());
 }

@@ -18,7 +18,7 @@ fn push(cluster: &Cluster, bench: &Bench, node: usize, bytes: &[u8]) -> (String,
 /// If it had gathered the newest snapshot first, its own replaced all older ones, which were then lost with the first
 /// node.
 #[test]
-fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_stay() {
+fn a_push_at_another_node_continues_and_keeps_the_history() {
     let bench = Bench::new();
     let mut cluster = Cluster::start(11, &[]);
     let contents: Vec<Vec<u8>> = (0..4).map(|seed| noise(seed, 90_000)).collect();
@@ -30,7 +30,7 @@ fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_sta
     for (name, bytes) in ["files@latest", "files@-1", "files@-2"].iter().zip(contents.iter().rev()) {
         let to = bench.path(&name.replace('@', ""));
         let to_text = to.display().to_string();
-        cluster.wait("a gathering", || cluster.at(8, &["gather", name, "--to", &to_text]));
+        cluster.wait("a gather", || cluster.at(8, &["gather", name, "--to", &to_text]));
         assert!(std::fs::read(to.join("state")).unwrap() == *bytes, "{name}");
     }
     // Every snapshot survives the loss of a node, including the one with the complete packs.
@@ -39,13 +39,13 @@ fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_sta
         let levels = status["keeping"]["snapshots"].as_array()?.clone();
         (levels.len() == 4 && levels.iter().all(|one| one["survives"].as_u64() >= Some(1))).then_some(())
     };
-    cluster.wait("all to be kept for the new line", || survives(&cluster));
+    cluster.wait("all snapshots to be replicated for the new branch", || survives(&cluster));
     cluster.kill(2);
     let names = pushed.iter().map(|(id, _)| id.as_str()).chain(["files@latest"]);
     for (name, bytes) in names.zip(contents.iter().chain([&contents[3]])) {
         let to = bench.path(&format!("to-{}", &name[..8]));
         let to_text = to.display().to_string();
-        cluster.wait("a gathering", || cluster.at(7, &["gather", name, "--to", &to_text]));
+        cluster.wait("a gather", || cluster.at(7, &["gather", name, "--to", &to_text]));
         assert!(std::fs::read(to.join("state")).unwrap() == *bytes, "{name}");
     }
 }
@@ -53,7 +53,7 @@ fn what_is_pushed_at_another_node_goes_on_from_the_newest_and_the_older_ones_sta
 /// Regression: a push or `gc` on one node looked for snapshots that a rebase on another had replaced. The push
 /// restarted at number 1, and the rebase failed.
 #[test]
-fn history_goes_on_when_two_nodes_push_and_collect_in_turn() {
+fn history_continues_when_two_nodes_push_and_collect_in_turn() {
     let bench = Bench::new();
     let cluster = Cluster::start(4, &[]);
     let contents: Vec<Vec<u8>> = (0..6).map(|seed| noise(seed, 90_000)).collect();
@@ -62,7 +62,8 @@ fn history_goes_on_when_two_nodes_push_and_collect_in_turn() {
         let (_, seq) = push(&cluster, &bench, node, &contents[seqs.len()]);
         seqs.push(seq);
     };
-    let upkeep = |node: usize, command: &[&str]| cluster.wait("upkeep", || cluster.at(node, command));
+    let upkeep =
+        |node: usize, command: &[&str]| cluster.wait("a collection or rebase", || cluster.at(node, command));
     push(0);
     push(1);
     push(0);
@@ -75,13 +76,13 @@ fn history_goes_on_when_two_nodes_push_and_collect_in_turn() {
     assert_eq!(seqs, [1, 2, 3, 4, 5, 6]);
     let out = bench.path("out");
     let to = out.display().to_string();
-    cluster.wait("a gathering", || cluster.at(3, &["gather", "files@latest", "--to", &to]));
+    cluster.wait("a gather", || cluster.at(3, &["gather", "files@latest", "--to", &to]));
     assert!(std::fs::read(out.join("state")).unwrap() == contents[5]);
 }
 
 /// Regression: the node completed a push that its caller had abandoned, but did not replicate it.
 #[test]
-fn what_a_push_stores_that_was_broken_off_is_kept_by_others_too() {
+fn a_snapshot_stored_by_an_aborted_push_is_replicated() {
     let bench = Bench::new();
     let cluster = Cluster::start(3, &[]);
     push(&cluster, &bench, 0, b"first");
@@ -94,7 +95,7 @@ fn what_a_push_stores_that_was_broken_off_is_kept_by_others_too() {
         push.kill().unwrap();
         push.wait().unwrap();
     }
-    cluster.wait("all that is stored to be durable", || {
+    cluster.wait("all stored snapshots to be durable", || {
         let log = cluster.at(0, &["log", "files"])?;
         log.as_array()?.iter().all(|one| one["durable"] == true).then_some(())
     });
@@ -103,7 +104,7 @@ fn what_a_push_stores_that_was_broken_off_is_kept_by_others_too() {
 /// Regression: replicas pruned only whole generations. If the base remained, they kept the collected snapshots and
 /// sent them back.
 #[test]
-fn what_is_collected_at_one_node_goes_at_all() {
+fn snapshots_collected_at_one_node_are_pruned_on_all() {
     let bench = Bench::new();
     let cluster = Cluster::start(4, &[]);
     for seed in 0..5 {
@@ -118,14 +119,14 @@ fn what_is_collected_at_one_node_goes_at_all() {
         cluster.wait("a collection", || cluster.at(node, &["gc", "files", "--keep-last", &keeps]));
         let left: Vec<u64> = (6 - keep..=5).collect();
         let is_gone = || (0..4).all(|node| numbers(node).as_ref() == Some(&left)).then_some(());
-        cluster.wait("the others to let go", is_gone);
+        cluster.wait("the others to prune", is_gone);
     }
 }
 
 /// Regression: snapshots that the collection had rewritten reappeared after the rebase, under both their old and new
 /// IDs.
 #[test]
-fn what_is_collected_and_then_rebased_at_once_is_listed_once_everywhere() {
+fn a_collection_followed_by_a_rebase_leaves_no_duplicates() {
     let bench = Bench::new();
     let cluster = Cluster::start(4, &[]);
     for seed in 0..6 {
@@ -138,13 +139,14 @@ fn what_is_collected_and_then_rebased_at_once_is_listed_once_everywhere() {
         let seqs: Vec<_> = log.as_array()?.iter().map(|one| one["seq"].as_u64()).collect();
         Some(seqs == [Some(6)])
     };
-    cluster.wait("one to be left", || (0..4).all(|node| is_left(node) == Some(true)).then_some(()));
+    cluster
+        .wait("a single remaining snapshot", || (0..4).all(|node| is_left(node) == Some(true)).then_some(()));
     assert_eq!(cluster.at(0, &["rebase", "files"]).unwrap()["dropped"], serde_json::json!([]));
 }
 
 /// Regression: only nodes that had held a snapshot under its old ID could resolve that ID.
 #[test]
-fn the_id_that_a_push_was_given_leads_to_it_at_a_node_that_comes_later() {
+fn an_original_id_resolves_on_a_node_that_never_held_it() {
     let bench = Bench::new();
     let mut cluster = Cluster::start(3, &[]);
     let contents: Vec<Vec<u8>> = (0..4).map(|seed| noise(seed, 90_000)).collect();
@@ -156,14 +158,14 @@ fn the_id_that_a_push_was_given_leads_to_it_at_a_node_that_comes_later() {
     for (id, bytes) in pushed.iter().zip(&contents).skip(1) {
         let to = bench.path(&id[..8]);
         let to_text = to.display().to_string();
-        cluster.wait("a gathering", || cluster.at(2, &["gather", id, "--to", &to_text]));
+        cluster.wait("a gather", || cluster.at(2, &["gather", id, "--to", &to_text]));
         assert!(std::fs::read(to.join("state")).unwrap() == *bytes);
     }
 }
 
 /// Regression: a restarted node pushed on top of its stale history, so `@latest` resolved to an older snapshot.
 #[test]
-fn what_is_pushed_right_after_a_nodes_start_goes_on_from_what_was_pushed_meanwhile() {
+fn a_push_right_after_a_restart_continues_the_newest_history() {
     let bench = Bench::new();
     let mut cluster = Cluster::start(4, &[]);
     assert_eq!(push(&cluster, &bench, 0, &noise(1, 90_000)).1, 1);

@@ -9,11 +9,11 @@ use crate::command_failover::{count_durably, example, start};
 use crate::support::{Bench, snapctl};
 
 /// Waits for a signalled node to exit, and returns its exit code.
-fn ended(cluster: &mut Cluster, node: usize) -> Option<i32> {
+fn exit_code(cluster: &mut Cluster, node: usize) -> Option<i32> {
     let mut process = cluster.nodes[node].take().unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     while process.try_wait().unwrap().is_none() {
-        assert!(Instant::now() < deadline, "it does not end\n{}", cluster.log(node));
+        assert!(Instant::now() < deadline, "the node did not exit\n{}", cluster.log(node));
         std::thread::sleep(Duration::from_millis(10));
     }
     process.wait().unwrap().code()
@@ -21,45 +21,45 @@ fn ended(cluster: &mut Cluster, node: usize) -> Option<i32> {
 
 /// Regression: the service was killed when its last snapshot was a second old, and later writes were lost.
 #[test]
-fn a_server_that_is_stopped_hands_over_all_that_it_did() {
+fn a_stopped_primary_hands_over_all_writes() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
     let first = cluster.server(None);
     let (_, id) = count_durably(&cluster, first);
     // Hand over twice, so that the second primary is itself a restored one.
-    let mut server = first;
+    let mut primary = first;
     for asked in [2, 3] {
         let (before, _) = cluster.wait("a count", || cluster.ask(asked, "/count"));
-        cluster.signal(server, Signal::TERM);
-        assert_eq!(ended(&mut cluster, server), Some(0));
-        let (counted, same) = cluster.wait("an answer", || cluster.ask(asked, "/count"));
-        assert_eq!((counted, &same), (before + 1, &id), "{}", cluster.log(server));
-        let log = cluster.log(server);
+        cluster.signal(primary, Signal::TERM);
+        assert_eq!(exit_code(&mut cluster, primary), Some(0));
+        let (counted, same) = cluster.wait("a response", || cluster.ask(asked, "/count"));
+        assert_eq!((counted, &same), (before + 1, &id), "{}", cluster.log(primary));
+        let log = cluster.log(primary);
         assert!(log.contains("handed over with all that it did, in snapshot"), "{log}");
-        server = cluster.server(Some(server));
+        primary = cluster.server(Some(primary));
     }
 }
 
 /// No node is left to take over. The final state is in the stores, and the next start resumes from it.
 #[test]
-fn a_cluster_that_is_stopped_as_a_whole_goes_on_where_it_was() {
+fn a_cleanly_stopped_cluster_resumes_with_all_writes() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
-    let server = cluster.server(None);
-    count_durably(&cluster, server);
+    let primary = cluster.server(None);
+    count_durably(&cluster, primary);
     let (before, id) = cluster.wait("a count", || cluster.ask(3, "/count"));
     (0..4).for_each(|node| cluster.signal(node, Signal::TERM));
     for node in 0..4 {
-        assert_eq!(ended(&mut cluster, node), Some(0));
+        assert_eq!(exit_code(&mut cluster, node), Some(0));
     }
     (0..4).for_each(|node| cluster.spawn(node));
-    let counted = cluster.wait("an answer", || cluster.ask(3, "/count"));
+    let counted = cluster.wait("a response", || cluster.ask(3, "/count"));
     assert_eq!(counted, (before + 1, id));
 }
 
 /// A third node moves the service to the node with the lowest priority. Then the service moves back.
 #[test]
-fn a_service_moves_to_the_node_that_is_named() {
+fn a_service_moves_to_the_requested_node() {
     let bench = Bench::new();
     let cluster = start(&example(&bench));
     let first = cluster.server(None);
@@ -70,7 +70,7 @@ fn a_service_moves_to_the_node_that_is_named() {
         let moved = cluster.at(at, &["move", "counter", &name]).unwrap();
         assert_eq!(moved["to"], name);
         assert_eq!(cluster.server(None), to, "{moved}");
-        let (counted, same) = cluster.wait("an answer", || cluster.ask(2, "/count"));
+        let (counted, same) = cluster.wait("a response", || cluster.ask(2, "/count"));
         assert_eq!((counted, &same), (before + 1, &id), "{}", cluster.log(first));
         before = counted;
     }
@@ -80,11 +80,11 @@ fn a_service_moves_to_the_node_that_is_named() {
         let output = command.output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    let (code, said) = refused("nobody");
-    assert!(code == Some(10) && said.contains("nobody is no member"), "{said}");
+    let (code, stderr) = refused("nobody");
+    assert!(code == Some(10) && stderr.contains("nobody is no member"), "{stderr}");
     cluster.signal(2, Signal::STOP);
-    let (code, said) = refused("node-3");
-    assert!(code == Some(11) || code == Some(12), "{said}");
-    assert!(said.contains("stays on node-1") || said.contains("not moved from node-1"), "{said}");
+    let (code, stderr) = refused("node-3");
+    assert!(code == Some(11) || code == Some(12), "{stderr}");
+    assert!(stderr.contains("stays on node-1") || stderr.contains("not moved from node-1"), "{stderr}");
     cluster.signal(2, Signal::CONT);
 }

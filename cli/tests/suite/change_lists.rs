@@ -24,12 +24,15 @@ fn pushed(output: &std::process::Output) -> Value {
 }
 
 fn refused(output: &std::process::Output, why: &str) {
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(2) && said.contains(why) && said.contains("hint: "), "{said}");
+    let reported = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(2) && reported.contains(why) && reported.contains("hint: "),
+        "{reported}"
+    );
 }
 
 #[test]
-fn a_push_that_is_told_what_changed_stores_what_a_push_of_the_whole_does() {
+fn a_push_with_a_change_list_stores_the_same_as_a_full_push() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(1, 1 << 20));
     let device = bench.write("device", b"one");
@@ -41,8 +44,8 @@ fn a_push_that_is_told_what_changed_stores_what_a_push_of_the_whole_does() {
     fs::write(&device, b"two").unwrap();
     let list = format!("{} 9\n{} {CHUNK}\n\n{} 1\n", 3 * CHUNK + 5, 7 * CHUNK, (1 << 20) - 1);
     let more = format!("device={}", device.display());
-    let told = pushed(&push_changes(&bench, &ram, &list, &["--region", &more, "--since", "s@latest"]));
-    assert_eq!((&told["chunks_changed"], &told["chunks_new"]), (&4.into(), &3.into()));
+    let listed = pushed(&push_changes(&bench, &ram, &list, &["--region", &more, "--since", "s@latest"]));
+    assert_eq!((&listed["chunks_changed"], &listed["chunks_new"]), (&4.into(), &3.into()));
     let out = bench.gather("s@latest", "out");
     assert!(fs::read(out.join("ram")).unwrap() == fs::read(&ram).unwrap());
     assert_eq!(fs::read(out.join("device")).unwrap(), b"two");
@@ -55,7 +58,7 @@ fn a_push_that_is_told_what_changed_stores_what_a_push_of_the_whole_does() {
 
 /// Unlisted ranges are not read. They keep the previous snapshot's contents until a list includes them.
 #[test]
-fn what_a_list_leaves_out_stays_as_it_was_until_it_is_read() {
+fn unlisted_ranges_keep_their_previous_contents() {
     let bench = Bench::new();
     let before = noise(1, 1 << 20);
     let ram = bench.write("ram", &before);
@@ -74,7 +77,7 @@ fn what_a_list_leaves_out_stays_as_it_was_until_it_is_read() {
 }
 
 #[test]
-fn lists_that_are_none_or_count_from_another_snapshot_are_refused_and_store_nothing() {
+fn invalid_or_stale_lists_are_refused_and_store_nothing() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(1, 200_000));
     let first = push_changes(&bench, &ram, "0 1", &[]);
@@ -87,8 +90,8 @@ fn lists_that_are_none_or_count_from_another_snapshot_are_refused_and_store_noth
     let other = format!("disk0={}", ram.display());
     refused(&push_changes(&bench, &ram, "", &["--changed", &other]), "no region of this push");
     let twice = format!("ram={}", ram.display());
-    let said = push_changes(&bench, &ram, "", &["--changed", &twice]);
-    assert!(String::from_utf8_lossy(&said.stderr).contains("--changed names ram twice"));
+    let reported = push_changes(&bench, &ram, "", &["--changed", &twice]);
+    assert!(String::from_utf8_lossy(&reported.stderr).contains("--changed names ram twice"));
     // The region's size differs from that in the previous snapshot.
     patch(&ram, 200_000, b"longer");
     refused(&push_changes(&bench, &ram, "200000 6", &[]), "without a list of changes");

@@ -12,7 +12,7 @@ use crate::support::Bench;
 const PORT: u16 = 5_353;
 
 /// Queries a name server. Returns the response code and the address, if any.
-fn ask(server: Ipv4Addr, name: &str) -> Option<(u8, Option<Ipv4Addr>)> {
+fn ask(primary: Ipv4Addr, name: &str) -> Option<(u8, Option<Ipv4Addr>)> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(label.len() as u8);
@@ -21,7 +21,7 @@ fn ask(server: Ipv4Addr, name: &str) -> Option<(u8, Option<Ipv4Addr>)> {
     query.extend([0, 0, 1, 0, 1]);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    socket.send_to(&query, (server, PORT)).unwrap();
+    socket.send_to(&query, (primary, PORT)).unwrap();
     let mut reply = [0; 512];
     let bytes = socket.recv(&mut reply).ok()?;
     assert_eq!(reply[..2], query[..2]);
@@ -31,7 +31,7 @@ fn ask(server: Ipv4Addr, name: &str) -> Option<(u8, Option<Ipv4Addr>)> {
 }
 
 #[test]
-fn each_node_leads_to_the_next_server() {
+fn every_node_resolves_the_name_to_the_next_primary() {
     let bench = Bench::new();
     let mut cluster: Cluster = planned(&example(&bench));
     for node in 0..4 {
@@ -40,18 +40,18 @@ fn each_node_leads_to_the_next_server() {
         writeln!(config, "\n[dns]\nlisten = \"{address}:{PORT}\"\nzone = \"home.test\"").unwrap();
         cluster.spawn(node);
     }
-    let all_lead_to = |cluster: &Cluster, server: usize, except: Option<usize>| {
-        let found = Some((0, Some(cluster.address(server as u8))));
-        let leads = |node: u8| ask(cluster.address(node), "counter.home.test") == found;
-        let asked = || (0..4).filter(|node| Some(usize::from(*node)) != except).all(leads).then_some(());
-        cluster.wait("all names to lead there", asked);
+    let all_resolve_to = |cluster: &Cluster, primary: usize, except: Option<usize>| {
+        let found = Some((0, Some(cluster.address(primary as u8))));
+        let resolves = |node: u8| ask(cluster.address(node), "counter.home.test") == found;
+        let asked = || (0..4).filter(|node| Some(usize::from(*node)) != except).all(resolves).then_some(());
+        cluster.wait("all nodes to resolve the name to the primary", asked);
     };
     let first = cluster.server(None);
-    all_lead_to(&cluster, first, None);
+    all_resolve_to(&cluster, first, None);
     assert_eq!(ask(cluster.address(1), "node-3.home.test"), Some((0, Some(cluster.address(2)))));
     assert_eq!(ask(cluster.address(1), "nobody.home.test"), Some((3, None)));
     cluster.wait_for_durability(first);
     cluster.kill(first);
     let next = cluster.server(Some(first));
-    all_lead_to(&cluster, next, Some(first));
+    all_resolve_to(&cluster, next, Some(first));
 }

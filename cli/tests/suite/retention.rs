@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::mounting::Mounted;
+use crate::mount::Mounted;
 use crate::support::{Bench, files_below, noise, patch, snapctl};
 use crate::usage::fails;
 
@@ -28,18 +28,18 @@ fn why(snapshot: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn a_dry_run_says_what_the_run_then_does() {
+fn a_dry_run_predicts_the_collection() {
     let bench = Bench::new();
     let snapshots = pushed(&bench, 6);
     bench.json(&["pin", "s@-4", "--name", "mine"]);
     let arguments = ["gc", "s", "--keep-last", "2"];
     let before = files_below(&bench.store());
-    let mut said = bench.json(&[&arguments[..], &["--dry-run"]].concat());
-    assert_eq!(files_below(&bench.store()), before, "a dry run has changed something");
+    let mut reported = bench.json(&[&arguments[..], &["--dry-run"]].concat());
+    assert_eq!(files_below(&bench.store()), before, "a dry run changed the store");
     let done = bench.json(&arguments);
-    assert_eq!(said["dry_run"], true);
-    said["dry_run"] = false.into();
-    assert_eq!(said, done);
+    assert_eq!(reported["dry_run"], true);
+    reported["dry_run"] = false.into();
+    assert_eq!(reported, done);
     let report = &done["services"][0];
     assert_eq!((numbers(&report["goes"]), numbers(&report["stays"])), (vec![1, 3, 4], vec![2, 5, 6]));
     assert_eq!(why(&report["stays"][0]), ["pinned"]);
@@ -68,7 +68,7 @@ fn without_a_rule_nothing_is_dropped() {
 }
 
 #[test]
-fn pins_are_listed_kept_by_a_rebase_and_taken_away() {
+fn pins_are_listed_survive_a_rebase_and_can_be_removed() {
     let bench = Bench::new();
     let snapshots = pushed(&bench, 3);
     let pin = bench.json(&["pin", &snapshots[0].0]);
@@ -93,22 +93,22 @@ fn pins_are_listed_kept_by_a_rebase_and_taken_away() {
 }
 
 #[test]
-fn a_rebase_that_is_not_due_is_not_done_and_a_dry_one_only_told() {
+fn a_rebase_changes_nothing_if_it_is_not_due_or_a_dry_run() {
     let bench = Bench::new();
     pushed(&bench, 3);
     let growth = bench.json(&["rebase", "s", "--if-due"]);
     assert_eq!(growth["growth"]["deltas"], 2);
     let before = files_below(&bench.store());
-    let said = bench.json(&["rebase", "s", "--dry-run"]);
+    let reported = bench.json(&["rebase", "s", "--dry-run"]);
     assert_eq!(files_below(&bench.store()), before);
-    assert_eq!(bench.json(&["rebase", "s"]), said);
+    assert_eq!(bench.json(&["rebase", "s"]), reported);
     pushed(&bench, 61);
     assert_eq!(bench.json(&["rebase", "s", "--if-due"])["dropped"].as_array().unwrap().len(), 61);
 }
 
 /// Regression: packs that a mount was reading were reported as freed while they still used space.
 #[test]
-fn packs_that_somebody_reads_are_held_and_not_gone() {
+fn packs_in_use_are_reported_as_held() {
     let bench = Bench::new();
     let snapshots = pushed(&bench, 2);
     bench.write("ram", &noise(77, 1 << 20));
@@ -117,8 +117,11 @@ fn packs_that_somebody_reads_are_held_and_not_gone() {
     let open = fs::File::open(mounted.point.join("s").join(&snapshots[1].0).join("ram")).unwrap();
     let store = bench.store();
     let gc = snapctl().arg("--store").arg(&store).args(["gc", "s", "--keep-last", "1"]).output().unwrap();
-    let said = String::from_utf8(gc.stdout).unwrap();
-    assert!(said.contains("2 more packs: 1.") && said.contains("held until its reader is done"), "{said}");
+    let reported = String::from_utf8(gc.stdout).unwrap();
+    assert!(
+        reported.contains("2 more packs: 1.") && reported.contains("held until its reader is done"),
+        "{reported}"
+    );
     drop(open);
     bench.push("s", &[("ram", &bench.write("ram", &noise(78, 1 << 20)))]);
     let open = fs::File::open(mounted.point.join("s/latest/ram")).unwrap();

@@ -42,7 +42,7 @@ fn refusal(cluster: &Cluster, name: &str) -> Option<String> {
 }
 
 #[test]
-fn a_node_takes_no_more_than_its_limit_on_storage_and_says_so() {
+fn the_storage_limit_is_enforced_and_reported() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
     share(&cluster, 2, "storage = \"300KiB\"");
@@ -50,12 +50,12 @@ fn a_node_takes_no_more_than_its_limit_on_storage_and_says_so() {
     let snapshot = push(&cluster, &bench, 400_000);
     let reason = cluster.wait("a refusal", || refusal(&cluster, "node-3"));
     assert!(reason.contains("its limit on storage leaves no room"), "{reason}");
-    cluster.wait("the copy at the other", || {
+    cluster.wait("the replica on the other node", || {
         let log = cluster.at(1, &["log", "files"])?;
         log.as_array()?.iter().any(|found| found["id"] == snapshot.as_str()).then_some(())
     });
-    assert_eq!(durable(&cluster, &snapshot), None, "one copy is not two");
-    assert_eq!(cluster.at(2, &["log", "files"]), None, "it has none of it");
+    assert_eq!(durable(&cluster, &snapshot), None, "one replica must not count as durable");
+    assert_eq!(cluster.at(2, &["log", "files"]), None, "the full node must store nothing");
 
     cluster.kill(2);
     let config = fs::read_to_string(cluster.config(2)).unwrap();
@@ -66,7 +66,7 @@ fn a_node_takes_no_more_than_its_limit_on_storage_and_says_so() {
 }
 
 #[test]
-fn a_push_can_be_waited_for_until_it_is_durable_or_time_is_over() {
+fn a_push_waits_for_durability_or_times_out() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
     share(&cluster, 2, "storage = \"300KiB\"");
@@ -78,27 +78,27 @@ fn a_push_can_be_waited_for_until_it_is_durable_or_time_is_over() {
     };
     cluster.wait("a push", || push(1, 50_000, &["--wait", "durable"]).status.success().then_some(()));
     let one = push(2, 400_000, &["--wait", "0", "--json"]);
-    let said: Value = serde_json::from_slice(&one.stdout).unwrap();
-    assert!(one.status.success() && said["survives"] == 0, "{said}");
+    let reported: Value = serde_json::from_slice(&one.stdout).unwrap();
+    assert!(one.status.success() && reported["survives"] == 0, "{reported}");
     let late = push(3, 400_000, &["--wait", "1", "--timeout", "2"]);
-    let words = String::from_utf8_lossy(&late.stderr).into_owned();
-    assert_eq!(late.status.code(), Some(3), "{words}");
+    let stderr = String::from_utf8_lossy(&late.stderr).into_owned();
+    assert_eq!(late.status.code(), Some(3), "{stderr}");
     assert!(
-        words.contains("survives 0 losses besides this node's after 2 s; it is to survive 1 loss"),
-        "{words}"
+        stderr.contains("survives 0 losses besides this node's after 2 s; it is to survive 1 loss"),
+        "{stderr}"
     );
 }
 
 /// Regression: a primary whose snapshots no peer accepted looked healthy, because it took them on time.
 #[test]
-fn that_nothing_is_durable_since_nobody_takes_it_is_a_problem_of_the_service() {
+fn snapshots_that_no_peer_accepts_are_reported_as_a_problem() {
     let bench = Bench::new();
     let mut cluster = planned(&example(&bench));
     (1..4).for_each(|node| share(&cluster, node, "storage = \"64B\""));
     (0..4).for_each(|node| cluster.spawn(node));
-    let server = cluster.server(None);
+    let primary = cluster.server(None);
     let problem = cluster.wait("the problem", || {
-        let status = cluster.status(server)?;
+        let status = cluster.status(primary)?;
         let what = status["services"][0]["problem"]["what"].as_str()?.to_owned();
         what.contains("nothing new is durable").then_some(what)
     });
@@ -107,7 +107,7 @@ fn that_nothing_is_durable_since_nobody_takes_it_is_a_problem_of_the_service() {
 }
 
 #[test]
-fn a_node_sends_no_faster_than_its_limit_on_uploads() {
+fn the_upload_limit_is_enforced() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
     share(&cluster, 0, "upload = \"1MiB\"");
@@ -121,7 +121,7 @@ fn a_node_sends_no_faster_than_its_limit_on_uploads() {
 }
 
 #[test]
-fn a_node_keeps_to_its_cores() {
+fn the_core_limit_is_enforced() {
     let mut cluster = Cluster::planned(1, &[]);
     share(&cluster, 0, "cores = 1");
     cluster.spawn(0);
@@ -136,7 +136,7 @@ fn a_node_keeps_to_its_cores() {
 
 /// Regression: both nodes could assign the same sequence number in one term.
 #[test]
-fn two_nodes_that_push_one_service_do_so_in_terms_of_their_own() {
+fn two_nodes_push_one_service_in_separate_terms() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned(3, &[]);
     (0..3).for_each(|node| cluster.spawn(node));
@@ -154,7 +154,7 @@ fn two_nodes_that_push_one_service_do_so_in_terms_of_their_own() {
     };
     let first = push(&cluster, 0, 1);
     cluster.wait("durability", || is_durable(&cluster, 0, &first));
-    cluster.wait("the first one at the other", || entry(&cluster, 1, &first));
+    cluster.wait("the first snapshot on the other node", || entry(&cluster, 1, &first));
     let second = push(&cluster, 1, 2);
     let second = cluster.wait("durability there", || is_durable(&cluster, 1, &second));
     let first = entry(&cluster, 1, &first).unwrap();
@@ -162,5 +162,5 @@ fn two_nodes_that_push_one_service_do_so_in_terms_of_their_own() {
     assert_eq!(second["seq"].as_u64(), first["seq"].as_u64().map(|seq| seq + 1));
     let third = push(&cluster, 1, 3);
     let third = cluster.wait("durability of the next", || is_durable(&cluster, 1, &third));
-    assert_eq!(third["term"], second["term"], "it goes on in its own");
+    assert_eq!(third["term"], second["term"], "the node must continue in its own term");
 }

@@ -18,7 +18,7 @@ const DISK_BYTES: u64 = 128 << 20;
 const MIB: usize = 1 << 20;
 const PAYLOAD_MIB: usize = 96;
 /// In the middle of the payload, so that its pack contains only disk chunks.
-const ROTTEN_MIB: usize = 60;
+const CORRUPT_MIB: usize = 60;
 
 /// The checksum that the guest reports for one MiB of the payload. See `testdata/guest/counter`.
 fn sum(mib: &[u8]) -> u64 {
@@ -63,8 +63,8 @@ fn store(cluster: &Cluster, node: usize) -> PathBuf {
 }
 
 /// The disk chunk that contains the middle of the MiB to be corrupted.
-fn rotten_position(image: &Path, payload: &[u8]) -> u64 {
-    let at = ROTTEN_MIB * MIB + MIB / 2;
+fn corrupt_position(image: &Path, payload: &[u8]) -> u64 {
+    let at = CORRUPT_MIB * MIB + MIB / 2;
     let wanted = &payload[at..at + 64];
     let bytes = std::fs::read(image).unwrap();
     let first = |at: &usize| bytes[*at] == wanted[0] && bytes[*at..].starts_with(wanted);
@@ -74,7 +74,7 @@ fn rotten_position(image: &Path, payload: &[u8]) -> u64 {
 
 /// Finds the pack that holds this disk chunk, and the offset of a byte that is needed to read the chunk. The path is
 /// relative to the store. Packs are encrypted, so the byte is found by trial on a copy.
-fn rotten_byte(cluster: &Cluster, node: usize, bench: &Bench, position: u64) -> (PathBuf, usize) {
+fn byte_to_corrupt(cluster: &Cluster, node: usize, bench: &Bench, position: u64) -> (PathBuf, usize) {
     let (from, copy) = (store(cluster, node), bench.path("copy"));
     for path in files_below(&from) {
         let to = copy.join(path.strip_prefix(&from).unwrap());
@@ -104,7 +104,7 @@ fn rotten_byte(cluster: &Cluster, node: usize, bench: &Bench, position: u64) -> 
 }
 
 /// Flips a bit in one of this node's packs.
-fn spoil(cluster: &Cluster, node: usize, (pack, at): &(PathBuf, usize)) {
+fn corrupt(cluster: &Cluster, node: usize, (pack, at): &(PathBuf, usize)) {
     let path = store(cluster, node).join(pack);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[*at] ^= 1;
@@ -124,34 +124,34 @@ fn service(cluster: &Cluster, node: usize) -> Option<Value> {
 }
 
 #[test]
-#[ignore = "half a minute of whole guests: make test-guests"]
-fn guest_disk_is_read_from_neighbours_until_it_is_here() {
+#[ignore = "long VM test; make test-guests runs it"]
+fn guest_disk_is_read_from_peers_until_it_is_local() {
     let bench = Bench::new();
     let payload = noise(8, PAYLOAD_MIB * MIB);
     let image = image(&bench, &payload);
     let mut cluster = cluster(&image);
     (0..4).for_each(|node| cluster.spawn(node));
     assert_eq!(cluster.server(None), 0);
-    let (counted, boot) = cluster.wait("the guest's first answer", || cluster.ask(2, "/count"));
+    let (counted, boot) = cluster.wait("the guest's first response", || cluster.ask(2, "/count"));
     cluster.wait_for_durability(0);
 
     // The first standby returns with an empty store after the primary fails, and the image is zeroed.
     cluster.kill(1);
     std::fs::remove_dir_all(store(&cluster, 1)).unwrap();
-    let rotten = rotten_byte(&cluster, 2, &bench, rotten_position(&image, &payload));
-    (2..4).for_each(|node| spoil(&cluster, node, &rotten));
+    let target = byte_to_corrupt(&cluster, 2, &bench, corrupt_position(&image, &payload));
+    (2..4).for_each(|node| corrupt(&cluster, node, &target));
     cluster.kill_with_vm(0);
     File::create(&image).unwrap().set_len(DISK_BYTES).unwrap();
     cluster.spawn(1);
     assert_eq!(cluster.server(Some(0)), 1);
 
     // The whole disk is readable except the corrupt MiB, although its pack cannot be fetched complete.
-    let (restored, same) = cluster.wait("an answer after the loss", || cluster.ask(2, "/peek"));
+    let (restored, same) = cluster.wait("a response after the failover", || cluster.ask(2, "/peek"));
     assert!(restored >= counted && same == boot, "{counted} at first, {restored} after, {boot} and {same}");
-    check(&cluster, &payload, (0..PAYLOAD_MIB).rev().filter(|mib| *mib != ROTTEN_MIB));
+    check(&cluster, &payload, (0..PAYLOAD_MIB).rev().filter(|mib| *mib != CORRUPT_MIB));
     let status = service(&cluster, 1).unwrap();
     assert!(status["bytes_left"].as_u64().unwrap() > 0, "{status}");
-    assert_eq!(status["snapshots_taken"], 0, "a base was begun: {status}");
+    assert_eq!(status["snapshots_taken"], 0, "a new base was started: {status}");
     assert!(status["snapshot_age_ms"].as_u64().unwrap() > 0, "{status}");
     let path = cluster.config(1).with_file_name("log");
     let log = || std::fs::read_to_string(&path).unwrap();
@@ -159,8 +159,8 @@ fn guest_disk_is_read_from_neighbours_until_it_is_here() {
 
     // The old primary returns with an intact copy.
     cluster.spawn(0);
-    cluster.wait("the rest", || service(&cluster, 1)?["bytes_left"].is_null().then_some(()));
-    check(&cluster, &payload, std::iter::once(ROTTEN_MIB));
+    cluster.wait("the rest of the disk", || service(&cluster, 1)?["bytes_left"].is_null().then_some(()));
+    check(&cluster, &payload, std::iter::once(CORRUPT_MIB));
     let events =
         ["can be restored", "goes on from snapshot", "is whole"].map(|event| log().find(event).unwrap());
     assert!(events.is_sorted(), "{events:?}");
@@ -172,11 +172,11 @@ fn guest_disk_is_read_from_neighbours_until_it_is_here() {
     cluster.wait_for_durability(1);
     let held = cluster.at(1, &["log", "disk"]).unwrap();
     let bases = held.as_array().unwrap().iter().filter(|snapshot| snapshot["base"].is_null()).count();
-    assert_eq!(bases, 1, "a base was begun: {held}");
+    assert_eq!(bases, 1, "a new base was started: {held}");
     cluster.wait("the first node", || service(&cluster, 0)?["durable_seq"].as_u64());
     cluster.kill_with_vm(1);
     assert_eq!(cluster.server(Some(1)), 0);
-    let (restored, same) = cluster.wait("an answer after the second loss", || cluster.ask(2, "/peek"));
+    let (restored, same) = cluster.wait("a response after the second failover", || cluster.ask(2, "/peek"));
     assert!(restored >= counted && same == boot, "{counted} before, {restored} after, {boot} and {same}");
     check(&cluster, &payload, (0..PAYLOAD_MIB).step_by(7));
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned, start};
-use crate::merging::{lose_after_work_alone, split};
+use crate::merge::{kill_after_isolated_writes, split};
 use crate::support::{Bench, noise, snapctl};
 
 fn losses(cluster: &Cluster, node: usize) -> Vec<Value> {
@@ -22,18 +22,18 @@ fn declare(cluster: &Cluster, node: usize, snapshot: &str) -> (Option<i32>, Stri
 
 /// Regression: without a merge helper, every node kept the first primary's branch forever.
 #[test]
-fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
+fn an_unmergeable_branch_is_kept_until_it_is_declared_lost() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench));
     let first = cluster.server(None);
     count_durably(&cluster, first);
-    lose_after_work_alone(&mut cluster, first);
+    kill_after_isolated_writes(&mut cluster, first);
     let second = cluster.server(Some(first));
     // Without traffic of its own the second primary would adopt the branch of the first.
     cluster.wait("a count", || cluster.ask(second as u8, "/count"));
     cluster.spawn(first as u8);
     // The first primary's last snapshot, once the second has resumed from an older one and learned of it.
-    let lost = cluster.wait("what the first server did alone", || {
+    let lost = cluster.wait("the first primary's unreplicated snapshot", || {
         let log = cluster.at(second, &["log", "counter"])?;
         let all = log.as_array()?;
         let counter = |one: &Value| one["term"]["counter"].as_u64();
@@ -44,26 +44,28 @@ fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
         alone.next_back()?["id"].as_str().map(str::to_owned)
     });
 
-    cluster.wait("word of the server", || cluster.status(first)?["services"][0]["server"].as_str().map(drop));
+    cluster.wait("the restarted node to learn of the primary", || {
+        cluster.status(first)?["services"][0]["server"].as_str().map(drop)
+    });
     let unmerged = |count: usize| {
         let known = || Some(cluster.status(second)?["services"][0]["unmerged"].as_array()?.len());
-        cluster.wait("word of what is not merged", || known().filter(|found| *found == count));
+        cluster.wait("the expected number of unmerged branches", || known().filter(|found| *found == count));
     };
     unmerged(1);
-    let (code, said) = declare(&cluster, first, &lost);
-    assert!(code == Some(11) && said.contains("run it there"), "{said}");
-    let (code, said) = declare(&cluster, second, "ffff");
-    assert_eq!(code, Some(10), "{said}");
-    let (code, said) = declare(&cluster, second, &lost[..12]);
-    assert!(code == Some(0) && said.contains("is given up"), "{said}");
+    let (code, reported) = declare(&cluster, first, &lost);
+    assert!(code == Some(11) && reported.contains("run it there"), "{reported}");
+    let (code, reported) = declare(&cluster, second, "ffff");
+    assert_eq!(code, Some(10), "{reported}");
+    let (code, reported) = declare(&cluster, second, &lost[..12]);
+    assert!(code == Some(0) && reported.contains("is given up"), "{reported}");
     unmerged(0);
     let recorded = losses(&cluster, second);
     assert!(recorded.len() == 1 && recorded[0]["snapshot"] == lost.as_str(), "{recorded:?}");
-    let (code, said) = declare(&cluster, second, &lost);
-    assert!(code == Some(11) || code == Some(10), "once: {said}");
+    let (code, reported) = declare(&cluster, second, &lost);
+    assert!(code == Some(11) || code == Some(10), "a second declaration must fail: {reported}");
     // No node retains the snapshot any longer, so later generations drop it.
     for node in [second, (first + 2) % 4] {
-        cluster.wait("the end of what was given up", || {
+        cluster.wait("the lost snapshot to be pruned", || {
             let log = cluster.at(node, &["log", "counter"])?;
             log.as_array()?.iter().all(|one| one["id"] != lost.as_str()).then_some(())
         });
@@ -72,7 +74,7 @@ fn what_nobody_can_merge_is_kept_until_it_is_declared_lost() {
 
 /// Regression: the primary stopped as soon as it learned of the other, and lost the writes since its last snapshot.
 #[test]
-fn what_a_server_did_last_is_stored_though_nobody_can_merge_it() {
+fn a_yielding_primary_stores_its_final_state_even_without_a_merge_helper() {
     let bench = Bench::new();
     let cluster = start(&example(&bench));
     let first = cluster.server(None);
@@ -80,7 +82,7 @@ fn what_a_server_did_last_is_stored_though_nobody_can_merge_it() {
     let counts = split(&cluster, first);
     cluster.signal(first, Signal::CONT);
     let next = (first + 1) % 4;
-    cluster.wait("the last state of the first server", || {
+    cluster.wait("the first primary's final state", || {
         let log = cluster.at(next, &["log", "counter"])?;
         let own = log.as_array()?.iter().filter(|one| one["term"]["counter"] == 1);
         let newest = own.max_by_key(|one| one["seq"].as_u64())?["id"].as_str()?.to_owned();
@@ -94,7 +96,7 @@ fn what_a_server_did_last_is_stored_though_nobody_can_merge_it() {
 
 /// The primary announces a snapshot and fails before any other node has its data.
 #[test]
-fn what_nobody_could_rebuild_for_the_agreed_time_is_given_up() {
+fn an_unavailable_snapshot_is_declared_lost_after_the_configured_time() {
     let bench = Bench::new();
     let mut cluster = planned(&example(&bench));
     for node in 0..4 {
@@ -104,16 +106,16 @@ fn what_nobody_could_rebuild_for_the_agreed_time_is_given_up() {
         std::fs::write(&path, format!("{config}\n[share]\nupload = \"256KiB\"\n")).unwrap();
         cluster.spawn(node as u8);
     }
-    let server = cluster.server(None);
-    let (counted, id) = count_durably(&cluster, server);
-    let state = cluster.config(server).with_file_name("run/counter/state");
+    let primary = cluster.server(None);
+    let (counted, id) = count_durably(&cluster, primary);
+    let state = cluster.config(primary).with_file_name("run/counter/state");
     std::fs::write(state.join("large"), noise(7, 8 << 20)).unwrap();
-    let taken = || cluster.status(server)?["services"][0]["running_seq"].as_u64();
-    let before = cluster.wait("its status", taken);
+    let taken = || cluster.status(primary)?["services"][0]["running_seq"].as_u64();
+    let before = cluster.wait("the primary's status", taken);
     cluster.wait("two more snapshots", || taken().filter(|seq| *seq >= before + 2));
-    cluster.kill(server);
-    let next = cluster.server(Some(server));
-    let (restored, same) = cluster.wait("an answer", || cluster.ask((server as u8 + 1) % 4, "/peek"));
+    cluster.kill(primary);
+    let next = cluster.server(Some(primary));
+    let (restored, same) = cluster.wait("a response", || cluster.ask((primary as u8 + 1) % 4, "/peek"));
     assert!(same == id && restored >= counted);
     let recorded =
         cluster.wait("the loss", || Some(losses(&cluster, next)).filter(|losses| !losses.is_empty()));

@@ -47,12 +47,12 @@ impl Mounted {
     fn end(mut self) -> (Option<i32>, String) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while self.process.try_wait().unwrap().is_none() {
-            assert!(Instant::now() < deadline, "it does not end");
+            assert!(Instant::now() < deadline, "the mount did not exit");
             std::thread::sleep(Duration::from_millis(20));
         }
-        let mut said = String::new();
-        self.process.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-        (self.process.wait().unwrap().code(), said)
+        let mut stderr = String::new();
+        self.process.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+        (self.process.wait().unwrap().code(), stderr)
     }
 }
 
@@ -61,7 +61,7 @@ impl Drop for Mounted {
         let _ = self.process.kill();
         let _ = self.process.wait();
         // A failed test must not leave a mount behind.
-        wait_for(&self.point, "the watcher takes it away", |point| !is_mount_point(point));
+        wait_for(&self.point, "the watcher to unmount", |point| !is_mount_point(point));
     }
 }
 
@@ -88,7 +88,7 @@ fn wait_for(path: &Path, what: &str, holds: impl Fn(&Path) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !holds(path) {
         if Instant::now() > deadline {
-            assert!(std::thread::panicking(), "waited in vain: {what}");
+            assert!(std::thread::panicking(), "timed out waiting for {what}");
             return;
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -102,7 +102,7 @@ fn bench() -> Bench {
 }
 
 #[test]
-fn both_signals_unmount_and_say_so() {
+fn sigint_and_sigterm_unmount() {
     let bench = bench();
     for signal in [Signal::INT, Signal::TERM] {
         let Some(mounted) = Mounted::start(&bench, &[]) else { return };
@@ -110,27 +110,27 @@ fn both_signals_unmount_and_say_so() {
         assert_eq!(mounted.event["path"], point.to_str().unwrap());
         assert!(fs::read(point.join("s/latest/ram")).unwrap() == noise(1, 300_000));
         mounted.signal(signal);
-        let (code, said) = mounted.end();
-        assert_eq!(code, Some(0), "{said}");
-        assert_eq!(said, format!("unmounted {}\n", point.display()));
+        let (code, stderr) = mounted.end();
+        assert_eq!(code, Some(0), "{stderr}");
+        assert_eq!(stderr, format!("unmounted {}\n", point.display()));
         assert!(!is_mount_point(&point) && fs::read_dir(&point).unwrap().next().is_none());
     }
 }
 
 #[test]
-fn a_killed_mount_is_taken_away_by_its_watcher() {
+fn a_killed_mount_is_unmounted_by_its_watcher() {
     let bench = bench();
     let Some(mounted) = Mounted::start(&bench, &[]) else { return };
     let point = mounted.point.clone();
     mounted.signal(Signal::KILL);
     mounted.end();
-    wait_for(&point, "the watcher takes it away", |point| !is_mount_point(point));
+    wait_for(&point, "the watcher to unmount", |point| !is_mount_point(point));
     assert!(fs::read_dir(&point).unwrap().next().is_none());
 }
 
 /// The watcher can be killed too.
 #[test]
-fn a_killed_mount_without_its_watcher_hangs_nobody_and_the_next_one_works() {
+fn a_killed_mount_without_a_watcher_fails_fast_and_can_be_remounted() {
     let bench = bench();
     let Some(mounted) = Mounted::start(&bench, &[]) else { return };
     let point = mounted.point.clone();
@@ -144,18 +144,18 @@ fn a_killed_mount_without_its_watcher_hangs_nobody_and_the_next_one_works() {
     assert_eq!(
         error.raw_os_error(),
         Some(rustix::io::Errno::NOTCONN.raw_os_error()),
-        "an error, and at once"
+        "access must fail immediately"
     );
     let next = Mounted::start(&bench, &[]).unwrap();
     assert!(fs::read(point.join("s/latest/ram")).unwrap() == noise(1, 300_000));
     next.signal(Signal::INT);
-    let (code, said) = next.end();
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("taking away a mount whose process was killed"), "{said}");
+    let (code, stderr) = next.end();
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains("taking away a mount whose process was killed"), "{stderr}");
 }
 
 #[test]
-fn what_is_read_from_damaged_data_is_an_error_and_the_log_says_which() {
+fn reading_damaged_data_fails_and_is_logged_once() {
     let bench = bench();
     let pack = crate::support::files_below(&bench.store().join("packs")).remove(0);
     let bytes = fs::read(&pack).unwrap();
@@ -164,13 +164,14 @@ fn what_is_read_from_damaged_data_is_an_error_and_the_log_says_which() {
     assert!(fs::read(mounted.point.join("s/latest/ram")).is_err());
     assert!(fs::read(mounted.point.join("s/latest/ram")).is_err());
     mounted.signal(Signal::INT);
-    let (_, said) = mounted.end();
-    let told = said.lines().filter(|line| line.contains("damaged") && line.contains("region ram")).count();
-    assert_eq!(told, 1, "{said}");
+    let (_, stderr) = mounted.end();
+    let reports =
+        stderr.lines().filter(|line| line.contains("damaged") && line.contains("region ram")).count();
+    assert_eq!(reports, 1, "{stderr}");
 }
 
 #[test]
-fn a_folder_that_can_not_be_mounted_on_is_refused_with_a_hint() {
+fn an_unsuitable_mount_point_is_refused_with_a_hint() {
     let bench = bench();
     let full = bench.path("full");
     fs::create_dir(&full).unwrap();
@@ -182,13 +183,13 @@ fn a_folder_that_can_not_be_mounted_on_is_refused_with_a_hint() {
     ] {
         let store = bench.store();
         let arguments = ["--store", store.to_str().unwrap(), "mount", path.to_str().unwrap()];
-        let said = crate::usage::fails(&arguments, 2);
-        assert!(said.contains(reason) && said.contains(hint), "{said}");
+        let stderr = crate::usage::fails(&arguments, 2);
+        assert!(stderr.contains(reason) && stderr.contains(hint), "{stderr}");
     }
 }
 
 #[test]
-fn all_users_may_read_only_if_they_are_let() {
+fn other_users_can_read_only_with_allow_other() {
     use std::os::unix::fs::PermissionsExt;
     let bench = bench();
     for (options, mode) in [(&[][..], 0o400), (&["--allow-other"], 0o444)] {
@@ -203,7 +204,7 @@ fn all_users_may_read_only_if_they_are_let() {
 /// Regression: the refused mount's check of the directory made the kernel cache the first mount's attributes for
 /// another second. The watcher took that as a sign of life, and the mount point stayed broken.
 #[test]
-fn a_second_mount_of_the_folder_is_refused_and_the_first_is_taken_away_when_it_is_killed() {
+fn a_refused_second_mount_does_not_prevent_the_cleanup_of_the_first() {
     let bench = bench();
     let Some(mounted) = Mounted::start(&bench, &[]) else { return };
     let point = mounted.point.clone();
@@ -212,5 +213,5 @@ fn a_second_mount_of_the_folder_is_refused_and_the_first_is_taken_away_when_it_i
     assert!(crate::usage::fails(&again, 11).contains("is mounted on"));
     mounted.signal(Signal::KILL);
     mounted.end();
-    wait_for(&point, "the watcher takes it away", |point| !is_mount_point(point));
+    wait_for(&point, "the watcher to unmount", |point| !is_mount_point(point));
 }

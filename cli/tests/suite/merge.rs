@@ -63,20 +63,20 @@ pub(crate) fn split(cluster: &Cluster, first: usize) -> Vec<String> {
     cluster.signal(first, Signal::STOP);
     let other = (first + 1) % 4;
     for _ in 0..5 {
-        cluster.wait("a count at the second server", || cluster.ask(other as u8, "/count"));
+        cluster.wait("a write at the second primary", || cluster.ask(other as u8, "/count"));
     }
     (0..7).for_each(|_| count_at_process(cluster, first));
     counts(cluster, first)
 }
 
 /// Freezes the standbys, lets the primary write and take snapshots, and kills it. Returns its increments.
-pub(crate) fn lose_after_work_alone(cluster: &mut Cluster, first: usize) -> Vec<String> {
+pub(crate) fn kill_after_isolated_writes(cluster: &mut Cluster, first: usize) -> Vec<String> {
     let others: Vec<usize> = (0..4).filter(|node| *node != first).collect();
     others.iter().for_each(|node| cluster.signal(*node, Signal::STOP));
     (0..7).for_each(|_| drop(cluster.ask(first as u8, "/count")));
     let alone = counts(cluster, first);
     let taken = || cluster.status(first)?["services"][0]["snapshots_taken"].as_u64();
-    let before = cluster.wait("its status", taken);
+    let before = cluster.wait("the primary's status", taken);
     cluster.wait("two more snapshots", || taken().filter(|taken| *taken >= before + 2));
     cluster.kill(first);
     others.iter().for_each(|node| cluster.signal(*node, Signal::CONT));
@@ -84,12 +84,12 @@ pub(crate) fn lose_after_work_alone(cluster: &mut Cluster, first: usize) -> Vec<
 }
 
 /// Waits until the primary has all of these increments, and asserts that none is duplicated.
-pub(crate) fn wait_for_counts(cluster: &Cluster, server: usize, expected: &[String]) {
-    let all = cluster.wait("the counts of both", || {
-        let all = counts(cluster, server);
+pub(crate) fn wait_for_counts(cluster: &Cluster, primary: usize, expected: &[String]) {
+    let all = cluster.wait("the writes of both primaries", || {
+        let all = counts(cluster, primary);
         expected.iter().all(|count| all.contains(count)).then_some(all)
     });
-    assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len(), "some came twice: {all:?}");
+    assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len(), "duplicated writes: {all:?}");
 }
 
 fn role(cluster: &Cluster, node: usize) -> Option<String> {
@@ -99,7 +99,7 @@ fn role(cluster: &Cluster, node: usize) -> Option<String> {
 /// Regression: a service kept running while its daemon was frozen and a standby took over, and its writes were never
 /// merged.
 #[test]
-fn what_two_servers_did_apart_is_merged_and_one_is_left() {
+fn two_primaries_are_merged_into_one() {
     let bench = Bench::new();
     let cluster = start(&example(&bench), "merge");
     let first = cluster.server(None);
@@ -109,7 +109,8 @@ fn what_two_servers_did_apart_is_merged_and_one_is_left() {
     let expected = [at_first, counts(&cluster, second)].concat();
     cluster.signal(first, Signal::CONT);
     wait_for_counts(&cluster, second, &expected);
-    cluster.wait("the end of the first server", || role(&cluster, first).filter(|role| role == "candidate"));
+    cluster
+        .wait("the first primary to step down", || role(&cluster, first).filter(|role| role == "candidate"));
     assert_eq!(cluster.server(None), second);
     assert_eq!(cluster.ask(first as u8, "/peek").unwrap().1, id);
     // The merge is not repeated.
@@ -121,7 +122,7 @@ fn what_two_servers_did_apart_is_merged_and_one_is_left() {
 
 /// The primary fails while the helper runs. Its successor must repeat the merge from the same snapshots.
 #[test]
-fn a_merge_whose_server_is_killed_is_made_by_the_next_one() {
+fn an_interrupted_merge_is_repeated_by_the_next_primary() {
     let bench = Bench::new();
     let programs = example(&bench);
     let (_, hold) = held_merge(&bench, &programs);
@@ -144,16 +145,16 @@ fn a_merge_whose_server_is_killed_is_made_by_the_next_one() {
 /// Regression: a primary took its last snapshots in isolation and then failed. It returned as a standby, and those
 /// snapshots were never merged.
 #[test]
-fn what_only_a_lost_server_had_is_merged_when_it_is_back() {
+fn unreplicated_snapshots_are_merged_when_their_node_returns() {
     let bench = Bench::new();
     let mut cluster = start(&example(&bench), "merge");
     let first = cluster.server(None);
     count_durably(&cluster, first);
-    let alone = lose_after_work_alone(&mut cluster, first);
+    let alone = kill_after_isolated_writes(&mut cluster, first);
     let second = cluster.server(Some(first));
-    cluster.wait("a count without it", || cluster.ask(second as u8, "/count"));
+    cluster.wait("a write at the second primary", || cluster.ask(second as u8, "/count"));
     let without = counts(&cluster, second);
-    assert!(alone.iter().any(|count| !without.contains(count)), "all were spread, and should not have been");
+    assert!(alone.iter().any(|count| !without.contains(count)), "the isolated writes were replicated");
     cluster.spawn(first as u8);
     wait_for_counts(&cluster, second, &[alone, without].concat());
 }
@@ -180,7 +181,7 @@ fn a_helper_that_requests_an_inventory_gets_that_of_the_running_service() {
     let mut cluster = start(&programs, "inventory-merge");
     let first = cluster.server(None);
     count_durably(&cluster, first);
-    let alone = lose_after_work_alone(&mut cluster, first);
+    let alone = kill_after_isolated_writes(&mut cluster, first);
     let second = cluster.server(Some(first));
     cluster.wait("a count at the new primary", || cluster.ask(second as u8, "/count"));
     cluster.spawn(first as u8);

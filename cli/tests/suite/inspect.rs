@@ -14,7 +14,7 @@ fn cat(bench: &Bench, arguments: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn cat_prints_the_bytes_that_were_asked_for() {
+fn cat_prints_the_requested_bytes() {
     let bench = Bench::new();
     let bytes = noise(1, 3_000_000);
     bench.push("s", &[("ram", &bench.write("ram", &bytes))]);
@@ -27,16 +27,17 @@ fn cat_prints_the_bytes_that_were_asked_for() {
 }
 
 #[test]
-fn cat_says_what_is_wrong_with_a_request() {
+fn cat_explains_invalid_requests() {
     let bench = Bench::new();
     bench.push("s", &[("ram", &bench.write("ram", &[7; 1_000]))]);
     let store = bench.store();
     let store = store.to_str().unwrap();
-    let said = fails(&["--store", store, "cat", "s@latest", "ram", "--offset", "900", "--length", "200"], 2);
-    assert!(said.contains("region ram has 1000 bytes, so it has none from 900 to 1100"), "{said}");
-    assert!(said.contains("hint: "), "{said}");
-    let said = fails(&["--store", store, "cat", "s@latest", "disk0"], 10);
-    assert!(said.contains("has no region disk0, but ram"), "{said}");
+    let stderr =
+        fails(&["--store", store, "cat", "s@latest", "ram", "--offset", "900", "--length", "200"], 2);
+    assert!(stderr.contains("region ram has 1000 bytes, so it has none from 900 to 1100"), "{stderr}");
+    assert!(stderr.contains("hint: "), "{stderr}");
+    let stderr = fails(&["--store", store, "cat", "s@latest", "disk0"], 10);
+    assert!(stderr.contains("has no region disk0, but ram"), "{stderr}");
     fails(&["--store", store, "cat", "s@-3", "ram"], 10);
     fails(&["--store", store, "cat", "s@latest", "ram", "--length", "much"], 2);
     assert!(fails(&["cat", "s@latest", "ram"], 2).contains("hint: name a store with --store DIR"));
@@ -45,7 +46,7 @@ fn cat_says_what_is_wrong_with_a_request() {
 }
 
 #[test]
-fn a_reader_of_cat_that_goes_away_ends_it_quietly() {
+fn cat_exits_quietly_on_a_closed_pipe() {
     let bench = Bench::new();
     bench.push("s", &[("ram", &bench.write("ram", &noise(1, 8 << 20)))]);
     let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
@@ -56,13 +57,13 @@ fn a_reader_of_cat_that_goes_away_ends_it_quietly() {
     std::io::Read::read_exact(&mut (&reader), &mut first).unwrap();
     drop(reader);
     let output = cat.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(141), "as a program that SIGPIPE ended");
+    assert_eq!(output.status.code(), Some(141), "the exit code of SIGPIPE");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     assert_eq!(first, noise(1, 16)[..10]);
 }
 
 #[test]
-fn diff_tells_which_pages_changed_and_damage_has_its_code() {
+fn diff_reports_changed_pages_and_fails_on_damage() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 400_000));
     bench.push("s", &[("ram", &path)]);
@@ -75,12 +76,12 @@ fn diff_tells_which_pages_changed_and_damage_has_its_code() {
     assert_eq!((&region["pages_changed"], &region["chunks_changed"]), (&2.into(), &2.into()));
     assert_eq!(region["ranges"][0], serde_json::json!({ "offset": 5 * 4_096, "bytes": 4_096 }));
     assert_eq!(region["ranges"][1], serde_json::json!({ "offset": 17 * 4_096, "bytes": 4_096 }));
-    let words =
+    let text =
         snapctl().arg("--store").arg(bench.store()).args(["diff", "s@-1", "s@latest"]).output().unwrap();
-    let words = String::from_utf8(words.stdout).unwrap();
+    let text = String::from_utf8(text.stdout).unwrap();
     assert!(
-        words.contains("ram: 390.6 KiB, 2 pages changed (8.0 KiB) in 2 ranges\n  at 20480, 4.0 KiB"),
-        "{words}"
+        text.contains("ram: 390.6 KiB, 2 pages changed (8.0 KiB) in 2 ranges\n  at 20480, 4.0 KiB"),
+        "{text}"
     );
 
     let other = bench.push("other", &[("ram", &path)]);
@@ -96,8 +97,8 @@ fn diff_tells_which_pages_changed_and_damage_has_its_code() {
     }
     for command in [&["diff", "s@-1", "s@latest"][..], &["cat", "s@latest", "ram"]] {
         let output = snapctl().arg("--store").arg(bench.store()).args(command).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(13), "{command:?}: {said}");
-        assert!(said.contains("hint: `snapctl verify`"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(13), "{command:?}: {stderr}");
+        assert!(stderr.contains("hint: `snapctl verify`"), "{stderr}");
     }
 }

@@ -46,7 +46,7 @@ fn planned(bench: &Bench) -> Cluster {
 }
 
 /// Waits for a primary whose VM process differs from `before`. Returns the node and the process ID.
-fn server_after(cluster: &Cluster, before: Option<u64>) -> (usize, u64) {
+fn primary_after(cluster: &Cluster, before: Option<u64>) -> (usize, u64) {
     cluster.wait("a VM", || {
         (0..cluster.nodes.len()).find_map(|node| {
             let status = cluster.status(node)?;
@@ -58,9 +58,9 @@ fn server_after(cluster: &Cluster, before: Option<u64>) -> (usize, u64) {
 }
 
 /// Increments the counter and waits until that is durable.
-fn count_durably(cluster: &Cluster, server: usize) -> (u64, String) {
+fn count_durably(cluster: &Cluster, primary: usize) -> (u64, String) {
     let counted = cluster.wait("a count", || cluster.ask(3, "/count"));
-    cluster.wait_for_durability(server);
+    cluster.wait_for_durability(primary);
     counted
 }
 
@@ -79,54 +79,54 @@ fn is_node(pid: u32) -> bool {
 }
 
 #[test]
-#[ignore = "half a minute of whole guests: make test-guests"]
-fn guest_outlives_a_qemu_that_hangs_or_dies_and_a_killed_node_and_leaves_nothing_behind() {
+#[ignore = "long VM test; make test-guests runs it"]
+fn guest_survives_a_hung_or_killed_qemu_and_a_killed_node_and_cleans_up() {
     let bench = Bench::new();
     let mut cluster = planned(&bench);
     (0..4).for_each(|node| cluster.spawn(node));
-    let (mut server, mut qemu) = server_after(&cluster, None);
-    let (mut counted, boot) = count_durably(&cluster, server);
+    let (mut primary, mut qemu) = primary_after(&cluster, None);
+    let (mut counted, boot) = count_durably(&cluster, primary);
 
     for ending in [Signal::STOP, Signal::KILL] {
-        let old_servers = disk_servers(&run_folder(&cluster, server));
+        let old_servers = disk_servers(&run_directory(&cluster, primary));
         assert_eq!(old_servers.len(), 1, "a disk has one process");
         signal(qemu, ending);
-        (server, qemu) = server_after(&cluster, Some(qemu));
-        let (count, same) = cluster.wait("an answer", || cluster.ask(3, "/peek"));
+        (primary, qemu) = primary_after(&cluster, Some(qemu));
+        let (count, same) = cluster.wait("a response", || cluster.ask(3, "/peek"));
         assert!(same == boot && count >= counted, "{count} after {counted}, {same} after {boot}");
-        cluster.wait("the end of the old ones", || {
+        cluster.wait("the old processes to exit", || {
             let old = old_servers.iter().any(|pid| command_line(*pid).contains("disk-server"));
             (processes_with("sustain:endings").len() == 1 && !old).then_some(())
         });
-        counted = count_durably(&cluster, server).0;
+        counted = count_durably(&cluster, primary).0;
     }
 
     // The VM dies with its node, and the node removes the disk when it restarts.
-    let run = run_folder(&cluster, server);
-    cluster.kill(server);
-    cluster.wait("the end of the killed node's processes", || {
+    let run = run_directory(&cluster, primary);
+    cluster.kill(primary);
+    cluster.wait("the killed node's processes to exit", || {
         (disk_servers(&run).is_empty() && !Path::new(&format!("/proc/{qemu}")).exists()).then_some(())
     });
-    let killed = server;
-    (server, _) = server_after(&cluster, Some(qemu));
-    assert_ne!(server, killed);
+    let killed = primary;
+    (primary, _) = primary_after(&cluster, Some(qemu));
+    assert_ne!(primary, killed);
     let asked = if killed == 3 { 2 } else { 3 };
-    let (count, same) = cluster.wait("an answer", || cluster.ask(asked, "/peek"));
+    let (count, same) = cluster.wait("a response", || cluster.ask(asked, "/peek"));
     assert!(same == boot && count >= counted);
     cluster.spawn(u8::try_from(killed).unwrap());
-    cluster.wait("the returned node", || cluster.status(killed));
-    cluster.wait("the end of its old disk", || (!run.join("disk").exists()).then_some(()));
+    cluster.wait("the restarted node", || cluster.status(killed));
+    cluster.wait("the removal of the old disk", || (!run.join("disk").exists()).then_some(()));
 
     for node in 0..4 {
         drop(cluster.nodes[node].as_mut().unwrap().stdin.take());
     }
-    cluster.wait("the end of all nodes", || {
+    cluster.wait("all nodes to exit", || {
         let mut nodes = cluster_nodes(&cluster).into_iter();
         nodes.all(|pid| !is_node(pid)).then_some(())
     });
     assert_eq!(processes_with("sustain:endings"), [] as [u32; 0]);
     for node in 0..4 {
-        let run = run_folder(&cluster, node);
+        let run = run_directory(&cluster, node);
         assert_eq!(disk_servers(&run), [] as [u32; 0]);
         let left = if run.exists() { files_below(&run) } else { Vec::new() };
         let stays = |path: &std::path::PathBuf| {
@@ -142,6 +142,6 @@ fn cluster_nodes(cluster: &Cluster) -> Vec<u32> {
 }
 
 /// The directory of this node's VM.
-fn run_folder(cluster: &Cluster, node: usize) -> std::path::PathBuf {
+fn run_directory(cluster: &Cluster, node: usize) -> std::path::PathBuf {
     cluster.config(node).with_file_name("run").join("endings")
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::sharing::share;
+use crate::resource_limits::share;
 use crate::support::{Bench, noise, patch, snapctl};
 
 const MIB: usize = 1 << 20;
@@ -30,19 +30,23 @@ fn wait_for_copies(cluster: &Cluster, nodes: std::ops::Range<usize>, snapshot: &
     }
 }
 
-fn files_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
 /// The disk space used by the files in a directory.
-fn bytes_in(folder: &Path) -> u64 {
-    files_in(folder).iter().filter_map(|path| fs::metadata(path).ok()).map(|file| 512 * file.blocks()).sum()
+fn bytes_in(directory: &Path) -> u64 {
+    files_in(directory)
+        .iter()
+        .filter_map(|path| fs::metadata(path).ok())
+        .map(|file| 512 * file.blocks())
+        .sum()
 }
 
 /// Regression: a partly transferred pack was fetched again in full.
 #[test]
-fn what_came_before_a_node_was_killed_is_not_fetched_again() {
+fn a_gather_resumes_after_its_node_was_killed() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(5, 160 * MIB));
     let mut cluster = Cluster::planned(4, &[]);
@@ -55,16 +59,16 @@ fn what_came_before_a_node_was_killed_is_not_fetched_again() {
     let gather = ["gather", snapshot.as_str(), "--to", out.to_str().unwrap()];
     let store = cluster.directory().join("node-4/store");
     let incoming = store.join("incoming");
-    let mut came = 0;
-    while came < 16 << 20 {
+    let mut received = 0;
+    while received < 16 << 20 {
         let _ = fs::remove_dir_all(&store);
         cluster.spawn(3);
         cluster.wait("the empty node", || cluster.status(3));
         let mut command = snapctl();
         command.args(gather).arg("--config").arg(cluster.config(3)).stderr(Stdio::null());
-        let mut gathering = command.stdout(Stdio::null()).spawn().unwrap();
+        let mut child = command.stdout(Stdio::null()).spawn().unwrap();
         let until = Instant::now() + Duration::from_secs(60);
-        while gathering.try_wait().unwrap().is_none() && Instant::now() < until {
+        while child.try_wait().unwrap().is_none() && Instant::now() < until {
             if bytes_in(&incoming) > 30 << 20 {
                 break;
             }
@@ -72,21 +76,21 @@ fn what_came_before_a_node_was_killed_is_not_fetched_again() {
         }
         cluster.kill(3);
         // A pack that was renamed but not yet journaled is fetched again. It is not counted here.
-        came = bytes_in(&incoming);
-        assert!(!gathering.wait().unwrap().success() || came == 0);
+        received = bytes_in(&incoming);
+        assert!(!child.wait().unwrap().success() || received == 0);
     }
     cluster.spawn(3);
     let gathered = cluster.wait("the gather", || cluster.at(3, &gather));
     let number = |name: &str| gathered[name].as_u64().unwrap();
     assert!(number("bytes_resumed") > 0, "{gathered}");
     // The last groups may have been requested from both peers.
-    assert!(number("bytes_fetched") < (160 * MIB) as u64 - came + (8 << 20), "{came} of {gathered}");
+    assert!(number("bytes_fetched") < (160 * MIB) as u64 - received + (8 << 20), "{received} of {gathered}");
     assert!(fs::read(out.join("ram")).unwrap() == fs::read(&ram).unwrap());
     assert_eq!(files_in(&incoming), Vec::<PathBuf>::new());
 }
 
 #[test]
-fn a_gather_that_is_interrupted_ends_at_the_node_too() {
+fn an_interrupted_gather_also_stops_at_the_node() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(7, 160 * MIB));
     let mut cluster = Cluster::planned(3, &[]);
@@ -104,13 +108,13 @@ fn a_gather_that_is_interrupted_ends_at_the_node_too() {
         cluster.wait("the empty node", || cluster.status(2));
         let mut command = snapctl();
         command.args(["gather", &snapshot, "--to"]).arg(&out).arg("--config").arg(cluster.config(2));
-        let mut gathering = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        while gathering.try_wait().unwrap().is_none() && bytes_in(&store.join("incoming")) < 20 << 20 {
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        while child.try_wait().unwrap().is_none() && bytes_in(&store.join("incoming")) < 20 << 20 {
             std::thread::sleep(Duration::from_millis(2));
         }
-        let pid = rustix::process::Pid::from_child(&gathering);
+        let pid = rustix::process::Pid::from_child(&child);
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::INT);
-        let ended = gathering.wait().unwrap().code() == Some(130);
+        let ended = child.wait().unwrap().code() == Some(130);
         if ended {
             // The transfer stops once the node has noticed the interruption.
             std::thread::sleep(Duration::from_millis(500));
@@ -127,12 +131,12 @@ fn a_gather_that_is_interrupted_ends_at_the_node_too() {
         let _ = fs::remove_dir_all(&out);
         ended
     });
-    assert!(interrupted, "each gather was done before it could be interrupted");
+    assert!(interrupted, "every gather finished before it could be interrupted");
 }
 
 /// Regression: the gather failed if the newest snapshot was unavailable, although an older one was complete.
 #[test]
-fn the_newest_whole_snapshot_is_gathered_and_the_others_are_named() {
+fn the_newest_complete_snapshot_is_gathered_and_skipped_ones_are_reported() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(3, 3 * MIB));
     let mut cluster = Cluster::start(3, &[]);
@@ -162,15 +166,15 @@ fn the_newest_whole_snapshot_is_gathered_and_the_others_are_named() {
     assert_eq!(gathered["passed_over"][0]["snapshot"], newest.as_str(), "{gathered}");
     assert!(gathered["passed_over"][0]["reason"].as_str().unwrap().contains("pack"), "{gathered}");
     assert!(fs::read(out.join("ram")).unwrap() == content);
-    let said = snapctl().args(gather).arg("--config").arg(cluster.config(1)).output().unwrap();
-    let said = String::from_utf8_lossy(&said.stderr).into_owned();
-    assert!(said.contains("passed over") && said.contains(&newest), "{said}");
+    let stderr = snapctl().args(gather).arg("--config").arg(cluster.config(1)).output().unwrap();
+    let stderr = String::from_utf8_lossy(&stderr.stderr).into_owned();
+    assert!(stderr.contains("passed over") && stderr.contains(&newest), "{stderr}");
     // An explicit ID never falls back to another snapshot.
     assert!(cluster.at(1, &["gather", &newest, "--to", out.to_str().unwrap()]).is_none());
 }
 
 #[test]
-fn an_empty_node_gathers_the_newest_by_its_services_name_and_tells_how_far_it_is() {
+fn an_empty_node_gathers_the_latest_snapshot_and_reports_progress() {
     let bench = Bench::new();
     let ram = bench.write("ram", &noise(6, 96 * MIB));
     let mut cluster = Cluster::planned(3, &[]);
@@ -181,7 +185,7 @@ fn an_empty_node_gathers_the_newest_by_its_services_name_and_tells_how_far_it_is
     wait_for_copies(&cluster, 1..2, &snapshot);
     cluster.kill(0);
     cluster.spawn(2);
-    cluster.wait("the other", || {
+    cluster.wait("a reachable peer", || {
         cluster.status(2).filter(|status| status.to_string().contains("\"reachable\":true"))
     });
     let out = bench.path("out");

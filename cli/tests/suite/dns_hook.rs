@@ -35,9 +35,9 @@ impl Bind {
         fs::write(bench.path("zone"), ZONE).unwrap();
         // The port is free now, and unlikely to be taken before BIND starts.
         let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let folder = bench.folder.path().display();
+        let directory = bench.folder.path().display();
         let config = format!(
-            "{key}\noptions {{ directory \"{folder}\"; pid-file \"{folder}/pid\"; session-keyfile \"{folder}/session\";
+            "{key}\noptions {{ directory \"{directory}\"; pid-file \"{directory}/pid\"; session-keyfile \"{directory}/session\";
              listen-on port {port} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; recursion no; }};
              controls {{ }};
              zone \"example.org\" {{ type master; file \"zone\"; allow-update {{ key mail; }}; }};\n",
@@ -55,14 +55,14 @@ impl Bind {
         let mut dig = Command::new("dig");
         dig.args(["+short", "+time=1", "+tries=1", "@127.0.0.1", "-p", &self.port.to_string(), name, "A"]);
         let output = dig.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        (output.status.success() && !said.is_empty()).then_some(said)
+        let reported = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        (output.status.success() && !reported.is_empty()).then_some(reported)
     }
 }
 
 #[test]
-#[ignore = "needs BIND: make test-dns"]
-fn a_name_leads_to_the_next_server() {
+#[ignore = "needs BIND; make test-dns runs it"]
+fn a_name_resolves_to_the_next_primary() {
     let bench = Bench::new();
     let bind = Bind::start(&bench);
     let mut cluster: Cluster = planned(&example(&bench));
@@ -79,15 +79,15 @@ fn a_name_leads_to_the_next_server() {
         cluster.spawn(node as u8);
     }
     let first = cluster.server(None);
-    let leads_to = |cluster: &Cluster, node: usize| {
+    let resolves_to = |cluster: &Cluster, node: usize| {
         let address = cluster.address(node as u8).to_string();
-        cluster.wait("the name to lead there", || {
+        cluster.wait("the name to resolve to the primary", || {
             bind.address_of("mail.example.org").filter(|found| *found == address)
         });
     };
-    leads_to(&cluster, first);
+    resolves_to(&cluster, first);
     cluster.wait_for_durability(first);
     cluster.kill(first);
     let next = cluster.server(Some(first));
-    leads_to(&cluster, next);
+    resolves_to(&cluster, next);
 }
