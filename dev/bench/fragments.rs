@@ -1,8 +1,10 @@
-//! Measures fragments: cutting packs, keeping them, building packs, and opening many, beside what the machine does
-//! alone. `make bench-fragments`. MB/s of the packs' bytes unless said otherwise, the best of some turns.
-//! Behind it what a GB takes of the processors, which is the same on a machine that is busy.
+//! Measures encoding packs into fragments, storing fragments, rebuilding packs and opening a store with many
+//! fragments, beside the machine's raw speeds. `make bench-fragments` runs it.
+//!
+//! Speeds are in MB/s of pack data unless stated otherwise, the best of several runs. Each is followed by the CPU
+//! time per GB, which does not depend on other load.
 
-#![allow(clippy::print_stdout, reason = "an example's results go there")]
+#![allow(clippy::print_stdout, reason = "the benchmark's results")]
 
 use std::error::Error;
 use std::io;
@@ -40,7 +42,7 @@ impl RegionSource for Noise {
     }
 }
 
-/// What the best turn took: seconds, and seconds of the processors'.
+/// The best run's wall time and CPU time, in seconds.
 #[derive(Clone, Copy)]
 struct Taken {
     seconds: f64,
@@ -63,9 +65,9 @@ fn best(mut turn: impl FnMut() -> Outcome<()>) -> Outcome<Taken> {
     Ok(best)
 }
 
-fn say(what: &str, bytes: u64, taken: Taken) {
+fn report(what: &str, bytes: u64, taken: Taken) {
     let (rate, busy) = (bytes as f64 / taken.seconds / 1e6, taken.busy / (bytes as f64 / 1e9));
-    println!("{what:<62} {rate:>7.0} MB/s {busy:>7.2} s of a core each GB");
+    println!("{what:<62} {rate:>7.0} MB/s {busy:>7.2} CPU s/GB");
 }
 
 fn push(store: &Store) -> Outcome<Vec<PackRef>> {
@@ -76,11 +78,11 @@ fn push(store: &Store) -> Outcome<Vec<PackRef>> {
     Ok(push.commit()?.packs)
 }
 
-/// What the machine does alone.
-fn alone(dir: &Path) -> Outcome<()> {
+/// Measures the machine's raw speeds.
+fn measure_machine(dir: &Path) -> Outcome<()> {
     let from = vec![7_u8; DATA_BYTES];
     let mut to = vec![0_u8; DATA_BYTES];
-    say(
+    report(
         "memory: copy, one core",
         DATA_BYTES as u64,
         best(|| {
@@ -89,7 +91,7 @@ fn alone(dir: &Path) -> Outcome<()> {
             Ok(())
         })?,
     );
-    say(
+    report(
         "BLAKE3, one core",
         DATA_BYTES as u64,
         best(|| {
@@ -98,7 +100,7 @@ fn alone(dir: &Path) -> Outcome<()> {
         })?,
     );
     let path = dir.join("raw");
-    say(
+    report(
         "disk: write and one sync",
         DATA_BYTES as u64,
         best(|| {
@@ -113,11 +115,11 @@ fn alone(dir: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// A sheet, and all fragments that it names.
-type Cutting = (StoredSheet, Vec<Vec<u8>>);
+/// A fragment manifest and all its fragments.
+type Encoded = (StoredSheet, Vec<Vec<u8>>);
 
-/// All fragments of all packs, with their sheets.
-fn cut(store: &Store, packs: &[PackRef], pace: Pace) -> Outcome<Vec<Cutting>> {
+/// Encodes all packs.
+fn cut(store: &Store, packs: &[PackRef], pace: Pace) -> Outcome<Vec<Encoded>> {
     let all: Vec<u8> = (0..CUT.total).collect();
     let mut cut = Vec::new();
     for pack in packs {
@@ -133,7 +135,7 @@ fn cut(store: &Store, packs: &[PackRef], pace: Pace) -> Outcome<Vec<Cutting>> {
     Ok(cut)
 }
 
-fn cutting(store: &Store, packs: &[PackRef], sheets: &[StoredSheet]) -> Outcome<()> {
+fn measure_encoding(store: &Store, packs: &[PackRef], sheets: &[StoredSheet]) -> Outcome<()> {
     let bytes = packs.iter().map(|pack| pack.bytes).sum();
     let service = ServiceName::new("bench")?;
     for (pace, how) in [(Pace::Full, "all cores"), (Pace::Behind, "one core fewer")] {
@@ -143,7 +145,7 @@ fn cutting(store: &Store, packs: &[PackRef], sheets: &[StoredSheet]) -> Outcome<
             }
             Ok(())
         })?;
-        say(&format!("cut: 24 of 6, all hashed, {how}"), bytes, taken);
+        report(&format!("encode: 6 into 24, all hashed, {how}"), bytes, taken);
     }
     for index in [0, 20] {
         let taken = best(|| {
@@ -152,7 +154,7 @@ fn cutting(store: &Store, packs: &[PackRef], sheets: &[StoredSheet]) -> Outcome<
             }
             Ok(())
         })?;
-        say(&format!("cut: fragment {index} alone"), bytes, taken);
+        report(&format!("encode: only fragment {index}"), bytes, taken);
     }
     let mut buffer = vec![0; GROUP_BYTES as usize];
     let taken = best(|| {
@@ -167,15 +169,13 @@ fn cutting(store: &Store, packs: &[PackRef], sheets: &[StoredSheet]) -> Outcome<
         }
         Ok(())
     })?;
-    say("cut: fragment 20 when it is read, group by group, one core", bytes, taken);
+    report("encode: fragment 20 on demand, group by group, one core", bytes, taken);
     Ok(())
 }
 
-fn keeping(dir: &Path, cut: &[Cutting]) -> Outcome<()> {
+fn measure_storing(dir: &Path, cut: &[Encoded]) -> Outcome<()> {
     let bytes: u64 = cut.iter().flat_map(|(_, fragments)| fragments).map(|bytes| bytes.len() as u64).sum();
-    for (each, what) in
-        [(false, "put: bytes of fragments, one sync"), (true, "put: a sync for each fragment")]
-    {
+    for (each, what) in [(false, "put: bytes of fragments, one sync"), (true, "put: one sync per fragment")] {
         let taken = best(|| {
             let store = open(&dir.join("keep"))?;
             let fragments = store.fragments()?;
@@ -193,7 +193,7 @@ fn keeping(dir: &Path, cut: &[Cutting]) -> Outcome<()> {
             drop((fragments, store));
             Ok(std::fs::remove_dir_all(dir.join("keep"))?)
         })?;
-        say(what, bytes, taken);
+        report(what, bytes, taken);
     }
     Ok(())
 }
@@ -204,8 +204,8 @@ fn list(bytes: &[u8]) -> GroupList {
     hasher.finish()
 }
 
-/// Builds all packs of these fragments, as they would come over a wire.
-fn build(fragments: &Fragments, cut: &[Cutting], lists: &[Vec<GroupList>], indices: &[u8]) -> Outcome<()> {
+/// Rebuilds all packs from these fragments, in the order in which they would arrive over the network.
+fn build(fragments: &Fragments, cut: &[Encoded], lists: &[Vec<GroupList>], indices: &[u8]) -> Outcome<()> {
     for ((sheet, all), lists) in cut.iter().zip(lists) {
         let builder = fragments.build_pack(&sheet.sheet)?;
         for index in indices {
@@ -223,7 +223,7 @@ fn build(fragments: &Fragments, cut: &[Cutting], lists: &[Vec<GroupList>], indic
     Ok(())
 }
 
-fn building(dir: &Path, store: &Store, cut: &[Cutting]) -> Outcome<()> {
+fn measure_rebuilding(dir: &Path, store: &Store, cut: &[Encoded]) -> Outcome<()> {
     let bytes = cut.iter().map(|(sheet, _)| sheet.sheet.pack.bytes).sum();
     let taken = best(|| {
         let to = open(&dir.join("build"))?;
@@ -241,14 +241,14 @@ fn building(dir: &Path, store: &Store, cut: &[Cutting]) -> Outcome<()> {
         drop(to);
         Ok(std::fs::remove_dir_all(dir.join("build"))?)
     })?;
-    say("receive: whole packs, for comparison", bytes, taken);
+    report("receive: complete packs, for comparison", bytes, taken);
     let lists: Vec<Vec<GroupList>> =
         cut.iter().map(|(_, all)| all.iter().map(|bytes| list(bytes)).collect()).collect();
     let first: Vec<u8> = (0..6).collect();
     let mixed: Vec<u8> = vec![1, 4, 5, 11, 17, 23];
     let last: Vec<u8> = (18..24).collect();
     for (indices, what) in
-        [(first, "the pack's own 6"), (mixed, "3 of these and 3 others"), (last, "6 others")]
+        [(first, "6 data fragments"), (mixed, "3 data and 3 parity fragments"), (last, "6 parity fragments")]
     {
         let taken = best(|| {
             let to = open(&dir.join("build"))?;
@@ -257,13 +257,13 @@ fn building(dir: &Path, store: &Store, cut: &[Cutting]) -> Outcome<()> {
             drop((fragments, to));
             Ok(std::fs::remove_dir_all(dir.join("build"))?)
         })?;
-        say(&format!("build packs: from {what}"), bytes, taken);
+        report(&format!("rebuild packs: from {what}"), bytes, taken);
     }
     Ok(())
 }
 
-/// Opening a store with very many fragments.
-fn opening(dir: &Path) -> Outcome<()> {
+/// Measures opening a store with many fragments.
+fn measure_opening(dir: &Path) -> Outcome<()> {
     let store = open(&dir.join("many"))?;
     let fragments = store.fragments()?;
     let mut appended = Vec::new();
@@ -295,13 +295,13 @@ fn open(dir: &Path) -> Outcome<Store> {
 fn main() -> Outcome<()> {
     let scratch = std::env::args_os().nth(1).unwrap_or_else(|| std::env::temp_dir().into_os_string());
     let dir = tempfile::tempdir_in(scratch)?;
-    alone(dir.path())?;
+    measure_machine(dir.path())?;
     let store = open(&dir.path().join("store"))?;
     let packs = push(&store)?;
     let cut = cut(&store, &packs, Pace::Full)?;
     let sheets: Vec<StoredSheet> = cut.iter().map(|(sheet, _)| sheet.clone()).collect();
-    cutting(&store, &packs, &sheets)?;
-    keeping(dir.path(), &cut)?;
-    building(dir.path(), &store, &cut)?;
-    opening(dir.path())
+    measure_encoding(&store, &packs, &sheets)?;
+    measure_storing(dir.path(), &cut)?;
+    measure_rebuilding(dir.path(), &store, &cut)?;
+    measure_opening(dir.path())
 }

@@ -1,10 +1,10 @@
-//! Simulates clusters of keepers, a seed each, and ends with one JSON line. `SEED=n` replays one seed.
+//! Simulates replication in one cluster per seed, and prints a JSON summary. `SEED=n` replays one seed.
 //!
 //! ```sh
-//! cargo run -p sustain-gossip --example sim -- [SIZE FIRST COUNT]...
+//! cargo run -p sustain-bench --example sim -- [SIZE FIRST COUNT]...
 //! ```
 //!
-//! SIZE is tiny, small, middle or large. Without arguments: 900 small seeds, 90 middle ones and 10 large ones.
+//! SIZE is tiny, small, middle or large. The default is 900 small seeds, 90 middle ones and 10 large ones.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program for developers")]
 
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use sustain_gossip::sim::{Outcome, Scenario, Size, run, run_traced};
 
-/// What a whole run is made of: a size, its first seed, and how many.
+/// The default run: each size with its first seed and its number of seeds.
 const ALL: [(Size, u64, u64); 3] =
     [(Size::Large, 2_000, 10), (Size::Middle, 1_000, 90), (Size::Small, 0, 900)];
 /// How often progress is shown.
@@ -31,7 +31,7 @@ fn size_of(name: &str) -> Option<Size> {
     }
 }
 
-/// The size that a seed has in a whole run.
+/// The size of a seed in the default run.
 const fn usual_size(seed: u64) -> Size {
     match seed {
         0..1_000 => Size::Small,
@@ -57,7 +57,7 @@ fn parse(arguments: &[String]) -> Option<Vec<(Size, u64, u64)>> {
     arguments.chunks(3).map(three).collect()
 }
 
-/// Runs one seed. A run that was shorter, or had fewer faults, than it is to have is a fault of the simulator.
+/// Runs one seed. A run that is too short or has too few faults counts as a defect of the simulator.
 fn simulate(size: Size, seed: u64) -> (Outcome, Vec<String>) {
     let lines = std::env::var("LINES_SHOWN").ok().and_then(|lines| lines.parse().ok());
     let outcome = lines.map_or_else(|| run(seed, size), |lines| run_traced(seed, size, lines));
@@ -80,7 +80,7 @@ fn show(size: Size, seed: u64, outcome: &Outcome, wrong: &[String]) {
     text += &format!("{:?}\n", outcome.scenario);
     wrong.iter().for_each(|what| text += &format!("seed {seed}: {what}\n"));
     let size = name_of(size);
-    eprintln!("{text}replay: SEED={seed} cargo run -p sustain-gossip --example sim -- {size} {seed} 1");
+    eprintln!("{text}replay: SEED={seed} cargo run -p sustain-bench --example sim -- {size} {seed} 1");
 }
 
 fn main() -> ExitCode {
@@ -134,7 +134,7 @@ fn main() -> ExitCode {
         });
     });
     let (seeds, events, violations, (catalogs, whole)) = done.into_inner().unwrap_or_default();
-    eprintln!("catalogs took {catalogs} bytes as differences; as a whole they would have taken {whole}");
+    eprintln!("catalogs took {catalogs} bytes as deltas, against {whole} in full");
     println!("{{\"seeds\":{seeds},\"events\":{events},\"violations\":{violations}}}");
     if violations == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

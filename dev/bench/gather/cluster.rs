@@ -1,36 +1,35 @@
-//! The daemons, of which the last one begins empty in each round.
+//! The daemons. The last one starts each round with an empty store.
 
 use std::fmt;
-use std::fs;
+use std::fs::{self, File};
 use std::net::UdpSocket;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use sustain_testkit::cluster::{Cluster, Layout, Plan, try_wait};
+
 use crate::link::{HERE, SlowLink, THERE};
-use crate::run::{Running, output};
 use crate::{Options, Outcome};
 
-/// How long anything may take that must happen.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The time allowed for any step.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct BenchCluster<'a> {
+    cluster: Cluster,
     snapctl: &'a Path,
-    folder: PathBuf,
-    /// Nodes that have the snapshot; the empty one comes after them.
+    /// The number of nodes that hold the snapshot, and so the index of the empty one.
     nodes: usize,
     link: Option<&'a SlowLink>,
-    running: Vec<Option<Running>>,
 }
 
-/// What a gathering took.
+/// The measurements of one gather.
 pub(crate) struct Gathered {
-    /// With everything, from the command's start to its end.
+    /// From the command's start to its exit.
     pub(crate) whole: Duration,
-    /// Writing the files again, when all packs are here.
+    /// The time to write the files again once all packs are local.
     pub(crate) decode: Duration,
-    /// Bytes that came.
+    /// The bytes fetched.
     pub(crate) bytes: u64,
 }
 
@@ -45,32 +44,32 @@ impl fmt::Display for Gathered {
 impl<'a> BenchCluster<'a> {
     /// Starts all nodes but the empty one.
     pub(crate) fn start(options: &'a Options, scratch: &Path, link: Option<&'a SlowLink>) -> Outcome<Self> {
-        let folder = scratch.join("nodes");
-        let count = (options.nodes + 1).to_string();
         let port = UdpSocket::bind("127.0.0.1:0")?.local_addr()?.port().min(60_000);
-        let init = ["init", "--cluster", "bench", "--nodes", &count, "--port", &port.to_string()];
-        output(Command::new(&options.snapctl).args(init).arg("--dir").arg(&folder))?;
-        let mut cluster =
-            Self { snapctl: &options.snapctl, folder, nodes: options.nodes, link, running: Vec::new() };
-        cluster.running.resize_with(options.nodes + 1, || None);
+        let cluster = Cluster::create(&Plan {
+            snapctl: &options.snapctl,
+            parent: scratch,
+            nodes: (options.nodes + 1).try_into()?,
+            layout: Layout::SharedAddress,
+            init_arguments: &["--port", &port.to_string()],
+            log_filter: "info",
+        })?;
+        // Without this quota the node would replicate the snapshot, leaving less to gather.
+        let empty = cluster.config(options.nodes);
+        fs::write(&empty, fs::read_to_string(&empty)? + "\n[share]\nstorage = \"1KiB\"\n")?;
+        let mut bench = Self { cluster, snapctl: &options.snapctl, nodes: options.nodes, link };
         if link.is_some() {
-            cluster.move_addresses(port)?;
+            bench.move_addresses(port)?;
         }
-        // What it began to keep for the others would not have to be gathered any more.
-        let keeps_nothing = "\n[share]\nstorage = \"1KiB\"\n";
-        let empty = cluster.node(options.nodes).join("config.toml");
-        fs::write(&empty, fs::read_to_string(&empty)? + keeps_nothing)?;
         for node in 0..options.nodes {
-            cluster.run(node)?;
+            bench.spawn(node)?;
         }
-        Ok(cluster)
+        Ok(bench)
     }
 
-    /// The last node that has the snapshot is behind the link, all others before it.
+    /// Puts the last node that holds the snapshot behind the link.
     fn move_addresses(&self, port: u16) -> Outcome<()> {
         let slow = port + self.nodes as u16 - 1;
-        for node in 0..=self.nodes {
-            let path = self.node(node).join("config.toml");
+        for path in (0..=self.nodes).map(|node| self.cluster.config(node)) {
             let text = fs::read_to_string(&path)?;
             let text = text.replace(&format!("127.0.0.1:{slow}\""), &format!("{THERE}:{slow}\""));
             fs::write(&path, text.replace("127.0.0.1:", &format!("{HERE}:")))?;
@@ -78,97 +77,66 @@ impl<'a> BenchCluster<'a> {
         Ok(())
     }
 
-    fn node(&self, node: usize) -> PathBuf {
-        self.folder.join(format!("node-{}", node + 1))
-    }
-
-    fn run(&mut self, node: usize) -> Outcome<()> {
-        let folder = self.node(node);
-        let mut command = match self.link {
+    fn spawn(&mut self, node: usize) -> Outcome<()> {
+        let command = match self.link {
             Some(link) if node + 1 == self.nodes => link.inside(self.snapctl),
             _ => Command::new(self.snapctl),
         };
-        command.arg("node").arg("--config").arg(folder.join("config.toml"));
-        self.running[node] = Some(Running::start(&mut command, &folder.join("log"))?);
-        let up = || self.ask(node, &["status", "--json"]).is_ok();
-        wait("a node did not start", up)
+        let log = File::create(self.cluster.config(node).with_file_name("log"))?;
+        self.cluster.try_spawn_with(node as u8, command, log)?;
+        try_wait(TIMEOUT, "a node to start", || self.cluster.status(node))?;
+        Ok(())
     }
 
-    fn ask(&self, node: usize, args: &[&str]) -> Outcome<String> {
-        let config = self.node(node).join("config.toml");
-        output(Command::new(self.snapctl).arg("--config").arg(config).args(args))
+    fn wait_for_peers(&self, node: usize, count: usize) -> Outcome<()> {
+        Ok(try_wait(TIMEOUT, "the nodes to connect", || {
+            let status = self.cluster.status(node)?;
+            let reachable = status["peers"].as_array()?.iter().filter(|peer| peer["reachable"] == true);
+            (reachable.count() >= count).then_some(())
+        })?)
     }
 
-    fn reaches(&self, node: usize, peers: usize) -> bool {
-        let status = self.ask(node, &["status", "--json"]).unwrap_or_default();
-        status.matches("\"reachable\":true").count() >= peers
-    }
-
-    /// Pushes the state to the first node, and waits until it is on all of them.
+    /// Pushes the state at the first node, and waits until all running nodes have it.
     pub(crate) fn push_everywhere(&mut self, state: &Path) -> Outcome<String> {
-        wait("the nodes do not reach one another", || self.reaches(0, self.nodes - 1))?;
-        let region = format!("ram={}", state.display());
-        self.ask(0, &["push", "data", "--region", &region])?;
-        let log = |node| self.ask(node, &["log", "data", "--json"]).unwrap_or_default();
-        let find =
-            |text: &str| text.split("\"id\":\"").nth(1).and_then(|rest| rest.get(..64).map(str::to_owned));
-        let snapshot = find(&log(0)).ok_or("the node that took the snapshot does not list it")?;
+        self.wait_for_peers(0, self.nodes - 1)?;
+        let pushed =
+            self.cluster.try_at(0, &["push", "data", "--region", &format!("ram={}", state.display())])?;
+        let snapshot = pushed["snapshot"].as_str().ok_or("the push reported no snapshot")?;
         for node in 1..self.nodes {
-            wait("a node did not get the snapshot", || log(node).contains(&snapshot))?;
+            try_wait(TIMEOUT, "a replica", || {
+                let log = self.cluster.at(node, &["log", "data"])?;
+                log.as_array()?.iter().any(|listed| listed["id"] == snapshot).then_some(())
+            })?;
         }
-        // It would go on to send the empty one what it lacks.
-        self.running[0] = None;
-        self.run(0)?;
-        Ok(snapshot)
+        // Without a restart, the first node would replicate to the empty one.
+        self.cluster.kill(0);
+        self.spawn(0)?;
+        Ok(snapshot.to_owned())
     }
 
-    /// Gathers into the empty node, and again when all is there.
+    /// Gathers into the empty node, and then again with all packs local.
     pub(crate) fn gather_into_empty(&mut self, snapshot: &str) -> Outcome<Gathered> {
         let node = self.nodes;
-        self.running[node] = None;
-        let store = self.node(node).join("store");
-        let _ = fs::remove_dir_all(&store);
-        self.run(node)?;
-        wait("the empty node does not reach the others", || self.reaches(node, self.nodes))?;
-        let out = self.folder.join("out");
-        let gather = |cluster: &Self| -> Outcome<(Duration, u64)> {
+        let _ = fs::remove_dir_all(self.cluster.config(node).with_file_name("store"));
+        self.spawn(node)?;
+        self.wait_for_peers(node, self.nodes)?;
+        let out = self.cluster.directory().join("out");
+        let gather = || -> Outcome<(Duration, u64)> {
             let _ = fs::remove_dir_all(&out);
-            settle();
+            // Flush earlier writes. If `sync` is missing, the times are only less stable.
+            let _ = Command::new("sync").status();
             let started = Instant::now();
-            let to = out.display().to_string();
-            let said = cluster.ask(node, &["gather", snapshot, "--to", &to, "--json"])?;
-            Ok((started.elapsed(), number(&said, "bytes_fetched").unwrap_or(0)))
+            let report =
+                self.cluster.try_at(node, &["gather", snapshot, "--to", &out.display().to_string()])?;
+            Ok((started.elapsed(), report["bytes_fetched"].as_u64().unwrap_or(0)))
         };
-        let (whole, bytes) = gather(self)?;
-        let (decode, more) = gather(self)?;
+        let (whole, bytes) = gather()?;
+        let (decode, more) = gather()?;
         if bytes == 0 || more > 0 {
-            return Err("the snapshot was on the empty node before".into());
+            return Err("the first gather must fetch data, and the second none".into());
         }
-        self.running[node] = None;
+        self.cluster.kill(node);
         let _ = fs::remove_dir_all(&out);
         Ok(Gathered { whole, decode, bytes })
     }
-}
-
-/// Has the disk done with what came before.
-fn settle() {
-    // Where there is no such program, times are a little less steady.
-    let _ = Command::new("sync").status();
-}
-
-/// A number of a JSON object.
-fn number(json: &str, name: &str) -> Option<u64> {
-    let rest = json.split(&format!("\"{name}\":")).last()?;
-    rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
-}
-
-fn wait(what: &str, mut reached: impl FnMut() -> bool) -> Outcome<()> {
-    let until = Instant::now() + PATIENCE;
-    while !reached() {
-        if Instant::now() > until {
-            return Err(what.into());
-        }
-        sleep(Duration::from_millis(50));
-    }
-    Ok(())
 }

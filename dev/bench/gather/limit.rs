@@ -1,4 +1,4 @@
-//! What the machine can do at most: one QUIC stream between two processes, with the settings that nodes use.
+//! The machine's upper bound: one QUIC stream between two processes, with the nodes' transport settings.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -18,7 +18,7 @@ use crate::Outcome;
 
 const NAME: &str = "localhost";
 
-/// Writes bytes that can't be compressed.
+/// Writes incompressible data.
 pub(crate) fn write_noise(path: &Path, bytes: u64) -> Outcome<()> {
     let mut noise = blake3::Hasher::new().update(b"packs").finalize_xof();
     let mut file = File::create(path)?;
@@ -54,9 +54,9 @@ fn endpoint(config: Option<ServerConfig>) -> Outcome<Endpoint> {
     Ok(Endpoint::new(EndpointConfig::default(), config, socket, runtime)?)
 }
 
-/// The other process: prints its port and certificate, and sends the file to whoever opens a stream.
+/// The server process. Prints its address and certificate, and sends the file on the first stream that is opened.
 pub(crate) fn serve(mut args: impl Iterator<Item = String>) -> Outcome<()> {
-    let path = args.next().ok_or("which file?")?;
+    let path = args.next().ok_or("quinn-serve needs a file")?;
     let made = rcgen::generate_simple_self_signed(vec![NAME.to_owned()])?;
     let certificate = made.cert.der().clone();
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())?;
@@ -66,7 +66,7 @@ pub(crate) fn serve(mut args: impl Iterator<Item = String>) -> Outcome<()> {
         let endpoint = endpoint(Some(config))?;
         let hex: String = certificate.iter().map(|byte| format!("{byte:02x}")).collect();
         println!("{} {hex}", endpoint.local_addr()?);
-        let connection = endpoint.accept().await.ok_or("nobody came")?.await?;
+        let connection = endpoint.accept().await.ok_or("no client connected")?.await?;
         let (mut send, _receive) = connection.accept_bi().await?;
         let mut file = File::open(path)?;
         let mut block = vec![0; limits::PACK_BUFFER_BYTES];
@@ -83,13 +83,13 @@ pub(crate) fn serve(mut args: impl Iterator<Item = String>) -> Outcome<()> {
     })
 }
 
-/// How long a stream of the file's bytes takes.
+/// Measures the transfer of a file over one stream.
 pub(crate) fn quinn(path: &Path) -> Outcome<Duration> {
     let mut child =
         Command::new(std::env::current_exe()?).arg("quinn-serve").arg(path).stdout(Stdio::piped()).spawn()?;
     let mut line = String::new();
     BufReader::new(child.stdout.take().ok_or("no output")?).read_line(&mut line)?;
-    let (address, hex) = line.trim().split_once(' ').ok_or("the other process did not start")?;
+    let (address, hex) = line.trim().split_once(' ').ok_or("the server process did not start")?;
     let der: Vec<u8> = hex
         .as_bytes()
         .chunks(2)
@@ -111,12 +111,12 @@ async fn receive(address: SocketAddr, der: Vec<u8>, bytes: u64) -> Outcome<Durat
     let connection = endpoint.connect_with(config, address, NAME)?.await?;
     let (mut send, mut stream) = connection.open_bi().await?;
     send.write_all(b"go").await?;
-    let mut came = 0;
+    let mut received = 0;
     let mut block = vec![0; limits::PACK_BUFFER_BYTES];
     while let Some(read) = stream.read(&mut block).await? {
-        came += read as u64;
+        received += read as u64;
     }
     let took = started.elapsed();
     connection.close(VarInt::from_u32(0), b"done");
-    if came == bytes { Ok(took) } else { Err("the stream came short".into()) }
+    if received == bytes { Ok(took) } else { Err("the stream was truncated".into()) }
 }

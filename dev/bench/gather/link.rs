@@ -1,14 +1,15 @@
-//! A network namespace of its own for one node, behind a link that can be slowed.
+//! A network namespace for one node, behind a link that can be throttled.
 
 use std::process::Command;
 
-use crate::Outcome;
-use crate::run::output;
+use sustain_testkit::process::output;
 
-/// The addresses of both ends, of those that are set aside for benchmarks (RFC 2544).
+use crate::Outcome;
+
+/// The addresses of both ends, from the range reserved for benchmarks (RFC 2544).
 pub(crate) const HERE: &str = "198.18.77.1";
 pub(crate) const THERE: &str = "198.18.77.2";
-/// How such addresses begin.
+/// The prefix of that range.
 const BLOCK: &str = "198.18.";
 
 /// The namespace and its link. Dropping it removes both.
@@ -19,7 +20,7 @@ pub(crate) struct SlowLink {
 impl SlowLink {
     pub(crate) fn make() -> Outcome<Self> {
         if ip(&["-o", "address"])?.contains(BLOCK) || ip(&["route"])?.contains(BLOCK) {
-            return Err(format!("somebody uses {BLOCK}0.0").into());
+            return Err(format!("{BLOCK}0.0 is in use").into());
         }
         let namespace = format!("bench{}", std::process::id());
         let link = Self { namespace: namespace.clone() };
@@ -35,36 +36,36 @@ impl SlowLink {
         Ok(link)
     }
 
-    /// A program in the namespace.
+    /// A command that runs a program in the namespace.
     pub(crate) fn inside(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
         command
     }
 
-    /// From now on what comes from there comes at 1 Mbit/s.
+    /// Limits traffic from the namespace to 1 Mbit/s.
     pub(crate) fn slow_down(&self) -> Outcome<()> {
         let device = format!("{}b", self.namespace);
         let shape = ["root", "tbf", "rate", "1mbit", "burst", "16kb", "latency", "300ms"];
-        output(self.inside("tc").args(["qdisc", "add", "dev", &device]).args(shape)).map(drop)
+        output(self.inside("tc").args(["qdisc", "add", "dev", &device]).args(shape))?;
+        Ok(())
     }
-}
 
-impl SlowLink {
-    /// From now on it comes as fast as it can again.
+    /// Removes the limit.
     pub(crate) fn speed_up(&self) -> Outcome<()> {
         let device = format!("{}b", self.namespace);
-        output(self.inside("tc").args(["qdisc", "del", "dev", &device, "root"])).map(drop)
+        output(self.inside("tc").args(["qdisc", "del", "dev", &device, "root"]))?;
+        Ok(())
     }
 }
 
 impl Drop for SlowLink {
     fn drop(&mut self) {
-        // With the namespace goes its end of the link, and with that the other one.
+        // Deleting the namespace deletes its end of the veth pair, and with it the other end.
         let _ = ip(&["netns", "del", &self.namespace]);
     }
 }
 
 fn ip(args: &[&str]) -> Outcome<String> {
-    output(Command::new("ip").args(args))
+    Ok(output(Command::new("ip").args(args))?)
 }

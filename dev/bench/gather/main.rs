@@ -1,20 +1,19 @@
-//! Gathers a snapshot of some hundred MB into an empty node from real daemons, beside what the machine can do at most
-//! and beside other programs, in one run. `make bench-gather` runs it.
+//! Gathers a snapshot of several hundred MB from real daemons into an empty node, and compares that with the
+//! machine's upper bound and with other programs. `make bench-gather` runs it.
 //!
-//! The nodes are in one network namespace but for one, which is behind a link that can be slowed (tc-tbf(8)); where
-//! that is not permitted, all are on loopback and the slow neighbour is left out. The limit is a plain QUIC stream of
-//! the packs' bytes between two processes, and then what decoding the snapshot into files takes by itself. The other
-//! programs send the state's file as it is. Each round has all of them, and of each the best time counts, which other
-//! work on the machine disturbed the least. The last line is one JSON object.
+//! One node is in its own network namespace, behind a link that can be throttled (tc-tbf(8)). Without permission for
+//! that, all nodes are on loopback and the slow neighbour is skipped. The upper bound is a plain QUIC stream of the
+//! packs' bytes between two processes, plus the time to decode the snapshot into files. The other programs send the
+//! uncompressed state. Every round measures all of them, and the best time of each counts, as the one least disturbed
+//! by other load. The last line of output is a JSON object.
 
 #![allow(clippy::print_stdout, reason = "a program whose output is its purpose")]
-#![allow(clippy::print_stderr, reason = "what is skipped is said there")]
+#![allow(clippy::print_stderr, reason = "skipped measurements are reported there")]
 
 mod cluster;
 mod limit;
 mod link;
 mod others;
-mod run;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -28,7 +27,7 @@ use others::Others;
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// What is asked for.
+/// The command-line options.
 pub(crate) struct Options {
     snapctl: PathBuf,
     sendme: PathBuf,
@@ -57,7 +56,7 @@ impl Options {
                 "--mib" => options.state_mib = value.parse()?,
                 "--nodes" => options.nodes = value.parse()?,
                 "--rounds" => options.rounds = value.parse()?,
-                _ => return Err(format!("{name} is no option").into()),
+                _ => return Err(format!("unknown option {name}").into()),
             }
         }
         fs::create_dir_all(&options.scratch)?;
@@ -74,7 +73,7 @@ fn main() -> Outcome<()> {
     }
     let options = Options::parse(args)?;
     let scratch = options.scratch.join("run");
-    // What a run that was ended left.
+    // An interrupted run may have left files.
     let _ = fs::remove_dir_all(&scratch);
     fs::create_dir_all(&scratch)?;
     let outcome = measure(&options, &scratch);
@@ -82,7 +81,7 @@ fn main() -> Outcome<()> {
     outcome
 }
 
-/// The best time of each thing that was measured.
+/// The best time of each measurement.
 #[derive(Debug, Default)]
 struct Times(BTreeMap<&'static str, Duration>);
 
@@ -98,12 +97,12 @@ impl Times {
 }
 
 fn measure(options: &Options, scratch: &Path) -> Outcome<()> {
-    println!("load of the machine at the start: {}", fs::read_to_string("/proc/loadavg")?.trim_end());
+    println!("load average at the start: {}", fs::read_to_string("/proc/loadavg")?.trim_end());
     let state = scratch.join("state");
     make_state(&state, options.state_mib)?;
     let link = SlowLink::make();
     if let Err(error) = &link {
-        println!("skipped: the slow neighbour: no network namespaces here: {error}");
+        println!("skipped: the slow neighbour: cannot create a network namespace: {error}");
     }
     let link = link.ok();
     let mut cluster = BenchCluster::start(options, scratch, link.as_ref())?;
@@ -154,7 +153,7 @@ fn print_result(options: &Options, times: &Times) {
     );
 }
 
-/// Half of it can't be compressed, and half like a program's memory.
+/// Writes a state of which half is incompressible and half resembles a program's memory.
 fn make_state(path: &Path, mib: usize) -> Outcome<()> {
     use std::io::Write;
     let started = Instant::now();
@@ -176,6 +175,6 @@ fn make_state(path: &Path, mib: usize) -> Outcome<()> {
         file.write_all(&block)?;
     }
     file.flush()?;
-    println!("made {mib} MiB of state in {:.1} s", started.elapsed().as_secs_f64());
+    println!("wrote {mib} MiB of state in {:.1} s", started.elapsed().as_secs_f64());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The contest: every program through the same steps, in another order in each round.
+//! Runs every program through the same steps, in a different order in each round.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::peers::{Borg, Casync, Restic, Rustic};
 use crate::programs::{Program, Side, Snapctl, Step};
 use crate::states::{COUNT, States};
 
-/// What was measured of a program.
+/// The measurements of one program.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
     pub(crate) side: Side,
@@ -20,13 +20,13 @@ pub(crate) struct Row {
     pub(crate) gather: Vec<Sample>,
     pub(crate) verify: Vec<Sample>,
     pub(crate) rebase: Vec<Sample>,
-    /// Bytes of everything stored after each push, in the last round.
+    /// The repository's size after each push, in the last round.
     pub(crate) bytes: Vec<u64>,
-    /// The same after the rebase.
+    /// The repository's size after the rebase.
     pub(crate) bytes_rebased: u64,
 }
 
-/// The programs, and what was measured of each.
+/// The programs and their measurements.
 pub(crate) struct Contest<'a> {
     options: &'a Options,
     states: &'a States,
@@ -39,8 +39,8 @@ impl<'a> Contest<'a> {
     pub(crate) fn new(options: &'a Options, states: &'a States) -> Outcome<Self> {
         let Options { snapctl, rustic, quick, .. } = options;
         let all: [Box<dyn Program>; 7] = [
-            Box::new(Snapctl { file: snapctl.clone(), is_told: false }),
-            Box::new(Snapctl { file: snapctl.clone(), is_told: true }),
+            Box::new(Snapctl { file: snapctl.clone(), has_lists: false }),
+            Box::new(Snapctl { file: snapctl.clone(), has_lists: true }),
             Box::new(Restic),
             Box::new(Borg),
             Box::new(Rustic { file: rustic.clone(), is_fixed: false }),
@@ -56,11 +56,11 @@ impl<'a> Contest<'a> {
                 Err(error) if program.side().is_ours() => return Err(error.into()),
                 Err(error) => println!("skipped: {}: {error}", program.name()),
                 Ok(_) if *quick && program.side() == Side::Slow => {
-                    println!("skipped: {}: --quick leaves it out, it takes minutes", program.name());
+                    println!("skipped: {}: too slow for --quick", program.name());
                 }
                 Ok(output) => {
                     let version = String::from_utf8_lossy(&output.stdout);
-                    println!("{}: {}", program.name(), version.lines().next().unwrap_or("of no version"));
+                    println!("{}: {}", program.name(), version.lines().next().unwrap_or("unknown version"));
                     rows.push(Row::new(program.as_ref()));
                     programs.push(program);
                 }
@@ -69,22 +69,22 @@ impl<'a> Contest<'a> {
         Ok(Self { options, states, programs, rows })
     }
 
-    /// Runs each program once. One of theirs that fails takes no further part.
+    /// Runs each program once. A third-party program that fails is dropped from the comparison.
     pub(crate) fn round(&mut self, round: usize) -> Outcome<()> {
         for name in self.order(round) {
             let Some(number) = self.rows.iter().position(|row| row.name == name) else { continue };
-            let (side, folder) = (self.rows[number].side, self.options.scratch.join("program"));
+            let (side, directory) = (self.rows[number].side, self.options.scratch.join("program"));
             if side == Side::Slow && round > 0 {
                 continue;
             }
-            fs::create_dir(&folder)?;
-            let outcome = self.run(number, &folder);
-            fs::remove_dir_all(&folder)?;
+            fs::create_dir(&directory)?;
+            let outcome = self.run(number, &directory);
+            fs::remove_dir_all(&directory)?;
             match outcome {
                 Ok(()) => println!("round {}: {name}: done", round + 1),
                 Err(error) if side.is_ours() => return Err(error),
                 Err(error) => {
-                    println!("skipped: {name}: it failed: {error}");
+                    println!("skipped: {name}: failed: {error}");
                     self.programs.remove(number);
                     self.rows.remove(number);
                 }
@@ -93,7 +93,7 @@ impl<'a> Contest<'a> {
         Ok(())
     }
 
-    /// Who comes when: each round begins with another program, and every other one goes the other way round.
+    /// The order of a round. Each round starts with a different program, and every second one is reversed.
     fn order(&self, round: usize) -> Vec<&'static str> {
         let mut names: Vec<_> = self.rows.iter().map(|row| row.name).collect();
         let count = names.len();
@@ -104,22 +104,23 @@ impl<'a> Contest<'a> {
         names
     }
 
-    fn run(&mut self, number: usize, folder: &PathBuf) -> Outcome<()> {
+    fn run(&mut self, number: usize, directory: &PathBuf) -> Outcome<()> {
         let (program, states) = (&self.programs[number], self.states);
-        let (repository, home, out) = (folder.join("repository"), folder.join("home"), folder.join("out"));
-        for folder in [&repository, &home] {
-            fs::create_dir(folder)?;
+        let (repository, home, out) =
+            (directory.join("repository"), directory.join("home"), directory.join("out"));
+        for directory in [&repository, &home] {
+            fs::create_dir(directory)?;
         }
-        // Programs that keep things of their own elsewhere may not find the user's, nor leave any.
+        // The programs must neither read nor modify the user's caches and settings.
         let step = |step: Step<'_>| {
             let mut commands = program.commands(&repository, step);
             for command in &mut commands {
                 command.env("HOME", &home).env("XDG_CACHE_HOME", &home).env("XDG_CONFIG_HOME", &home);
             }
-            // Nobody waits for what another step left to write.
-            rustix::fs::syncfs(File::open(folder)?)?;
-            let is_there = !commands.is_empty();
-            run(commands).map(|sample| is_there.then_some(sample))
+            // Flush earlier writes, so that they do not count against this step.
+            rustix::fs::syncfs(File::open(directory)?)?;
+            let has_step = !commands.is_empty();
+            run(commands).map(|sample| has_step.then_some(sample))
         };
         let row = &mut self.rows[number];
         row.bytes.clear();
@@ -161,13 +162,13 @@ impl Row {
         }
     }
 
-    /// What a state after the first adds, on average.
+    /// The mean growth per state after the first.
     pub(crate) fn bytes_later(&self) -> Option<f64> {
         let (first, last) = (self.bytes.first()?, self.bytes.last()?);
         Some((*last as f64 - *first as f64) / (self.bytes.len() - 1) as f64)
     }
 
-    /// What all states take.
+    /// The size with all states.
     pub(crate) fn bytes_total(&self) -> Option<f64> {
         self.bytes.last().map(|bytes| *bytes as f64)
     }

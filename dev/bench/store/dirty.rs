@@ -1,4 +1,4 @@
-//! What a push costs that is told of 100 changed chunks of a large sparse image: processor time of all threads.
+//! The CPU time, over all threads, of a push that lists 100 changed chunks in a large sparse image.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -14,30 +14,30 @@ use crate::Outcome;
 use crate::measure::{bytes_below, median};
 
 const IMAGE_BYTES: u64 = 4 << 30;
-/// How much of it holds data: every second MiB.
+/// Every second MiB of the image holds data.
 const DATA_BYTES: u64 = 2 << 30;
 const PART: usize = 1 << 20;
 const PAGE: usize = 4_096;
-/// Changed chunks of a push, one page in each.
+/// The chunks changed per push, by one page each.
 const DIRTY: u64 = 100;
-/// Deltas that the generation has at the second look.
+/// The number of deltas in the generation at the second measurement.
 const DELTAS: u64 = 100;
-/// Pushes at each look; the median counts.
+/// The pushes per measurement. The median counts.
 const TURNS: u64 = 5;
 
-/// Milliseconds of processor, medians but for the first one.
+/// CPU times in milliseconds. All but `opened` are medians.
 pub(crate) struct Dirty {
-    /// By a store that has just been opened: with what it reads to know what it holds.
+    /// With a newly opened store, including the time to load its index.
     opened: f64,
-    /// By one that has pushed before.
+    /// With a store that has pushed before.
     pub(crate) few: f64,
-    /// With so many deltas in the generation as `DELTAS` says.
+    /// With `DELTAS` deltas in the generation.
     pub(crate) many: f64,
-    /// Bytes of the store: with the base, after `TURNS` pushes, at the end.
+    /// The store's size with the base, after `TURNS` pushes, and at the end.
     bytes: [u64; 3],
 }
 
-/// Bytes that compress to about a third, the same for the same seed.
+/// Reproducible bytes that compress to about a third.
 fn content(seed: u64, bytes: usize) -> Vec<u8> {
     let mut content = vec![0; bytes];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut content);
@@ -49,8 +49,8 @@ fn content(seed: u64, bytes: usize) -> Vec<u8> {
     content
 }
 
-fn open(folder: &Path) -> Outcome<Store> {
-    Ok(Store::open(folder, StoreOptions { create: true, ..StoreOptions::default() })?)
+fn open(directory: &Path) -> Outcome<Store> {
+    Ok(Store::open(directory, StoreOptions { create: true, ..StoreOptions::default() })?)
 }
 
 struct Image<'a> {
@@ -58,7 +58,7 @@ struct Image<'a> {
     source: FileSource,
     name: RegionName,
     service: ServiceName,
-    /// Pushes so far.
+    /// The number of pushes so far.
     number: u64,
 }
 
@@ -74,12 +74,12 @@ impl Image<'_> {
         Ok(push.commit()?)
     }
 
-    /// Writes a page into each of some chunks, and pushes that; milliseconds of processor of the push.
+    /// Changes one page in each of `DIRTY` chunks and pushes. Returns the push's CPU time in milliseconds.
     fn push_dirty(&mut self, store: &Store) -> Outcome<f64> {
         self.number += 1;
         let mut changed = Vec::new();
         for dirty in 0..DIRTY {
-            // Far apart, in chunks with data, other ones each time.
+            // Choose scattered chunks that hold data, different ones each time.
             let part = (dirty * 19 + self.number * 7) % (DATA_BYTES / PART as u64);
             let chunk = (dirty + self.number) % (PART / CHUNK_BYTES) as u64;
             let at = part * 2 * PART as u64 + chunk * CHUNK_BYTES as u64 + PAGE as u64;
@@ -96,17 +96,17 @@ impl Image<'_> {
     }
 }
 
-/// Processor time of all threads of this process, also of those that have ended.
+/// The CPU time of all threads of this process, including those that have exited.
 fn cpu_ms() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 * 1e3 + time.tv_nsec as f64 / 1e6
 }
 
-/// Makes the image and its base in a folder of their own, and measures.
+/// Creates the image and its base snapshot under `scratch`, and measures.
 pub(crate) fn measure(scratch: &Path) -> Outcome<Dirty> {
-    let folder = scratch.join("dirty");
-    fs::create_dir(&folder)?;
-    let (path, repository) = (folder.join("image"), folder.join("store"));
+    let directory = scratch.join("dirty");
+    fs::create_dir(&directory)?;
+    let (path, repository) = (directory.join("image"), directory.join("store"));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
     file.set_len(IMAGE_BYTES)?;
     for part in 0..DATA_BYTES / PART as u64 {
@@ -117,7 +117,7 @@ pub(crate) fn measure(scratch: &Path) -> Outcome<Dirty> {
     let mut image = Image { file: &file, source, name, service, number: 0 };
     image.push(&open(&repository)?, None)?;
     let base = bytes_below(&repository)?;
-    // As a process that is started for each push; and as a daemon, which keeps it open.
+    // First as a command would, which opens the store for each push, then as a daemon, which keeps it open.
     let opening = cpu_ms();
     let store = open(&repository)?;
     let opened = cpu_ms() - opening + image.push_dirty(&store)?;
@@ -128,7 +128,7 @@ pub(crate) fn measure(scratch: &Path) -> Outcome<Dirty> {
     let many = median(turns(TURNS)?).unwrap_or_default();
     let bytes = [base, after, bytes_below(&repository)?];
     drop(store);
-    fs::remove_dir_all(&folder)?;
+    fs::remove_dir_all(&directory)?;
     Ok(Dirty { opened, few, many, bytes })
 }
 
@@ -136,13 +136,13 @@ impl Dirty {
     pub(crate) fn print(&self) {
         let Self { opened, few, many, bytes } = self;
         println!(
-            "\na push that is told of {DIRTY} changed chunks of {} GiB, {} GiB of them data, ms of processor",
+            "\npush of {DIRTY} listed chunks in {} GiB ({} GiB of data), CPU ms",
             IMAGE_BYTES >> 30,
             DATA_BYTES >> 30
         );
-        println!("    by a store that is opened for it {opened:>8.1}");
-        println!("    by one that is open              {few:>8.1}");
-        println!("    by one with {DELTAS} deltas          {many:>8.1}");
+        println!("    including opening the store      {opened:>8.1}");
+        println!("    with the store open              {few:>8.1}");
+        println!("    with {DELTAS} deltas                  {many:>8.1}");
         let each = (bytes[1] as f64 - bytes[0] as f64) / (TURNS + 1) as f64;
         println!("    bytes: the base {:.1} MB, each push {:.3} MB", bytes[0] as f64 / 1e6, each / 1e6);
         let each = (bytes[2] as f64 - bytes[1] as f64) / (DELTAS - 1) as f64;

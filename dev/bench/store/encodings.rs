@@ -1,6 +1,6 @@
-//! Ways to store what changed: bytes and speed of each, on one core, everything in memory, with the zstd library
-//! directly: what the choices cost by themselves. A state's changed chunks are those that no earlier state has; the
-//! first state is the base.
+//! Compares delta encodings by size and speed. Each runs on one core, in memory and directly on the zstd library,
+//! which isolates the cost of the encoding. The first state is the base. A state's changed chunks are those that no
+//! earlier state has.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -13,48 +13,48 @@ use zstd::zstd_safe::{CCtx, CParameter, get_error_name};
 use crate::Outcome;
 use crate::states::{COUNT, REGIONS, States, chunks_with_data};
 
-/// The guest's pages.
+/// The guest's page size.
 const PAGE_BYTES: usize = 4_096;
 
-/// What goes into a frame, and what is its dictionary.
+/// The contents and the dictionary of a frame.
 #[derive(Clone, Copy, PartialEq)]
-enum Way {
-    /// Whole chunks.
+enum Method {
+    /// Complete chunks.
     Whole,
-    /// Chunks, XOR what the base has there.
+    /// Chunks XORed with those of the base.
     Xor,
-    /// Whole chunks; the base's are the dictionary.
+    /// Complete chunks, with those of the base as the dictionary.
     Prefix,
-    /// The pages that differ from the base's; the base's are the dictionary.
+    /// The pages that differ from the base, with the base's pages as the dictionary.
     Pages,
 }
 
 /// One row of the table.
-struct Choice {
+struct Encoding {
     name: &'static str,
-    way: Way,
+    method: Method,
     level: i32,
-    /// Chunks in a frame.
+    /// Chunks per frame.
     chunks: usize,
 }
 
-const CHOICES: [Choice; 13] = [
-    Choice { name: "whole, zstd 1", way: Way::Whole, level: 1, chunks: 1 },
-    Choice { name: "whole, 4 chunks, zstd 1", way: Way::Whole, level: 1, chunks: 4 },
-    Choice { name: "whole, zstd 3", way: Way::Whole, level: 3, chunks: 1 },
-    Choice { name: "XOR base, zstd 1", way: Way::Xor, level: 1, chunks: 1 },
-    Choice { name: "base as prefix, zstd 1", way: Way::Prefix, level: 1, chunks: 1 },
-    Choice { name: "base as prefix, zstd 3", way: Way::Prefix, level: 3, chunks: 1 },
-    Choice { name: "pages, zstd 3", way: Way::Pages, level: 3, chunks: 1 },
-    Choice { name: "pages of 4 chunks, zstd 3", way: Way::Pages, level: 3, chunks: 4 },
-    Choice { name: "pages of 16 chunks, zstd 1", way: Way::Pages, level: 1, chunks: 16 },
-    Choice { name: "pages of 16 chunks, zstd 2", way: Way::Pages, level: 2, chunks: 16 },
-    Choice { name: "pages of 16 chunks, zstd 3", way: Way::Pages, level: 3, chunks: 16 },
-    Choice { name: "pages of 16 chunks, zstd 5", way: Way::Pages, level: 5, chunks: 16 },
-    Choice { name: "pages of 64 chunks, zstd 3", way: Way::Pages, level: 3, chunks: 64 },
+const ENCODINGS: [Encoding; 13] = [
+    Encoding { name: "whole, zstd 1", method: Method::Whole, level: 1, chunks: 1 },
+    Encoding { name: "whole, 4 chunks, zstd 1", method: Method::Whole, level: 1, chunks: 4 },
+    Encoding { name: "whole, zstd 3", method: Method::Whole, level: 3, chunks: 1 },
+    Encoding { name: "XOR base, zstd 1", method: Method::Xor, level: 1, chunks: 1 },
+    Encoding { name: "base as prefix, zstd 1", method: Method::Prefix, level: 1, chunks: 1 },
+    Encoding { name: "base as prefix, zstd 3", method: Method::Prefix, level: 3, chunks: 1 },
+    Encoding { name: "pages, zstd 3", method: Method::Pages, level: 3, chunks: 1 },
+    Encoding { name: "pages of 4 chunks, zstd 3", method: Method::Pages, level: 3, chunks: 4 },
+    Encoding { name: "pages of 16 chunks, zstd 1", method: Method::Pages, level: 1, chunks: 16 },
+    Encoding { name: "pages of 16 chunks, zstd 2", method: Method::Pages, level: 2, chunks: 16 },
+    Encoding { name: "pages of 16 chunks, zstd 3", method: Method::Pages, level: 3, chunks: 16 },
+    Encoding { name: "pages of 16 chunks, zstd 5", method: Method::Pages, level: 5, chunks: 16 },
+    Encoding { name: "pages of 64 chunks, zstd 3", method: Method::Pages, level: 3, chunks: 64 },
 ];
 
-/// A changed chunk, and what the base has there.
+/// A changed chunk, and the base's chunk at the same position.
 struct Change {
     new: Vec<u8>,
     base: Vec<u8>,
@@ -71,17 +71,17 @@ fn compress(level: i32, prefix: &[u8], data: &[u8], to: &mut [u8]) -> Outcome<us
     Ok(context.compress2(to, data).map_err(fail)?)
 }
 
-impl Choice {
+impl Encoding {
     fn add(&self, change: &Change, data: &mut Vec<u8>, prefix: &mut Vec<u8>) {
         let Change { new, base } = change;
-        match self.way {
-            Way::Whole => data.extend_from_slice(new),
-            Way::Xor => data.extend(new.iter().zip(base).map(|(new, base)| new ^ base)),
-            Way::Prefix => {
+        match self.method {
+            Method::Whole => data.extend_from_slice(new),
+            Method::Xor => data.extend(new.iter().zip(base).map(|(new, base)| new ^ base)),
+            Method::Prefix => {
                 data.extend_from_slice(new);
                 prefix.extend_from_slice(base);
             }
-            Way::Pages => {
+            Method::Pages => {
                 let pages = new.chunks(PAGE_BYTES).zip(base.chunks(PAGE_BYTES));
                 for (new, base) in pages.filter(|(new, base)| new != base && !is_zero(new)) {
                     data.extend_from_slice(new);
@@ -91,7 +91,7 @@ impl Choice {
         }
     }
 
-    /// Bytes that the changes take, and the time: with the search for pages that differ, without any hashing.
+    /// The encoded size and the time to encode. The time includes comparing pages but no hashing.
     fn measure(&self, changes: &[Change]) -> Outcome<(usize, Duration)> {
         let mut to = vec![0; 2 * self.chunks * CHUNK_BYTES];
         let (mut data, mut prefix, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -106,16 +106,16 @@ impl Choice {
     }
 }
 
-/// What a choice, or a program, makes of the states.
+/// The result of an encoding or a program.
 pub(crate) struct Stored {
     pub(crate) name: String,
-    /// Bytes of the first state and seconds, if it was stored.
+    /// The bytes and seconds for the first state, if it was stored.
     pub(crate) first: Option<(u64, f64)>,
-    /// The same of all later states together.
+    /// The bytes and seconds for all later states together.
     pub(crate) later: Option<(u64, f64)>,
 }
 
-/// What each state after the first changed in a region, and the first one's chunks.
+/// The first state's chunks of a region, and each later state's changes.
 fn changes(states: &States, region: &str) -> Outcome<(Vec<Change>, Vec<Vec<Change>>)> {
     let open = |number: usize| FileSource::open(&states.path(number).join(region));
     let base = open(1)?;
@@ -140,26 +140,26 @@ fn changes(states: &States, region: &str) -> Outcome<(Vec<Change>, Vec<Vec<Chang
     Ok((first, later))
 }
 
-/// Measures all choices. A delta's choices are for later states, and choices for whole chunks are for the first, too.
+/// Measures all encodings. Only those of complete chunks also apply to the first state.
 pub(crate) fn measure(states: &States) -> Outcome<Vec<Stored>> {
-    let mut rows: Vec<Stored> = CHOICES
+    let mut rows: Vec<Stored> = ENCODINGS
         .iter()
-        .map(|choice| Stored {
-            name: choice.name.to_owned(),
-            first: (choice.way == Way::Whole).then_some((0, 0.0)),
+        .map(|encoding| Stored {
+            name: encoding.name.to_owned(),
+            first: (encoding.method == Method::Whole).then_some((0, 0.0)),
             later: Some((0, 0.0)),
         })
         .collect();
-    // A region at a time, so that only its chunks are in memory.
+    // Process one region at a time, to limit memory use.
     for region in REGIONS {
         let (first, later) = changes(states, region)?;
-        for (choice, row) in CHOICES.iter().zip(&mut rows) {
+        for (encoding, row) in ENCODINGS.iter().zip(&mut rows) {
             for (sum, changes) in
                 [(&mut row.first, std::slice::from_ref(&first)), (&mut row.later, &later[..])]
             {
                 let Some((bytes, seconds)) = sum else { continue };
                 for changes in changes {
-                    let (more, longer) = choice.measure(changes)?;
+                    let (more, longer) = encoding.measure(changes)?;
                     *bytes += more as u64;
                     *seconds += longer.as_secs_f64();
                 }

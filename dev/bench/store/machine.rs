@@ -1,4 +1,4 @@
-//! What this machine can do at most, measured on the states themselves: what any store has to do, alone.
+//! The machine's upper bounds: the speed of each operation that any store needs, measured on the states themselves.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -15,40 +15,40 @@ use crate::measure::median;
 use crate::options::Options;
 use crate::states::chunks_with_data;
 
-/// Most chunks that are measured with: 192 MiB, far more than the caches hold.
+/// The sample size in chunks: 192 MiB, far more than the CPU caches hold.
 const CHUNKS_MAX: usize = 3_072;
-/// How often each is measured; the median counts.
+/// Repetitions of each measurement. The median counts.
 const TURNS: usize = 5;
-/// How often a file is written and synced: it is the slowest of all, and others' disk writes disturb it most.
+/// Repetitions of the disk measurement, which is the slowest and the most sensitive to other load.
 const DISK_TURNS: usize = 3;
 
-/// A speed in bytes a second.
+/// A speed in bytes per second.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Speed {
-    /// Of one core.
+    /// On one core.
     pub(crate) one: f64,
-    /// Of all cores together. Two that the machine shares out of one real core are hardly faster than one.
+    /// On all cores. Two threads of one physical core are barely faster than one.
     pub(crate) all: f64,
 }
 
-/// How fast each of these is.
+/// The speed of each operation.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Machine {
-    /// From memory to memory.
+    /// Copying within memory.
     pub(crate) copy: Speed,
-    /// From a file in the page cache to memory.
+    /// Reading a file from the page cache.
     pub(crate) read: Speed,
-    /// A keyed BLAKE3 of each chunk.
+    /// Keyed BLAKE3 of each chunk.
     pub(crate) hash: Speed,
-    /// zstd at the store's level, each chunk by itself.
+    /// zstd at the store's level, one chunk at a time.
     pub(crate) compress: Speed,
-    /// Back again, in bytes that come out.
+    /// Decompression, in output bytes.
     pub(crate) decompress: Speed,
-    /// Into a file that is synced at the end, in bytes a second.
+    /// Writing a file with one final sync, in bytes per second.
     pub(crate) write: f64,
 }
 
-/// The median speed at which some work gets through so many bytes.
+/// The median speed of `work`, which processes `bytes` bytes.
 fn speed(turns: usize, bytes: usize, mut work: impl FnMut() -> io::Result<()>) -> Outcome<f64> {
     let mut speeds = Vec::with_capacity(turns);
     for _ in 0..turns {
@@ -59,19 +59,20 @@ fn speed(turns: usize, bytes: usize, mut work: impl FnMut() -> io::Result<()>) -
     Ok(median(speeds).unwrap_or_default())
 }
 
-/// Some work on chunks and room for them, in pairs, on one core and on all.
+/// Measures `work` on one core and on all. It receives chunks and an output buffer for them.
 fn speeds<'a, C: Sync + 'a>(
     chunks: &'a [C],
-    room: &mut [u8],
+    buffer: &mut [u8],
     work: impl Fn(&'a [C], &mut [u8]) -> io::Result<()> + Sync,
 ) -> Outcome<Speed> {
-    let one = speed(TURNS, room.len(), || work(chunks, room))?;
+    let one = speed(TURNS, buffer.len(), || work(chunks, buffer))?;
     let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let share = chunks.len().div_ceil(cores);
-    let all = speed(TURNS, room.len(), || {
+    let all = speed(TURNS, buffer.len(), || {
         thread::scope(|scope| {
-            let parts = chunks.chunks(share).zip(room.chunks_mut(share * CHUNK_BYTES));
-            let threads: Vec<_> = parts.map(|(chunks, room)| scope.spawn(|| work(chunks, room))).collect();
+            let parts = chunks.chunks(share).zip(buffer.chunks_mut(share * CHUNK_BYTES));
+            let threads: Vec<_> =
+                parts.map(|(chunks, buffer)| scope.spawn(|| work(chunks, buffer))).collect();
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -86,43 +87,48 @@ impl Machine {
         let source = FileSource::open(&path)?;
         let data: Vec<Vec<u8>> =
             chunks_with_data(&source)?.map(|(_, chunk)| chunk).take(CHUNKS_MAX).collect();
-        let mut room = vec![1; data.len() * CHUNK_BYTES];
-        let pairs = |room: &'_ mut [u8], each: &mut dyn FnMut(usize, &mut [u8]) -> io::Result<()>| {
-            room.chunks_exact_mut(CHUNK_BYTES).enumerate().try_for_each(|(number, room)| each(number, room))
+        let mut buffer = vec![1; data.len() * CHUNK_BYTES];
+        let pairs = |buffer: &'_ mut [u8], each: &mut dyn FnMut(usize, &mut [u8]) -> io::Result<()>| {
+            buffer
+                .chunks_exact_mut(CHUNK_BYTES)
+                .enumerate()
+                .try_for_each(|(number, buffer)| each(number, buffer))
         };
-        let copy = speeds(&data, &mut room, |chunks, room| {
-            pairs(room, &mut |number, room| {
-                room.copy_from_slice(&chunks[number]);
+        let copy = speeds(&data, &mut buffer, |chunks, buffer| {
+            pairs(buffer, &mut |number, buffer| {
+                buffer.copy_from_slice(&chunks[number]);
                 Ok(())
             })
         })?;
         let positions: Vec<u64> = (0..source.bytes() / CHUNK_BYTES as u64).take(data.len()).collect();
-        let in_file = &mut room[..positions.len() * CHUNK_BYTES];
-        let read = speeds(&positions, in_file, |positions, room| {
-            pairs(room, &mut |number, room| source.read_at(positions[number] * CHUNK_BYTES as u64, room))
+        let in_file = &mut buffer[..positions.len() * CHUNK_BYTES];
+        let read = speeds(&positions, in_file, |positions, buffer| {
+            pairs(buffer, &mut |number, buffer| {
+                source.read_at(positions[number] * CHUNK_BYTES as u64, buffer)
+            })
         })?;
-        let hash = speeds(&data, &mut room, |chunks, _| {
+        let hash = speeds(&data, &mut buffer, |chunks, _| {
             for chunk in chunks {
                 std::hint::black_box(blake3::keyed_hash(&[7; 32], chunk));
             }
             Ok(())
         })?;
-        let compress = speeds(&data, &mut room, |chunks, _| {
+        let compress = speeds(&data, &mut buffer, |chunks, _| {
             let mut compressor = Compressor::new(limits::ZSTD_LEVEL)?;
             chunks.iter().try_for_each(|chunk| compressor.compress(chunk).map(drop))
         })?;
         let mut compressor = Compressor::new(limits::ZSTD_LEVEL)?;
         let frames: Vec<_> = data.iter().map(|chunk| compressor.compress(chunk)).collect::<Result<_, _>>()?;
-        let decompress = speeds(&frames, &mut room, |frames, room| {
+        let decompress = speeds(&frames, &mut buffer, |frames, buffer| {
             let mut decompressor = Decompressor::new()?;
-            pairs(room, &mut |number, room| {
-                decompressor.decompress_to_buffer(&frames[number], room).map(drop)
+            pairs(buffer, &mut |number, buffer| {
+                decompressor.decompress_to_buffer(&frames[number], buffer).map(drop)
             })
         })?;
         let written = options.scratch.join("written");
-        let write = speed(DISK_TURNS, room.len(), || {
+        let write = speed(DISK_TURNS, buffer.len(), || {
             let mut file = File::create(&written)?;
-            file.write_all(&room)?;
+            file.write_all(&buffer)?;
             file.sync_all()
         })?;
         fs::remove_file(&written)?;
@@ -132,7 +138,7 @@ impl Machine {
     pub(crate) fn print(&self) {
         let Self { copy, read, hash, compress, decompress, write } = *self;
         let level = limits::ZSTD_LEVEL;
-        println!("\nthis machine's limits, MB/s on the states' memory            one core  all cores");
+        println!("\nmachine limits, MB/s on the states' memory                   one core  all cores");
         for (name, speed) in [
             ("memory copy", copy),
             ("read from the page cache", read),

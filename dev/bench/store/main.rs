@@ -1,9 +1,9 @@
-//! Compares the store with the programs that a user would take instead, and with what this machine can do at most, in
-//! one run, on states that `make bench-data` made. `make bench-store` runs it.
+//! Compares the store with alternative programs and with the machine's upper bounds, on the states from `make
+//! bench-data`. `make bench-store` runs it.
 //!
-//! Each program takes the first five states one after the other, gives back the newest, checks everything, and drops
-//! all but the newest. What it gives back is compared with the state, outside of the times. The order of the programs
-//! is another one in each round. Times are medians over the rounds. The last line is one JSON object.
+//! Each program stores the first five states in order, restores the newest, verifies everything, and prunes all but
+//! the newest. The restored files are compared with the state outside the timed steps. The order of the programs
+//! changes in each round, and times are medians over the rounds. The last line of output is a JSON object.
 
 #![allow(clippy::print_stdout, reason = "a program whose output is its purpose")]
 
@@ -31,7 +31,7 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 
 fn main() -> Outcome<()> {
     let options = Options::parse(std::env::args().skip(1))?;
-    // What a run that was ended left.
+    // An interrupted run may have left files.
     let _ = fs::remove_dir_all(&options.scratch);
     fs::create_dir_all(&options.scratch)?;
     let outcome = run(&options);
@@ -41,7 +41,7 @@ fn main() -> Outcome<()> {
 
 fn run(options: &Options) -> Outcome<()> {
     let load = fs::read_to_string("/proc/loadavg")?;
-    println!("load of the machine at the start: {}", load.trim_end());
+    println!("load average at the start: {}", load.trim_end());
     if options.only_dirty {
         dirty::measure(&options.scratch)?.print();
         return Ok(());
@@ -60,12 +60,12 @@ fn run(options: &Options) -> Outcome<()> {
     let dirty = dirty::measure(&options.scratch)?;
     dirty.print();
     report::print(&contest.rows, &states, &machine);
-    println!("load of the machine at the end: {}", fs::read_to_string("/proc/loadavg")?.trim_end());
+    println!("load average at the end: {}", fs::read_to_string("/proc/loadavg")?.trim_end());
     println!("{}", report::json(&contest.rows, &dirty));
     Ok(())
 }
 
-/// What the states take by each choice and by each program, in one table.
+/// Prints the size of the states under each encoding and each program.
 fn encodings(options: &Options, states: &States) -> Outcome<()> {
     let mut contest = Contest::new(options, states)?;
     let mut stored = encodings::measure(states)?;

@@ -1,4 +1,4 @@
-//! What is to be measured.
+//! Command-line options.
 
 use std::path::PathBuf;
 
@@ -7,23 +7,23 @@ use crate::Outcome;
 const USAGE: &str = "usage: bench-store --data DIR --snapctl FILE --scratch DIR [--rustic FILE] [--rounds N] [--quick] \
                      [--only-dirty | --only-encodings]";
 
-/// The options.
+/// The parsed options.
 pub(crate) struct Options {
-    /// The folder of the states.
+    /// The directory of the states.
     pub(crate) data: PathBuf,
     /// The program under test.
     pub(crate) snapctl: PathBuf,
-    /// Emptied at the start and removed at the end; on the file system that counts.
+    /// A directory on the file system to be measured. It is emptied at the start and removed at the end.
     pub(crate) scratch: PathBuf,
-    /// Where rustic is, if not in the path.
+    /// The path of rustic, if it is not in `PATH`.
     pub(crate) rustic: PathBuf,
-    /// Rounds of all programs.
+    /// The number of rounds.
     pub(crate) rounds: usize,
-    /// One round, and without what takes minutes for each.
+    /// Run one round, and skip programs that take minutes.
     pub(crate) quick: bool,
-    /// Nothing but the push that is told of few changes of a large image.
+    /// Measure only the push of a few listed changes in a large image.
     pub(crate) only_dirty: bool,
-    /// Nothing but what states take by different choices, and by each program.
+    /// Measure only the sizes under each encoding and each program.
     pub(crate) only_encodings: bool,
 }
 

@@ -1,7 +1,7 @@
-//! The programs that a user would take instead, each set as fast as it can be while it still compresses.
+//! The alternative programs, each with its fastest settings that still compress.
 //!
-//! None encrypts where that can be turned off; restic and rustic always do. Each sees a state's three files by
-//! their names in the state's folder. Their own caches are off where that is faster with a repository on the same disk.
+//! Encryption is off where possible; restic and rustic always encrypt. Each program is given a state's three files by
+//! their names in the state's directory. Caches are off where that is faster with a repository on the same disk.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use std::process::Command;
 use crate::programs::{Program, Side, Step};
 use crate::states::REGIONS;
 
-/// restic. Its compression has one fast level, which is the usual one.
+/// restic. Its only fast compression level is the default.
 pub(crate) struct Restic;
 
 impl Program for Restic {
@@ -43,7 +43,7 @@ impl Program for Restic {
     }
 }
 
-/// borg, with chunks on a fixed grid, which suits images best; it skips holes only with these.
+/// borg with fixed-size chunks, which suit images best and are the only ones with which it skips holes.
 pub(crate) struct Borg;
 
 impl Program for Borg {
@@ -75,7 +75,7 @@ impl Program for Borg {
                 .arg(archive(number))
                 .args(REGIONS)
                 .current_dir(state),
-            // It writes to where it is.
+            // borg extracts into its working directory.
             Step::Gather(number, to) => {
                 command.args(["extract", "--sparse"]).arg(archive(number)).current_dir(to)
             }
@@ -91,11 +91,11 @@ impl Program for Borg {
     }
 }
 
-/// rustic, at zstd's level 1, with chunks by content, as it comes, or on a fixed grid.
+/// rustic at zstd level 1, with its default content-defined chunks or with fixed-size ones.
 pub(crate) struct Rustic {
-    /// Where it is.
+    /// The path of the program.
     pub(crate) file: PathBuf,
-    /// Chunks on a fixed grid.
+    /// Whether to use fixed-size chunks.
     pub(crate) is_fixed: bool,
 }
 
@@ -141,7 +141,7 @@ impl Program for Rustic {
     }
 }
 
-/// casync. It has no check of its own; what it drops by `gc` needs no reading.
+/// casync. It has no verification command, and its `gc` reads no data.
 pub(crate) struct Casync;
 
 impl Program for Casync {

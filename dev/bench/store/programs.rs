@@ -1,79 +1,79 @@
-//! Programs that store states: what each is run with for every step. Ours are here, the others in `peers`.
+//! The commands that each program runs for each step. This file has `snapctl`; `peers` has the others.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::states::REGIONS;
 
-/// Something that a program is asked to do.
+/// A step of the benchmark.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Step<'a> {
-    /// Make the repository.
+    /// Create the repository.
     Init,
-    /// Store a state: its number and its folder.
+    /// Store a state, given its number and directory.
     Push(usize, &'a Path),
-    /// Write the state of this number, which is the newest, into a folder that does not exist.
+    /// Restore the newest state, given its number, into an empty directory.
     Gather(usize, &'a Path),
-    /// Read and check everything that is stored.
+    /// Read and verify all stored data.
     Verify,
     /// Keep the newest state only.
     Rebase,
 }
 
-/// Whose side a program is on.
+/// A program's role in the comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// Ours.
+    /// `snapctl`.
     Ours,
-    /// Ours, told what changed.
-    Told,
-    /// Theirs; the fastest of these counts.
+    /// `snapctl` with change lists.
+    Listed,
+    /// An alternative. Ratios use the fastest of these.
     Rival,
-    /// Theirs; measured once and without a say in what is fastest, because it takes minutes.
+    /// An alternative that takes minutes. It is measured once and excluded from the speed ratios.
     Slow,
 }
 
 impl Side {
     pub(crate) fn is_ours(self) -> bool {
-        matches!(self, Self::Ours | Self::Told)
+        matches!(self, Self::Ours | Self::Listed)
     }
 }
 
 /// A program and its settings.
 pub(crate) trait Program {
-    /// What the table calls it.
+    /// The name in the table.
     fn name(&self) -> &'static str;
 
-    /// Whose it is.
+    /// The program's role.
     fn side(&self) -> Side;
 
-    /// The program itself.
+    /// The path of the program.
     fn file(&self) -> PathBuf;
 
-    /// What has it tell its version.
+    /// The argument that prints the version.
     fn version_argument(&self) -> &'static str {
         "--version"
     }
 
-    /// What is run for a step, with everything stored in this folder; nothing if it has no such step.
+    /// The commands for a step, or none if the program has no such step.
     fn commands(&self, repository: &Path, step: Step<'_>) -> Vec<Command>;
 }
 
 /// `snapctl`.
 pub(crate) struct Snapctl {
-    /// Where it is.
+    /// The path of the program.
     pub(crate) file: PathBuf,
-    /// Whether it is told what changed.
-    pub(crate) is_told: bool,
+    /// Whether it gets change lists.
+    pub(crate) has_lists: bool,
 }
 
 impl Program for Snapctl {
     fn name(&self) -> &'static str {
-        if self.is_told { "snapctl, lists" } else { "snapctl" }
+        if self.has_lists { "snapctl, lists" } else { "snapctl" }
     }
 
     fn side(&self) -> Side {
-        if self.is_told { Side::Told } else { Side::Ours }
+        if self.has_lists { Side::Listed } else { Side::Ours }
     }
 
     fn file(&self) -> PathBuf {
@@ -89,7 +89,7 @@ impl Program for Snapctl {
                 command.args(["push", "mail"]);
                 for region in REGIONS {
                     command.arg(format!("--region={region}={}", state.join(region).display()));
-                    if self.is_told && number > 1 {
+                    if self.has_lists && number > 1 {
                         let list = state.join(format!("{region}.changed"));
                         command.arg(format!("--changed={region}={}", list.display()));
                     }

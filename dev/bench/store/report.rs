@@ -1,4 +1,4 @@
-//! The table, how far from the machine's limits, and the ratios.
+//! Prints the table, the distance from the machine's upper bounds, and the ratios.
 
 use crate::contest::Row;
 use crate::dirty::Dirty;
@@ -8,7 +8,7 @@ use crate::measure::{Sample, median};
 use crate::programs::Side;
 use crate::states::{Contents, States};
 
-/// A column: its name, its samples, and the bytes that a step stands for.
+/// A column's name and samples.
 type Column = (&'static str, fn(&Row) -> &[Sample]);
 
 const COLUMNS: [Column; 5] = [
@@ -29,7 +29,7 @@ fn cpu(samples: &[Sample]) -> Option<f64> {
 
 pub(crate) fn print(rows: &[Row], states: &States, machine: &Machine) {
     let apparent = states.contents[0].apparent as f64;
-    println!("\nmedians: seconds, seconds of processor, MB/s of {:.0} MB", apparent / 1e6);
+    println!("\nmedians: seconds, CPU seconds, MB/s of {:.0} MB", apparent / 1e6);
     print!("{:<22}", "");
     COLUMNS.iter().for_each(|(name, _)| print!(" | {name:^21}"));
     println!();
@@ -68,10 +68,10 @@ pub(crate) fn print(rows: &[Row], states: &States, machine: &Machine) {
     rows.iter().filter(|row| row.side.is_ours()).for_each(|row| print_distance(row, states, machine));
 }
 
-/// What the parts of each step that no store can do without would take, each at its limit, and how far off we are.
+/// Compares each step with the sum of its unavoidable operations, each at the machine's top speed.
 ///
-/// All cores share what needs the processor; what is written is written and synced after it. Reading what is stored is
-/// counted as reading from the page cache.
+/// CPU work is spread over all cores, and writing and syncing follow it. Stored data is assumed to be in the page
+/// cache.
 fn print_distance(row: &Row, states: &States, machine: &Machine) {
     let Machine { copy, read, hash, compress, decompress, write } = *machine;
     let [copy, read, hash, compress, decompress] =
@@ -84,7 +84,7 @@ fn print_distance(row: &Row, states: &States, machine: &Machine) {
     let push = |seen: f64, state: &Contents, written: f64| {
         seen / read + seen / hash + state.new as f64 / compress + written / write
     };
-    let seen_later = if row.side == Side::Told { later.listed } else { later.data };
+    let seen_later = if row.side == Side::Listed { later.listed } else { later.data };
     let whole = last.data as f64;
     let least = [
         push(first.data as f64, &first, first_bytes),
@@ -92,22 +92,22 @@ fn print_distance(row: &Row, states: &States, machine: &Machine) {
         whole / decompress + whole / hash + whole / copy + whole / write,
         total / read + total / hash + stored / decompress + stored / hash,
     ];
-    println!("\n{}: seconds, and what its parts take at this machine's limits alone", row.name);
+    println!("\n{}: seconds, against the sum of its operations at the machine's limits", row.name);
     for ((name, samples), least) in COLUMNS.iter().zip(least) {
         let seconds = wall(samples(row)).unwrap_or_default();
         println!("    {name:<12} {seconds:>6.2} of {least:>6.2}: {:>5.2} times", seconds / least);
     }
 }
 
-/// The fastest of the rivals in a step.
+/// The time of the fastest alternative in a step.
 fn fastest(rows: &[Row], samples: fn(&Row) -> &[Sample]) -> Option<f64> {
     let rivals = rows.iter().filter(|row| row.side == Side::Rival);
     rivals.filter_map(|row| wall(samples(row))).reduce(f64::min)
 }
 
-/// All ratios as JSON; null where there is nobody to compare with.
+/// All ratios as JSON, with null where there is no alternative to compare with.
 pub(crate) fn json(rows: &[Row], dirty: &Dirty) -> serde_json::Value {
-    let (ours, told) = (&rows[0], &rows[1]);
+    let (ours, listed) = (&rows[0], &rows[1]);
     let rounded = |value: Option<f64>| value.map(|value| (value * 1e3).round() / 1e3);
     let times = |row: &Row, samples: fn(&Row) -> &[Sample]| {
         rounded(fastest(rows, samples).zip(wall(samples(row))).map(|(theirs, ours)| theirs / ours))
@@ -120,7 +120,7 @@ pub(crate) fn json(rows: &[Row], dirty: &Dirty) -> serde_json::Value {
     serde_json::json!({
         "first_ratio": times(ours, first),
         "later_ratio": times(ours, later),
-        "later_listed_ratio": times(told, later),
+        "later_listed_ratio": times(listed, later),
         "gather_ratio": times(ours, gather),
         "verify_ratio": times(ours, verify),
         "rebase_ratio": times(ours, rebase),
@@ -131,7 +131,7 @@ pub(crate) fn json(rows: &[Row], dirty: &Dirty) -> serde_json::Value {
     })
 }
 
-/// What a program made of the states.
+/// A program's sizes and times, for the table of encodings.
 pub(crate) fn stored(row: &Row) -> Stored {
     let seconds = |samples: &[Sample]| samples.iter().map(|sample| sample.wall).sum();
     let first = row.bytes.first().copied().unwrap_or_default();
@@ -143,7 +143,7 @@ pub(crate) fn stored(row: &Row) -> Stored {
     }
 }
 
-/// The choices and the programs side by side. Speeds are of chunks that are new, so that they can be compared.
+/// Prints encodings and programs side by side. Speeds count only new chunks, so that they are comparable.
 pub(crate) fn print_encodings(rows: &[Stored], states: &States) {
     let first = states.contents[0].new as f64;
     let later: f64 = states.contents[1..].iter().map(|state| state.new as f64).sum();

@@ -1,4 +1,4 @@
-//! The states: where their files are, what they hold, and whether a copy is one.
+//! The input states: their files, their contents, and comparison with a restored copy.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -14,31 +14,31 @@ use crate::Outcome;
 
 /// The regions of each state.
 pub(crate) const REGIONS: [&str; 3] = ["ram", "device", "disk0"];
-/// How many states are stored.
+/// The number of states that are stored.
 pub(crate) const COUNT: usize = 5;
 
-/// What one state holds, in bytes of chunks of the store's grid.
+/// The contents of one state in bytes, counted in the store's chunks.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Contents {
-    /// Lengths of its regions, zeros and all.
+    /// The total length of its regions, including zeros.
     pub(crate) apparent: u64,
-    /// Chunks that are not zero.
+    /// Non-zero chunks.
     pub(crate) data: u64,
-    /// Chunks that no state before had anywhere.
+    /// Chunks that no earlier state contains.
     pub(crate) new: u64,
-    /// What its lists of changes name.
+    /// The ranges in its change lists.
     pub(crate) listed: u64,
 }
 
-/// The states that are stored.
+/// The input states.
 pub(crate) struct States {
-    folder: PathBuf,
+    directory: PathBuf,
     pub(crate) contents: Vec<Contents>,
 }
 
 impl States {
-    pub(crate) fn read(folder: &Path) -> Outcome<Self> {
-        let mut states = Self { folder: folder.to_owned(), contents: Vec::new() };
+    pub(crate) fn read(directory: &Path) -> Outcome<Self> {
+        let mut states = Self { directory: directory.to_owned(), contents: Vec::new() };
         let mut known = HashSet::new();
         for number in 1..=COUNT {
             let mut contents = Contents::default();
@@ -53,8 +53,11 @@ impl States {
                 }
                 let list = fs::read_to_string(states.path(number).join(format!("{region}.changed")))?;
                 for line in list.lines() {
-                    contents.listed +=
-                        line.split_once(' ').ok_or("a list without lengths")?.1.parse::<u64>()?;
+                    contents.listed += line
+                        .split_once(' ')
+                        .ok_or("a change list has a line without a length")?
+                        .1
+                        .parse::<u64>()?;
                 }
             }
             states.contents.push(contents);
@@ -62,9 +65,9 @@ impl States {
         Ok(states)
     }
 
-    /// A state's folder; the first is number 1.
+    /// A state's directory. States are numbered from 1.
     pub(crate) fn path(&self, number: usize) -> PathBuf {
-        self.folder.join(number.to_string())
+        self.directory.join(number.to_string())
     }
 
     /// The mean over the states after the first.
@@ -79,7 +82,7 @@ impl States {
         }
     }
 
-    /// Has a state's data in the page cache, so that no program pays for the disk.
+    /// Loads a state into the page cache, so that no program pays for reading the disk.
     pub(crate) fn warm(&self, number: usize) -> Outcome<()> {
         for region in REGIONS {
             chunks_with_data(&FileSource::open(&self.path(number).join(region))?)?.for_each(drop);
@@ -87,13 +90,13 @@ impl States {
         Ok(())
     }
 
-    /// Fails unless a folder, or a folder in it, holds a state's regions bit for bit.
+    /// Fails unless `copy`, or a directory under it, holds a state's regions bit for bit.
     pub(crate) fn compare(&self, number: usize, copy: &Path) -> Outcome<()> {
-        let copy = find(copy, REGIONS[0])?.ok_or_else(|| format!("nothing in {}", copy.display()))?;
+        let copy = find(copy, REGIONS[0])?.ok_or_else(|| format!("no regions in {}", copy.display()))?;
         for region in REGIONS {
             let (right, copy) = (self.path(number).join(region), copy.join(region));
             if !same(&right, &copy)? {
-                return Err(format!("{} is not what {} is", copy.display(), right.display()).into());
+                return Err(format!("{} differs from {}", copy.display(), right.display()).into());
             }
         }
         Ok(())
@@ -116,7 +119,7 @@ impl States {
     }
 }
 
-/// The chunks of a region that are not zero, with their positions.
+/// The non-zero chunks of a region, with their positions.
 pub(crate) fn chunks_with_data(source: &FileSource) -> Outcome<impl Iterator<Item = (u64, Vec<u8>)> + '_> {
     let chunk = CHUNK_BYTES as u64;
     let ranges = source.data_ranges()?;
@@ -126,18 +129,18 @@ pub(crate) fn chunks_with_data(source: &FileSource) -> Outcome<impl Iterator<Ite
     Ok(positions.filter_map(move |position| {
         let start = position * chunk;
         let mut bytes = vec![0; (source.bytes() - start).min(chunk) as usize];
-        // What can't be read is zero here, and an error for the programs that are measured.
+        // An unreadable chunk counts as zero here. The measured programs report the error.
         source.read_at(start, &mut bytes).ok()?;
         (!is_zero(&bytes)).then_some((position, bytes))
     }))
 }
 
-/// The folder below this one that has an entry of this name.
-fn find(folder: &Path, name: &str) -> Outcome<Option<PathBuf>> {
-    if folder.join(name).exists() {
-        return Ok(Some(folder.to_owned()));
+/// The directory at or under this one that has an entry with this name.
+fn find(directory: &Path, name: &str) -> Outcome<Option<PathBuf>> {
+    if directory.join(name).exists() {
+        return Ok(Some(directory.to_owned()));
     }
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if let Some(found) = if path.is_dir() { find(&path, name)? } else { None } {
             return Ok(Some(found));
@@ -152,7 +155,7 @@ fn same(one: &Path, other: &Path) -> Outcome<bool> {
     if sources[0].bytes() != sources[1].bytes() {
         return Ok(false);
     }
-    // Where both have holes there is nothing to compare.
+    // Ranges that are holes in both files need no comparison.
     for source in &sources {
         for Range { mut start, end } in source.data_ranges()? {
             let mut buffers = [vec![0; 1 << 20], vec![0; 1 << 20]];

@@ -1,6 +1,7 @@
-//! Programs that write the difference of two whole files: each later state's files against the first state's.
+//! Programs that compute the delta of two complete files: each later state's files against the first state's.
 //!
-//! Unlike the others they must be told which file to compare with, and what they write can be read only with all of it.
+//! Unlike the other programs, they must be given the reference file, and their output is readable only with all of
+//! it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -14,14 +15,14 @@ use crate::encodings::Stored;
 use crate::measure::run;
 use crate::states::{COUNT, REGIONS, States};
 
-/// zstd takes no base of 2 GiB and more together with the file, so files are cut into pieces for all of them.
+/// zstd limits the reference and the input to less than 2 GiB together, so files are split for all tools.
 const PIECE_BYTES: u64 = 1 << 30;
 
 /// A program and its settings.
 struct Tool {
     name: &'static str,
     file: &'static str,
-    /// Its arguments for: base, file, result.
+    /// Builds the arguments from the paths of the base, the input and the output.
     arguments: fn(&Path, &Path, &Path) -> Vec<String>,
 }
 
@@ -55,13 +56,13 @@ const TOOLS: [Tool; 4] = [
     Tool { name: "xdelta3 -6", file: "xdelta3", arguments: |base, file, to| xdelta("-6", base, file, to) },
 ];
 
-/// Measures those that are here.
+/// Measures the installed tools.
 pub(crate) fn measure(states: &States, scratch: &Path) -> Outcome<Vec<Stored>> {
-    let folder = scratch.join("pieces");
-    fs::create_dir(&folder)?;
+    let directory = scratch.join("pieces");
+    fs::create_dir(&directory)?;
     let mut pieces = Vec::new();
     for number in 1..=COUNT {
-        pieces.push(cut(states, number, &folder)?);
+        pieces.push(split(states, number, &directory)?);
     }
     let mut rows = Vec::new();
     for tool in TOOLS {
@@ -73,7 +74,7 @@ pub(crate) fn measure(states: &States, scratch: &Path) -> Outcome<Vec<Stored>> {
         let (mut bytes, mut seconds) = (0, 0.0);
         for later in &pieces[1..] {
             for (base, file) in pieces[0].iter().zip(later) {
-                let to = folder.join("result");
+                let to = directory.join("result");
                 let mut command = Command::new(tool.file);
                 command.args((tool.arguments)(base, file, &to));
                 seconds += run(vec![command])?.wall;
@@ -82,19 +83,19 @@ pub(crate) fn measure(states: &States, scratch: &Path) -> Outcome<Vec<Stored>> {
         }
         rows.push(Stored { name: tool.name.to_owned(), first: None, later: Some((bytes, seconds)) });
     }
-    fs::remove_dir_all(&folder)?;
+    fs::remove_dir_all(&directory)?;
     Ok(rows)
 }
 
-/// Copies a state's files in pieces, with their holes.
-fn cut(states: &States, number: usize, folder: &Path) -> Outcome<Vec<PathBuf>> {
+/// Copies a state's files into pieces, preserving holes.
+fn split(states: &States, number: usize, directory: &Path) -> Outcome<Vec<PathBuf>> {
     let mut pieces = Vec::new();
     for region in REGIONS {
         let source = FileSource::open(&states.path(number).join(region))?;
         let mut buffer = vec![0; 1 << 20];
         for (piece, start) in (0..source.bytes()).step_by(PIECE_BYTES as usize).enumerate() {
             let end = source.bytes().min(start + PIECE_BYTES);
-            let path = folder.join(format!("{number}-{region}-{piece}"));
+            let path = directory.join(format!("{number}-{region}-{piece}"));
             let file = File::create(&path)?;
             file.set_len(end - start)?;
             for range in source.data_ranges()? {

@@ -1,4 +1,4 @@
-//! A line chart: some series over one axis, with a legend, as an SVG and a PNG that can be read at half their size.
+//! Line charts with a legend, as SVG and PNG files that are legible at half size.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,33 +7,33 @@ use anyhow::{Context, anyhow};
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
+use sustain_testkit::process::output;
 
-use crate::programs::run;
 use crate::spread::Spread;
 
-/// Of the picture, in pixels.
+/// The image size in pixels.
 const SIZE: (u32, u32) = (1_000, 620);
 const TITLE_PX: u32 = 28;
 const TEXT_PX: u32 = 22;
 const MARGIN_PX: u32 = 16;
-/// Half of the last number below the axis stands beyond its end.
+/// The last label on the x axis extends beyond the axis by half its width.
 const RIGHT_PX: u32 = 40;
-/// Fine lines between two numbers of an axis.
+/// Minor grid lines between two labels.
 const FINE_LINES: usize = 1;
-/// Room for the labels of the axes.
+/// Space for the axis labels.
 const LABELS_PX: u32 = 76;
 const LINE_PX: u32 = 3;
 const DOT_PX: u32 = 5;
-/// A line of more points than these has no dots: they would hide it.
+/// A line with more points is drawn without dots, which would hide it.
 const DOTS_MAX: usize = 60;
 const DASH_PX: u32 = 9;
 const NOTE_PX: u32 = 17;
-/// The legend stands between title and lines, in columns.
+/// The legend is laid out in columns between the title and the plot.
 const LEGEND_COLUMNS: usize = 2;
 const LEGEND_ROW_PX: i32 = 30;
 const LEGEND_LINE_PX: i32 = 28;
 
-/// Told apart by people who see no difference between red and green, too: the colours of Okabe and Ito, 2008.
+/// The palette of Okabe and Ito (2008), which readers with red-green colour blindness can distinguish.
 const COLOURS: [RGBColor; 6] = [
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
@@ -43,21 +43,21 @@ const COLOURS: [RGBColor; 6] = [
     RGBColor(86, 180, 233),
 ];
 
-/// What an axis says, and where it ends.
+/// The label and range of an axis.
 #[derive(Debug, Clone, Default)]
 pub struct Axis {
-    /// What it shows, and in which unit.
+    /// The quantity and its unit.
     pub label: String,
-    /// Its first value.
+    /// The lower bound.
     pub from: f64,
-    /// Its last value.
+    /// The upper bound.
     pub to: f64,
-    /// Whether equal steps are equal factors. The first value is above 0 then.
+    /// Whether the scale is logarithmic. If so, the lower bound must be positive.
     pub is_logarithmic: bool,
 }
 
 impl Axis {
-    /// An axis on which all of these values have a place, and 0; or from a power of ten to another.
+    /// An axis that covers these values. A linear one includes 0, and a logarithmic one ends at powers of ten.
     #[must_use]
     pub fn over(label: &str, values: impl IntoIterator<Item = f64>, is_logarithmic: bool) -> Self {
         let values: Vec<f64> = values.into_iter().filter(|value| !is_logarithmic || *value > 0.0).collect();
@@ -79,70 +79,70 @@ impl Axis {
 /// One line of a chart.
 #[derive(Debug, Clone, Default)]
 pub struct Series {
-    /// What it is. Without a name it is not in the legend.
+    /// The name in the legend. An unnamed series is not listed.
     pub name: String,
     /// Its points, from left to right.
     pub points: Vec<(f64, f64)>,
-    /// How far the values reach at some places.
-    pub reach: Vec<(f64, Spread)>,
+    /// The error bars.
+    pub ranges: Vec<(f64, Spread)>,
     /// Whether its line is dashed.
     pub is_dashed: bool,
-    /// The number of its colour; of none, those of the series take turns.
+    /// The index of its colour. By default the series' position selects one.
     pub colour: Option<usize>,
 }
 
 impl Series {
-    /// A line through the medians, which shows how far the values reach.
+    /// A line through the medians, with error bars.
     #[must_use]
-    pub fn of_spreads(name: &str, reach: Vec<(f64, Spread)>) -> Self {
-        let points = reach.iter().map(|(x, spread)| (*x, spread.median)).collect();
-        Self { name: name.to_owned(), points, reach, ..Self::default() }
+    pub fn of_spreads(name: &str, ranges: Vec<(f64, Spread)>) -> Self {
+        let points = ranges.iter().map(|(x, spread)| (*x, spread.median)).collect();
+        Self { name: name.to_owned(), points, ranges, ..Self::default() }
     }
 }
 
 /// A chart.
 #[derive(Debug, Clone, Default)]
 pub struct Chart {
-    /// What it shows.
+    /// The title.
     pub title: String,
-    /// From left to right.
+    /// The horizontal axis.
     pub x: Axis,
-    /// From the bottom to the top.
+    /// The vertical axis.
     pub y: Axis,
-    /// With at most six colours.
+    /// The lines, in at most six colours.
     pub series: Vec<Series>,
-    /// Places along the x axis at which something happened.
+    /// Positions on the x axis that get a vertical marker.
     pub marks: Vec<f64>,
-    /// What is said below it in small letters.
+    /// A footnote in small print.
     pub note: String,
 }
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 impl Chart {
-    /// Draws it into a file.
+    /// Writes an SVG file.
     ///
     /// # Errors
-    /// If an axis has no length, there are more series than colours, or the file can't be written.
+    /// If an axis is empty, there are more series than colours, or the file cannot be written.
     pub fn save(&self, path: &Path) -> anyhow::Result<()> {
         for axis in [&self.x, &self.y] {
             let is_proper = axis.from < axis.to && (!axis.is_logarithmic || axis.from > 0.0);
-            anyhow::ensure!(is_proper, "the axis of {} has no length", axis.label);
+            anyhow::ensure!(is_proper, "the axis of {} is empty", axis.label);
         }
         let colours = (0..self.series.len()).map(|place| self.series[place].colour.unwrap_or(place));
         anyhow::ensure!(colours.max() < Some(COLOURS.len()), "more series than colours");
         let area = SVGBackend::new(path, SIZE).into_drawing_area();
-        self.draw(&area).map_err(|error| anyhow!("can't draw {}: {error}", path.display()))
+        self.draw(&area).map_err(|error| anyhow!("cannot draw {}: {error}", path.display()))
     }
 
-    /// Draws it into a file, and the same as a PNG beside it.
+    /// Writes an SVG file, and a PNG file beside it.
     ///
     /// # Errors
     /// As [`Chart::save`], or if `rsvg-convert` fails.
     pub fn save_both(&self, path: &Path) -> anyhow::Result<()> {
         self.save(path)?;
         let mut convert = Command::new("rsvg-convert");
-        run(convert.arg("--output").arg(path.with_extension("png")).arg(path))
+        output(convert.arg("--output").arg(path.with_extension("png")).arg(path))
             .context("Debian's package librsvg2-bin makes PNGs")?;
         Ok(())
     }
@@ -189,7 +189,7 @@ impl Chart {
         let mut chart = labels.build_cartesian_2d(x, y)?;
         let mut mesh = chart.configure_mesh();
         let number = |value: &f64| format!("{}", (value * 1e6).round() / 1e6);
-        // The last numbers before a power of ten would touch each other.
+        // The labels just below a power of ten would overlap.
         let sparse = |value: &f64| {
             let text = number(value);
             let is_crowded = text.trim_start_matches(['0', '.']).starts_with(['7', '8', '9']);
@@ -214,11 +214,11 @@ impl Chart {
                 chart.draw_series(LineSeries::new(series.points.iter().copied(), line))?;
                 chart.draw_series(dots.iter().map(|at| Circle::new(*at, DOT_PX, colour.filled())))?;
             }
-            let bar = |(x, reach): &(f64, Spread)| {
-                let ends = [(*x, reach.low.max(self.y.from)), (*x, reach.high.min(self.y.to))];
+            let bar = |(x, ranges): &(f64, Spread)| {
+                let ends = [(*x, ranges.low.max(self.y.from)), (*x, ranges.high.min(self.y.to))];
                 PathElement::new(ends, colour.stroke_width(1))
             };
-            chart.draw_series(series.reach.iter().map(bar))?;
+            chart.draw_series(series.ranges.iter().map(bar))?;
         }
         area.present()?;
         Ok(())
@@ -230,7 +230,7 @@ impl Chart {
         for (number, (series, colour)) in self.legend().enumerate() {
             let Some(column) = columns.get(number % LEGEND_COLUMNS) else { continue };
             let y = (number / LEGEND_COLUMNS) as i32 * LEGEND_ROW_PX + LEGEND_ROW_PX / 2;
-            // A dashed line is two dashes here.
+            // The legend shows a dashed line as two dashes.
             let gap = if series.is_dashed { DASH_PX as i32 } else { 0 };
             let middle = left + LEGEND_LINE_PX / 2;
             for ends in [(left, middle - gap / 2), (middle + gap / 2, left + LEGEND_LINE_PX)] {

@@ -1,45 +1,46 @@
-//! What all experiments are told, and do in the same way.
+//! The options and steps that all experiments share.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use sustain_testkit::cluster::Layout;
 
 use crate::cluster::{Cluster, Plan};
 use crate::mail::MailGuest;
 use crate::parts::{Part, measure_parts};
-use crate::service::{MailService, Sustained};
+use crate::service::{MailService, Workload};
 use crate::setting::setting;
 use crate::table::Table;
 
-/// Where things are, and how often it is measured.
+/// Paths, and the number of repetitions.
 #[derive(Debug, Clone, Args)]
 pub struct Common {
-    /// Where the table and the pictures go.
+    /// The directory for tables and plots.
     #[arg(long, default_value = "docs/experiments")]
     pub out: PathBuf,
-    /// Where finished parts are kept, so that an interrupted run goes on.
+    /// The directory for finished parts, from which an interrupted run resumes.
     #[arg(long, default_value = "target/experiments/parts")]
     parts: PathBuf,
-    /// For files that are not kept, on a disk: a few GB.
+    /// A directory on a disk, for a few GB of temporary files.
     #[arg(long, default_value = "target/experiments/scratch")]
     pub scratch: PathBuf,
     /// The program under test.
     #[arg(long, default_value = "target/debug/snapctl")]
     pub snapctl: PathBuf,
-    /// What `make guest-mail` has built.
+    /// The guest built by `make guest-mail`.
     #[arg(long, default_value = "target/guest-mail")]
     guest: PathBuf,
-    /// Runs of everything.
+    /// The number of repetitions.
     #[arg(long, default_value_t = 3)]
     pub rounds: u32,
-    /// Where chance begins.
+    /// The random seed.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Measure parts again that are there.
+    /// Measure finished parts again.
     #[arg(long)]
     anew: bool,
-    /// Measure nothing, and only draw the table that is there.
+    /// Only plot the existing table.
     #[arg(long)]
     redraw: bool,
 }
@@ -51,20 +52,20 @@ impl Common {
         MailGuest(self.guest.clone())
     }
 
-    /// A cluster whose network can be cut, with a mail server whose parts are merged afterwards.
+    /// Starts a cluster that can be partitioned, with a mail service that has a merge helper.
     ///
     /// # Errors
     /// If it does not start.
     pub fn merging_mail(&self, nodes: u8, interval: Duration) -> anyhow::Result<Cluster> {
         let service = MailService { guest: self.guest(), interval, rebase_after: 60, is_merged: true };
-        let (snapctl, scratch, sustained) = (&self.snapctl, &self.scratch, Sustained::Mail(service));
-        Cluster::start(&Plan { snapctl, scratch, nodes, is_apart: true, sustained, empty: None })
+        let (snapctl, scratch, workload) = (&self.snapctl, &self.scratch, Workload::Mail(service));
+        Cluster::start(&Plan { snapctl, scratch, nodes, layout: Layout::Namespaces, workload, empty: None })
     }
 
-    /// Measures all parts that are not there yet, and writes the table of all of them: `NAME.csv`.
+    /// Measures the unfinished parts, and writes the table of all parts to `NAME.csv`.
     ///
     /// # Errors
-    /// If a part fails, or a file can't be written.
+    /// If a part fails or a file cannot be written.
     pub fn measure<T>(
         &self,
         name: &str,
@@ -76,15 +77,15 @@ impl Common {
         if self.redraw {
             return Table::load(&file);
         }
-        let folder = self.parts.join(name);
-        for folder in [&self.out, &self.scratch, &folder] {
-            std::fs::create_dir_all(folder)?;
+        let directory = self.parts.join(name);
+        for directory in [&self.out, &self.scratch, &directory] {
+            std::fs::create_dir_all(directory)?;
         }
         let mut setting = setting(&self.snapctl);
         setting.push(format!("seed: {}", self.seed));
         eprintln!("{name}\n{}\nruns: {}", setting.join("\n"), self.rounds);
-        // With each part: a run may go on with another version, or on another machine.
-        let measured = measure_parts(&folder, self.anew, parts, |what| {
+        // Record the setting with each part, because a run may resume with another version or on another machine.
+        let measured = measure_parts(&directory, self.anew, parts, |what| {
             let mut part = measure(what)?;
             setting.iter().for_each(|line| part.note(line));
             Ok(part)
@@ -96,9 +97,9 @@ impl Common {
         Ok(table)
     }
 
-    /// Where a picture goes.
+    /// The path of a plot.
     #[must_use]
-    pub fn picture(&self, name: &str) -> PathBuf {
+    pub fn plot(&self, name: &str) -> PathBuf {
         Path::new(&self.out).join(name).with_extension("svg")
     }
 }

@@ -1,4 +1,4 @@
-//! An experiment in parts. Each finished part is kept in a file, so that a run goes on where it was interrupted.
+//! Resumable experiments. Each finished part is saved to a file, and an interrupted run continues with the rest.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,15 +8,15 @@ use crate::table::Table;
 /// A part of an experiment.
 #[derive(Debug, Clone)]
 pub struct Part<T> {
-    /// Its file's name.
+    /// The name of its file.
     pub name: String,
-    /// How long it is expected to take.
+    /// The expected duration.
     pub estimate: Duration,
-    /// What is to be measured.
+    /// The parameters to measure.
     pub what: T,
 }
 
-/// How long it takes, by the estimates and in truth.
+/// Estimated and actual durations.
 #[derive(Debug, Default)]
 struct Progress {
     left: Duration,
@@ -31,7 +31,7 @@ impl Progress {
         self.taken += taken;
     }
 
-    /// As much as the parts so far took more or less than they were expected to, so will the others.
+    /// Scales the remaining estimates by the error of the earlier ones.
     fn time_left(&self) -> String {
         let factor = if self.estimated.is_zero() { 1.0 } else { self.taken.div_duration_f64(self.estimated) };
         let minutes = (self.left.as_secs_f64() * factor / 60.0).ceil() as u64;
@@ -39,27 +39,27 @@ impl Progress {
     }
 }
 
-/// Measures what is not in the folder yet, or everything anew, in this order, and returns the tables of all parts. One
-/// that fails is tried once more, and then left out until the next run.
+/// Measures the parts that have no file in `directory`, or all if `anew` is set, and returns the tables of all parts.
+/// A failed part is retried once, and then left for the next run.
 ///
 /// # Errors
-/// If a table can't be read or written, or if parts were left out.
+/// If a table cannot be read or written, or a part failed twice.
 pub(crate) fn measure_parts<T>(
-    folder: &Path,
+    directory: &Path,
     anew: bool,
     parts: &[Part<T>],
     mut measure: impl FnMut(&T) -> anyhow::Result<Table>,
 ) -> anyhow::Result<Vec<Table>> {
-    let file = |part: &Part<T>| folder.join(format!("{}.csv", part.name));
+    let file = |part: &Part<T>| directory.join(format!("{}.csv", part.name));
     let due: Vec<&Part<T>> = parts.iter().filter(|part| anew || !file(part).exists()).collect();
-    eprintln!("{} of {} parts are to be measured", due.len(), parts.len());
+    eprintln!("{} of {} parts remain to be measured", due.len(), parts.len());
     let mut progress = Progress { left: due.iter().map(|part| part.estimate).sum(), ..Progress::default() };
     let mut failed = 0;
     for (number, part) in due.iter().enumerate() {
         eprintln!("{} of {}: {}, {} left", number + 1, due.len(), part.name, progress.time_left());
         let started = Instant::now();
         let outcome = measure(&part.what).or_else(|error| {
-            eprintln!("{} failed, and is tried again: {error:#}", part.name);
+            eprintln!("{} failed, retrying: {error:#}", part.name);
             measure(&part.what)
         });
         match outcome {
@@ -71,7 +71,7 @@ pub(crate) fn measure_parts<T>(
         }
         progress.advance(part.estimate, started.elapsed());
     }
-    anyhow::ensure!(failed == 0, "{failed} parts failed: the same command measures them again");
+    anyhow::ensure!(failed == 0, "{failed} parts failed; run the same command to retry them");
     parts.iter().map(|part| Table::load(&file(part))).collect()
 }
 
@@ -80,15 +80,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_run_goes_on_with_what_is_missing() {
-        let folder = std::env::temp_dir().join(format!("sustain-parts-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
+    fn an_interrupted_run_resumes_with_the_missing_parts() {
+        let directory = std::env::temp_dir().join(format!("sustain-parts-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
         let part = |what: u32| Part { name: what.to_string(), estimate: Duration::from_secs(1), what };
         let parts = [part(1), part(2), part(3)];
         let mut tried = Vec::new();
         let mut run = |anew: bool, broken: u32| {
             tried.clear();
-            let outcome = measure_parts(&folder, anew, &parts, |number| {
+            let outcome = measure_parts(&directory, anew, &parts, |number| {
                 tried.push(*number);
                 anyhow::ensure!(*number != broken, "broken");
                 let mut table = Table::new(&["number"]);
@@ -101,6 +101,6 @@ mod tests {
         assert_eq!(run(false, 0), (true, vec![2]));
         assert_eq!(run(false, 0), (true, vec![]));
         assert_eq!(run(true, 0), (true, vec![1, 2, 3]));
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&directory).unwrap();
     }
 }

@@ -1,8 +1,8 @@
-//! The paper's way to take a snapshot, of the same guest: stop the VM, save everything, take the difference from the
-//! base with a general tool, and go on.
+//! The paper's snapshot method, applied to the same guest: pause the VM, save everything, compute the delta from the
+//! base with a general-purpose tool, and resume.
 //!
-//! As with the paper's monitor, memory is a file and the disk is what differs from an image that everybody has, so
-//! that saving is copying, and what has not changed on the disk costs nothing.
+//! As in the paper's monitor, memory is a file and the disk is an overlay on an image that all nodes have. Saving is
+//! therefore a copy, and unchanged disk blocks cost nothing.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,38 +14,38 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
+use sustain_testkit::process::{Process, bound, output};
 
 use crate::mail::{CPUS, MEMORY_MIB, MailGuest};
-use crate::programs::{Process, bound, run};
 use crate::setting::has_kvm;
 
 /// The parts of a state.
 pub const PARTS: [&str; 3] = ["memory", "disk", "devices"];
 const PAGE_BYTES: usize = 4_096;
-/// Pages that are compared at once.
+/// The amount compared at a time.
 const BATCH_BYTES: usize = 256 * PAGE_BYTES;
 const GUEST_PORTS: [u16; 2] = [25, 110];
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A VM that is saved in the paper's way. Dropping it kills it and removes its files.
+/// A VM that is saved by the paper's method. Dropping it kills it and removes its files.
 #[derive(Debug)]
 pub struct Prototype {
     qemu: Process,
     control: BufReader<UnixStream>,
-    folder: PathBuf,
+    directory: PathBuf,
     addresses: Vec<SocketAddr>,
 }
 
 /// One snapshot.
 #[derive(Debug, Clone, Copy)]
 pub struct Taken {
-    /// How long the guest stood still: as long as it took.
+    /// The guest's pause, which lasts for the whole snapshot.
     pub pause: Duration,
-    /// The part of it until all was saved. The rest is the difference's.
+    /// The part of the pause spent saving. The rest is spent computing the delta.
     pub saving: Duration,
-    /// Bytes in pages that differ from the base's, of memory, disk and devices.
+    /// The bytes in pages of memory, disk and devices that differ from the base.
     pub changed_bytes: [u64; 3],
-    /// What the tool made of that.
+    /// The sizes of the deltas.
     pub difference_bytes: [u64; 3],
 }
 
@@ -53,31 +53,31 @@ impl Prototype {
     /// Boots the guest.
     ///
     /// # Errors
-    /// If QEMU doesn't start.
+    /// If QEMU does not start.
     pub fn start(guest: &MailGuest, scratch: &Path) -> anyhow::Result<Self> {
-        let folder = scratch.join("prototype");
-        // Of a run that was killed.
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder)?;
-        let disk = folder.join("disk-now");
+        let directory = scratch.join("prototype");
+        // A killed run may have left files.
+        let _ = fs::remove_dir_all(&directory);
+        fs::create_dir_all(&directory)?;
+        let disk = directory.join("disk-now");
         let mut create = Command::new("qemu-img");
-        // Small clusters: the difference is no larger than need be.
+        // Small clusters keep the overlay small.
         create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-o", "cluster_size=4k", "-b"]);
-        run(create.arg(guest.file("disk.raw")?).arg(&disk))?;
-        let listener = UnixListener::bind(folder.join("control"))?;
-        // Free a moment ago; nobody else is in a hurry to take them.
+        output(create.arg(guest.file("disk.raw")?).arg(&disk))?;
+        let listener = UnixListener::bind(directory.join("control"))?;
+        // These ports are free now, and unlikely to be taken before QEMU starts.
         let free = || Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?);
         let addresses = GUEST_PORTS.iter().map(|_| free()).collect::<anyhow::Result<Vec<_>>>()?;
-        let mut command = command(guest, &folder, &disk, &addresses)?;
-        let log = File::create(folder.join("log"))?;
+        let mut command = command(guest, &directory, &disk, &addresses)?;
+        let log = File::create(directory.join("log"))?;
         let mut qemu = Process::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log))?;
-        let control = BufReader::new(accept(&listener, &mut qemu, &folder)?);
-        let mut prototype = Self { qemu, control, folder, addresses };
+        let control = BufReader::new(accept(&listener, &mut qemu, &directory)?);
+        let mut prototype = Self { qemu, control, directory, addresses };
         prototype.execute("qmp_capabilities", &json!({}))?;
         Ok(prototype)
     }
 
-    /// Where one of the guest's ports is to be had.
+    /// The host address of one of the guest's ports.
     #[must_use]
     pub fn port(&self, guest_port: u16) -> Option<SocketAddr> {
         let place = GUEST_PORTS.iter().position(|port| *port == guest_port)?;
@@ -89,10 +89,10 @@ impl Prototype {
         writeln!(self.control.get_mut(), "{line}")?;
         loop {
             let mut line = String::new();
-            ensure!(self.control.read_line(&mut line)? > 0, "QEMU ended at {command}");
+            ensure!(self.control.read_line(&mut line)? > 0, "QEMU exited during {command}");
             let message: Value = serde_json::from_str(&line)?;
             if let Some(error) = message.get("error") {
-                bail!("QEMU refuses {command}: {error}");
+                bail!("QEMU refused {command}: {error}");
             }
             if message.get("return").is_some() {
                 return Ok(());
@@ -100,7 +100,7 @@ impl Prototype {
         }
     }
 
-    /// The guest's memory, which is a file of QEMU's that has no name.
+    /// The guest's memory, which is an anonymous file in QEMU.
     fn memory(&self) -> anyhow::Result<File> {
         for entry in fs::read_dir(format!("/proc/{}/fd", self.qemu.id()))? {
             let path = entry?.path();
@@ -112,11 +112,11 @@ impl Prototype {
     }
 
     fn save(&mut self, name: &str) -> anyhow::Result<()> {
-        let file = |part: &str| self.folder.join(format!("{part}-{name}"));
+        let file = |part: &str| self.directory.join(format!("{part}-{name}"));
         std::io::copy(&mut self.memory()?, &mut File::create(file("memory"))?)?;
-        fs::copy(self.folder.join("disk-now"), file("disk"))?;
+        fs::copy(self.directory.join("disk-now"), file("disk"))?;
         let devices = file("devices");
-        // It saves what is left: the state of all devices, without memory.
+        // This saves the state of all devices, without memory.
         self.execute("xen-save-devices-state", &json!({ "filename": devices, "live": false }))
     }
 
@@ -145,7 +145,7 @@ impl Prototype {
         }
         self.execute("cont", &json!({}))?;
         let pause = started.elapsed();
-        // Only counted, while the guest runs again.
+        // The pages are counted after the guest has resumed.
         let mut changed_bytes = [0; 3];
         for (part, bytes) in PARTS.iter().zip(&mut changed_bytes) {
             *bytes = changed(&self.state(part, "base"), &self.state(part, "new"))?;
@@ -154,29 +154,29 @@ impl Prototype {
     }
 
     fn state(&self, part: &str, name: &str) -> PathBuf {
-        self.folder.join(format!("{part}-{name}"))
+        self.directory.join(format!("{part}-{name}"))
     }
 
-    /// Bytes of the file that makes the new state of the base.
+    /// The size of the delta from the base to the new state.
     fn difference(&self, part: &str) -> anyhow::Result<u64> {
         let out = self.state(part, "difference");
         let mut tool = Command::new("zstd");
         tool.args(["-q", "-f", "-1", "--long=31", "-T0"]);
         tool.arg(format!("--patch-from={}", self.state(part, "base").display()));
-        run(tool.arg(self.state(part, "new")).arg("-o").arg(&out))?;
+        output(tool.arg(self.state(part, "new")).arg("-o").arg(&out))?;
         Ok(fs::metadata(out)?.len())
     }
 }
 
 impl Drop for Prototype {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
 fn command(
     guest: &MailGuest,
-    folder: &Path,
+    directory: &Path,
     disk: &Path,
     addresses: &[SocketAddr],
 ) -> anyhow::Result<Command> {
@@ -193,29 +193,29 @@ fn command(
     command.arg("-netdev").arg(format!("user,id=net0,restrict=on{forwards}"));
     command.args(["-device", "virtio-net-pci,netdev=net0,romfile=", "-device", "virtio-rng-pci"]);
     command.arg("-drive").arg(format!("if=virtio,format=qcow2,cache=unsafe,file={}", disk.display()));
-    command.arg("-qmp").arg(format!("unix:{}", folder.join("control").display()));
+    command.arg("-qmp").arg(format!("unix:{}", directory.join("control").display()));
     Ok(command)
 }
 
-/// QEMU connects as soon as it starts.
-fn accept(listener: &UnixListener, qemu: &mut Process, folder: &Path) -> anyhow::Result<UnixStream> {
+/// Accepts QEMU's QMP connection.
+fn accept(listener: &UnixListener, qemu: &mut Process, directory: &Path) -> anyhow::Result<UnixStream> {
     listener.set_nonblocking(true)?;
-    let deadline = Instant::now() + START_PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         if let Ok((stream, _)) = listener.accept() {
             stream.set_nonblocking(false)?;
             return Ok(stream);
         }
-        if qemu.has_ended() || Instant::now() > deadline {
-            bail!("QEMU does not start: {}", fs::read_to_string(folder.join("log")).unwrap_or_default());
+        if qemu.has_exited() || Instant::now() > deadline {
+            bail!("QEMU did not start: {}", fs::read_to_string(directory.join("log")).unwrap_or_default());
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Bytes of a file's pages that are not the same in another one, or not there.
+/// The bytes in pages of `after` that differ from `before` or lie beyond its end.
 fn changed(before: &Path, after: &Path) -> anyhow::Result<u64> {
-    let open = |path: &Path| File::open(path).with_context(|| format!("can't read {}", path.display()));
+    let open = |path: &Path| File::open(path).with_context(|| format!("cannot read {}", path.display()));
     let (before, after) = (open(before)?, open(after)?);
     let (mut old, mut new) = (Vec::new(), Vec::new());
     let mut bytes = 0;

@@ -1,59 +1,61 @@
-//! Stands between clients and a mail server, and notes when each mail was accepted.
+//! A proxy between clients and a mail server that records when each message is accepted.
 //!
-//! postal counts by the minute; what a pause or an outage does to clients shows within seconds.
+//! postal reports only per minute, but the effect of a pause or an outage shows within seconds.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// What Postfix says when a mail is safe with it.
-const ACCEPTED: &[u8] = b"250 2.0.0 Ok: queued";
-/// More than the longest answer.
-const ANSWER_BYTES: usize = 4_096;
-/// How often it is looked for new connections.
-const PACE: Duration = Duration::from_millis(2);
+use parking_lot::Mutex;
 
-/// Moments at which mails were accepted.
+/// Postfix's response when it has queued a message.
+const ACCEPTED: &[u8] = b"250 2.0.0 Ok: queued";
+/// More than the longest response.
+const ANSWER_BYTES: usize = 4_096;
+/// The pause between two polls for new connections.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The times at which messages were accepted.
 #[derive(Debug, Clone, Default)]
 pub struct Accepted(Arc<Mutex<Vec<Instant>>>);
 
 impl Accepted {
-    /// How many there were from one moment to another.
+    /// The number of messages accepted in a period.
     #[must_use]
     pub fn between(&self, from: Instant, to: Instant) -> usize {
         self.all().iter().filter(|at| (from..to).contains(*at)).count()
     }
 
-    /// All of them, in order.
+    /// All times, in order.
     #[must_use]
     pub fn all(&self) -> Vec<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn note(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Instant::now());
+        self.0.lock().push(Instant::now());
     }
 }
 
-/// A port that leads to the mail server's. Dropping it takes no more connections.
+/// A port that forwards to the mail server. Dropping it closes the listener.
 #[derive(Debug)]
 pub struct Relay {
-    /// Where clients connect.
+    /// The address for clients.
     pub address: SocketAddr,
-    /// What was accepted through it.
+    /// The messages accepted through it.
     pub accepted: Accepted,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Relay {
-    /// Listens on a free port from now on.
+    /// Starts listening on a free port.
     ///
     /// # Errors
-    /// If there is none.
+    /// If no port is free.
     pub fn start(server: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         listener.set_nonblocking(true)?;
@@ -63,9 +65,9 @@ impl Relay {
         let serve = move || {
             while !stopped.load(SeqCst) {
                 match listener.accept() {
-                    // One that fails is the client's to try again.
+                    // The client retries a failed connection.
                     Ok((client, _)) => drop(join(client, server, &noted)),
-                    Err(_) => std::thread::sleep(PACE),
+                    Err(_) => std::thread::sleep(POLL_INTERVAL),
                 }
             }
         };
@@ -80,7 +82,7 @@ impl Drop for Relay {
     }
 }
 
-/// Connects a client with the server, by two threads that end with the connection.
+/// Connects a client to the server, with two threads that exit when the connection closes.
 fn join(client: TcpStream, server: SocketAddr, accepted: &Accepted) -> std::io::Result<()> {
     client.set_nonblocking(false)?;
     let server = TcpStream::connect(server)?;
@@ -100,7 +102,7 @@ fn join(client: TcpStream, server: SocketAddr, accepted: &Accepted) -> std::io::
     Ok(())
 }
 
-/// Until either side ends. An answer of one line comes in one piece, since the server writes it at once.
+/// Copies until either side closes. A one-line response arrives in one read, because the server writes it at once.
 fn copy(mut from: TcpStream, mut to: TcpStream, mut see: impl FnMut(&[u8])) {
     let mut buffer = [0; ANSWER_BYTES];
     while let Ok(bytes @ 1..) = from.read(&mut buffer) {
@@ -109,6 +111,6 @@ fn copy(mut from: TcpStream, mut to: TcpStream, mut see: impl FnMut(&[u8])) {
             break;
         }
     }
-    // The other direction ends, too.
+    // Close the other direction too.
     let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
 }

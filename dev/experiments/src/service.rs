@@ -1,4 +1,4 @@
-//! What a cluster sustains, and how it is told.
+//! The services that experiments run, and their configuration.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,54 +6,53 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
+use sustain_testkit::process::output;
 
 use crate::mail::{CPUS, MEMORY_MIB, MailGuest};
-use crate::programs::run;
 
-/// The mail server's ports on each node, and in the guest.
+/// The mail server's ports on each node and in the guest.
 pub(crate) const PORTS: [(u16, u16); 2] = [(2525, 25), (2110, 110)];
 
-/// What the service `mail` is like.
+/// The parameters of the service `mail`.
 #[derive(Debug, Clone)]
 pub struct MailService {
     /// The guest's files.
     pub guest: MailGuest,
-    /// Between two snapshots.
+    /// The snapshot interval.
     pub interval: Duration,
-    /// Snapshots after which the newest one becomes the base.
+    /// The number of snapshots after which the newest becomes the base.
     pub rebase_after: usize,
-    /// Whether the work of two servers is merged.
+    /// Whether the service has a merge helper.
     pub is_merged: bool,
 }
 
-/// The guest's program that merges mail.
+/// The merge helper in the guest.
 const HELPER: &str = "/usr/local/lib/sustain/helper";
 
-/// What a cluster is for.
+/// The workload of a cluster.
 #[derive(Debug, Clone)]
-pub enum Sustained {
-    /// Nothing runs. It keeps files that are pushed.
+pub enum Workload {
+    /// No service, only pushed files.
     Files,
     /// A mail server, as the service `mail`.
     Mail(MailService),
-    /// The test guest, which counts, on port 8080 of each node.
+    /// The counter guest, on port 8080 of each node.
     Counter {
-        /// What `make setup` has built.
+        /// The guest built by `make setup`.
         guest: PathBuf,
         /// Its memory.
         memory_mib: u64,
     },
 }
 
-impl Sustained {
-    /// What a new cluster is told of it.
-    pub(crate) fn prepare(&self, init: &mut Command) {
-        if let Self::Counter { guest, memory_mib } = self {
-            init.arg("--guest").arg(guest).arg("--memory").arg(format!("{memory_mib}MiB"));
-        }
+impl Workload {
+    /// The arguments that the workload needs for `snapctl init`.
+    pub(crate) fn init_arguments(&self) -> Vec<String> {
+        let Self::Counter { guest, memory_mib } = self else { return Vec::new() };
+        vec![format!("--guest={}", guest.display()), format!("--memory={memory_mib}MiB")]
     }
 
-    /// What is added to all nodes' configurations.
+    /// Adds the service to all configurations.
     pub(crate) fn configure(&self, snapctl: &Path, configs: &[PathBuf]) -> anyhow::Result<()> {
         let Self::Mail(service) = self else { return Ok(()) };
         let mut add = Command::new(snapctl);
@@ -66,7 +65,7 @@ impl Sustained {
         if service.is_merged {
             add.args(["--merge-helper", HELPER]);
         }
-        // With it the first snapshot is of a mail server that has booted.
+        // The probe delays the first snapshot until the mail server has booted.
         add.args(["--probe", "banner:220 "]);
         add.arg("--disk")
             .arg(service.guest.file("disk.raw")?)
@@ -74,11 +73,11 @@ impl Sustained {
             .arg(service.guest.file("vmlinuz")?);
         add.arg("--initramfs").arg(service.guest.file("initramfs.cpio.gz")?);
         configs.iter().for_each(|config| _ = add.arg("--config").arg(config));
-        run(&mut add)?;
+        output(&mut add)?;
         for config in configs {
             let text = fs::read_to_string(config)?;
             let text = with(&text, "rebase-after", service.rebase_after)?;
-            // A mail server under a load that it can't bear is slow, and yet to stay where it is.
+            // An overloaded mail server is slow, but must not be failed over.
             let text = with(&text, "failures", 10_000)?;
             fs::write(config, with(&text, "start-timeout", "\"1h\"")?)?;
         }
@@ -86,7 +85,7 @@ impl Sustained {
     }
 }
 
-/// A configuration with another value for a key.
+/// Replaces the value of a key in a configuration.
 fn with(text: &str, key: &str, value: impl std::fmt::Display) -> anyhow::Result<String> {
     let start = format!("{key} = ");
     ensure!(text.lines().any(|line| line.starts_with(&start)), "no {key} in the configuration");

@@ -1,27 +1,28 @@
-//! On what was measured: without that no number means anything.
+//! A description of the hardware and software, which is saved with every measurement.
 
 use std::path::Path;
 use std::process::Command;
 
-use crate::programs::run;
+use sustain_testkit::process::output;
 
 fn first_line(command: &mut Command) -> String {
-    let text = run(command).unwrap_or_default();
+    let text = output(command).unwrap_or_default();
     text.lines().next().unwrap_or("unknown").trim().to_owned()
 }
 
-/// What `/proc` says of the processor or the memory.
-fn told(file: &str, key: &str) -> String {
+/// The value of a key in a `/proc` file.
+fn proc_value(file: &str, key: &str) -> String {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with(key)).and_then(|line| line.split_once(':'));
     line.map_or("unknown", |(_, value)| value.trim()).to_owned()
 }
 
-/// The machine and the versions of all that takes part, a line each.
+/// The machine and the software versions, one per line.
 pub(crate) fn setting(snapctl: &Path) -> Vec<String> {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let processor = told("/proc/cpuinfo", "model name");
-    let memory_kib: f64 = told("/proc/meminfo", "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0.0);
+    let processor = proc_value("/proc/cpuinfo", "model name");
+    let memory_kib: f64 =
+        proc_value("/proc/meminfo", "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0.0);
     let kernel = first_line(Command::new("uname").arg("-r"));
     let commit = first_line(Command::new("git").args(["describe", "--always", "--dirty", "--exclude", "*"]));
     vec![
@@ -39,8 +40,8 @@ fn distribution() -> String {
     name.unwrap_or("unknown").trim_matches('"').to_owned()
 }
 
-/// Whether the processor lets guests run on it: the device may be there all the same.
+/// Whether KVM is usable. The device may exist without hardware virtualisation.
 pub(crate) fn has_kvm() -> bool {
-    let flags = told("/proc/cpuinfo", "flags");
+    let flags = proc_value("/proc/cpuinfo", "flags");
     Path::new("/dev/kvm").exists() && flags.split(' ').any(|flag| flag == "vmx" || flag == "svm")
 }

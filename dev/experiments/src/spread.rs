@@ -1,18 +1,18 @@
-//! What many measurements of one thing come to.
+//! A summary of repeated measurements.
 
-/// The middle of some values, and how far they reach.
+/// The median and range of some values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
-    /// The least.
+    /// The minimum.
     pub low: f64,
-    /// As many are above as below.
+    /// The median.
     pub median: f64,
-    /// The greatest.
+    /// The maximum.
     pub high: f64,
 }
 
 impl Spread {
-    /// Of these values; none if there are none.
+    /// Returns `None` if there are no values.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
@@ -28,7 +28,7 @@ mod tests {
     use super::Spread;
 
     #[test]
-    fn of_an_even_number_the_median_is_between_the_two_in_the_middle() {
+    fn the_median_of_an_even_count_is_the_mean_of_the_middle_two() {
         let spread = |values: &[f64]| Spread::of(values.iter().copied());
         assert_eq!(spread(&[]), None);
         assert_eq!(spread(&[9.0, 1.0, 2.0]), Some(Spread { low: 1.0, median: 2.0, high: 9.0 }));

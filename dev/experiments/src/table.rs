@@ -1,4 +1,4 @@
-//! A table of numbers, written as CSV and read again.
+//! Tables of numbers in CSV files.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::Context;
 
-/// Rows of fields, under a head. Before it may stand notes, which begin with `#`.
+/// A header and rows. Notes, which start with `#`, may precede the header.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     notes: Vec<String>,
@@ -14,7 +14,7 @@ pub struct Table {
     rows: Vec<Vec<String>>,
 }
 
-/// A row and what its fields are called.
+/// A row with its column names.
 #[derive(Debug, Clone, Copy)]
 pub struct Row<'a> {
     columns: &'a [String],
@@ -22,14 +22,14 @@ pub struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// A field; empty if there is none.
+    /// A field, or the empty string if the column does not exist.
     #[must_use]
     pub fn text(&self, column: &str) -> &str {
         let place = self.columns.iter().position(|name| name == column);
         place.and_then(|place| self.fields.get(place)).map_or("", String::as_str)
     }
 
-    /// A field that is a number; none if it is empty.
+    /// A numeric field, or `None` if it is empty.
     #[must_use]
     pub fn number(&self, column: &str) -> Option<f64> {
         self.text(column).parse().ok()
@@ -43,22 +43,22 @@ impl Table {
         Self { columns: columns.iter().map(|name| (*name).to_owned()).collect(), ..Self::default() }
     }
 
-    /// Adds a line before the head, unless it is there.
+    /// Adds a note, unless it is already present.
     pub fn note(&mut self, text: &str) {
         if self.notes().all(|note| note != text) {
             self.notes.push(text.to_owned());
         }
     }
 
-    /// The lines before the head.
+    /// The notes.
     pub fn notes(&self) -> impl Iterator<Item = &str> {
         self.notes.iter().map(String::as_str)
     }
 
-    /// Adds a row of numbers and names. None of them may have a comma or a line's end in it.
+    /// Adds a row. No field may contain a comma or a newline.
     ///
     /// # Errors
-    /// If it has another number of fields than the head.
+    /// If the number of fields differs from the header's.
     pub fn row(&mut self, fields: &[&dyn std::fmt::Display]) -> anyhow::Result<()> {
         let columns = self.columns.len();
         anyhow::ensure!(fields.len() == columns, "{} fields under {columns} columns", fields.len());
@@ -66,12 +66,12 @@ impl Table {
         Ok(())
     }
 
-    /// Adds the notes and rows of another table with the same columns.
+    /// Adds the notes and rows of another table.
     ///
     /// # Errors
-    /// If they are not the same.
+    /// If its columns differ.
     pub fn append(&mut self, other: Self) -> anyhow::Result<()> {
-        anyhow::ensure!(other.columns == self.columns, "tables with different columns: measure all anew");
+        anyhow::ensure!(other.columns == self.columns, "the tables have different columns; run with --anew");
         other.notes().for_each(|note| self.note(note));
         self.rows.extend(other.rows);
         Ok(())
@@ -82,7 +82,7 @@ impl Table {
         self.rows.iter().map(|fields| Row { columns: &self.columns, fields })
     }
 
-    /// The different numbers in a column, the least first.
+    /// The distinct numbers in a column, in ascending order.
     #[must_use]
     pub fn values(&self, column: &str) -> Vec<f64> {
         let mut values: Vec<f64> = self.rows().filter_map(|row| row.number(column)).collect();
@@ -91,19 +91,19 @@ impl Table {
         values
     }
 
-    /// Of how many runs its pictures are, in words.
+    /// Describes the number of runs, for a plot's footnote.
     #[must_use]
     pub fn runs(&self) -> String {
         match self.values("round").len() {
             1 => "one run".to_owned(),
-            rounds => format!("medians of {rounds} runs, least to greatest"),
+            rounds => format!("medians of {rounds} runs, with minimum and maximum"),
         }
     }
 
-    /// Writes it to a file, whole or not at all.
+    /// Writes the table to a file atomically.
     ///
     /// # Errors
-    /// If the file can't be written.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> anyhow::Result<()> {
         let mut text = String::new();
         for note in &self.notes {
@@ -114,15 +114,15 @@ impl Table {
         }
         let beside = path.with_extension("new");
         let written = fs::write(&beside, text).and_then(|()| fs::rename(&beside, path));
-        written.with_context(|| format!("can't write {}", path.display()))
+        written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Reads what [`Table::save`] has written.
+    /// Reads a file written by [`Table::save`].
     ///
     /// # Errors
-    /// If the file can't be read, or has no head.
+    /// If the file cannot be read or has no header.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
-        let text = fs::read_to_string(path).with_context(|| format!("can't read {}", path.display()))?;
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         let notes = text.lines().filter_map(|line| line.strip_prefix("# ")).map(str::to_owned).collect();
         let mut lines = text.lines().filter(|line| !line.starts_with('#'));
         let fields = |line: &str| line.split(',').map(str::to_owned).collect::<Vec<_>>();
@@ -135,9 +135,9 @@ impl Table {
 mod tests {
     use super::Table;
 
-    /// A run that went on after an upgrade named only the later version.
+    /// Regression: a run that resumed after an upgrade listed only the later version.
     #[test]
-    fn a_table_of_parts_names_all_that_they_were_measured_with() {
+    fn a_combined_table_keeps_the_notes_of_all_parts() {
         let mut all = Table::new(&["round"]);
         for (round, version) in [(1, "version: a"), (1, "version: a"), (2, "version: b")] {
             let mut part = Table::new(&["round"]);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_is_read_again() {
+    fn a_saved_table_can_be_loaded() {
         let path = std::env::temp_dir().join(format!("sustain-table-{}.csv", std::process::id()));
         let mut table = Table::new(&["load", "pause_ms"]);
         table.note("made for a test");

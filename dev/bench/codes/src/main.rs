@@ -1,36 +1,37 @@
-//! Compares libraries for erasure codes: what encoding and decoding cost on one core, for extents of several sizes.
+//! Compares erasure coding libraries: the cost of encoding and decoding on one core, for several extent sizes.
 //!
-//! An extent is cut into k fragments, to which m − k are added; any k of the m rebuild it. Encoding makes all that
-//! are added. Decoding rebuilds an extent of which half of the k first fragments (rounded down) are gone, from the
-//! rest and as many added ones. GB/s of data, the best of several turns; what is rebuilt is compared with the data.
+//! An extent is split into k data fragments, and m − k parity fragments are added. Any k of the m rebuild it.
+//! Encoding computes all parity fragments. Decoding rebuilds an extent that has lost half of its data fragments
+//! (rounded down), from the rest and as many parity fragments, and the result is compared with the data. Speeds are
+//! in GB/s of data, the best of several runs.
 
 use std::time::Instant;
 
 const EXTENTS: [usize; 4] = [64 << 10, 256 << 10, 1 << 20, 4 << 20];
 const CODES: [(usize, usize); 3] = [(6, 16), (6, 24), (12, 48)];
-/// Data of one turn.
+/// The data processed in one run.
 const TURN_BYTES: usize = 24 << 20;
 const TURNS: usize = 5;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// A library, used for extents of one shape.
+/// A library, configured for one code.
 trait Library {
-    /// The fragments that are added to these.
+    /// Computes the parity fragments.
     fn encode(&self, data: &[Vec<u8>]) -> Outcome<Vec<Vec<u8>>>;
 
-    /// The data, from fragments of which some are missing.
+    /// Rebuilds the data fragments from an incomplete set.
     fn decode(&self, have: Vec<Option<Vec<u8>>>) -> Outcome<Vec<Vec<u8>>>;
 }
 
-/// A matrix over GF(2^8), by C code for the processor at hand.
+/// A matrix code over GF(2^8), in processor-specific C.
 struct Erasure(reed_solomon_erasure::galois_8::ReedSolomon, usize);
 
 impl Library for Erasure {
     fn encode(&self, data: &[Vec<u8>]) -> Outcome<Vec<Vec<u8>>> {
-        let mut added = vec![vec![0; data[0].len()]; self.0.parity_shard_count()];
-        self.0.encode_sep(data, &mut added)?;
-        Ok(added)
+        let mut parity = vec![vec![0; data[0].len()]; self.0.parity_shard_count()];
+        self.0.encode_sep(data, &mut parity)?;
+        Ok(parity)
     }
 
     fn decode(&self, mut have: Vec<Option<Vec<u8>>>) -> Outcome<Vec<Vec<u8>>> {
@@ -51,9 +52,9 @@ impl Library for Simd {
     fn decode(&self, have: Vec<Option<Vec<u8>>>) -> Outcome<Vec<Vec<u8>>> {
         let data =
             have[..self.0].iter().enumerate().filter_map(|(n, fragment)| Some((n, fragment.as_ref()?)));
-        let added =
+        let parity =
             have[self.0..].iter().enumerate().filter_map(|(n, fragment)| Some((n, fragment.as_ref()?)));
-        let mut rebuilt = reed_solomon_simd::decode(self.0, self.1 - self.0, data, added)?;
+        let mut rebuilt = reed_solomon_simd::decode(self.0, self.1 - self.0, data, parity)?;
         let mut all = Vec::new();
         for (number, fragment) in have.into_iter().take(self.0).enumerate() {
             all.push(fragment.or_else(|| rebuilt.remove(&number)).ok_or("not rebuilt")?);
@@ -62,9 +63,9 @@ impl Library for Simd {
     }
 }
 
-/// GB/s of encoding and of decoding.
+/// The speeds of encoding and decoding, in GB/s.
 fn measure(library: &dyn Library, k: usize, m: usize, extent: usize) -> Outcome<(f64, f64)> {
-    // Fragments are of even lengths, as one of the libraries wants.
+    // One of the libraries requires even fragment lengths.
     let bytes = extent.div_ceil(k).next_multiple_of(64);
     let mut state = 1_u64;
     let mut random = || {
@@ -72,13 +73,13 @@ fn measure(library: &dyn Library, k: usize, m: usize, extent: usize) -> Outcome<
         (state >> 33) as u8
     };
     let data: Vec<Vec<u8>> = (0..k).map(|_| (0..bytes).map(|_| random()).collect()).collect();
-    let added = library.encode(&data)?;
+    let parity = library.encode(&data)?;
     let lost = k / 2;
     let have: Vec<Option<Vec<u8>>> = (data.iter().enumerate().map(|(n, f)| (n >= lost).then(|| f.clone())))
-        .chain(added.iter().enumerate().map(|(n, f)| (n >= m - k - lost).then(|| f.clone())))
+        .chain(parity.iter().enumerate().map(|(n, f)| (n >= m - k - lost).then(|| f.clone())))
         .collect();
     if library.decode(have.clone())? != data {
-        return Err("what was rebuilt is not the data".into());
+        return Err("the rebuilt data differs from the original".into());
     }
     let repeats = (TURN_BYTES / extent).max(1);
     let speed = |work: &dyn Fn() -> Outcome<()>| -> Outcome<f64> {

@@ -1,37 +1,37 @@
-//! How long it takes to merge two servers, against the mail that one of them got alone (P38, the paper's figure 10).
+//! Merge time as a function of the mail that one primary accepted during a partition (the paper's figure 10).
 //!
-//! Writes `merge.csv`, and draws it.
+//! Writes and plots `merge.csv`.
 
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use sustain_experiments::{
-    Axis, Chart, Cluster, Common, Part, Series, Spread, Table, Visitor, count, send, wait_for_banner,
+    Axis, Chart, Cluster, Common, OutageMonitor, Part, Series, Spread, Table, count, send, wait_for_banner,
 };
 
-/// Cuts a mail server's cluster in two, has one side accept mail, mends it, and measures the merge.
+/// Partitions a mail cluster, sends mail to one side, heals the network, and measures the merge.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// MiB of mail that the first side accepts alone.
+    /// MiB of mail that the first side accepts during the partition.
     #[arg(long, value_delimiter = ',', default_value = "1,10,20,50,100,200")]
     sizes: Vec<u64>,
-    /// KiB of each mail.
+    /// KiB per message.
     #[arg(long, default_value_t = 100)]
     mail_kib: u64,
 }
 
 const NODES: u8 = 4;
-/// The service begins at the first node.
+/// The service starts on the first node.
 const SIDES: [&[u8]; 2] = [&[0, 1], &[2, 3]];
-/// Whose ports the clients of the first side use.
+/// The node that the first side's clients use.
 const CLIENTS: usize = 1;
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long anything may take: a boot, a take-over, a merge.
-const PATIENCE: Duration = Duration::from_secs(1_800);
-const PACE: Duration = Duration::from_millis(50);
+/// The time allowed for a boot, a takeover or a merge.
+const TIMEOUT: Duration = Duration::from_secs(1_800);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const PHASES: [(&str, &str); 4] = [
     ("transfer_s", "transfer"),
@@ -61,55 +61,55 @@ fn main() -> anyhow::Result<()> {
     draw(&table, &options.common)
 }
 
-/// The times of the phases, and the longest one in which a client of the first side was not greeted.
+/// The duration of each phase, and the longest time in which a client on the first side got no greeting.
 fn measure(options: &Options, mib: u64) -> anyhow::Result<[Duration; 5]> {
     let mut cluster = options.common.merging_mail(NODES, INTERVAL)?;
     let smtp = cluster.port(CLIENTS, 25);
-    cluster.at(CLIENTS, || wait_for_banner(smtp))?;
-    cluster.wait_for_durability(0, PATIENCE)?;
-    cluster.cut(&SIDES);
-    let second = cluster.wait("a second server", PATIENCE, |cluster| cluster.server_of(2..4))?;
+    cluster.on(CLIENTS, || wait_for_banner(smtp))?;
+    cluster.try_wait_for_durability(0, TIMEOUT)?;
+    cluster.network_mut().partition(&SIDES);
+    let second = cluster.wait_for("a second primary", TIMEOUT, |cluster| cluster.find_primary(2..4))?;
     let mails = (mib << 10).div_ceil(options.mail_kib);
-    cluster.at(CLIENTS, || send(smtp, mails, options.mail_kib, "alone"))?;
-    let visitor = cluster.at(CLIENTS, || Visitor::start(smtp));
+    cluster.on(CLIENTS, || send(smtp, mails, options.mail_kib, "alone"))?;
+    let monitor = cluster.on(CLIENTS, || OutageMonitor::start(smtp));
     let seen = cluster.events(second, 0)?.last().and_then(|event| event["number"].as_u64()).unwrap_or(0);
-    cluster.heal();
+    cluster.network_mut().heal();
     let [transfer, export, import, snapshot] = follow(&cluster, second, seen, mails)?;
-    Ok([transfer, export, import, snapshot, visitor.stop()?])
+    Ok([transfer, export, import, snapshot, monitor.stop()?])
 }
 
-/// How long the second server is at each of the phases, until it has all mails of the first one. It may merge
-/// twice: what it had heard of at once, and the last state.
+/// The time that the second primary spends in each phase until it has all messages of the first. It may merge twice:
+/// the snapshot that it learned of first, and then the final one.
 fn follow(cluster: &Cluster, second: usize, seen: u64, mails: u64) -> anyhow::Result<[Duration; 4]> {
     let (mut times, mut last) = ([Duration::ZERO; 4], Instant::now());
-    let deadline = last + PATIENCE;
-    let (mut told, mut was_telling) = (0, false);
+    let deadline = last + TIMEOUT;
+    let (mut exports, mut was_exporting) = (0, false);
     loop {
         let events = cluster.events(second, seen)?;
         let count_of = |name: &str| events.iter().filter(|event| event["event"] == name).count();
         let (joined, merged) = (count_of("joined"), count_of("merged"));
-        let is_telling = cluster.is_telling(second);
-        told += usize::from(is_telling && !was_telling);
-        was_telling = is_telling;
+        let is_exporting = cluster.is_exporting(second);
+        exports += usize::from(is_exporting && !was_exporting);
+        was_exporting = is_exporting;
         let phase = match () {
-            () if is_telling => 1,
-            () if told > joined => 2,
+            () if is_exporting => 1,
+            () if exports > joined => 2,
             () if joined > merged => 3,
             () => 0,
         };
         times[phase] += std::mem::replace(&mut last, Instant::now()).elapsed();
         let pop3 = cluster.port(second, 110);
-        if phase == 0 && merged > 0 && cluster.at(second, || count(pop3))? as u64 >= mails {
+        if phase == 0 && merged > 0 && cluster.on(second, || count(pop3))? as u64 >= mails {
             return Ok(times);
         }
-        anyhow::ensure!(Instant::now() < deadline, "the merge does not end");
-        std::thread::sleep(PACE);
+        anyhow::ensure!(Instant::now() < deadline, "the merge did not finish");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let sizes = table.values("mib");
-    // Each line stands on the one before: the last one is the whole merge.
+    // The lines are cumulative, so the last is the whole merge.
     let up_to = |phases: usize| {
         let at = |mib: &f64| {
             let rows = table.rows().filter(|row| row.number("mib") == Some(*mib));
@@ -130,10 +130,10 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     };
     let outages = sizes.iter().filter_map(outage).collect();
     series.push(Series { is_dashed: true, ..Series::of_spreads("outage that clients see", outages) });
-    let highest = series.iter().flat_map(|one| one.reach.iter().map(|(_, reach)| reach.high));
-    let y = Axis::over("s since the network is whole", highest, false);
-    let x = Axis::over("MiB of mail that one side got alone", sizes.iter().copied(), false);
+    let highest = series.iter().flat_map(|one| one.ranges.iter().map(|(_, ranges)| ranges.high));
+    let y = Axis::over("s since the network healed", highest, false);
+    let x = Axis::over("MiB of mail that only one side accepted", sizes.iter().copied(), false);
     let title = "Merging two mail servers (the paper's figure 10)".to_owned();
     let note = table.runs();
-    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&common.picture("merge"))
+    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&common.plot("merge"))
 }

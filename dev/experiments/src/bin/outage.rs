@@ -1,43 +1,44 @@
-//! How long a service is away when its server is lost, against the size of its memory.
+//! Outage after a failure of the primary, as a function of the guest's memory size.
 //!
-//! Writes `outage.csv`, and draws it.
+//! Writes and plots `outage.csv`.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use sustain_experiments::{
-    Axis, Chart, Cluster, Common, Part, Plan, Series, Spread, Sustained, Table, get, shuffle,
+    Axis, Chart, Cluster, Common, Layout, Part, Plan, Series, Spread, Table, Workload, http, shuffle,
 };
 
-/// Kills the server of a virtual machine whose memory is in use, and waits for the next one's first answer.
+/// Kills the primary of a VM whose memory is in use, and waits for the successor's first response.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// MiB of memory that the guest has. It writes to half of it.
+    /// MiB of guest memory. The guest writes to half of it.
     #[arg(long, value_delimiter = ',', default_value = "128,256,512,1024,2048")]
     sizes: Vec<u64>,
-    /// The test guest, which `make setup` has built.
+    /// The test guest built by `make setup`.
     #[arg(long, default_value = "target/guest")]
     counter: PathBuf,
 }
 
 const NODES: u8 = 5;
-/// Who asks for the service.
+/// The node that the client uses.
 const CLIENTS: usize = 4;
 const PORT: u16 = 8_080;
-/// Seconds in which the guest writes as many pages as it writes to at all, and for how long it does before the loss:
-/// nine of ten pages are written then.
+/// In `ROUND_S` seconds the guest makes as many page writes as it has pages in use. After `FILL`, nine in ten of
+/// those pages have been written.
 const ROUND_S: u64 = 10;
 const FILL: Duration = Duration::from_secs(25);
-const PATIENCE: Duration = Duration::from_secs(300);
-const PACE: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const PAGE_BYTES: u64 = 4_096;
 const COLUMNS: [&str; 4] = ["next", "mib", "round", "outage_s"];
 
-/// Whether the next server has the state, or gathers it.
+/// Whether the successor already has the state or must gather it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Warm,
@@ -79,22 +80,24 @@ fn main() -> anyhow::Result<()> {
 
 fn measure(options: &Options, next: Next, mib: u64) -> anyhow::Result<Duration> {
     let Common { snapctl, scratch, .. } = &options.common;
-    let sustained = Sustained::Counter { guest: options.counter.canonicalize()?, memory_mib: mib };
+    let workload = Workload::Counter { guest: options.counter.canonicalize()?, memory_mib: mib };
     let empty = (next == Next::Cold).then_some(1);
     let mut cluster =
-        Cluster::start(&Plan { snapctl, scratch, nodes: NODES, is_apart: false, sustained, empty })?;
+        Cluster::start(&Plan { snapctl, scratch, nodes: NODES, layout: Layout::Loopback, workload, empty })?;
     let service = cluster.port(CLIENTS, PORT);
-    let answers = |path: &str| get(service, path, PATIENCE).ok();
-    cluster.wait("the guest's first answer", PATIENCE, |_| answers("/count"))?;
+    // A node holds a request while there is no primary.
+    let get = |path: &str| http::get_with(service, path, CONNECT_TIMEOUT, TIMEOUT)?.json();
+    let answers = |path: &str| get(path).ok();
+    cluster.wait_for("the guest's first response", TIMEOUT, |_| answers("/count"))?;
     let pages = (mib << 20) / 2 / PAGE_BYTES;
-    get(service, &format!("/load?pages={}&mib={}", pages / ROUND_S, mib / 2), PATIENCE)?;
+    get(&format!("/load?pages={}&mib={}", pages / ROUND_S, mib / 2))?;
     std::thread::sleep(FILL);
-    cluster.wait_for_durability(0, PATIENCE)?;
+    cluster.try_wait_for_durability(0, TIMEOUT)?;
     let killed = Instant::now();
     cluster.kill(0);
     while answers("/peek").is_none() {
-        anyhow::ensure!(killed.elapsed() < PATIENCE, "the service does not come back");
-        std::thread::sleep(PACE);
+        anyhow::ensure!(killed.elapsed() < TIMEOUT, "the service did not recover");
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(killed.elapsed())
 }
@@ -110,11 +113,11 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
         Series::of_spreads(name, sizes.iter().filter_map(at).collect())
     };
     let series =
-        vec![of(Next::Warm, "the next server has the state"), of(Next::Cold, "the next server gathers it")];
-    let highest = series.iter().flat_map(|one| one.reach.iter().map(|(_, reach)| reach.high));
-    let y = Axis::over("s until the first answer", highest, false);
+        vec![of(Next::Warm, "the successor has the state"), of(Next::Cold, "the successor gathers it")];
+    let highest = series.iter().flat_map(|one| one.ranges.iter().map(|(_, ranges)| ranges.high));
+    let y = Axis::over("s until the first response", highest, false);
     let x = Axis::over("MiB of memory, half of it in use", sizes.iter().copied(), false);
-    let title = "How long a service is away when its server is lost".to_owned();
+    let title = "Outage after the primary fails".to_owned();
     let note = table.runs();
-    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.picture("outage"))
+    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.plot("outage"))
 }

@@ -1,8 +1,8 @@
-//! What placement costs and survives: storage of a node, bytes moved when one leaves and one joins, and what is left
-//! after a catastrophe, against the size of the cluster, its degree and the losses that it is to survive; with
-//! fragments, as nodes store, and with plain copies.
+//! The cost and resilience of placement, with fragments and with plain copies: storage per node, bytes moved when one
+//! node leaves and another joins, and survival of mass failures. Each is shown as a function of the cluster's size,
+//! degree and tolerance.
 //!
-//! Writes `placement.csv` and `survival.csv`, and draws them.
+//! Writes and plots `placement.csv` and `survival.csv`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,32 +10,32 @@ use clap::Parser;
 use sustain_experiments::{Axis, Chart, Series, Table};
 use sustain_gossip::{Answer, Question, Study};
 
-/// Plays the placement's rules through and draws what they cost and survive.
+/// Simulates the placement rules and plots their cost and resilience.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
-    /// Where the tables and pictures go.
+    /// The directory for tables and plots.
     #[arg(long, default_value = "docs/simulation")]
     out: PathBuf,
-    /// Where chance begins.
+    /// The random seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Clusters of up to 50 nodes, and few changes: shows that it works, and means nothing.
+    /// A smoke test with at most 50 nodes and few changes. Its results are meaningless.
     #[arg(long)]
     quick: bool,
 }
 
-/// Cluster sizes along an axis.
+/// The cluster sizes on the x axis.
 const NODES: [usize; 12] = [10, 12, 15, 20, 30, 50, 70, 100, 200, 300, 500, 1_000];
-/// Sizes that are drawn for what a catastrophe leaves.
-const STRUCK: [usize; 3] = [12, 30, 100];
+/// The cluster sizes for which survival is plotted.
+const SURVIVAL_NODES: [usize; 3] = [12, 30, 100];
 /// The size at which degrees and tolerances are compared.
 const MIDDLE: usize = 100;
 const DEGREES: [usize; 7] = [4, 6, 8, 10, 12, 16, 24];
 const TOLERANCES: [usize; 4] = [1, 2, 3, 4];
 const DEGREE: usize = 8;
 
-/// What was asked, and what came of it.
+/// The parameters and results of one simulation.
 struct Case {
     question: Question,
     study: Study,
@@ -44,19 +44,19 @@ struct Case {
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     std::fs::create_dir_all(&options.out)?;
-    let cases = play(&options);
+    let cases = simulate(&options);
     save(&cases, &options.out)?;
     draw_costs(&cases, &options.out)?;
     draw_survival(&cases, &options.out)?;
     draw_survival_against(&cases, &options.out)
 }
 
-/// Every combination that some picture shows.
-fn play(options: &Options) -> Vec<Case> {
+/// Simulates every combination that a plot needs.
+fn simulate(options: &Options) -> Vec<Case> {
     let of_sizes = NODES.iter().flat_map(|nodes| [(*nodes, DEGREE, 1), (*nodes, 2 * DEGREE, 2)]);
     let of_degrees = DEGREES.iter().map(|degree| (MIDDLE, *degree, 1));
     let of_tolerances = TOLERANCES.iter().flat_map(|f| [(MIDDLE, DEGREE, *f), (MIDDLE, 2 * DEGREE, *f)]);
-    let struck = STRUCK.iter().map(|nodes| (*nodes, DEGREE, 1));
+    let struck = SURVIVAL_NODES.iter().map(|nodes| (*nodes, DEGREE, 1));
     let mut all: Vec<_> = of_sizes.chain(of_degrees).chain(of_tolerances).chain(struck).collect();
     all.sort_unstable();
     all.dedup();
@@ -141,7 +141,7 @@ fn save(cases: &[Case], out: &Path) -> anyhow::Result<()> {
     survival.save(&out.join("survival.csv"))
 }
 
-/// A line of what the cases with this degree and tolerance, or any that the filter lets through, have.
+/// A series of the cases that pass the filter.
 fn line(
     name: &str,
     cases: &[Case],
@@ -152,7 +152,7 @@ fn line(
     Series { name: name.to_owned(), points, ..Series::default() }
 }
 
-/// What a number of an answer is called, where it is drawn, and how to get at it.
+/// A plotted quantity: its file, its labels, and how to read it from an answer.
 struct Measure {
     file: &'static str,
     title: &'static str,
@@ -163,7 +163,7 @@ struct Measure {
 const MEASURES: [Measure; 2] = [
     Measure {
         file: "stored",
-        title: "Storage of a node",
+        title: "Storage per node",
         label: "share of all data",
         of: |answer| answer.stored,
     },
@@ -240,7 +240,7 @@ fn draw_survival(cases: &[Case], out: &Path) -> anyhow::Result<()> {
         }
     };
     let x = Axis { label: "nodes lost at once, %".to_owned(), from: 0.0, to: 100.0, is_logarithmic: false };
-    for nodes in STRUCK {
+    for nodes in SURVIVAL_NODES {
         let Some(Case { study, .. }) = cases.iter().find(is_of(nodes)) else { continue };
         let curve = |name: &str, shares: &[f64]| {
             let after =
@@ -249,9 +249,9 @@ fn draw_survival(cases: &[Case], out: &Path) -> anyhow::Result<()> {
             Series { name: name.to_owned(), points, ..Series::default() }
         };
         let series = vec![
-            curve("fragments: all that are left", &study.coded.survived),
+            curve("fragments: all survivors", &study.coded.survived),
             curve("fragments: one and its neighbours", &study.coded.survived_nearby),
-            curve("copies: all that are left", &study.copies.survived),
+            curve("copies: all survivors", &study.copies.survived),
             curve("copies: one and its neighbours", &study.copies.survived_nearby),
         ];
         let y = Axis {
@@ -260,19 +260,19 @@ fn draw_survival(cases: &[Case], out: &Path) -> anyhow::Result<()> {
             to: 105.0,
             is_logarithmic: false,
         };
-        let title = format!("Catastrophes in a cluster of {nodes} (d = {DEGREE}, f = 1)");
+        let title = format!("Mass failures in a cluster of {nodes} (d = {DEGREE}, f = 1)");
         Chart { title, x: x.clone(), y, series, ..Chart::default() }
             .save(&out.join(format!("survival-{nodes}.svg")))?;
     }
     Ok(())
 }
 
-/// Shares of nodes that are lost at once, in tenths, at which degrees and tolerances are compared: the one at which it
-/// becomes hard for neighbours, and the one for all together.
+/// The tenths of the nodes that fail when degrees and tolerances are compared: the fractions at which recovery
+/// becomes hard for one neighbourhood, and for all survivors together.
 const NEARBY_TENTHS: usize = 5;
 const ALL_TENTHS: usize = 9;
 
-/// What is left after a catastrophe, against the neighbours of a node and against the losses that they are to survive.
+/// Plots survival of a mass failure against degree and against tolerance.
 fn draw_survival_against(cases: &[Case], out: &Path) -> anyhow::Result<()> {
     let y = Axis {
         label: "everything can be rebuilt, % of trials".to_owned(),
@@ -293,7 +293,7 @@ fn draw_survival_against(cases: &[Case], out: &Path) -> anyhow::Result<()> {
         }
         all
     };
-    let title = |of: &str| format!("Catastrophes in a cluster of {MIDDLE} ({of})");
+    let title = |of: &str| format!("Mass failures in a cluster of {MIDDLE} ({of})");
     let is_of = |question: &Question| question.nodes == MIDDLE && question.tolerance == 1;
     let x = Axis { label: "neighbours of each node".to_owned(), from: 4.0, to: 24.0, is_logarithmic: false };
     let of_degree = series(&is_of, &|case| case.question.degree as f64);

@@ -1,7 +1,7 @@
-//! What a node stores, and how long gathering takes, against the size of the cluster: real daemons, and a simulation
-//! for clusters that no machine has room for.
+//! Storage per node and gather time as a function of cluster size: with real daemons, and simulated for clusters that
+//! do not fit on one machine.
 //!
-//! Writes `scale.csv`, and draws two pictures.
+//! Writes `scale.csv` and two plots.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -10,43 +10,42 @@ use anyhow::Context;
 use clap::Parser;
 use serde_json::Value;
 use sustain_experiments::{
-    Axis, Chart, Cluster, Common, Part, Plan, Row, Series, Spread, Sustained, Table, bound, noise,
+    Axis, Chart, Cluster, Common, Layout, Part, Plan, Row, Series, Spread, Table, Workload, bound, noise,
 };
 
-/// Stores files in clusters of several sizes, kills the node that has them whole, and gathers them at one
-/// that has nothing.
+/// Pushes files into clusters of several sizes, kills the node with the complete packs, and gathers at an empty node.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// Nodes of clusters of daemons.
+    /// The sizes of the real clusters.
     #[arg(long, value_delimiter = ',', default_value = "5,9,15")]
     nodes: Vec<u8>,
-    /// Nodes of clusters that are simulated.
+    /// The sizes of the simulated clusters.
     #[arg(long, value_delimiter = ',', default_value = "5,9,15,25,50,100,200,500,1000")]
     planned: Vec<u32>,
-    /// MiB of the file.
+    /// The file's size in MiB.
     #[arg(long, default_value_t = 128)]
     mib: usize,
-    /// What each node can send where that is limited, in Mbit/s.
+    /// Each node's upload rate in the throttled runs, in Mbit/s.
     #[arg(long, default_value_t = 20)]
     megabits: u32,
-    /// Round trip between simulated nodes that are far apart.
+    /// The round-trip time between distant simulated nodes.
     #[arg(long, default_value_t = 40)]
     round_trip_ms: u32,
-    /// Seconds until shares are read: by then those that made the fragments have let go of the rest.
+    /// Seconds before storage is read, so that the nodes that encoded fragments have released the surplus.
     #[arg(long, default_value_t = 45)]
     settle_seconds: u64,
 }
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const COLUMNS: [&str; 8] =
     ["way", "nodes", "round", "stored", "stored_most", "unlimited_s", "limited_s", "far_s"];
-/// A file for each gathering: what was gathered once is there.
+/// One service per gather, because gathered data stays on the node.
 const SERVICES: [&str; 2] = ["unlimited", "limited"];
 
-/// What is measured at once.
+/// One part of the experiment.
 #[derive(Debug, Clone, Copy)]
 enum Case {
     Daemons { nodes: u8, round: u32 },
@@ -78,54 +77,56 @@ fn main() -> anyhow::Result<()> {
     draw(&table, &options)
 }
 
-/// Shares of all data that the nodes store, and how long one that has nothing takes to gather it.
+/// Measures each node's share of the data, and the time an empty node takes to gather it.
 fn measure(options: &Options, nodes: u8, round: u32) -> anyhow::Result<Table> {
     let Common { snapctl, scratch, seed, .. } = &options.common;
     let last = usize::from(nodes) - 1;
-    let (sustained, empty) = (Sustained::Files, Some(last));
-    let mut cluster = Cluster::start(&Plan { snapctl, scratch, nodes, is_apart: true, sustained, empty })?;
+    let (workload, empty) = (Workload::Files, Some(last));
+    let mut cluster =
+        Cluster::start(&Plan { snapctl, scratch, nodes, layout: Layout::Namespaces, workload, empty })?;
     let scratch = scratch.canonicalize()?;
     let (file, to) = (scratch.join("file"), scratch.join("gathered"));
-    let bytes = noise(options.mib, seed.wrapping_mul(1_000).wrapping_add(round.into()));
+    let bytes = noise(seed.wrapping_mul(1_000).wrapping_add(round.into()), options.mib << 20);
     fs::write(&file, &bytes)?;
     let (region, mut all) = (format!("file={}", file.display()), 0.0);
-    // Services have keys of their own, and so no packs in common.
+    // Each service has its own key, so they share no packs.
     for service in SERVICES {
-        let pushed = cluster.order(0, &["push", service, "--region", &region, "--wait", "durable"])?;
-        all += pushed["bytes_new"].as_f64().context("no bytes in what push says")?;
+        let pushed = cluster.try_at(0, &["push", service, "--region", &region, "--wait", "durable"])?;
+        all += pushed["bytes_new"].as_f64().context("the push reported no size")?;
     }
     std::thread::sleep(Duration::from_secs(options.settle_seconds));
     let has_all = |status: &Value| status["keeping"]["missing_parts"] == 0;
     let mut shares = Vec::new();
-    // The first has everything, since it took the snapshot, and the last nothing.
+    // Skip the first node, which has everything, and the last, which has nothing.
     for node in 1..last {
-        let status = cluster
-            .wait("a node's share", PATIENCE, |cluster| cluster.get(node, "status").ok().filter(has_all))?;
+        let status = cluster.wait_for("a node's share", TIMEOUT, |cluster| {
+            cluster.admin(node, "/v1/status").ok().filter(has_all)
+        })?;
         let kept = |what: &str| status["keeping"][what].as_f64().context("no bytes in the status");
         shares.push((kept("pack_bytes")? + kept("fragment_bytes")?) / all);
     }
-    // Otherwise all would come from there, and no fragment be used.
+    // Otherwise all data would come from the first node, and no fragment would be used.
     cluster.kill(0);
-    cluster.wait("word of the loss", PATIENCE, |cluster| {
-        let status = cluster.get(last, "status").ok()?;
+    cluster.wait_for("detection of the failure", TIMEOUT, |cluster| {
+        let status = cluster.admin(last, "/v1/status").ok()?;
         status["peers"].as_array()?.iter().any(|peer| peer["reachable"] == false).then_some(())
     })?;
     let gather = |service: &str| {
         let _ = fs::remove_dir_all(&to);
         let began = Instant::now();
-        let told = cluster
-            .order(last, &["gather", &format!("{service}@latest"), "--to", &to.display().to_string()])?;
+        let report = cluster
+            .try_at(last, &["gather", &format!("{service}@latest"), "--to", &to.display().to_string()])?;
         let seconds = began.elapsed().as_secs_f64();
-        anyhow::ensure!(fs::read(to.join("file"))? == bytes, "another file was gathered");
+        anyhow::ensure!(fs::read(to.join("file"))? == bytes, "the gathered file differs");
         anyhow::ensure!(
-            told["bytes_fetched"].as_u64() >= Some(bytes.len() as u64),
-            "some was there before: {told}"
+            report["bytes_fetched"].as_u64() >= Some(bytes.len() as u64),
+            "some data was already local: {report}"
         );
         fs::remove_dir_all(&to)?;
         Ok(format!("{seconds:.3}"))
     };
     let unlimited = gather(SERVICES[0])?;
-    cluster.slow(options.megabits);
+    cluster.limit_uploads(options.megabits);
     let limited = gather(SERVICES[1])?;
     let mean = format!("{:.4}", shares.iter().sum::<f64>() / shares.len() as f64);
     let most = format!("{:.4}", shares.into_iter().fold(0.0, f64::max));
@@ -134,7 +135,7 @@ fn measure(options: &Options, nodes: u8, round: u32) -> anyhow::Result<Table> {
     Ok(table)
 }
 
-/// The same by `snapctl plan`, which has no time of gathering where nodes hold whole copies.
+/// The same figures from `snapctl plan`, which gives no gather time if nodes hold complete copies.
 fn simulate(options: &Options, nodes: u32, round: u32) -> anyhow::Result<Table> {
     let plan = |round_trip_ms: u32| {
         let seed = options.common.seed.wrapping_mul(1_000).wrapping_add(round.into());
@@ -168,14 +169,17 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
     };
     let save = |file: &str, title: &str, label: &str, series: Vec<Series>| {
         let x = Axis::over("nodes", sizes.iter().copied(), true);
-        let y =
-            Axis::over(label, series.iter().flat_map(|one| &one.reach).map(|(_, reach)| reach.high), false);
+        let y = Axis::over(
+            label,
+            series.iter().flat_map(|one| &one.ranges).map(|(_, ranges)| ranges.high),
+            false,
+        );
         let note = format!("8 neighbours, one loss; {}", table.runs());
         Chart { title: title.to_owned(), x, y, series, note, ..Chart::default() }
-            .save_both(&options.common.picture(file))
+            .save_both(&options.common.plot(file))
     };
     let stored = vec![line("simulated", "", "stored"), line("daemons", "", "stored")];
-    save("scale-storage", "What each node stores", "share of all data that a node stores", stored)?;
+    save("scale-storage", "Storage per node", "share of all data that a node stores", stored)?;
     let limited = format!(", {} Mbit/s", options.megabits);
     let gathered = vec![
         line("simulated", &limited, "limited_s"),
@@ -183,6 +187,6 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
         line("simulated", &format!("{limited}, {} ms", options.round_trip_ms), "far_s"),
         line("daemons", ", no limit", "unlimited_s"),
     ];
-    let title = "How long a node that has nothing takes to gather";
+    let title = "Gather time on an empty node";
     save("scale-gather", title, &format!("s to gather {} MiB", options.mib), gathered)
 }

@@ -1,7 +1,7 @@
-//! A mail server's cluster is cut in two, and mended (P39, the paper's figures 2 to 4): what clients on both sides had
-//! accepted, and what they find in the mailboxes, before, during and after.
+//! Partitions and heals a mail cluster (the paper's figures 2 to 4), and records over time how many messages each
+//! side has accepted and how many its mailboxes contain.
 //!
-//! Writes `split.csv`, and draws it.
+//! Writes and plots `split.csv`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,31 +13,31 @@ use sustain_experiments::{
     Axis, Chart, Common, Load, Part, Relay, Series, Spread, Table, count, wait_for_banner,
 };
 
-/// Cuts a mail server's cluster in two, mends it, and draws what becomes of the mail.
+/// Partitions a mail cluster, heals it, and plots the messages on each side.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// Mails a minute from the clients on each side.
+    /// Messages per minute on each side.
     #[arg(long, default_value_t = 60)]
     load: u32,
-    /// Seconds before the cut, and as many with it.
+    /// Seconds before the partition, and seconds that it lasts.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
 }
 
 const NODES: u8 = 4;
-/// The nodes of each side, and the one that its clients use. The service begins at the first node.
+/// The nodes of each side, and the one that its clients use. The service starts on the first node.
 const SIDES: [(&[u8], usize); 2] = [(&[0, 1], 1), (&[2, 3], 3)];
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long anything may take: a boot, a take-over, a merge.
-const PATIENCE: Duration = Duration::from_secs(900);
-/// How long mail may take to its mailbox after the last one was sent.
+/// The time allowed for a boot, a takeover or a merge.
+const TIMEOUT: Duration = Duration::from_secs(900);
+/// The time allowed for delivery after the last message was sent.
 const SETTLING: Duration = Duration::from_secs(180);
-/// Between two looks into the mailboxes.
-const PACE: Duration = Duration::from_secs(1);
-/// Seconds between two bars that show how far the runs differ.
+/// The pause between two checks of the mailboxes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Seconds between two error bars.
 const BARS_S: usize = 5;
 
 const COLUMNS: [&str; 7] =
@@ -52,7 +52,7 @@ fn main() -> anyhow::Result<()> {
     draw(&table, &options.common)
 }
 
-/// Looks again and again how much mail clients of a port find. Of a side without a server the last number stays.
+/// Polls the number of messages in the mailboxes. While a side has no primary, its last count is kept.
 struct Reader {
     found: Arc<AtomicUsize>,
     is_over: Arc<AtomicBool>,
@@ -67,7 +67,7 @@ impl Reader {
                 if let Ok(mails) = count(pop3) {
                     found.store(mails, SeqCst);
                 }
-                std::thread::sleep(PACE);
+                std::thread::sleep(POLL_INTERVAL);
             }
         });
         reader
@@ -80,7 +80,7 @@ impl Drop for Reader {
     }
 }
 
-/// What is seen on both sides, line by line.
+/// Records the counts of both sides.
 struct Watch {
     table: Table,
     round: u32,
@@ -90,9 +90,9 @@ struct Watch {
 }
 
 impl Watch {
-    /// Looks once a second, until it is over, and then once more.
+    /// Records a row every second until `is_over`, and once more then.
     fn until(&mut self, phase: &str, mut is_over: impl FnMut(&Self) -> bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let is_over = is_over(self);
             let seconds = format!("{:.1}", self.began.elapsed().as_secs_f64());
@@ -102,8 +102,8 @@ impl Watch {
             if is_over {
                 return Ok(());
             }
-            anyhow::ensure!(Instant::now() < deadline, "{phase} does not end");
-            std::thread::sleep(PACE);
+            anyhow::ensure!(Instant::now() < deadline, "phase {phase} did not finish");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -121,40 +121,40 @@ fn measure(options: &Options, round: u32) -> anyhow::Result<Table> {
     let (mut relays, mut readers, mut loads) = (Vec::new(), Vec::new(), Vec::new());
     for (_, node) in SIDES {
         let smtp = cluster.port(node, 25);
-        // Their threads stay where they began.
-        relays.push(cluster.at(node, || wait_for_banner(smtp).and_then(|()| Relay::start(smtp)))?);
-        readers.push(cluster.at(node, || Reader::start(cluster.port(node, 110))));
+        // The spawned threads stay in the namespace.
+        relays.push(cluster.on(node, || wait_for_banner(smtp).and_then(|()| Relay::start(smtp)))?);
+        readers.push(cluster.on(node, || Reader::start(cluster.port(node, 110))));
     }
-    // The other side has nothing to go on from before.
-    cluster.wait_for_durability(0, PATIENCE)?;
+    // Until then, the other side has no snapshot to resume from.
+    cluster.try_wait_for_durability(0, TIMEOUT)?;
     for (side, (_, node)) in SIDES.iter().enumerate() {
         let scratch = options.common.scratch.join(format!("side-{side}"));
         std::fs::create_dir_all(&scratch)?;
-        let postal = cluster.command(*node, "postal".as_ref());
+        let postal = cluster.bound_command(*node, "postal".as_ref());
         loads.push(Load::start(postal, relays[side].address, options.load, &scratch)?);
     }
     let began = Instant::now();
     let mut watch = Watch { table: Table::new(&COLUMNS), round, began, relays, readers };
     let phase = Duration::from_secs(options.seconds);
     watch.until("whole", |_| began.elapsed() >= phase)?;
-    cluster.cut(&SIDES.map(|(nodes, _)| nodes));
+    cluster.network_mut().partition(&SIDES.map(|(nodes, _)| nodes));
     let (cut, mut is_served) = (Instant::now(), None);
-    // As long again, once both sides have a server.
+    // The phase is timed from when both sides have a primary.
     watch.until("cut", |watch| {
-        // Some that were accepted in the very moment were on their way already.
-        let since = cut + PACE;
+        // Ignore replies that were already in flight when the partition began.
+        let since = cut + POLL_INTERVAL;
         let has_first = watch.relays[1].accepted.between(since, Instant::now().max(since)) > 0;
         is_served = is_served.or(has_first.then(Instant::now));
         is_served.is_some_and(|since| since.elapsed() >= phase)
     })?;
-    cluster.heal();
+    cluster.network_mut().heal();
     let healed = Instant::now();
     watch.until("mended", |_| healed.elapsed() >= phase)?;
     drop(loads);
     let quiet = Instant::now();
     watch.until("quiet", |watch| {
         let accepted = watch.accepted().iter().sum();
-        // What is missing then is a result, too.
+        // Messages that are still missing then are part of the result.
         quiet.elapsed() > SETTLING || watch.found().into_iter().all(|found| found >= accepted)
     })?;
     Ok(watch.table)
@@ -165,7 +165,7 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let of_run = |round: f64| table.rows().filter(move |row| row.number("round") == Some(round));
     let last_s = table.values("seconds").pop().unwrap_or_default().ceil() as u32;
     let line = |name: &str, columns: &[&str], colour: usize, is_dashed: bool| {
-        // What was seen last by then, in each run.
+        // For each run, use the last observation up to that time.
         let at = |seconds: f64| {
             let mails = |round: &f64| {
                 let row = of_run(*round).take_while(|row| row.number("seconds") <= Some(seconds)).last()?;
@@ -174,8 +174,8 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
             Some((seconds, Spread::of(rounds.iter().filter_map(mails))?))
         };
         let all = Series::of_spreads(name, (0..=last_s).map(f64::from).filter_map(at).collect());
-        let reach = all.reach.iter().copied().step_by(BARS_S).collect();
-        Series { reach, colour: Some(colour), is_dashed, ..all }
+        let ranges = all.ranges.iter().copied().step_by(BARS_S).collect();
+        Series { ranges, colour: Some(colour), is_dashed, ..all }
     };
     let series = vec![
         line("accepted from the first side's clients", &["accepted_first"], 0, false),
@@ -195,9 +195,9 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
         to: points().map(|point| point.0).fold(1.0, f64::max),
         is_logarithmic: false,
     };
-    let y = Axis::over("mails", points().map(|point| point.1), false);
-    let title = "A mail server's cluster is cut in two, and mended".to_owned();
+    let y = Axis::over("messages", points().map(|point| point.1), false);
+    let title = "A mail cluster is partitioned and healed".to_owned();
     let marks = ["cut", "mended"].into_iter().filter_map(begins).collect();
-    let note = format!("{}; dashed upright: the cut, and its mending", table.runs());
-    Chart { title, x, y, series, marks, note }.save_both(&common.picture("split"))
+    let note = format!("{}; vertical lines: partition and healing", table.runs());
+    Chart { title, x, y, series, marks, note }.save_both(&common.plot("split"))
 }

@@ -1,33 +1,33 @@
-//! How long a change takes until it is durable, against what each node can send: small clusters have slow links.
+//! Time until a change is durable, as a function of each node's upload rate. Small clusters often have slow links.
 //!
-//! Writes `uplink.csv`, and draws it.
+//! Writes and plots `uplink.csv`.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use sustain_experiments::{
-    Axis, Chart, Cluster, Common, Part, Plan, Series, Spread, Sustained, Table, noise, shuffle,
+    Axis, Chart, Cluster, Common, Layout, Part, Plan, Series, Spread, Table, Workload, noise, shuffle,
 };
 
-/// Pushes changes of several sizes in a cluster whose links are limited, and measures when they are durable.
+/// Pushes changes of several sizes over throttled links, and measures when they are durable.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// What each node can send, in Mbit/s.
+    /// Each node's upload rate in Mbit/s.
     #[arg(long, value_delimiter = ',', default_value = "10,100,1000")]
     megabits: Vec<u32>,
-    /// MiB that change between two snapshots.
+    /// MiB changed between two snapshots.
     #[arg(long, value_delimiter = ',', default_value = "1,4,16")]
     sizes: Vec<usize>,
-    /// Nodes of the cluster.
+    /// The number of nodes.
     #[arg(long, default_value_t = 5)]
     nodes: u8,
 }
 
-/// Of the file whose parts change.
+/// The size of the pushed file.
 const FILE_MIB: usize = 32;
 const COLUMNS: [&str; 4] = ["megabits", "mib", "round", "durable_s"];
 
@@ -42,16 +42,18 @@ fn main() -> anyhow::Result<()> {
 
 fn measure(options: &Options, round: u32) -> anyhow::Result<Table> {
     let Common { snapctl, scratch, seed, .. } = &options.common;
-    let (nodes, sustained) = (options.nodes, Sustained::Files);
-    let cluster = Cluster::start(&Plan { snapctl, scratch, nodes, is_apart: true, sustained, empty: None })?;
+    let (nodes, workload) = (options.nodes, Workload::Files);
+    let cluster =
+        Cluster::start(&Plan { snapctl, scratch, nodes, layout: Layout::Namespaces, workload, empty: None })?;
     let seed = seed.wrapping_mul(1_000).wrapping_add(round.into());
-    let mut bytes = noise(FILE_MIB, seed);
+    let mut bytes = noise(seed, FILE_MIB << 20);
     let file = scratch.canonicalize()?.join("file");
     let mut push = |change: &[u8]| {
         bytes[..change.len()].copy_from_slice(change);
         fs::write(&file, &bytes)?;
         let (region, began) = (format!("file={}", file.display()), Instant::now());
-        cluster.order(0, &["push", "files", "--region", &region, "--wait", "durable", "--timeout", "600"])?;
+        cluster
+            .try_at(0, &["push", "files", "--region", &region, "--wait", "durable", "--timeout", "600"])?;
         anyhow::Ok(began.elapsed())
     };
     push(&[])?;
@@ -61,8 +63,8 @@ fn measure(options: &Options, round: u32) -> anyhow::Result<Table> {
     shuffle(&mut cases, seed);
     let mut table = Table::new(&COLUMNS);
     for (number, (megabits, mib)) in (1..).zip(cases) {
-        cluster.slow(megabits);
-        let durable = push(&noise(mib, seed.wrapping_add(number << 32)))?;
+        cluster.limit_uploads(megabits);
+        let durable = push(&noise(seed.wrapping_add(number << 32), mib << 20))?;
         table.row(&[&megabits, &mib, &round, &format!("{:.3}", durable.as_secs_f64())])?;
     }
     Ok(table)
@@ -82,7 +84,7 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
         };
         let measured = megabits.iter().filter_map(at).collect();
         series.push(Series { colour: Some(colour), ..Series::of_spreads(&format!("{mib} MiB"), measured) });
-        // What the first node alone needs to send it once.
+        // The time that the first node needs to upload the change once.
         let once = |megabits: &f64| (*megabits, mib * f64::from(8 << 20) / 1e6 / megabits);
         let points = megabits.iter().map(once).collect();
         series.push(Series { points, is_dashed: true, colour: Some(colour), ..Series::default() });
@@ -90,7 +92,7 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
     let all = series.iter().flat_map(|one| one.points.iter().map(|(_, y)| *y));
     let y = Axis::over("s until a change is durable", all, true);
     let x = Axis::over("Mbit/s that each node can send", megabits.iter().copied(), true);
-    let title = "How soon a change is durable".to_owned();
-    let note = format!("{} nodes, {}; dashed: what sending it once takes", options.nodes, table.runs());
-    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.picture("uplink"))
+    let title = "Time until a change is durable".to_owned();
+    let note = format!("{} nodes, {}; dashed: time to send it once", options.nodes, table.runs());
+    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.plot("uplink"))
 }

@@ -1,7 +1,7 @@
-//! What snapshots of a mail server under load cost (P35 to P37): our system beside the paper's way, in the same runs.
+//! The cost of snapshots of a loaded mail server, for sustain and for the paper's method in the same runs.
 //!
-//! Loads at one interval, as in the paper's figures 6 and 7, and intervals at one load, as in its figures 8 and 9.
-//! Writes `snapshots.csv`, and draws it.
+//! Varies the load at one interval (the paper's figures 6 and 7) and the interval at one load (its figures 8 and 9).
+//! Writes and plots `snapshots.csv`.
 
 mod ours;
 mod paper;
@@ -12,31 +12,31 @@ use std::time::Duration;
 use clap::Parser;
 use sustain_experiments::{Common, Part, Table, shuffle};
 
-/// Measures snapshots of the mail guest under load, and draws what they cost.
+/// Measures snapshots of the mail guest under load, and plots their cost.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// Mails a minute, at the first of the intervals.
+    /// Messages per minute, measured at the first interval.
     #[arg(long, value_delimiter = ',', default_value = "0,200,400,600,800")]
     loads: Vec<u32>,
-    /// Seconds between two snapshots, at the last of the loads.
+    /// Seconds between snapshots, measured at the last load.
     #[arg(long, value_delimiter = ',', default_value = "30,60,10,5,2,1")]
     intervals: Vec<u64>,
-    /// Snapshots in a row.
+    /// Snapshots per run.
     #[arg(long, default_value_t = 10)]
     snapshots: usize,
-    /// Snapshots after which ours begins a new generation.
+    /// The number of snapshots after which sustain starts a new generation.
     #[arg(long, default_value_t = 8)]
     rebase_after: usize,
-    /// Nodes of the cluster.
+    /// The number of nodes.
     #[arg(long, default_value_t = 5)]
     nodes: u8,
-    /// Seconds between two times that all mailboxes are emptied.
+    /// Seconds after which all mailboxes are emptied.
     #[arg(long, default_value_t = 150)]
     empty_every: u64,
-    /// Seconds for which the most mails that the server can take are counted.
+    /// Seconds over which peak throughput is measured.
     #[arg(long, default_value_t = 60)]
     most_seconds: u64,
 }
@@ -44,7 +44,7 @@ struct Options {
 /// How snapshots are taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// By a cluster of ours.
+    /// By a sustain cluster.
     Ours,
     /// As the paper's prototype did.
     Paper,
@@ -65,13 +65,13 @@ impl Way {
 #[derive(Debug, Clone, Copy)]
 struct Case {
     way: Way,
-    /// Mails a minute.
+    /// Messages per minute.
     load: u32,
-    /// None: no snapshots, which shows what the server can do at most.
+    /// `None` means no snapshots, which gives the baseline throughput.
     interval: Option<Duration>,
     round: u32,
-    /// Whether it is also measured how many mails the server can take.
-    counts_most: bool,
+    /// Whether peak throughput is measured too.
+    measures_peak: bool,
 }
 
 const COLUMNS: [&str; 16] = [
@@ -93,25 +93,25 @@ const COLUMNS: [&str; 16] = [
     "most_a_minute",
 ];
 
-/// What one snapshot was like. The base has the number 0, and is not told of.
+/// The measurements of one snapshot. The base has number 0 and is not reported.
 #[derive(Debug, Clone, Default)]
 struct Snapshot {
     pause_ms: f64,
-    /// From its beginning until it is stored.
+    /// From its start until it is stored.
     taken_ms: f64,
-    /// From its beginning until enough other nodes have it.
+    /// From its start until it is durable.
     durable_ms: Option<f64>,
-    /// Pages that are not the base's: of memory, disk and devices.
+    /// The pages of memory, disk and devices that differ from the base.
     changed_kib: Option<[u64; 3]>,
-    /// What it adds to what is stored and sent.
+    /// The data newly stored and sent.
     new_kib: u64,
-    /// What is stored besides the base.
+    /// The data stored in addition to the base.
     kept_kib: u64,
     /// Whether it is the first after a new base.
     is_after_rebase: bool,
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Debug, Clone, Default)]
 struct Run {
     snapshots: Vec<Snapshot>,
@@ -131,7 +131,7 @@ fn main() -> anyhow::Result<()> {
     plots::draw(&table, &options.common)
 }
 
-/// All parts, each round in an order of its own, so that no way has the better hours.
+/// All parts, shuffled in each round so that neither method benefits from the time of day.
 fn plan(options: &Options) -> Vec<Part<Case>> {
     let seconds = options.intervals.iter().map(|seconds| Some(Duration::from_secs(*seconds)));
     let (Some(load), Some(interval)) = (options.loads.last(), seconds.clone().next()) else {
@@ -145,8 +145,8 @@ fn plan(options: &Options) -> Vec<Part<Case>> {
         let ways = pairs.iter().flat_map(|pair| Way::ALL.map(|way| (way, *pair)));
         let mut cases: Vec<_> = ways.collect();
         shuffle(&mut cases, options.common.seed.wrapping_add(round.into()));
-        parts.extend(cases.into_iter().map(|(way, (load, interval, counts_most))| {
-            let case = Case { way, load, interval, round, counts_most };
+        parts.extend(cases.into_iter().map(|(way, (load, interval, measures_peak))| {
+            let case = Case { way, load, interval, round, measures_peak };
             Part { name: case.name(), estimate: case.estimate(options), what: case }
         }));
     }
@@ -162,16 +162,16 @@ impl Case {
         format!("{}-{}-mails-{}-s-{}", self.way.name(), self.load, self.seconds(), self.round)
     }
 
-    /// Booting takes a minute, and the paper's way some seconds for each snapshot.
+    /// Booting takes a minute, and the paper's method takes several seconds per snapshot.
     fn estimate(&self, options: &Options) -> Duration {
         let each = self.interval.unwrap_or_default()
             + Duration::from_secs(if self.way == Way::Paper { 5 } else { 0 });
-        let most = if self.counts_most { options.most_seconds } else { 0 };
+        let most = if self.measures_peak { options.most_seconds } else { 0 };
         Duration::from_secs(60 + most) + each * options.snapshots as u32
     }
 
-    /// For how long the most mails are counted: some whole intervals.
-    fn intervals_for_most(&self, options: &Options) -> u32 {
+    /// The number of whole intervals over which peak throughput is measured.
+    fn peak_intervals(&self, options: &Options) -> u32 {
         (options.most_seconds.div_ceil(self.seconds().max(1)) as u32).max(2)
     }
 }
@@ -179,7 +179,7 @@ impl Case {
 fn tabulate(case: &Case, run: &Run) -> anyhow::Result<Table> {
     let mut table = Table::new(&COLUMNS);
     let or_empty = |value: Option<f64>| value.map_or(String::new(), |value| format!("{value:.1}"));
-    // A run without snapshots still has its rate to tell.
+    // A run without snapshots still needs a row for its throughput.
     let nothing = [Snapshot::default()];
     let (first, snapshots) =
         if run.snapshots.is_empty() { (0, &nothing[..]) } else { (1, &run.snapshots[..]) };

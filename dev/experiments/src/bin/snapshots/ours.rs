@@ -1,55 +1,55 @@
-//! Our way: a cluster of daemons, whose events tell of each snapshot.
+//! Measures sustain, from the events of a cluster of daemons.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde_json::Value;
 use sustain_experiments::{
-    Cluster, Common, Load, MailService, Plan, Relay, Sustained, bound, empty, wait_for_banner,
+    Cluster, Common, Layout, Load, MailService, Plan, Relay, Workload, bound, empty, wait_for_banner,
 };
 
-use crate::paper::{EVERYTHING, WARM_UP};
+use crate::paper::{SATURATING_LOAD, WARM_UP};
 use crate::{Case, Options, Run, Snapshot};
 
-/// The node on which the service begins.
-const SERVER: usize = 0;
-/// How long a snapshot may take to be durable.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// With this much time between two snapshots they are compared as they come, by a process that stands back: a rebase
-/// would drop them. More often would disturb what is measured; there are too few for a rebase then.
+/// The node on which the service starts.
+const PRIMARY: usize = 0;
+/// The time allowed for a snapshot to become durable.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// At this interval or longer, an idle-priority process diffs the snapshots as they appear, before a rebase drops
+/// them. At shorter intervals that would disturb the measurement, so those runs have no rebase.
 const TIME_TO_COMPARE: Duration = Duration::from_secs(10);
-/// Most snapshots after which a rebase may come: more than a run has.
+/// The largest allowed `rebase-after`, which no run reaches.
 const NO_REBASE: usize = 256;
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(86_400);
-/// What the store calls memory, disk and devices.
+/// The regions for memory, disk and devices.
 const REGIONS: [&str; 3] = ["ram", "disk0", "device"];
 
-/// What is known of the snapshots since the load began.
+/// The snapshots since the load started.
 #[derive(Default)]
 struct Watch {
-    /// The last event that was seen.
+    /// The number of the last event seen.
     seen: u64,
-    /// Id, number, and when each began, by the wall clock.
+    /// Each snapshot's ID, sequence number and wall-clock start time.
     taken: Vec<(String, u64, f64)>,
     snapshots: Vec<Snapshot>,
-    /// Number of the newest durable one.
+    /// The sequence number of the newest durable snapshot.
     durable: Option<u64>,
     is_rebased: bool,
     kept_kib: u64,
 }
 
 impl Watch {
-    /// Hears what has happened.
-    fn look(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
-        for event in cluster.events(SERVER, self.seen)? {
+    /// Processes new events.
+    fn poll(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
+        for event in cluster.events(PRIMARY, self.seen)? {
             self.seen = event["number"].as_u64().unwrap_or(self.seen);
-            self.hear(&event).with_context(|| format!("a strange event: {event}"))?;
+            self.record(&event).with_context(|| format!("unexpected event: {event}"))?;
         }
         Ok(())
     }
 
-    fn hear(&mut self, event: &Value) -> Option<()> {
+    fn record(&mut self, event: &Value) -> Option<()> {
         let time_ms = event["time_ms"].as_f64()?;
         match event["event"].as_str()? {
             "snapshot" => {
@@ -86,7 +86,7 @@ impl Watch {
         Some(())
     }
 
-    /// Forgets the snapshots before the load: one of them is the base.
+    /// Discards the snapshots from before the load. One of them is the base.
     fn begin(&mut self) {
         *self = Self { seen: self.seen, ..Self::default() };
     }
@@ -95,28 +95,28 @@ impl Watch {
         self.snapshots.len() >= count && self.snapshots.iter().take(count).all(|one| one.durable_ms.is_some())
     }
 
-    /// Compares the snapshots that have not been with their bases.
+    /// Diffs each new snapshot against its base.
     fn compare(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         if self.snapshots.iter().all(|snapshot| snapshot.changed_kib.is_some()) {
             return Ok(());
         }
-        let log = cluster.get(SERVER, "log?service=mail")?;
+        let log = cluster.admin(PRIMARY, "/v1/log?service=mail")?;
         for ((id, ..), snapshot) in self.taken.iter().zip(&mut self.snapshots) {
             let listed = log.as_array().into_iter().flatten().find(|listed| listed["id"] == id.as_str());
             if let (None, Some(listed)) = (snapshot.changed_kib, listed) {
-                // A base differs in nothing from itself.
+                // A base is compared with itself.
                 let base = listed["base"].as_str().unwrap_or(id);
                 // A rebase may have dropped it meanwhile.
                 snapshot.changed_kib =
-                    cluster.ask(SERVER, &["diff", base, id]).ok().map(|told| changed_kib(&told));
+                    cluster.try_at_idle(PRIMARY, &["diff", base, id]).ok().map(|diff| changed_kib(&diff));
             }
         }
         Ok(())
     }
 }
 
-fn changed_kib(told: &Value) -> [u64; 3] {
-    let regions = told["regions"].as_array();
+fn changed_kib(diff: &Value) -> [u64; 3] {
+    let regions = diff["regions"].as_array();
     REGIONS.map(|name| {
         let of_name = regions.into_iter().flatten().filter(|region| region["region"] == name);
         of_name.filter_map(|region| region["bytes_changed"].as_u64()).sum::<u64>() >> 10
@@ -125,20 +125,20 @@ fn changed_kib(told: &Value) -> [u64; 3] {
 
 pub(crate) fn measure(options: &Options, case: &Case) -> anyhow::Result<Run> {
     let interval = case.interval.unwrap_or(NEVER);
-    // One that falls into a short series would hide what the interval does.
+    // A rebase within a short series would mask the effect of the interval.
     let rebase_after = if interval >= TIME_TO_COMPARE { options.rebase_after } else { NO_REBASE };
     let service = MailService { guest: options.common.guest(), interval, rebase_after, is_merged: false };
     let Common { snapctl, scratch, .. } = &options.common;
-    let (nodes, sustained) = (options.nodes, Sustained::Mail(service));
+    let (nodes, workload) = (options.nodes, Workload::Mail(service));
     let mut cluster =
-        Cluster::start(&Plan { snapctl, scratch, nodes, is_apart: false, sustained, empty: None })?;
-    wait_for_banner(cluster.port(SERVER, 25))?;
-    let relay = Relay::start(cluster.port(SERVER, 25))?;
+        Cluster::start(&Plan { snapctl, scratch, nodes, layout: Layout::Loopback, workload, empty: None })?;
+    wait_for_banner(cluster.port(PRIMARY, 25))?;
+    let relay = Relay::start(cluster.port(PRIMARY, 25))?;
     let mut run = Run::default();
     let mut watch = Watch::default();
     if case.interval.is_some() {
-        cluster.wait("a first durable snapshot", PATIENCE, |cluster| {
-            watch.look(cluster).ok()?;
+        cluster.wait_for("a first durable snapshot", TIMEOUT, |cluster| {
+            watch.poll(cluster).ok()?;
             watch.durable
         })?;
         watch.begin();
@@ -154,20 +154,18 @@ pub(crate) fn measure(options: &Options, case: &Case) -> anyhow::Result<Run> {
         watch.snapshots.truncate(options.snapshots);
         run.snapshots = watch.snapshots;
     }
-    if case.counts_most {
-        let _load = Load::start(bound("postal"), relay.address, EVERYTHING, &options.common.scratch)?;
+    if case.measures_peak {
+        let _load = Load::start(bound("postal"), relay.address, SATURATING_LOAD, &options.common.scratch)?;
         std::thread::sleep(WARM_UP);
         let began = Instant::now();
-        std::thread::sleep(
-            case.interval.unwrap_or(Duration::from_secs(1)) * case.intervals_for_most(options),
-        );
+        std::thread::sleep(case.interval.unwrap_or(Duration::from_secs(1)) * case.peak_intervals(options));
         let accepted = relay.accepted.between(began, Instant::now());
         run.most_a_minute = Some(accepted as f64 / began.elapsed().as_secs_f64() * 60.0);
     }
     Ok(run)
 }
 
-/// Until enough snapshots are durable.
+/// Follows the events until enough snapshots are durable.
 fn follow(
     options: &Options,
     cluster: &mut Cluster,
@@ -177,8 +175,8 @@ fn follow(
     let mut emptied = Instant::now();
     while !watch.are_durable(options.snapshots) {
         let before = watch.snapshots.len();
-        cluster.wait("a further durable snapshot", interval + PATIENCE, |cluster| {
-            watch.look(cluster).ok()?;
+        cluster.wait_for("a further durable snapshot", interval + TIMEOUT, |cluster| {
+            watch.poll(cluster).ok()?;
             (watch.snapshots.len() > before || watch.are_durable(before)).then_some(())
         })?;
         if interval >= TIME_TO_COMPARE {
@@ -186,7 +184,7 @@ fn follow(
         }
         if emptied.elapsed().as_secs() >= options.empty_every {
             emptied = Instant::now();
-            empty(cluster.port(SERVER, 110))?;
+            empty(cluster.port(PRIMARY, 110))?;
         }
     }
     Ok(())

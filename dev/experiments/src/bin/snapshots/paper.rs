@@ -1,4 +1,4 @@
-//! The paper's way, under the same load.
+//! Measures the paper's method under the same load.
 
 use std::time::{Duration, Instant};
 
@@ -7,9 +7,9 @@ use sustain_experiments::{Load, Prototype, Relay, Taken, bound, empty, wait_for_
 
 use crate::{Case, Options, Run, Snapshot};
 
-/// More than any server takes.
-pub(crate) const EVERYTHING: u32 = 24_000;
-/// From the first mail until the load is what it will be.
+/// Messages per minute that saturate any server.
+pub(crate) const SATURATING_LOAD: u32 = 24_000;
+/// The time from the first message until the load is steady.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(10);
 
 pub(crate) fn measure(options: &Options, case: &Case) -> anyhow::Result<Run> {
@@ -25,7 +25,7 @@ pub(crate) fn measure(options: &Options, case: &Case) -> anyhow::Result<Run> {
             .transpose()?;
         let (began, mut emptied) = (Instant::now(), Instant::now());
         while run.snapshots.len() < options.snapshots {
-            // After the last one's end: otherwise the guest would not run at all at short intervals.
+            // Count from the end of the previous snapshot. Otherwise the guest would never run at short intervals.
             let due = Instant::now() + interval;
             if emptied.elapsed().as_secs() >= options.empty_every {
                 emptied = Instant::now();
@@ -38,11 +38,11 @@ pub(crate) fn measure(options: &Options, case: &Case) -> anyhow::Result<Run> {
         run.accepted_a_minute = accepted as f64 / began.elapsed().as_secs_f64() * 60.0;
         drop(load);
     }
-    if case.counts_most {
-        let _load = Load::start(bound("postal"), relay.address, EVERYTHING, &options.common.scratch)?;
+    if case.measures_peak {
+        let _load = Load::start(bound("postal"), relay.address, SATURATING_LOAD, &options.common.scratch)?;
         std::thread::sleep(WARM_UP);
         let began = Instant::now();
-        for _ in 0..case.intervals_for_most(options) {
+        for _ in 0..case.peak_intervals(options) {
             std::thread::sleep(case.interval.unwrap_or(Duration::from_secs(1)));
             if case.interval.is_some() {
                 vm.take()?;
@@ -63,7 +63,7 @@ impl From<Taken> for Snapshot {
             taken_ms: milliseconds,
             durable_ms: None,
             changed_kib: Some(taken.changed_bytes.map(|bytes| bytes >> 10)),
-            // All of the difference is made, kept and sent each time.
+            // The whole delta is computed, stored and sent each time.
             new_kib: kib,
             kept_kib: kib,
             is_after_rebase: false,

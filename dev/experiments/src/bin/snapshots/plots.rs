@@ -1,4 +1,4 @@
-//! Pictures of what snapshots cost: against their number under several loads, and against the interval.
+//! Plots the cost of snapshots: against their number under several loads, and against the interval.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use sustain_experiments::{Axis, Chart, Common, Row, Series, Spread, Table};
 
 use crate::Way;
 
-/// What a picture shows of each snapshot.
+/// A plotted quantity.
 struct Measure {
     file: &'static str,
     title: &'static str,
@@ -20,7 +20,7 @@ const MIB: f64 = 1_024.0;
 const OF_LOADS: [Measure; 4] = [
     Measure {
         file: "pause-load",
-        title: "How long the guest stands still",
+        title: "Guest pause",
         label: "ms",
         of: |row| row.number("pause_ms"),
         is_logarithmic: true,
@@ -51,7 +51,7 @@ const OF_LOADS: [Measure; 4] = [
 const OF_INTERVALS: [Measure; 4] = [
     Measure {
         file: "pause-interval",
-        title: "How long the guest stands still",
+        title: "Guest pause",
         label: "ms",
         of: |row| row.number("pause_ms"),
         is_logarithmic: true,
@@ -72,7 +72,7 @@ const OF_INTERVALS: [Measure; 4] = [
     },
     Measure {
         file: "size-interval",
-        title: "What each snapshot adds to be sent (the paper's figure 9)",
+        title: "New data sent per snapshot (the paper's figure 9)",
         label: "MiB",
         of: |row| Some(row.number("new_kib")? / MIB),
         is_logarithmic: true,
@@ -80,10 +80,10 @@ const OF_INTERVALS: [Measure; 4] = [
 ];
 
 const PARTS: [(&str, &str); 3] =
-    [("memory", "memory_kib"), ("disk", "disk_kib"), ("state of devices", "devices_kib")];
+    [("memory", "memory_kib"), ("disk", "disk_kib"), ("device state", "devices_kib")];
 
-/// A table and what is common to its pictures.
-struct Pictures<'a> {
+/// A table and the settings that its plots share.
+struct Plots<'a> {
     table: &'a Table,
     common: &'a Common,
     loads: Vec<f64>,
@@ -97,42 +97,42 @@ struct Pictures<'a> {
 pub(crate) fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let loads = table.values("load");
     let load = loads.last().copied().unwrap_or_default();
-    // The one at which there are several loads, or any.
+    // The interval that was measured under several loads, or else any.
     let others = table.rows().filter(|row| row.number("load") != Some(load));
     let interval_s = others.chain(table.rows()).find_map(|row| row.number("interval_s")).unwrap_or_default();
     let guests = table.notes().find(|note| note.starts_with("guests")).unwrap_or_default();
     let note = format!("{}; {guests}", table.runs());
-    let pictures = Pictures { table, common, loads, load, interval_s, note };
-    OF_LOADS.iter().try_for_each(|measure| pictures.against_number(measure))?;
-    pictures.parts()?;
-    OF_INTERVALS.iter().try_for_each(|measure| pictures.against_interval(measure))?;
-    pictures.service_rate()
+    let plots = Plots { table, common, loads, load, interval_s, note };
+    OF_LOADS.iter().try_for_each(|measure| plots.against_number(measure))?;
+    plots.parts()?;
+    OF_INTERVALS.iter().try_for_each(|measure| plots.against_interval(measure))?;
+    plots.service_rate()
 }
 
-/// Rows that belong together, by what they have in common, and the values' spread.
+/// Groups values by x, and returns the spread of each group.
 fn grouped(values: impl Iterator<Item = (f64, f64)>) -> Vec<(f64, Spread)> {
     let mut groups: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
     for (x, value) in values {
-        // Numbers of snapshots, and seconds: whole and not negative.
+        // x is a snapshot number or a count of seconds, so it is a non-negative integer.
         groups.entry(x as u64).or_default().push(value);
     }
     groups.into_iter().filter_map(|(x, values)| Some((x as f64, Spread::of(values)?))).collect()
 }
 
-/// A line for each way that has such values.
+/// One series for each method that has such values.
 fn of_ways(values: impl Fn(Way) -> Vec<(f64, Spread)>) -> Vec<Series> {
-    let named = [(Way::Ours, "ours"), (Way::Paper, "the paper's way")];
+    let named = [(Way::Ours, "ours"), (Way::Paper, "the paper's method")];
     let lines = named.map(|(way, name)| Series::of_spreads(name, values(way)));
     lines.into_iter().filter(|line| !line.points.is_empty()).collect()
 }
 
-/// A line for each way and each part of the state, by its column.
+/// One series for each method and each part of the state.
 fn of_parts(values: impl Fn(Way, &str) -> Vec<(f64, Spread)>) -> Vec<Series> {
     let mut series = Vec::new();
     for (colour, (name, column)) in PARTS.iter().enumerate() {
         for way in Way::ALL {
             let is_dashed = way == Way::Paper;
-            let name = if is_dashed { format!("{name}, the paper's way") } else { (*name).to_owned() };
+            let name = if is_dashed { format!("{name}, the paper's method") } else { (*name).to_owned() };
             series.push(Series {
                 is_dashed,
                 colour: Some(colour),
@@ -143,12 +143,12 @@ fn of_parts(values: impl Fn(Way, &str) -> Vec<(f64, Spread)>) -> Vec<Series> {
     series
 }
 
-fn reaches(series: &[Series]) -> impl Iterator<Item = f64> {
-    series.iter().flat_map(|one| one.reach.iter().flat_map(|(_, reach)| [reach.low, reach.high]))
+fn extremes(series: &[Series]) -> impl Iterator<Item = f64> {
+    series.iter().flat_map(|one| one.ranges.iter().flat_map(|(_, ranges)| [ranges.low, ranges.high]))
 }
 
-impl Pictures<'_> {
-    /// Snapshots of one way at one load and interval.
+impl Plots<'_> {
+    /// The snapshots of one method at one load and interval.
     fn rows(&self, way: Way, load: f64, interval_s: f64) -> impl Iterator<Item = Row<'_>> {
         self.table.rows().filter(move |row| {
             row.text("way") == way.name()
@@ -164,10 +164,10 @@ impl Pictures<'_> {
         )
     }
 
-    /// Where ours began a new generation in most runs.
+    /// The positions at which sustain rebased in most runs.
     fn rebases(&self) -> Vec<f64> {
         let rebased = self.numbered(Way::Ours, self.load, |row| row.number("rebased"));
-        // The line stands before the first snapshot that has the new base.
+        // The marker precedes the first snapshot with the new base.
         rebased
             .into_iter()
             .filter(|(_, spread)| spread.median > 0.5)
@@ -183,23 +183,24 @@ impl Pictures<'_> {
         series: Vec<Series>,
         log: bool,
     ) -> anyhow::Result<()> {
-        if reaches(&series).next().is_none() {
+        if extremes(&series).next().is_none() {
             return Ok(());
         }
         let last = series.iter().flat_map(|one| &one.points).map(|point| point.0).fold(2.0, f64::max);
         let marks = self.rebases();
-        let dashed = if marks.is_empty() { "" } else { "; dashed upright: a new base" };
+        let dashed = if marks.is_empty() { "" } else { "; vertical line: a new base" };
         let x = Axis { label: "snapshot".to_owned(), from: 0.0, to: last, is_logarithmic: false };
-        let y = Axis::over(label, reaches(&series), log);
+        let y = Axis::over(label, extremes(&series), log);
         let note = format!("{}{dashed}", self.note);
-        Chart { title: title.to_owned(), x, y, series, marks, note }.save_both(&self.common.picture(file))
+        Chart { title: title.to_owned(), x, y, series, marks, note }.save_both(&self.common.plot(file))
     }
 
     fn against_number(&self, measure: &Measure) -> anyhow::Result<()> {
         let mut series = Vec::new();
         for way in Way::ALL {
             for (colour, load) in self.loads.iter().enumerate() {
-                let name = if way == Way::Ours { format!("{load} mails a minute") } else { String::new() };
+                let name =
+                    if way == Way::Ours { format!("{load} messages per minute") } else { String::new() };
                 let one = Series::of_spreads(&name, self.numbered(way, *load, measure.of));
                 if !one.points.is_empty() {
                     series.push(Series { is_dashed: way == Way::Paper, colour: Some(colour), ..one });
@@ -207,15 +208,15 @@ impl Pictures<'_> {
             }
         }
         if series.iter().any(|one| one.is_dashed) {
-            let name = "dashed: the paper's way".to_owned();
+            let name = "dashed: the paper's method".to_owned();
             series.push(Series { name, is_dashed: true, colour: Some(0), ..Series::default() });
         }
         self.save_numbered(measure.file, measure.title, measure.label, series, measure.is_logarithmic)
     }
 
-    /// What differs, by what it is of: at each load, and against the interval.
+    /// Plots changed pages by region: at each load, and against the interval.
     fn parts(&self) -> anyhow::Result<()> {
-        let title = |load: f64| format!("Pages that are not the base's, at {load} mails a minute");
+        let title = |load: f64| format!("Pages that differ from the base, at {load} messages per minute");
         for &load in &self.loads {
             let series =
                 of_parts(|way, column| self.numbered(way, load, |row| Some(row.number(column)? / MIB)));
@@ -225,7 +226,7 @@ impl Pictures<'_> {
         self.save_against_interval("pages-interval", &title(self.load), "MiB", series, false)
     }
 
-    /// For each interval the medians of its runs.
+    /// For each interval, the spread of its runs' medians.
     fn by_interval(&self, way: Way, of: impl Fn(&Row<'_>) -> Option<f64>) -> Vec<(f64, Spread)> {
         grouped(self.runs().into_iter().filter_map(|(interval_s, round)| {
             let of_run =
@@ -239,7 +240,7 @@ impl Pictures<'_> {
         self.save_against_interval(measure.file, measure.title, measure.label, series, measure.is_logarithmic)
     }
 
-    /// Intervals and rounds at the greatest load.
+    /// The intervals and rounds at the highest load.
     fn runs(&self) -> Vec<(f64, f64)> {
         let at_load = self.table.rows().filter(|row| row.number("load") == Some(self.load));
         let mut runs: Vec<_> =
@@ -259,7 +260,7 @@ impl Pictures<'_> {
     ) -> anyhow::Result<()> {
         let seconds = series.iter().flat_map(|one| &one.points).map(|point| point.0);
         let (first, last) = seconds.fold((f64::MAX, 0.0_f64), |(low, high), x| (low.min(x), high.max(x)));
-        // One interval makes no line.
+        // A line needs at least two intervals.
         if first >= last {
             return Ok(());
         }
@@ -269,13 +270,13 @@ impl Pictures<'_> {
             to: last,
             is_logarithmic: true,
         };
-        let y = Axis::over(label, reaches(&series), log);
+        let y = Axis::over(label, extremes(&series), log);
         let chart =
             Chart { title: title.to_owned(), x, y, series, note: self.note.clone(), ..Chart::default() };
-        chart.save_both(&self.common.picture(file))
+        chart.save_both(&self.common.plot(file))
     }
 
-    /// What of the mails that the server takes without snapshots it doesn't take with them.
+    /// Plots the fraction of peak throughput that snapshots cost.
     fn service_rate(&self) -> anyhow::Result<()> {
         let of = |way: Way| {
             let most = |interval_s: f64, round: f64| {
@@ -293,7 +294,7 @@ impl Pictures<'_> {
             );
             grouped(lost)
         };
-        let title = "Share of its service rate that the mail server loses";
+        let title = "Loss of peak mail throughput";
         self.save_against_interval("rate-interval", title, "%", of_ways(of), false)
     }
 }
