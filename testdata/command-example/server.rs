@@ -1,17 +1,17 @@
-//! The example of a plain process that is sustained without a VM: a counter whose state is files in a folder.
+//! An example service for the command driver: a counter whose state is a directory of files.
 //!
-//! One file, the standard library only: `build` compiles it with plain `rustc`.
+//! It uses only the standard library, so `build` compiles it with plain `rustc`.
 //!
 //! ```text
 //! server LISTEN STATE       serves
-//! server --ask LISTEN       asks a server, and fails if there is no answer
+//! server --ask LISTEN       queries a server, and fails without a response
 //!
-//! GET /count                counts one up         {"count":6,"boot_id":"…"}
-//! GET /peek                 only looks
+//! GET /count                increments            {"count":6,"boot_id":"…"}
+//! GET /peek                 only reads
 //! ```
 //!
-//! Each count is a line of its own, with its time and a name that no other has. So what two servers counted apart can
-//! be joined (`merge`), and what was joined before does no harm.
+//! Each increment is a line with a time and a unique name. `merge` can therefore combine the increments of two
+//! primaries, and repeating a merge is harmless.
 
 use std::env;
 use std::fs;
@@ -21,9 +21,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-/// A client must have sent its request after this, and must take the answer in this time.
+/// The timeout for reading a request and for writing a response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most bytes of a request.
+/// The maximum size of a request.
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
 
 fn main() -> ExitCode {
@@ -51,7 +51,7 @@ fn ask(address: &str) -> io::Result<()> {
     if answer.starts_with("HTTP/1.0 200") { Ok(()) } else { Err(io::Error::other("no good answer")) }
 }
 
-/// One client at a time: whatever state a stop finds it in, the files are whole.
+/// Serves one client at a time, so the files are consistent whenever the process is paused.
 fn serve(address: &str, folder: &Path) -> io::Result<()> {
     let state = State::open(folder)?;
     let listener = TcpListener::bind(address)?;
@@ -66,7 +66,7 @@ fn serve(address: &str, folder: &Path) -> io::Result<()> {
 
 struct State {
     counts: PathBuf,
-    /// Made when the state was: a client can tell a state that goes on from a new one.
+    /// Created with the state, so that a client can tell a restored state from a new one.
     boot_id: String,
 }
 
@@ -80,7 +80,7 @@ impl State {
         Ok(Self { counts: folder.join("counts"), boot_id: fs::read_to_string(id)? })
     }
 
-    /// In one call: whatever stops this, or adds others' counts meanwhile, the lines are whole.
+    /// Appends in one system call, so neither a pause nor a concurrent merge can tear a line.
     fn count_up(&self) -> io::Result<()> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(io::Error::other)?;
         let line = format!("{:.3} {}\n", now.as_secs_f64(), unique()?);
@@ -96,7 +96,7 @@ fn unique() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/uuid")?.trim().to_owned())
 }
 
-/// All or nothing, as a service has to write if a stop may come at any moment.
+/// Replaces a file atomically, because a snapshot may be taken at any moment.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, text)?;
@@ -112,7 +112,7 @@ fn answer(mut client: TcpStream, state: &State) -> io::Result<()> {
         match client.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Ok(bytes) => request.extend_from_slice(&buffer[..bytes]),
-            // Linux ends a read with a time-out so when its process was stopped and goes on: see signal(7).
+            // On Linux, a read with a timeout fails with EINTR after SIGSTOP and SIGCONT: see signal(7).
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

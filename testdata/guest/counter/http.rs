@@ -1,4 +1,4 @@
-//! As much of HTTP/1.1 as the counter needs: heads without bodies, and answers in JSON.
+//! Minimal HTTP/1.1: requests without bodies, and JSON responses.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use crate::CLIENT_TIMEOUT;
 
-/// Most bytes of a request's head.
+/// The maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
 pub enum Head {
@@ -15,8 +15,8 @@ pub enum Head {
     TooLong,
 }
 
-/// Reads up to the empty line; what follows stays in `pending` for the next request. The whole head has
-/// to arrive within one time-out, so that a client can't hold a place by sending a byte at a time.
+/// Reads up to the empty line. Further input stays in `pending` for the next request. One timeout covers the whole
+/// head, so that a client cannot hold a slot by sending a byte at a time.
 pub fn read_head(stream: &mut TcpStream, pending: &mut Vec<u8>) -> io::Result<Head> {
     let deadline = Instant::now() + CLIENT_TIMEOUT;
     let mut buffer = [0_u8; 1_024];
@@ -61,7 +61,7 @@ impl<'a> Request<'a> {
             if name.eq_ignore_ascii_case("connection") {
                 keep_alive = value.eq_ignore_ascii_case("keep-alive");
             }
-            // Nothing here takes a body; one that is announced would be read as the next request.
+            // No request takes a body, and an unread one would be parsed as the next request.
             let has_body = name.eq_ignore_ascii_case("content-length") && value != "0";
             if has_body || name.eq_ignore_ascii_case("transfer-encoding") {
                 keep_alive = false;

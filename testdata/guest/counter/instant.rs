@@ -1,5 +1,4 @@
-//! One growing number in memory and on the disk, by which a test tells whether those of a snapshot are of one
-//! instant.
+//! An increasing number in memory and on disk, which shows whether a snapshot captured both at the same instant.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -11,21 +10,21 @@ use std::time::Duration;
 use crate::http::Request;
 use crate::{PAGE_BYTES, STACK_BYTES, Service};
 
-/// Where the growing number is written, if there is a disk.
+/// The file that holds the number, if there is a disk.
 const INSTANT_FILE: &str = "/data/instant";
-/// What stands before the number in memory, each byte xor 0x55: whoever searches the guest's memory for
-/// it finds the number, and not this constant.
+/// Precedes the number in memory, with each byte XORed with 0x55, so that a search of the guest's memory finds the
+/// number and not this constant.
 const INSTANT_MARKER: [u8; 16] = *b"sustain instant ";
-/// Linux's flag for reading from the disk itself, past all caches.
+/// The Linux flag that bypasses the page cache.
 const O_DIRECT: i32 = 0o40_000;
 
-/// The number that is to be the same in memory and on the disk.
+/// The number that must be equal in memory and on disk.
 pub struct Instantly {
-    /// [`INSTANT_MARKER`] and the number, in one piece.
+    /// [`INSTANT_MARKER`], directly followed by the number.
     memory: Box<[u64; 3]>,
-    /// Writes before which the disk did not say what memory says.
+    /// The number of writes before which disk and memory differed.
     mismatches: u64,
-    /// Reads and writes that failed.
+    /// The number of failed reads and writes.
     errors: u64,
 }
 
@@ -37,20 +36,20 @@ impl Instantly {
         Self { memory: Box::new([half(0..8), half(8..16), 0]), mismatches: 0, errors: 0 }
     }
 
-    /// Checks that the disk has the number, then raises it in memory and on the disk.
+    /// Checks the number on disk, then increments it in memory and on disk.
     fn step(&mut self, file: &File, direct: &File) -> io::Result<()> {
         if read_direct(direct)? != self.memory[2] {
             self.mismatches += 1;
         }
         self.memory[2] += 1;
-        // A while in which memory is one ahead, so that snapshots fall into it, too.
+        // Keep memory one ahead for a while, so that some snapshots fall into this window.
         std::thread::sleep(Duration::from_millis(1));
         file.write_all_at(&self.memory[2].to_le_bytes(), 0)?;
         file.sync_all()
     }
 }
 
-/// The number on the disk. Such reads take a buffer at a whole page's address.
+/// The number on disk. Direct reads need a page-aligned buffer.
 fn read_direct(direct: &File) -> io::Result<u64> {
     let mut buffer = [0_u8; 2 * PAGE_BYTES];
     let start = buffer.as_ptr().align_offset(PAGE_BYTES);
@@ -58,7 +57,7 @@ fn read_direct(direct: &File) -> io::Result<u64> {
     Ok(buffer[start..start + 8].iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)))
 }
 
-/// Begins, ends or shows the writing of one number to two places.
+/// Starts, stops or reports the writer.
 pub fn set(service: &Arc<Service>, request: &Request<'_>) -> (u16, String) {
     match request.number("run") {
         Some(0) => service.instant_runs.store(false, SeqCst),
@@ -95,12 +94,12 @@ fn write_instants(service: &Service) {
                 state.errors += 1;
             }
         }
-        // Room for whoever waits for the lock.
+        // Let other threads take the lock.
         std::thread::sleep(Duration::from_millis(if opened.is_ok() { 1 } else { 100 }));
     }
 }
 
-/// The file for writing, with what memory says in it, and the same for reading from the disk itself.
+/// Opens the file for writing and for direct reading, and initialises it from memory.
 fn open_instant(service: &Service) -> io::Result<(File, File)> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(INSTANT_FILE)?;
     let mut page = [0; PAGE_BYTES];

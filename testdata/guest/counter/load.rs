@@ -1,4 +1,4 @@
-//! Writes to memory at a set rate, and a thread that only computes.
+//! Load generators: memory writes at a set rate, and a CPU-bound thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use crate::http::Request;
 use crate::{PAGE_BYTES, STACK_BYTES, Service};
 
-/// Most MiB that the load may dirty, and most pages a second.
+/// The limits of the load: MiB dirtied, and pages per second.
 const LOAD_MIB_MAX: usize = 1_024;
 const LOAD_PAGES_MAX: u64 = 1_000_000;
-/// Steps of computing that count as one.
+/// Iterations per counted round.
 const SPIN_ROUND: u32 = 1_000;
 /// The load is spread over slices of this length.
 const LOAD_SLICE: Duration = Duration::from_millis(10);
@@ -25,7 +25,7 @@ pub fn set(service: &Arc<Service>, request: &Request<'_>) -> (u16, String) {
     let mib =
         usize::try_from(request.number("mib").unwrap_or(64)).unwrap_or(LOAD_MIB_MAX).clamp(1, LOAD_MIB_MAX);
     let load = Load { pages, mib };
-    // A poisoned lock can't be: the program is built to abort on a panic.
+    // The lock cannot be poisoned, because a panic aborts the program.
     if let Ok(mut current) = service.load.lock() {
         *current = load;
         let generation = service.load_generation.fetch_add(1, SeqCst) + 1;
@@ -43,14 +43,14 @@ pub fn set(service: &Arc<Service>, request: &Request<'_>) -> (u16, String) {
 /// Writes to random pages at the set rate until the load is changed.
 fn dirty(service: &Service, load: Load, generation: u64) {
     let goes_on = || service.load_generation.load(SeqCst) == generation;
-    // One buffer at a time: two at once may be more than the guest has, and then the kernel ends the service.
+    // Allow only one buffer at a time. Two may exceed the guest's memory, and the kernel would kill the service.
     let Ok(_only) = service.load_buffer.lock() else { return };
     if !goes_on() {
         return;
     }
     let bytes = load.mib * 1_024 * 1_024;
     let mut memory: Vec<u8> = Vec::new();
-    // Asked for first: a buffer that can't be had must not take the counter down with it.
+    // A failed allocation must not abort the counter.
     if memory.try_reserve_exact(bytes).is_err() {
         return;
     }
@@ -61,11 +61,11 @@ fn dirty(service: &Service, load: Load, generation: u64) {
     let mut written = 0_u64;
     while goes_on() {
         let due = (started.elapsed().as_secs_f64() * load.pages as f64) as u64;
-        // After a pause of the VM the clock may jump: don't catch up more than a second's worth.
+        // The clock may jump after a VM pause. Catch up by at most one second.
         written = written.max(due.saturating_sub(load.pages));
         while written < due && goes_on() {
             let start = (random.next() % pages) as usize * PAGE_BYTES;
-            // A changed page differs in a few hundred bytes, as in real programs, not in all of it.
+            // As in real programs, only a few hundred bytes of a page change.
             for word in memory[start..start + 256].chunks_exact_mut(8) {
                 word.copy_from_slice(&random.next().to_le_bytes());
             }
@@ -73,12 +73,12 @@ fn dirty(service: &Service, load: Load, generation: u64) {
         }
         std::thread::sleep(LOAD_SLICE);
     }
-    // The compiler may not leave out writes that are never read.
+    // Keep the compiler from removing writes that are never read.
     std::hint::black_box(&memory);
 }
 
-/// Starts the computing thread at the first call, and tells how far it is: by how much this grows in a second
-/// of the host is what the guest gets done.
+/// Starts the CPU-bound thread on the first call, and reports its progress. The increase per second of host time
+/// measures the guest's throughput.
 pub fn spin(service: &Arc<Service>) -> (u16, String) {
     if service.spins.compare_exchange(0, 1, SeqCst, SeqCst).is_ok() {
         let service = Arc::clone(service);

@@ -1,18 +1,18 @@
-//! The guest's service: an HTTP counter that keeps its count in memory only, so that a client can tell a
-//! VM that was resumed (same boot id, the count goes on) from one that was booted again.
+//! The guest's service: an HTTP counter that exists only in memory, so that a client can tell a resumed VM (same boot
+//! ID, count preserved) from a rebooted one.
 //!
-//! The standard library only: `build` compiles it with plain `rustc`, statically linked.
+//! It uses only the standard library, so `build` compiles it with plain `rustc`, statically linked.
 //!
 //! ```text
-//! GET /count                   counts one up         {"count":6,"boot_id":"…","uptime_ms":8123}
-//! GET /peek                    only looks
-//! GET /load?pages=5000&mib=64  writes to that many random pages a second; pages=0 stops
-//! GET /instant?run=1           begins to write the same growing number to memory and disk; run=0 stops;
-//!                              without it only looks    {"memory":7,"disk":7,"running":1,"mismatches":0,"errors":0}
-//! GET /sum?mib=3               a checksum of that MiB of /data/payload, read from the disk itself    {"sum":…}
-//! GET /clock                   the wall clock, and its distance from the monotonic one    {"wall_ms":…,"base_ms":…}
-//! GET /reboot                  starts the machine anew, at once
-//! GET /spin                    how much a thread has computed that does nothing else; the first starts it
+//! GET /count                   increments            {"count":6,"boot_id":"…","uptime_ms":8123}
+//! GET /peek                    only reads
+//! GET /load?pages=5000&mib=64  writes to that many random pages per second; pages=0 stops
+//! GET /instant?run=1           starts writing an increasing number to memory and disk; run=0 stops;
+//!                              without run, only reads   {"memory":7,"disk":7,"running":1,"mismatches":0,"errors":0}
+//! GET /sum?mib=3               a checksum of that MiB of /data/payload, read with O_DIRECT    {"sum":…}
+//! GET /clock                   the wall clock, and its offset from the monotonic one    {"wall_ms":…,"base_ms":…}
+//! GET /reboot                  reboots immediately
+//! GET /spin                    the progress of a CPU-bound thread, which the first request starts
 //! ```
 
 mod http;
@@ -32,28 +32,28 @@ use load::Load;
 
 /// The port inside the guest.
 const PORT: u16 = 8080;
-/// Connections served at once; more are answered 503 and closed.
+/// The limit on concurrent connections. Further ones get status 503 and are closed.
 const CONNECTIONS_MAX: usize = 64;
-/// A client must have sent its request after this, and must take the answer in this time.
+/// The timeout for reading a request and for writing a response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Requests on one connection, so that nobody holds a place for ever.
+/// The limit on requests per connection, so that no client holds a slot forever.
 const REQUESTS_MAX: usize = 1_000;
-/// Stack of a connection's thread: small, the guest has little memory.
+/// The stack size of a connection's thread. The guest has little memory.
 const STACK_BYTES: usize = 128 * 1024;
 const PAGE_BYTES: usize = 4_096;
 
-/// What all connections share.
+/// State shared by all connections.
 struct Service {
     count: AtomicU64,
     boot_id: String,
     started: Instant,
     connections: AtomicUsize,
     load: Mutex<Load>,
-    /// Raised at each change of the load, so that the thread of the one before ends.
+    /// Incremented when the load changes, which stops the previous load's thread.
     load_generation: AtomicU64,
-    /// Held by the thread that has the load's buffer.
+    /// Held by the thread that owns the load's buffer.
     load_buffer: Mutex<()>,
-    /// Rounds of the thread that computes; 0 before it is started.
+    /// The rounds completed by the CPU-bound thread, or 0 before it starts.
     spins: AtomicU64,
     instant: Mutex<Instantly>,
     instant_runs: AtomicBool,
@@ -78,13 +78,13 @@ fn main() -> io::Result<()> {
     loop {
         match listener.accept() {
             Ok((stream, _)) => admit(&service, stream),
-            // No descriptor or memory left, or the client is gone already: serve on a little later.
+            // Descriptors or memory ran out, or the client has disconnected. Retry shortly.
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
 }
 
-/// Gives the connection a thread, if there is room for one more.
+/// Starts a thread for the connection, if a slot is free.
 fn admit(service: &Arc<Service>, mut stream: TcpStream) {
     let _ = stream.set_read_timeout(Some(CLIENT_TIMEOUT));
     let _ = stream.set_write_timeout(Some(CLIENT_TIMEOUT));
@@ -95,14 +95,14 @@ fn admit(service: &Arc<Service>, mut stream: TcpStream) {
         return;
     }
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-    // If no thread can be had the closure is dropped, and with it the connection and its place.
+    // If the thread cannot start, dropping the closure closes the connection and frees its slot.
     let _ = thread.spawn(move || {
         let _ = serve(&place.0, &mut stream);
         drop(place);
     });
 }
 
-/// A counted connection; counted off however its thread ends.
+/// A connection slot, which is freed however its thread ends.
 struct Place(Arc<Service>);
 
 impl Place {
@@ -173,7 +173,7 @@ fn clock(service: &Service) -> String {
     }
 }
 
-/// Has the kernel reset the machine, so that there is an answer only if it does not.
+/// Resets the machine. The client gets a response only if that fails.
 fn reboot() -> (u16, String) {
     let failed = std::fs::write("/proc/sysrq-trigger", "b").err();
     (503, format!("{{\"error\":\"no reboot: {failed:?}\"}}"))

@@ -1,4 +1,4 @@
-//! Checksums of a file on the disk, by which a test tells that all of it came over.
+//! Checksums of a file on the disk, which show that all of it was transferred.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -9,7 +9,7 @@ use crate::http::Request;
 
 const FILE: &str = "/data/payload";
 const MIB: usize = 1 << 20;
-/// Linux's flag for reading from the disk itself, past all caches.
+/// The Linux flag that bypasses the page cache.
 const O_DIRECT: i32 = 0o40_000;
 
 pub fn sum(request: &Request<'_>) -> (u16, String) {
@@ -19,10 +19,10 @@ pub fn sum(request: &Request<'_>) -> (u16, String) {
     }
 }
 
-/// FNV-1a over words, of one MiB.
+/// FNV-1a over the words of one MiB.
 fn read(mib: u64) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).custom_flags(O_DIRECT).open(FILE)?;
-    // Such reads take a buffer at a whole page's address.
+    // Direct reads need a page-aligned buffer.
     let mut buffer = vec![0_u8; MIB + PAGE_BYTES];
     let start = buffer.as_ptr().align_offset(PAGE_BYTES);
     let bytes = &mut buffer[start..start + MIB];
