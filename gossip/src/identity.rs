@@ -280,6 +280,6 @@ mod tests {
     fn the_certificate_carries_the_node_id() {
         let key = NodeKey::generate().unwrap();
         let certificate = key.certificate().unwrap();
-        assert_eq!(crate::tls::node_of(&certificate), Some(key.node_id()));
+        assert_eq!(crate::net::tls::node_of(&certificate), Some(key.node_id()));
     }
 }

@@ -9,88 +9,46 @@
 //!
 //! Requirement numbers (P1–P41) refer to `docs/paper.md`.
 
-mod ahead;
-pub mod audit;
-pub mod keeper;
-pub mod limits;
-
-mod auditing;
-mod backoff;
-mod calls;
-mod canvass;
+mod capacity;
 mod cluster;
-mod code;
-mod conduct;
 mod config;
-mod control;
-mod copies_rule;
-mod depot;
-mod duplicates;
 mod error;
-mod exchange;
-mod fetch;
-mod forward;
-mod fragments_rule;
-mod gather;
-mod gathering;
-mod handler;
-mod healths;
-mod holdings;
 mod identity;
-mod invitations;
-mod join;
-mod join_call;
-mod keeping;
-mod lists;
-mod member;
+pub mod limits;
 pub mod membership;
-mod overlay;
-mod pace;
-mod peer_status;
-mod peers;
-mod plan;
-mod probe;
-mod prober;
-mod pump;
-mod rebuilding;
-mod registry;
-mod remote;
-mod renamed;
-mod roster_file;
-mod serve;
-mod serve_pieces;
-mod share;
+mod net;
+mod placement;
+mod recovery;
+mod replication;
+#[cfg(any(test, feature = "testing"))]
 pub mod sim;
-mod sources;
-mod standing;
-mod start;
-mod start_up;
-mod study;
-mod tasks;
 #[cfg(test)]
 mod tests;
-mod tls;
 mod transfer;
-mod transport;
-mod tuning;
+mod util;
 
+pub use capacity::study::{Answer, Lines, Question, Study};
 pub use cluster::Cluster;
-pub use code::Code;
+pub use cluster::handler::{BoxFuture, Handler};
+pub use cluster::peer_status::PeerStatus;
+pub use config::share::Share;
+pub use config::tuning::{Tuning, TuningError};
 pub use config::{ClusterConfig, Peer};
 pub use error::{ChunkError, ErrorKind, GatherError, MembershipError, RequestError, StartError};
-pub use forward::{ForwardStream, IncomingForward};
-pub use gather::{GatherReport, SharedProgress};
-pub use handler::{BoxFuture, Handler};
-pub use holdings::{Fragment, Holdings, Move, View};
 pub use identity::{KeyError, NodeKey};
-pub use join_call::{JoinError, join};
-pub use keeping::{KeepingStatus, LineView, NewestKept, Retain, SnapshotLevel};
-pub use overlay::{Members, Overlay};
-pub use peer_status::PeerStatus;
-pub use remote::RemoteSnapshot;
-pub use roster_file::{RosterFileError, replace_file, save_roster};
-pub use share::Share;
-pub use start::Started;
-pub use study::{Answer, Lines, Question, Study};
-pub use tls::TlsError;
-pub use tuning::{Tuning, TuningError};
+pub use membership::driver::join_client::{JoinError, join};
+pub use membership::roster::file::{RosterFileError, replace_file, save_roster};
+pub use net::forward::{ForwardStream, IncomingForward};
+pub use net::tls::TlsError;
+pub use placement::code::Code;
+pub use placement::holdings::{Fragment, Holdings, Move, View};
+pub use placement::overlay::{Members, Overlay};
+pub use recovery::gather::{GatherReport, SharedProgress};
+pub use recovery::remote::RemoteSnapshot;
+pub use recovery::start::Started;
+pub use replication::driver::{BranchView, NewestKept, ReplicationStatus, Retain, SnapshotLevel};
+
+pub use replication::{audit, logic as keeper};
+
+// Names under which these types were first released.
+pub use replication::driver::{BranchView as LineView, ReplicationStatus as KeepingStatus};

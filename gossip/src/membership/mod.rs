@@ -5,33 +5,22 @@
 //! tell what they find (`swim`). The *circle* is whom the overlay is made of: all members but those that have been
 //! dead for long (`circle`). All of it is logic.
 
-mod circle;
-pub(crate) mod duplicates;
-mod facts;
-mod life;
-mod packet;
-mod roster;
-mod roster_error;
-#[cfg(test)]
-mod roster_tests;
-mod statement;
-mod swim;
-mod swim_config;
-#[cfg(test)]
-mod swim_tests;
-mod trust;
-mod waiting;
+pub(crate) mod driver;
+mod neighbour_view;
+pub(crate) mod probe;
+pub(crate) mod roster;
+pub(crate) mod swim;
 
 #[cfg(test)]
-pub(crate) use {life::Life, packet::Packet, statement::sign};
+pub(crate) use {roster::statement::sign, swim::incarnation::Incarnation, swim::packet::Packet};
 
-pub use circle::Circle;
-pub(crate) use packet::{Fault, fault};
-pub(crate) use waiting::Waiting;
+pub use neighbour_view::{NeighbourView, NeighbourView as Circle};
+pub(crate) use roster::deferred::Waiting;
+pub(crate) use swim::packet::{Fault, fault};
 
-pub use facts::{Digest, Facts, Outline};
+pub use crate::error::roster::RosterError;
+pub use roster::facts::{Digest, Facts, Outline};
+pub use roster::statement::StatementError;
 pub use roster::{Merged, RemovedNode, Roster};
-pub use roster_error::RosterError;
-pub use statement::StatementError;
+pub use swim::config::{PACKET_BYTES_MAX, SwimConfig};
 pub use swim::{Health, Swim, SwimAction};
-pub use swim_config::{PACKET_BYTES_MAX, SwimConfig};

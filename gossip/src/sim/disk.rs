@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::PackId;
 
-use crate::keeper::{Catalog, Claim, Line, Part, Ranges, Which};
+use crate::replication::logic::{Branch, Catalog, Claim, Part, Ranges, Which};
 use crate::sim::NodeNumber;
 
 /// A node's disk.
@@ -18,7 +18,7 @@ pub(super) struct Disk {
     /// What was found to be damaged, until it is here again.
     aside: BTreeSet<Part>,
     pub(super) claim: Option<Claim>,
-    pub(super) catalogs: BTreeMap<Line, std::sync::Arc<Catalog>>,
+    pub(super) catalogs: BTreeMap<Branch, std::sync::Arc<Catalog>>,
 }
 
 impl Disk {

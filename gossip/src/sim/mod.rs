@@ -7,19 +7,19 @@
 //!
 //! Everything that is gone through in order is in ordered maps, so that a seed replays a run to the last event.
 
-mod acting;
-mod alive;
+mod actions;
 mod check;
-mod decay;
 mod disk;
+mod disk_faults;
 mod faults;
+mod leadership;
 mod net;
 mod nodes;
-mod reign;
 mod run;
 mod scenario;
 mod service;
-pub(crate) mod stamp;
+pub(crate) mod signer;
+mod swim;
 #[cfg(test)]
 mod tests;
 mod trace;

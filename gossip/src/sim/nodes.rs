@@ -8,12 +8,12 @@ use sustain_proto::NodeId;
 
 use super::NodeNumber;
 use super::check::Occasion;
-use super::decay::MENDED_MS;
+use super::disk_faults::MENDED_MS;
 use super::faults::End;
-use super::stamp::Stamp;
+use super::signer::Stamp;
 use super::trace::Note;
 use super::world::{Coming, Mutant, Node, World};
-use crate::keeper::{Event, Keeper, KeeperConfig, Kept};
+use crate::replication::logic::{Event, PersistedState, Replicator, ReplicatorConfig};
 
 impl World {
     pub(super) fn add_node(&mut self) -> NodeNumber {
@@ -76,13 +76,13 @@ impl World {
         let alone: Vec<_> = me.into_iter().collect();
         let alive = if self.scenario.has_swim { &alone } else { alive };
         let disk = self.disks.of(number);
-        let kept = Kept {
+        let kept = PersistedState {
             claim: disk.claim,
             catalogs: disk.catalogs.values().cloned().collect(),
             parts: disk.synced().collect(),
         };
         let forgets = self.mutant == Some(Mutant::ForgetsItsDisk);
-        let kept = if forgets { Kept::default() } else { kept };
+        let kept = if forgets { PersistedState::default() } else { kept };
         let config = self.keeper_config(number);
         let (now_ms, overlays) = (self.now_ms, self.overlays.clone());
         let known: BTreeSet<NodeNumber> =
@@ -96,25 +96,25 @@ impl World {
         node.told_dead = told_dead;
         // A clock that is years behind, and yet never shows the same moment twice.
         let began = if node.is_unset { node.life } else { now_ms + node.ahead_ms };
-        node.keeper = Some(Keeper::new(node.id, config, overlays, began, kept, Arc::new(Stamp(node.id))));
+        node.keeper = Some(Replicator::new(node.id, config, overlays, began, kept, Arc::new(Stamp(node.id))));
         self.note(number, Note::Other("starts"));
         self.start_swim(number);
         self.give(number, Event::Alive { nodes: alive.to_vec() });
     }
 
-    fn keeper_config(&self, number: NodeNumber) -> KeeperConfig {
+    fn keeper_config(&self, number: NodeNumber) -> ReplicatorConfig {
         let hold_off_ms = match self.mutant {
             Some(Mutant::NoHoldOff) => 0,
             Some(Mutant::NeverMends) => u64::MAX / 2,
             _ => self.scenario.hold_off_ms,
         };
-        KeeperConfig {
+        ReplicatorConfig {
             degree: self.scenario.degree,
             tolerance: self.scenario.tolerance,
             hold_off_ms,
             storage_bytes_max: if self.is_capped(number) { self.scenario.cap_bytes() } else { u64::MAX },
             gives_once: self.mutant != Some(Mutant::GivesToAll),
-            ..KeeperConfig::default()
+            ..ReplicatorConfig::default()
         }
     }
 

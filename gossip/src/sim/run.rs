@@ -7,15 +7,15 @@ use sustain_proto::ServiceName;
 
 use super::NodeNumber;
 use super::check::{Occasion, Violation};
-use super::reign::Reign;
+use super::leadership::Leadership;
 use super::scenario::{Scenario, Size};
 use super::service::Service;
-use super::stamp::Stamp;
+use super::signer::Stamp;
 use super::world::{Coming, Mutant, World};
-use crate::code::Code;
-use crate::holdings::{Holdings, View};
-use crate::keeper::{Claim, Event, Message};
-use crate::overlay::{Members, Overlay};
+use crate::placement::code::Code;
+use crate::placement::holdings::{Holdings, View};
+use crate::placement::overlay::{Members, Overlay};
+use crate::replication::logic::{Claim, Event, Message};
 
 /// Events that a violation is shown with.
 const LINES_SHOWN: usize = 100;
@@ -138,7 +138,7 @@ impl World {
             let (server, tolerance) = (u32::try_from(server).unwrap_or(0), 1 + number % 2);
             let tolerance = if self.scenario.nodes < 6 { 1 } else { tolerance };
             let service = Service::new(self.scenario.habits);
-            self.others.push(Reign::new(name, server, tolerance, service));
+            self.others.push(Leadership::new(name, server, tolerance, service));
         }
     }
 

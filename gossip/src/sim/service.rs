@@ -6,8 +6,8 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use sustain_proto::{Cut, PackId, SnapshotId, Term, TermOrigin};
 
-use crate::code::Code;
-use crate::keeper::{Entry, Pack};
+use crate::placement::code::Code;
+use crate::replication::logic::{Entry, Pack};
 
 /// Bytes of an extent.
 const EXTENT_BYTES: u32 = 256 << 10;

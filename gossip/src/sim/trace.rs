@@ -6,7 +6,7 @@ use std::fmt;
 use sustain_proto::SnapshotId;
 
 use super::NodeNumber;
-use crate::keeper::{Message, Part};
+use crate::replication::logic::{Message, Part};
 
 /// What happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,8 +51,8 @@ impl Trace {
 
     pub(super) fn note(&mut self, at_ms: u64, node: NodeNumber, note: Note) {
         let (kind, detail) = note.digest();
-        self.hash = crate::keeper::mix(self.hash ^ at_ms)
-            ^ crate::keeper::mix(u64::from(node) << 8 ^ kind ^ detail << 24);
+        self.hash = crate::replication::logic::mix(self.hash ^ at_ms)
+            ^ crate::replication::logic::mix(u64::from(node) << 8 ^ kind ^ detail << 24);
         self.events += 1;
         if self.last.len() >= self.lines_max {
             self.last.pop_front();
@@ -97,8 +97,8 @@ impl Note {
         let text = |text: &str| text.bytes().fold(0_u64, |sum, byte| sum.wrapping_mul(31) + u64::from(byte));
         let part = |part: Part| {
             let which = match part.which {
-                crate::keeper::Which::Whole => 256,
-                crate::keeper::Which::Fragment(index) => u64::from(index),
+                crate::replication::logic::Which::Whole => 256,
+                crate::replication::logic::Which::Fragment(index) => u64::from(index),
             };
             part.pack.as_bytes()[..6].iter().fold(which, |sum, byte| sum << 8 | u64::from(*byte))
         };

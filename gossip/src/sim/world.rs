@@ -9,16 +9,16 @@ use sustain_proto::{NodeId, ServiceName};
 
 use super::NodeNumber;
 use super::check::{Checks, Occasion, Violation};
-use super::decay::Lack;
 use super::disk::Disks;
+use super::disk_faults::Lack;
 use super::faults::{End, Fault};
+use super::leadership::Leadership;
 use super::net::Net;
-use super::reign::Reign;
 use super::scenario::Scenario;
 use super::service::Service;
 use super::trace::{Note, Trace, name_of};
-use crate::keeper::{Event, Keeper, Message, Overlays, Part, Request, Version};
 use crate::membership::Swim;
+use crate::replication::logic::{Event, Message, OverlayCache, Part, Replicator, Request, Version};
 
 /// A fault in the logic itself, by which it is shown that a checker finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) label: String,
     /// None while it is down.
-    pub(super) keeper: Option<Keeper>,
+    pub(super) keeper: Option<Replicator>,
     /// Counts its starts: what was under way for an earlier life does not arrive.
     pub(super) life: u64,
     pub(super) is_liar: bool,
@@ -151,11 +151,11 @@ pub(super) struct World {
     pub(super) disks: Disks,
     pub(super) net: Net,
     /// The server whose term is the greatest.
-    pub(super) main: Reign,
+    pub(super) main: Leadership,
     /// One that went on in its own term while it was cut off.
-    pub(super) rival: Option<Reign>,
+    pub(super) rival: Option<Leadership>,
     /// Servers of other services.
-    pub(super) others: Vec<Reign>,
+    pub(super) others: Vec<Leadership>,
     pub(super) service_name: ServiceName,
     pub(super) warm: Vec<NodeNumber>,
     pub(super) is_publishing: bool,
@@ -173,7 +173,7 @@ pub(super) struct World {
     pub(super) whole_bytes: BTreeMap<Version, u64>,
     checks: Option<Checks>,
     pub(super) violations: Vec<Violation>,
-    pub(super) overlays: Overlays,
+    pub(super) overlays: OverlayCache,
 }
 
 impl World {
@@ -195,7 +195,7 @@ impl World {
             numbers: BTreeMap::new(),
             disks: Disks::default(),
             net,
-            main: Reign::new(service_name.clone(), 0, tolerance, service),
+            main: Leadership::new(service_name.clone(), 0, tolerance, service),
             rival: None,
             others: Vec::new(),
             service_name,
@@ -210,7 +210,7 @@ impl World {
             catalog_bytes: (0, 0),
             whole_bytes: BTreeMap::new(),
             violations: Vec::new(),
-            overlays: Overlays::default(),
+            overlays: OverlayCache::default(),
         }
     }
 

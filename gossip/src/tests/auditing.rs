@@ -7,9 +7,10 @@ use rand::rngs::StdRng;
 use sustain_proto::NodeId;
 
 use super::harness::{self, PATIENCE, TestNode};
-use crate::audit::{Audits, Finding};
-use crate::keeper::{Message, Report};
-use crate::{Tuning, auditing};
+use crate::Tuning;
+use crate::replication::audit::{Audits, Finding};
+use crate::replication::driver::auditor;
+use crate::replication::logic::{Message, Report};
 
 /// A server's audits, whose minutes go by as fast as it can ask.
 struct Auditor<'a> {
@@ -32,7 +33,7 @@ impl<'a> Auditor<'a> {
             self.now_ms += 15_000;
             let (said, depot) = member.keeping.said().await.unwrap();
             for audit in self.audits.next(&said, &member.peers.ids(), self.now_ms) {
-                let finding = auditing::carry_out(member, &depot, &audit).await;
+                let finding = auditor::carry_out(member, &depot, &audit).await;
                 self.audits.found(audit.node, finding, self.now_ms);
                 all.push((audit.node, finding));
             }

@@ -6,8 +6,8 @@ use sustain_proto::wire::Lane;
 
 use super::harness;
 use crate::Tuning;
-use crate::transport::accept::{Call, Served};
-use crate::transport::quic;
+use crate::cluster::accept::{Call, Served};
+use crate::net::quic;
 
 /// A gathering that had its answer dropped its other calls, and soon called again. On a busy machine the peer admitted
 /// the dropped call last, and closed the one that was wanted.

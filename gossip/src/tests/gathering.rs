@@ -9,8 +9,8 @@ use sustain_proto::{Manifest, PackRef, Piece, SnapshotId};
 use sustain_store::{NoProgress, Progress};
 
 use super::harness::{self, TestNode};
-use crate::gather::SharedProgress;
-use crate::transport::quic;
+use crate::net::quic;
+use crate::recovery::gather::SharedProgress;
 use crate::{Cluster, ErrorKind, Tuning};
 
 /// Breaks clusters off, without a word to their tasks, once so many bytes have come.

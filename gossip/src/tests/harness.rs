@@ -3,9 +3,10 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sustain_proto::wire::{Ballot, Message, Request, Response};
 use sustain_proto::{NodeId, PackId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{
@@ -16,7 +17,6 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
 
-use crate::transport::links::lock;
 use crate::*;
 
 /// Longest wait for anything that must happen. The machine may be busy.
@@ -45,16 +45,16 @@ pub(super) struct Recorder {
 
 impl Recorder {
     fn note(&self, event: Event) {
-        lock(&self.events).push(event);
+        self.events.lock().push(event);
         self.news.notify_waiters();
     }
 
     pub(super) fn events(&self) -> Vec<Event> {
-        lock(&self.events).clone()
+        self.events.lock().clone()
     }
 
     pub(super) fn forget(&self) {
-        lock(&self.events).clear();
+        self.events.lock().clear();
     }
 
     /// Waits until the events are such.
@@ -62,7 +62,7 @@ impl Recorder {
         let until = Instant::now() + PATIENCE;
         loop {
             let news = self.news.notified();
-            if reached(&lock(&self.events)) {
+            if reached(&self.events.lock()) {
                 return;
             }
             let left = until.saturating_duration_since(Instant::now());
@@ -238,7 +238,7 @@ impl TestNode {
     }
 
     /// Waits until its keeper stands like this.
-    pub(super) async fn wait_status(&self, what: &str, reached: impl Fn(&KeepingStatus) -> bool) {
+    pub(super) async fn wait_status(&self, what: &str, reached: impl Fn(&ReplicationStatus) -> bool) {
         let until = Instant::now() + 3 * PATIENCE;
         loop {
             let status = self.cluster.keeping().await;

@@ -9,7 +9,8 @@ use sustain_proto::wire::{Lane, Request, Versions};
 use sustain_proto::{FRAME_HEADER_BYTES, PackId, encode_frame, limits};
 
 use super::harness::{self, TestNode};
-use crate::{Tuning, tls};
+use crate::Tuning;
+use crate::net::tls;
 
 const CHILD: &str = "SUSTAIN_GOSSIP_HOARDING_TEST";
 

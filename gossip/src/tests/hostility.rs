@@ -9,8 +9,9 @@ use sustain_proto::wire::{Lane, Request, Response, Versions};
 use sustain_proto::{PackId, encode_frame, limits};
 
 use super::harness::{self, Event, PATIENCE, TestNode, service_name};
-use crate::transport::frames;
-use crate::{Tuning, tls};
+use crate::Tuning;
+use crate::net::frames;
+use crate::net::tls;
 
 /// A connection as a peer of the cluster makes it, to do with as we like.
 pub(super) async fn connect(target: &TestNode, caller: &TestNode, lane: Lane) -> Connection {

@@ -7,7 +7,7 @@ use sustain_proto::wire::Lane;
 
 use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
-use crate::{KeepingStatus, Tuning};
+use crate::{ReplicationStatus, Tuning};
 
 /// Bytes that a node has sent on the bulk lane, over connections that it dialled and those that it serves.
 fn bulk_bytes_sent(node: &TestNode, others: &[TestNode]) -> u64 {
@@ -79,7 +79,7 @@ async fn in_a_larger_cluster_others_hold_fragments_only_and_a_candidate_goes_on(
     let pushed = nodes[0].push("mail", &bytes);
     nodes[0].retain_warm("mail", 1, vec![nodes[1].id(), nodes[2].id()]);
     nodes[0].wait_level(pushed.snapshot, 1).await;
-    let settled = |statuses: &[KeepingStatus]| {
+    let settled = |statuses: &[ReplicationStatus]| {
         statuses.iter().all(|status| status.missing_parts == 0 && status.fragment_bytes > 0)
             && statuses.iter().all(|status| status.pack_bytes == 0)
     };

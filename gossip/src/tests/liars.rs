@@ -11,11 +11,12 @@ use tokio_util::task::TaskTracker;
 use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
 use super::misconduct::others_are_served;
-use crate::gather::{ask_snapshots, known_manifest, signed_snapshots};
-use crate::serve::summaries;
-use crate::tls::Pinned;
-use crate::transport::frames;
-use crate::{Tuning, tls};
+use crate::Tuning;
+use crate::cluster::serve::summaries;
+use crate::net::frames;
+use crate::net::tls;
+use crate::net::tls::Pinned;
+use crate::recovery::gather::{ask_snapshots, known_manifest, signed_snapshots};
 
 /// What it lies about.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -11,9 +11,9 @@ use sustain_proto::{FRAME_HEADER_BYTES, NodeId, SnapshotId, Term, encode_frame};
 use super::gathering::silent;
 use super::harness::{self, Event, PATIENCE, TestNode, service_name};
 use super::hostility::{ask, connect};
-use crate::membership::{Health, Life, Packet};
-use crate::transport::frames;
-use crate::transport::quic::{CLOSE_REMOVED, CLOSE_SHUT_OUT};
+use crate::membership::{Health, Incarnation, Packet};
+use crate::net::frames;
+use crate::net::quic::{CLOSE_REMOVED, CLOSE_SHUT_OUT};
 use crate::{Tuning, limits};
 
 /// Waits until the other side ends a connection, and says how.
@@ -166,7 +166,7 @@ async fn who_speaks_for_another_server_is_shut_out_and_not_heard() {
 }
 
 fn packet(from: NodeId, to: NodeId) -> Bytes {
-    let life = |node| Life { node, number: 0 };
+    let life = |node| Incarnation { node, number: 0 };
     let header = Header { src: life(from), src_incarnation: 0, dst: life(to), message: Packets::Gossip };
     Packet { header, updates: Some(Vec::new()) }.encode().unwrap().into()
 }

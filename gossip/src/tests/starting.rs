@@ -8,8 +8,9 @@ use sustain_store::{DirectoryTarget, ForeignError, NoProgress, ReadError};
 
 use super::gathering::{copy, silent};
 use super::harness::{self, TestNode};
-use crate::remote::{PartError, RemoteSnapshot, fetch_from};
-use crate::{Cluster, ErrorKind, GatherReport, Started, Tuning, ahead, gather};
+use crate::recovery::remote::{PartError, RemoteSnapshot, fetch_from};
+use crate::recovery::{ahead, gather};
+use crate::{Cluster, ErrorKind, GatherReport, Started, Tuning};
 
 const CHUNK: usize = sustain_proto::limits::CHUNK_BYTES;
 

@@ -9,7 +9,7 @@ use super::hostility::connect;
 use super::misconduct::{ended, is_shut_out, others_are_served, three};
 use crate::NodeKey;
 use crate::membership::sign;
-use crate::transport::quic::CLOSE_SHUT_OUT;
+use crate::net::quic::CLOSE_SHUT_OUT;
 
 fn record(key: &NodeKey, like: &Details, version: u64, priority: u32) -> Signed<Record> {
     let details = Details { priority, ..like.clone() };

@@ -8,7 +8,8 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::{Lane, WIRE_VERSION};
 
 use super::harness::{self, PATIENCE, TestNode};
-use crate::{NodeKey, Tuning, tls};
+use crate::net::tls;
+use crate::{NodeKey, Tuning};
 
 /// Calls a node with any key, expecting any key, speaking any protocol. The reason why it was refused, or
 /// nothing if the connection still stands after it was let in or not.

@@ -9,10 +9,10 @@ use sustain_proto::wire::{Lane, Request, Versions};
 use super::gathering::silent;
 use super::harness::{self, PATIENCE, TestNode, service_name};
 use super::membership::until;
-use crate::keeper::Message;
-use crate::keeping::posts;
-use crate::member::Member;
-use crate::transport::spoken;
+use crate::cluster::member::Member;
+use crate::net::protocol;
+use crate::replication::driver::messages;
+use crate::replication::logic::Message;
 use crate::{Cluster, ClusterConfig, RequestError, Tuning};
 
 fn versions(least: u16, greatest: u16) -> Versions {
@@ -25,7 +25,7 @@ fn tuning(versions: Versions) -> Tuning {
 
 /// What the control connection between two nodes speaks.
 fn version(from: &Cluster, to: NodeId) -> Option<u16> {
-    from.member().links.live(to, Lane::Control).map(|connection| spoken::version(&connection))
+    from.member().links.live(to, Lane::Control).map(|connection| protocol::version(&connection))
 }
 
 /// Starts a node again as one that speaks these.
@@ -153,7 +153,7 @@ async fn streams_for_a_keepers_message(member: &Arc<Member>, to: NodeId) -> u64 
     let (outbox, waiting) = tokio::sync::mpsc::channel(1);
     outbox.send(Message::Digest { catalogs: Vec::new(), buckets: None }).await.unwrap();
     drop(outbox);
-    posts::send(member.clone(), to, waiting).await;
+    messages::send(member.clone(), to, waiting).await;
     // Streams are numbered as they are opened.
     member.links.live(to, Lane::Bulk).unwrap().open_uni().await.unwrap().id().index()
 }

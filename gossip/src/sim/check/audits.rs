@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Checker, Occasion};
-use crate::audit::{LOOK_AGAIN_MS_MAX, LOOK_AGAIN_MS_MIN};
-use crate::keeper::{Keeper, Part};
+use crate::replication::audit::{LOOK_AGAIN_MS_MAX, LOOK_AGAIN_MS_MIN};
+use crate::replication::logic::{Part, Replicator};
 use crate::sim::NodeNumber;
 use crate::sim::world::World;
 
@@ -33,7 +33,7 @@ impl Checker for Audits {
         let now_ms = world.now_ms;
         self.lacked_ms.retain(|_, since_ms| *since_ms + LOOK_AGAIN_MS_MAX >= now_ms);
         for (server, keeper) in &world.nodes {
-            let Some(said) = keeper.keeper.as_ref().map(Keeper::said) else { continue };
+            let Some(said) = keeper.keeper.as_ref().map(Replicator::said) else { continue };
             for id in said.nodes() {
                 let Some((number, node)) =
                     world.numbers.get(&id).and_then(|it| world.nodes.get_key_value(it))

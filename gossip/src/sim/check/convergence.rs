@@ -1,8 +1,8 @@
 //! Logic: news gets to everybody soon.
 
 use super::{Checker, Occasion};
-use crate::keeper::Version;
-use crate::sim::reign::Side;
+use crate::replication::logic::Version;
+use crate::sim::leadership::Side;
 use crate::sim::world::World;
 
 /// **A catalog is known to every node that can be reached within O(log n) rounds**: for each doubling of the nodes

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{Checker, Occasion};
-use crate::keeper::{Catalog, Which};
-use crate::overlay::{Members, Overlay};
+use crate::placement::overlay::{Members, Overlay};
+use crate::replication::logic::{Catalog, Which};
 use crate::sim::NodeNumber;
 use crate::sim::scenario::Scenario;
 use crate::sim::world::{Node, World};
@@ -104,7 +104,7 @@ fn covered(world: &World, number: u64) -> Result<(), String> {
 fn fragment_of(
     world: &World,
     catalog: &Catalog,
-    packs: &[crate::keeper::Pack],
+    packs: &[crate::replication::logic::Pack],
     number: NodeNumber,
     node: &Node,
 ) -> Option<u8> {
@@ -113,7 +113,7 @@ fn fragment_of(
         return Some(index);
     }
     let disk = world.disks.get(number)?;
-    let has = |pack: &crate::keeper::Pack| {
+    let has = |pack: &crate::replication::logic::Pack| {
         let share = pack.share(index);
         disk.is_synced(&share) || (share.which != Which::Whole && disk.is_synced(&pack.whole()))
     };

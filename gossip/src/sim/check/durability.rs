@@ -6,7 +6,7 @@ use sustain_proto::SnapshotId;
 
 use super::{Checker, Occasion};
 use crate::sim::NodeNumber;
-use crate::sim::reign::Side;
+use crate::sim::leadership::Side;
 use crate::sim::world::World;
 
 /// **A snapshot of which the server says that it survives f losses can be rebuilt after the loss of any f nodes.** It

@@ -2,7 +2,7 @@
 
 use super::{Checker, Occasion};
 use crate::sim::NodeNumber;
-use crate::sim::reign::Side;
+use crate::sim::leadership::Side;
 use crate::sim::world::{Node, World};
 
 /// **Some time after the last fault every node has synced all that it is to hold and nothing else, all know the same

@@ -3,21 +3,21 @@
 mod alarms;
 mod audits;
 mod bounds;
+mod branches;
 mod convergence;
 mod cost;
 mod coverage;
 mod durability;
 mod egress;
-mod lines;
 mod liveness;
 
 use sustain_proto::SnapshotId;
 
 use super::NodeNumber;
-use super::reign::Side;
+use super::leadership::Side;
 use super::scenario::Scenario;
 use super::world::World;
-use crate::keeper::Part;
+use crate::replication::logic::Part;
 
 /// Something that must hold does not.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Checks {
                 Box::new(alarms::Alarms::default()),
                 Box::new(egress::Egress::default()),
                 Box::new(bounds::Bounds),
-                Box::new(lines::Lines::default()),
+                Box::new(branches::Branches::default()),
                 Box::new(liveness::Liveness),
                 Box::new(audits::Audits::default()),
             ],

@@ -1,0 +1,241 @@
+//! Logic: a gathering from fragments in virtual time: the [`Schedule`] that nodes go by, over lines that are modelled.
+//!
+//! ```text
+//! all peers: which snapshot is the newest ─▶ the near ones: who has packs, who fragments ─▶ sheets ─▶ fragments
+//! ```
+//! A peer's rounds share its upload evenly, and all of them the download. Packets are not lost and have no headers, a
+//! connection has its speed at once, and neither processors nor disks take time.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+use sustain_proto::limits::{GROUP_BYTES, PACK_BYTES_TARGET};
+use sustain_proto::{Cut, NodeId, PackId, PackRef};
+
+use crate::limits::{PEERS_ASKED_AT_ONCE, REBUILT_BYTES_MAX, near_peers};
+use crate::recovery::rebuild::lanes::Holders;
+use crate::recovery::rebuild::schedule::{LOOK_MS, Order, Schedule};
+use crate::recovery::rebuild::work::Work;
+
+/// Most bytes that are played through. By then the packs that are under way at once have been replaced often, and
+/// further bytes take as long as these did.
+const PLAYED_BYTES_MAX: u64 = 8 * REBUILT_BYTES_MAX;
+
+/// A node that holds a fragment of each pack, and the line to it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Holder {
+    pub(crate) id: NodeId,
+    pub(crate) fragment: u8,
+    pub(crate) round_trip_ms: u64,
+    pub(crate) upload_bytes_per_second: u64,
+}
+
+/// How long it takes to gather so many bytes from these peers, which are in the order in which they are asked. None if
+/// the near ones have too few different fragments.
+pub(crate) fn gather_ms(
+    peers: &[Holder],
+    degree: usize,
+    cut: Cut,
+    bytes: u64,
+    download_bytes_per_second: u64,
+) -> Option<u64> {
+    let near = &peers[..peers.len().min(near_peers(degree))];
+    let trips_ms = || near.iter().map(|peer| peer.round_trip_ms);
+    // The manifest comes from the quickest, and the sheets from the holder with the least id.
+    let sheets_ms = near.iter().min_by_key(|peer| peer.id)?.round_trip_ms;
+    let asking_ms = first_canvass_ms(peers) + trips_ms().min()? + 2 * trips_ms().max()? + sheets_ms;
+    let played = bytes.clamp(1, PLAYED_BYTES_MAX);
+    let fetching_ms = Fetching::new(near, cut, played, download_bytes_per_second).run()?;
+    Some(asking_ms.saturating_add((fetching_ms as f64 * bytes as f64 / played as f64) as u64))
+}
+
+/// Until all have answered a first question, before which comes a handshake.
+fn first_canvass_ms(peers: &[Holder]) -> u64 {
+    let mut free_ms = BinaryHeap::from([Reverse(0); PEERS_ASKED_AT_ONCE]);
+    for peer in peers {
+        if let Some(mut first) = free_ms.peek_mut() {
+            first.0 += 2 * peer.round_trip_ms;
+        }
+    }
+    free_ms.into_iter().map(|Reverse(ms)| ms).max().unwrap_or(0)
+}
+
+/// What a round still has to bring.
+struct Stream {
+    from: Holder,
+    /// When its first byte arrives.
+    flows_ms: u64,
+    /// Each fragment with its bytes.
+    left: VecDeque<((PackId, u8), u64)>,
+    /// Bytes that have arrived and make no whole group yet.
+    arrived: f64,
+}
+
+struct Fetching<'a> {
+    peers: &'a [Holder],
+    holders: Holders,
+    cut: Cut,
+    download_bytes_per_ms: f64,
+    waiting: VecDeque<PackRef>,
+    schedule: Schedule,
+    streams: BTreeMap<u64, Stream>,
+    now_ms: u64,
+}
+
+impl<'a> Fetching<'a> {
+    fn new(peers: &'a [Holder], cut: Cut, bytes: u64, download_bytes_per_second: u64) -> Self {
+        let mut holders = Holders::new();
+        peers.iter().for_each(|peer| _ = holders.entry(peer.fragment).or_default().insert(peer.id));
+        let pack = |number: u64| PackRef {
+            id: PackId::of(&number.to_le_bytes()),
+            bytes: PACK_BYTES_TARGET.min(bytes - number * PACK_BYTES_TARGET),
+        };
+        Self {
+            peers,
+            holders,
+            cut,
+            download_bytes_per_ms: download_bytes_per_second.max(1) as f64 / 1e3,
+            waiting: (0..bytes.div_ceil(PACK_BYTES_TARGET)).map(pack).collect(),
+            schedule: Schedule::default(),
+            streams: BTreeMap::new(),
+            now_ms: 0,
+        }
+    }
+
+    /// Millisecond by millisecond, until all packs are made.
+    fn run(mut self) -> Option<u64> {
+        while !self.waiting.is_empty() || !self.schedule.works.is_empty() {
+            self.begin();
+            for order in self.schedule.place(self.now_ms).ok()? {
+                self.ask(order)?;
+            }
+            self.now_ms += 1;
+            self.flow();
+            self.receive();
+            if self.now_ms % LOOK_MS == 0 {
+                self.schedule.doubt(self.now_ms);
+            }
+        }
+        Some(self.now_ms)
+    }
+
+    fn begin(&mut self) {
+        if !self.schedule.wants_packs() {
+            return;
+        }
+        while let Some(&pack) = self.waiting.front().filter(|pack| self.schedule.has_room(**pack, self.cut)) {
+            self.waiting.pop_front();
+            self.schedule.works.insert(pack.id, Work::new(pack, self.cut, self.holders.clone(), [].into()));
+        }
+    }
+
+    fn ask(&mut self, Order { round, peer, fragments }: Order) -> Option<()> {
+        let from = *self.peers.iter().find(|holder| holder.id == peer)?;
+        let sized = |(pack, index)| Some(((pack, index), self.schedule.works.get(&pack)?.fragment_bytes));
+        let left = fragments.into_iter().map(sized).collect::<Option<_>>()?;
+        // First the lists of the groups, then the groups.
+        let flows_ms = self.now_ms + 2 * from.round_trip_ms;
+        self.streams.insert(round, Stream { from, flows_ms, left, arrived: 0.0 });
+        Some(())
+    }
+
+    /// What the lines carry in a millisecond: the slowest streams what they can, the others even shares of the rest.
+    fn flow(&mut self) {
+        let flowing: Vec<_> =
+            self.streams.values_mut().filter(|stream| stream.flows_ms < self.now_ms).collect();
+        let mut rounds: BTreeMap<NodeId, f64> = BTreeMap::new();
+        flowing.iter().for_each(|stream| *rounds.entry(stream.from.id).or_default() += 1.0);
+        let share = |from: Holder| from.upload_bytes_per_second.max(1) as f64 / 1e3 / rounds[&from.id];
+        let mut offers: Vec<_> = flowing.into_iter().map(|stream| (share(stream.from), stream)).collect();
+        offers.sort_by(|one, other| one.0.total_cmp(&other.0));
+        let mut room = self.download_bytes_per_ms;
+        for (sharing, (offer, stream)) in (1..=offers.len()).rev().zip(offers) {
+            let bytes = offer.min(room / sharing as f64);
+            stream.arrived += bytes;
+            room -= bytes;
+        }
+    }
+
+    /// Tells the schedule of whole groups and fragments, and makes the packs of which enough is here.
+    fn receive(&mut self) {
+        for (round, stream) in &mut self.streams {
+            while let Some((fragment, left)) = stream.left.front_mut() {
+                let group = GROUP_BYTES.min(*left);
+                if stream.arrived < group as f64 {
+                    break;
+                }
+                stream.arrived -= group as f64;
+                *left -= group;
+                self.schedule.came(*round, group, self.now_ms);
+                if *left == 0 {
+                    self.schedule.done(*round, *fragment, 0, self.now_ms);
+                    stream.left.pop_front();
+                }
+            }
+        }
+        self.schedule.works.retain(|_, work| !work.is_enough());
+        for round in self.schedule.abandon_unneeded(self.now_ms) {
+            self.streams.remove(&round);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CUT: Cut = Cut::in_groups(6, 24).unwrap();
+    const MIB: u64 = 1 << 20;
+
+    fn peers(count: u16, round_trip_ms: u64) -> Vec<Holder> {
+        let holder = |number: u16| Holder {
+            id: NodeId::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes()),
+            fragment: (number % 24) as u8,
+            round_trip_ms,
+            upload_bytes_per_second: 2 * MIB,
+        };
+        (0..count).map(holder).collect()
+    }
+
+    #[test]
+    fn it_takes_what_the_narrowest_line_takes() {
+        let by_uploads = gather_ms(&peers(6, 0), 8, CUT, 120 * MIB, u64::MAX).unwrap();
+        assert!((10_000..10_100).contains(&by_uploads), "{by_uploads}");
+        let by_download = gather_ms(&peers(6, 0), 8, CUT, 120 * MIB, 6 * MIB).unwrap();
+        assert!((20_000..20_200).contains(&by_download), "{by_download}");
+        let beyond_what_is_played = gather_ms(&peers(6, 0), 8, CUT, 12_000 * MIB, u64::MAX).unwrap();
+        assert!((1_000_000..1_010_000).contains(&beyond_what_is_played), "{beyond_what_is_played}");
+        assert_eq!(gather_ms(&peers(5, 0), 8, CUT, MIB, u64::MAX), None);
+    }
+
+    #[test]
+    fn further_peers_cost_one_question_each() {
+        let took_ms = |count| gather_ms(&peers(count, 40), 8, CUT, 32 * MIB, u64::MAX).unwrap();
+        assert_eq!(took_ms(320) - took_ms(32), 9 * 2 * 40);
+    }
+
+    /// Every holder seemed slow, so others were asked, too, which made all of them slower: in the end all 24 fragments
+    /// came.
+    #[test]
+    fn a_node_whose_own_line_is_slow_fetches_little_for_nothing() {
+        let took_ms = gather_ms(&peers(32, 40), 8, CUT, 128 * MIB, 2 * MIB).unwrap();
+        assert!((64_000..68_000).contains(&took_ms), "{took_ms}");
+    }
+
+    #[test]
+    fn quicker_holders_are_found_where_all_that_were_asked_first_are_slow() {
+        let mut all = peers(13, 40);
+        all[..6].iter_mut().for_each(|holder| holder.upload_bytes_per_second /= 100);
+        let took_ms = gather_ms(&all, 8, CUT, 12 * MIB, u64::MAX).unwrap();
+        assert!(took_ms < 3_000, "the slow ones take 100 s, the others one: {took_ms} ms");
+    }
+
+    #[test]
+    fn a_slow_holder_costs_little() {
+        let mut all = peers(9, 40);
+        all[0].upload_bytes_per_second /= 100;
+        let [with, without] =
+            [&all[..], &all[1..]].map(|peers| gather_ms(peers, 8, CUT, 128 * MIB, u64::MAX).unwrap());
+        assert!(with < without * 5 / 4, "{with} and {without} ms");
+    }
+}

@@ -1,0 +1,185 @@
+//! A request and its answer, as the asking side sees them.
+
+use std::future::Future;
+use std::time::Duration;
+
+use quinn::{RecvStream, SendStream};
+use serde::de::DeserializeOwned;
+use sustain_proto::NodeId;
+use sustain_proto::wire::{AnyRequest, Request, Response};
+
+use crate::cluster::member::Member;
+use crate::error::RequestError;
+use crate::net::frames::{self, StreamError};
+use crate::net::peer_score::What;
+use crate::net::protocol;
+
+/// What a request is called in errors.
+pub(crate) fn name(request: &Request) -> &'static str {
+    match request {
+        Request::Poll { .. } => "a poll",
+        Request::Roster { .. } => "a question about the roster",
+        Request::Claim { .. } => "a claim",
+        Request::Snapshots { .. } => "a list of snapshots",
+        Request::GetManifest { .. } => "a request for a manifest",
+        Request::HavePacks { .. } => "a question about packs",
+        Request::GetPack { .. } => "a request for a pack",
+        Request::GetGroups { .. } => "a request for lists of groups",
+        Request::GetRanges { .. } => "a request for ranges of pieces",
+        Request::Ask(_) => "a request for a part",
+        Request::HaveFragments { .. } => "a question about fragments",
+        Request::GetSheets { .. } => "a request for sheets",
+        Request::Favour { .. } => "a service to take over",
+        Request::Move { .. } => "a service to hand over",
+        Request::Forks { .. } => "a question about forks",
+        Request::Mark { .. } => "a question about what is saved",
+        Request::Copy { .. } => "a copy to begin or to end",
+        Request::Renamed { .. } => "a question about an old id",
+        Request::Connect { .. } => "a connection to a service",
+    }
+}
+
+/// One request under way.
+#[derive(Clone, Copy)]
+pub(crate) struct Exchange {
+    pub(crate) to: NodeId,
+    pub(crate) what: &'static str,
+}
+
+impl Exchange {
+    pub(crate) fn new(to: NodeId, request: &Request) -> Self {
+        Self { to, what: name(request) }
+    }
+
+    /// Waits so long and no longer.
+    pub(crate) async fn within<T>(
+        self,
+        limit: Duration,
+        work: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        match tokio::time::timeout(limit, work).await {
+            Ok(result) => result,
+            Err(_) => {
+                let timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+                Err(RequestError::Timeout { node: self.to, what: self.what, timeout_ms })
+            }
+        }
+    }
+
+    /// Opens a stream and writes the request.
+    pub(crate) async fn open(
+        self,
+        member: &Member,
+        request: &Request,
+    ) -> Result<(SendStream, RecvStream), RequestError> {
+        let unsendable = |source| RequestError::Unsendable { what: self.what, source };
+        request.check().map_err(|error| unsendable(Box::new(error)))?;
+        self.open_any(member, &request.clone().into()).await
+    }
+
+    /// Opens a stream and writes a call, or a request whose limits were checked.
+    pub(crate) async fn open_any(
+        self,
+        member: &Member,
+        request: &AnyRequest,
+    ) -> Result<(SendStream, RecvStream), RequestError> {
+        let unsendable = |source| RequestError::Unsendable { what: self.what, source };
+        let frame = request.encode().map_err(|error| unsendable(Box::new(error)))?;
+        let connection = member.links.get(self.to, request.lane()).await?;
+        let version = protocol::version(&connection);
+        if request.since() > version {
+            return Err(RequestError::Unspoken { node: self.to, what: self.what, version });
+        }
+        member.count_request();
+        let (mut send, receive) =
+            connection.open_bi().await.map_err(|error| self.broken(error.to_string()))?;
+        match send.write_all(&frame).await {
+            Ok(()) => Ok((send, receive)),
+            Err(error) => Err(self.broken(sustain_store::error_chain(&StreamError::from(error)))),
+        }
+    }
+
+    /// Reads one frame of the answer. A frame that does not decode is misconduct.
+    pub(crate) async fn read<T: DeserializeOwned>(
+        self,
+        member: &Member,
+        receive: &mut RecvStream,
+        frame_bytes_max: usize,
+    ) -> Result<T, RequestError> {
+        frames::read(receive, frame_bytes_max).await.map_err(|error| match error {
+            StreamError::Frame(error) => {
+                What::of_frame(&error).into_iter().for_each(|what| member.misbehaved(self.to, what));
+                self.improper(error.to_string())
+            }
+            error => self.broken(sustain_store::error_chain(&error)),
+        })
+    }
+
+    /// Reads the answer; a refusal is an error, and one that no node gives which keeps to the protocol is misconduct.
+    pub(crate) async fn answer(
+        self,
+        member: &Member,
+        receive: &mut RecvStream,
+        frame_bytes_max: usize,
+    ) -> Result<Response, RequestError> {
+        let response: Response = self.read(member, receive, frame_bytes_max).await?;
+        response.check().map_err(|error| {
+            member.misbehaved(self.to, What::Limit);
+            self.improper(error.to_string())
+        })?;
+        match response {
+            Response::Refused { reason } => {
+                Err(RequestError::Refused { node: self.to, what: self.what, reason })
+            }
+            response => Ok(response),
+        }
+    }
+
+    pub(crate) fn broken(self, reason: String) -> RequestError {
+        RequestError::Broken { node: self.to, what: self.what, reason }
+    }
+
+    /// What came answers something else.
+    pub(crate) fn other_answer(self, member: &Member) -> RequestError {
+        member.misbehaved(self.to, What::Improper);
+        self.improper("another answer was expected")
+    }
+
+    /// What came is not what was asked for.
+    pub(crate) fn improper(self, reason: impl Into<String>) -> RequestError {
+        RequestError::Improper { node: self.to, what: self.what, reason: reason.into() }
+    }
+}
+
+impl Member {
+    /// Sends a request that nothing follows, and waits for its answer.
+    pub(crate) async fn request(
+        &self,
+        to: NodeId,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<Response, RequestError> {
+        let exchange = Exchange::new(to, request);
+        let work = async {
+            let (mut send, mut receive) = exchange.open(self, request).await?;
+            // Fails only on a stream that is finished already.
+            let _ = send.finish();
+            exchange.answer(self, &mut receive, request.lane().frame_bytes_max()).await
+        };
+        exchange.within(limit, work).await
+    }
+
+    /// Asks something that may be asked twice. No connection may come about with a peer that is there, where the
+    /// machine is busy or packets get lost: if its heartbeats go on, it is asked once more.
+    pub(crate) async fn question(&self, to: NodeId, question: &Request) -> Result<Response, RequestError> {
+        let first = self.request(to, question, self.request_timeout()).await;
+        let has_failed = matches!(first, Err(RequestError::Unreachable { .. } | RequestError::Broken { .. }));
+        let pause = self.links.pause(to, question.lane());
+        // Who is shut out is so for longer.
+        if !has_failed || !self.reach.reachable(&to) || pause.as_millis() > self.tuning.retry_ms_max.into() {
+            return first;
+        }
+        tokio::time::sleep(pause).await;
+        self.request(to, question, self.request_timeout()).await
+    }
+}

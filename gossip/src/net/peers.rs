@@ -1,0 +1,72 @@
+//! The other members, as they come and go while the node runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+use sustain_proto::NodeId;
+use sustain_proto::wire::Message;
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Peer;
+
+/// The table of peers.
+#[derive(Default)]
+pub(crate) struct Peers {
+    table: Mutex<BTreeMap<NodeId, Slot>>,
+    /// Told when somebody came or went. One waits.
+    pub(crate) changed: Notify,
+}
+
+struct Slot {
+    peer: Peer,
+    outbox: mpsc::Sender<Message>,
+    /// Ends the peer's tasks.
+    end: CancellationToken,
+}
+
+impl Peers {
+    pub(crate) fn contains(&self, node: &NodeId) -> bool {
+        self.table.lock().contains_key(node)
+    }
+
+    pub(crate) fn ids(&self) -> BTreeSet<NodeId> {
+        self.table.lock().keys().copied().collect()
+    }
+
+    /// All of them, by id.
+    pub(crate) fn list(&self) -> Vec<Peer> {
+        self.table.lock().values().map(|slot| slot.peer.clone()).collect()
+    }
+
+    pub(crate) fn get(&self, node: &NodeId) -> Option<Peer> {
+        self.table.lock().get(node).map(|slot| slot.peer.clone())
+    }
+
+    pub(crate) fn outbox(&self, node: &NodeId) -> Option<mpsc::Sender<Message>> {
+        self.table.lock().get(node).map(|slot| slot.outbox.clone())
+    }
+
+    /// Adds a peer. What ends its tasks.
+    pub(crate) fn add(&self, peer: Peer, outbox: mpsc::Sender<Message>) -> CancellationToken {
+        let end = CancellationToken::new();
+        self.table.lock().insert(peer.id, Slot { peer, outbox, end: end.clone() });
+        self.changed.notify_one();
+        end
+    }
+
+    /// What is known of a peer is different now.
+    pub(crate) fn update(&self, peer: Peer) {
+        if let Some(slot) = self.table.lock().get_mut(&peer.id) {
+            slot.peer = peer;
+        }
+    }
+
+    /// Forgets a peer, and ends its tasks.
+    pub(crate) fn remove(&self, node: &NodeId) {
+        if let Some(slot) = self.table.lock().remove(node) {
+            slot.end.cancel();
+        }
+        self.changed.notify_one();
+    }
+}

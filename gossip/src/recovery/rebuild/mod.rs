@@ -1,0 +1,250 @@
+//! Rebuilds packs that nobody has whole, of any `needed` of their fragments, from the peers that give them soonest.
+//!
+//! ```text
+//! who has which fragments ─▶ sheets ─▶ fragments, each from another peer ─▶ packs, compared with their ids
+//!                                          └ slow, gone, false: another fragment instead
+//! ```
+//! Each group is compared with its fragment's id before it counts, and each extent is decoded as soon as enough of it
+//! is here. What came stays: who rebuilds the pack later goes on from there.
+
+mod finishing;
+pub(crate) mod lanes;
+mod round;
+pub(crate) mod schedule;
+mod survey;
+pub(crate) mod work;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sustain_proto::{PackId, PackRef, SnapshotId};
+use sustain_store::{FragmentError, Fragments};
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+use crate::cluster::member::Member;
+use crate::error::GatherError;
+use crate::limits;
+use crate::recovery::gather::{GatherReport, SharedProgress};
+use crate::transfer::fan_out::Search;
+use round::{Job, Making, Round, Told};
+use schedule::{Order, Schedule, Short};
+use survey::{SheetCheck, Source, Survey};
+use work::Work;
+
+/// How often to look for slow peers, and whether to stop.
+const LOOK: Duration = Duration::from_millis(schedule::LOOK_MS);
+
+struct Rebuilding<'a> {
+    member: Arc<Member>,
+    id: SnapshotId,
+    fragments: Fragments,
+    progress: SharedProgress,
+    report: &'a mut GatherReport,
+    survey: Survey,
+    schedule: Schedule,
+    waiting: VecDeque<(PackRef, Source)>,
+    makings: BTreeMap<PackId, Arc<Making>>,
+    /// Packs of which enough is here, until they are ended together; and how often that is being done now.
+    whole: Vec<Arc<Making>>,
+    finishing: usize,
+    rounds: BTreeMap<u64, AbortHandle>,
+    /// Packs whose sheet made another pack.
+    false_sheets: Vec<(PackRef, SheetCheck)>,
+    told: mpsc::Sender<Told>,
+    inbox: mpsc::Receiver<Told>,
+    tasks: JoinSet<()>,
+    started: Instant,
+}
+
+/// Rebuilds these packs, of what peers have told by the time that those of the search's ring have.
+pub(crate) async fn rebuild(
+    member: &Arc<Member>,
+    search: &mut Search,
+    id: SnapshotId,
+    packs: BTreeMap<PackId, PackRef>,
+    progress: SharedProgress,
+    report: &mut GatherReport,
+) -> Result<(), GatherError> {
+    let store = member.store.clone();
+    let fragments = crate::recovery::gather::blocking(member, id, "open the fragments", move || {
+        store.fragments().map_err(|error| (error.kind().into(), crate::recovery::gather::boxed(error)))
+    });
+    let fragments = fragments.await?;
+    let survey = Survey::take(member, search, &packs).await;
+    let (told, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
+    let mut rebuilding = Rebuilding {
+        member: member.clone(),
+        id,
+        fragments,
+        progress,
+        report,
+        survey,
+        schedule: Schedule::default(),
+        waiting: VecDeque::new(),
+        makings: BTreeMap::new(),
+        whole: Vec::new(),
+        finishing: 0,
+        rounds: BTreeMap::new(),
+        false_sheets: Vec::new(),
+        told,
+        inbox,
+        tasks: JoinSet::new(),
+        started: Instant::now(),
+    };
+    let outcome = rebuilding.all(packs).await;
+    let liars = rebuilding.schedule.lanes.liars();
+    rebuilding.let_go().await;
+    report.liars.extend(liars);
+    outcome
+}
+
+impl Rebuilding<'_> {
+    async fn all(&mut self, packs: BTreeMap<PackId, PackRef>) -> Result<(), GatherError> {
+        let mut left = packs;
+        let mut tried: BTreeMap<PackId, BTreeSet<SheetCheck>> = BTreeMap::new();
+        while !left.is_empty() {
+            let sources = self.survey.sheets(&self.member, &left, &tried).await;
+            if let Some(pack) = left.keys().find(|pack| !sources.contains_key(pack)) {
+                return Err(self.too_few(*pack, self.survey.found(pack), None));
+            }
+            self.waiting = sources.into_iter().filter_map(|(pack, s)| Some((*left.get(&pack)?, s))).collect();
+            self.run().await?;
+            // Again with other sheets, if there are any.
+            left.clear();
+            for (pack, check) in std::mem::take(&mut self.false_sheets) {
+                tried.entry(pack.id).or_default().insert(check);
+                left.insert(pack.id, pack);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for what still writes to unfinished packs: a fragment has one receiver at a time, and the next attempt
+    /// would take it for one that can't be had.
+    async fn let_go(mut self) {
+        self.inbox.close();
+        self.tasks.shutdown().await;
+        self.whole.clear();
+        let is_in_use =
+            |making: &Arc<Making>| Arc::strong_count(making) > 1 || Arc::strong_count(&making.builder) > 1;
+        while self.makings.values().any(is_in_use) && !self.member.tasks.stopping() {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    fn too_few(&self, pack: PackId, found: usize, needed: Option<usize>) -> GatherError {
+        GatherError::TooFew { id: self.id, pack, found, needed, asked: self.survey.answered.len() }
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    async fn run(&mut self) -> Result<(), GatherError> {
+        let mut look = tokio::time::interval(LOOK);
+        loop {
+            if self.progress.cancelled() || self.member.tasks.stopping() {
+                return Err(GatherError::Cancelled { id: self.id });
+            }
+            self.begin().await?;
+            self.place()?;
+            if self.makings.is_empty() && self.waiting.is_empty() {
+                return Ok(());
+            }
+            tokio::select! {
+                _ = look.tick() => {
+                    while self.tasks.try_join_next().is_some() {}
+                    self.schedule.doubt(self.now_ms());
+                }
+                told = self.inbox.recv() => match told {
+                    Some(told) => self.hear(told)?,
+                    None => return Err(GatherError::Cancelled { id: self.id }),
+                },
+            }
+        }
+    }
+
+    /// Begins packs, as many as there is room for.
+    async fn begin(&mut self) -> Result<(), GatherError> {
+        if !self.schedule.wants_packs() {
+            return Ok(());
+        }
+        while let Some((pack, source)) = self.waiting.front() {
+            if !self.schedule.has_room(*pack, source.sheet.cut) {
+                return Ok(());
+            }
+            let Some((pack, source)) = self.waiting.pop_front() else { return Ok(()) };
+            let (fragments, sheet) = (self.fragments.clone(), source.sheet.clone());
+            let opened = self.member.tasks.blocking(move || {
+                let held = fragments.of_pack(&sheet.service, &sheet.pack.id).into_iter();
+                let ours = held.filter(|held| held.cut == sheet.cut && held.sheet_check == source.check);
+                let done: BTreeSet<u8> = ours.filter_map(|held| held.index).collect();
+                fragments.build_pack(&sheet).map(|builder| (builder, done, sheet))
+            });
+            let (builder, done, sheet) = match opened.await {
+                Ok(Ok(opened)) => opened,
+                Ok(Err(error)) => return Err(self.store_failure(error)),
+                Err(_) => return Err(GatherError::Cancelled { id: self.id }),
+            };
+            self.schedule.works.insert(pack.id, Work::new(pack, sheet.cut, source.holders, done));
+            let making = Making { sheet, check: source.check, builder: Arc::new(builder) };
+            self.makings.insert(pack.id, Arc::new(making));
+            self.finish_if_whole(pack.id);
+        }
+        Ok(())
+    }
+
+    fn store_failure(&self, error: FragmentError) -> GatherError {
+        let kind = error.kind().into();
+        GatherError::Store { id: self.id, action: "make a pack", source: Box::new(error), kind }
+    }
+
+    /// Asks for what is lacking.
+    fn place(&mut self) -> Result<(), GatherError> {
+        let orders = self.schedule.place(self.now_ms());
+        let orders =
+            orders.map_err(|Short { pack, found, needed }| self.too_few(pack, found, Some(needed)))?;
+        for Order { round: number, peer, fragments } in orders {
+            let job = |(pack, index)| Some(Job { making: self.makings.get(&pack)?.clone(), index });
+            let jobs = fragments.into_iter().filter_map(job).collect();
+            let (member, progress, told) = (self.member.clone(), self.progress.clone(), self.told.clone());
+            let round = Round { member, progress, number, peer, told };
+            self.rounds.insert(number, self.tasks.spawn(round.run(jobs)));
+        }
+        Ok(())
+    }
+
+    fn hear(&mut self, told: Told) -> Result<(), GatherError> {
+        let now_ms = self.now_ms();
+        match told {
+            Told::Came { round, bytes } => {
+                self.report.bytes_fetched += bytes;
+                if let Some(peer) = self.schedule.came(round, bytes, now_ms) {
+                    *self.report.peers.entry(peer).or_insert(0) += bytes;
+                }
+            }
+            Told::Done { round, pack, index, resumed } => {
+                self.report.bytes_resumed += resumed;
+                self.schedule.done(round, (pack, index), resumed, now_ms);
+                self.finish_if_whole(pack);
+            }
+            Told::Unfit { round, pack, index, lied } => self.schedule.unfit(round, (pack, index), lied),
+            Told::Ended { round, failure } => {
+                self.rounds.remove(&round);
+                if let (Some(peer), Some(reason)) = (self.schedule.ended(round, now_ms), failure) {
+                    tracing::debug!(peer = %peer.short(), reason, "a transfer broke off");
+                    self.report.transfers_broken += 1;
+                    self.schedule.lanes.failed(peer);
+                }
+            }
+            Told::Made(outcomes) => return self.made(outcomes),
+            Told::Store(kind, source) => {
+                return Err(GatherError::Store { id: self.id, action: "keep a fragment", source, kind });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,225 @@
+//! Gathers what a snapshot's restore takes, and leaves what can come while its VM runs.
+//!
+//! ```text
+//! manifests ─▶ who has the packs ─▶ directories ─▶ packs with indexes ─▶ packs with eager regions ─▶ restore
+//!                │                  └ contradict the manifests: those of other peers, or else everything is fetched
+//!                └ nobody has some: these are made of fragments, or else read from what was set aside as damaged
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use sustain_proto::wire::{Request, Response};
+use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId};
+use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader};
+use tokio::task::JoinSet;
+
+use crate::cluster::member::Member;
+use crate::error::GatherError;
+use crate::limits;
+use crate::recovery::gather::{self, GatherReport, Packs, boxed};
+use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
+use crate::transfer::fan_out::{FanOut, Ring, Search};
+use sustain_store::error_chain;
+
+/// What a VM can be started from.
+#[derive(Debug)]
+pub struct Started {
+    /// What it took.
+    pub report: GatherReport,
+    /// The snapshot, if a part of it is still elsewhere; it is in no list of this store then. None: it is whole here.
+    pub remote: Option<RemoteSnapshot>,
+}
+
+pub(crate) type Holders = BTreeMap<PackId, BTreeSet<NodeId>>;
+pub(crate) type Given = Vec<(NodeId, ForeignDirectory)>;
+
+pub(crate) async fn gather_to_start(
+    member: Arc<Member>,
+    id: SnapshotId,
+    lazy: Vec<RegionName>,
+) -> Result<Started, GatherError> {
+    let manifests = gather::manifests(&member, id).await?;
+    let (mut lacking, mut report) = gather::lacking(&member, id, &manifests).await?;
+    if !lacking.is_empty() && !lazy.is_empty() {
+        // Not the near ones alone: what a far one has whole need not come before the start.
+        let mut search = Search::new(Ring::Reachable);
+        let (holders, lost) = match ask_holders(&mut search, &member, id, &mut lacking, &mut report).await {
+            Ok((_, Some(_))) | Err(GatherError::NoPeers { .. }) if search.is_partial => {
+                ask_holders(&mut Search::new(Ring::All), &member, id, &mut lacking, &mut report).await?
+            }
+            found => found?,
+        };
+        let sought = (&manifests[..], &lazy[..], &lacking, &holders);
+        match (lazily(&member, id, sought, &mut report).await, lost) {
+            (Ok(Some(remote)), _) => return Ok(Started { report, remote: Some(remote) }),
+            (Err(error @ (GatherError::Store { .. } | GatherError::Cancelled { .. })), _) => {
+                return Err(error);
+            }
+            // That nobody has some packs says more than what else is wrong with the rest.
+            (_, Some(error)) | (Err(error), None) => return Err(error),
+            (Ok(None), None) => {}
+        }
+    }
+    let (left, _) = gather::lacking(&member, id, &manifests).await?;
+    gather::fetch_packs(&member, id, left, Arc::new(NoProgress), &mut report).await?;
+    gather::import(&member, id, manifests, &mut report).await?;
+    Ok(Started { report, remote: None })
+}
+
+/// Who has each of these packs whole. What nobody has is made of fragments, and is lacking no more. Where there are too
+/// few of these, too, the error says so: others may still have set it aside as damaged and give its sound chunks, which
+/// are most of them, and who knows what a guest will need.
+async fn ask_holders(
+    search: &mut Search,
+    member: &Arc<Member>,
+    id: SnapshotId,
+    lacking: &mut Packs,
+    report: &mut GatherReport,
+) -> Result<(Holders, Option<GatherError>), GatherError> {
+    let (holders, asked) = ask_all(search, member, id, lacking).await?;
+    let missing: Packs = lacking
+        .iter()
+        .filter(|(pack, _)| !holders.contains_key(*pack))
+        .map(|(id, pack)| (*id, *pack))
+        .collect();
+    if missing.is_empty() {
+        return Ok((holders, None));
+    }
+    let reason = GatherError::Missing { id, missing: missing.keys().copied().collect(), asked };
+    let made = gather::make_packs(search, member, id, (missing, reason), Arc::new(NoProgress), report).await;
+    *lacking = gather::not_here(member, id, std::mem::take(lacking)).await?;
+    match made {
+        Ok(()) => Ok((holders, None)),
+        Err(error @ (GatherError::Missing { .. } | GatherError::TooFew { .. })) => Ok((holders, Some(error))),
+        Err(error) => Err(error),
+    }
+}
+
+/// Fetches what can't wait, and opens the rest by the directories of its packs. None if they are not to be had, or
+/// nothing is left to wait for.
+async fn lazily(
+    member: &Arc<Member>,
+    id: SnapshotId,
+    (manifests, lazy, lacking, holders): (&[Vec<u8>], &[RegionName], &Packs, &Holders),
+    report: &mut GatherReport,
+) -> Result<Option<RemoteSnapshot>, GatherError> {
+    let mut suspects = BTreeSet::new();
+    while let Some(given) = directories(member, lacking, holders, &suspects).await {
+        if let Some(reader) = open(member, id, (manifests, lazy, &given), report).await? {
+            if reader.packs_elsewhere().is_empty() {
+                return Ok(None);
+            }
+            let mut directories = Directories::default();
+            given.into_iter().for_each(|(peer, directory)| directories.put(peer, directory));
+            return Ok(Some(RemoteSnapshot::new(reader, directories)));
+        }
+        // Which of them is false nobody can tell.
+        suspects.extend(given.iter().map(|(peer, _)| *peer));
+    }
+    Ok(None)
+}
+
+/// Fetches what is needed whole, and opens the snapshot. None if the directories contradict it.
+async fn open(
+    member: &Arc<Member>,
+    id: SnapshotId,
+    (manifests, lazy, given): (&[Vec<u8>], &[RegionName], &Given),
+    report: &mut GatherReport,
+) -> Result<Option<SnapshotReader>, GatherError> {
+    // What is fetched is used by its own directory from then on: each round needs fewer packs, or there is none.
+    loop {
+        let (store, manifests, lazy) = (member.store.clone(), manifests.to_vec(), lazy.to_vec());
+        let directories: Vec<_> = given.iter().map(|(_, directory)| directory.clone()).collect();
+        let opened = gather::blocking(member, id, "open the packs", move || {
+            match store.open_partial(&manifests, &directories, Later::Regions(&lazy)) {
+                Ok(opened) => Ok(Some(opened)),
+                Err(error @ ImportError::Contradiction { .. }) => {
+                    tracing::warn!(error = error_chain(&error), "the directories of packs are false");
+                    Ok(None)
+                }
+                Err(error) => Err((error.kind().into(), boxed(error))),
+            }
+        });
+        match opened.await? {
+            None => return Ok(None),
+            Some(Partial::Open(reader)) => return Ok(Some(*reader)),
+            Some(Partial::Lacking(packs)) => {
+                let wanted = packs.into_iter().map(|pack| (pack.id, pack)).collect();
+                gather::fetch_packs(member, id, wanted, Arc::new(NoProgress), report).await?;
+            }
+        }
+    }
+}
+
+/// Asks all peers, until somebody has said of each pack that it has it, or those of the search's ring have replied. How
+/// many have answered, too.
+pub(crate) async fn ask_all(
+    search: &mut Search,
+    member: &Arc<Member>,
+    id: SnapshotId,
+    packs: &Packs,
+) -> Result<(Holders, usize), GatherError> {
+    let mut canvass = FanOut::of_all(member, Request::HavePacks { ids: packs.keys().copied().collect() });
+    let mut holders = Holders::new();
+    let mut asked = 0;
+    while holders.len() < packs.len() {
+        let Some((peer, answer)) = canvass.next(search.ring).await else {
+            search.close(&canvass);
+            return if asked == 0 { Err(GatherError::NoPeers { id }) } else { Ok((holders, asked)) };
+        };
+        if let Ok(Response::Having { packs: having }) = answer {
+            asked += 1;
+            for pack in having.into_iter().filter(|pack| packs.contains_key(pack)) {
+                holders.entry(pack).or_default().insert(peer);
+            }
+        }
+    }
+    Ok((holders, asked))
+}
+
+/// The directories of packs, each from a peer that is not suspected; none if one is not to be had, or they are too many
+/// to keep.
+pub(crate) async fn directories(
+    member: &Arc<Member>,
+    packs: &Packs,
+    holders: &Holders,
+    suspects: &BTreeSet<NodeId>,
+) -> Option<Given> {
+    let mut waiting: VecDeque<PackRef> = packs.values().copied().collect();
+    let mut asking = JoinSet::new();
+    let mut given = Given::new();
+    let mut records = 0;
+    loop {
+        while asking.len() < limits::DIRECTORIES_AT_ONCE {
+            let Some(pack) = waiting.pop_front() else { break };
+            let holds = |peer: &NodeId| holders.get(&pack.id).is_some_and(|holders| holders.contains(peer));
+            let mut peers = member.asking_order();
+            peers.retain(|peer| !suspects.contains(peer));
+            // Those that gave no answer yet may have it too.
+            peers.sort_by_key(|peer| (!member.reach.reachable(peer), !holds(peer)));
+            let member = member.clone();
+            asking.spawn(async move { directory(&member, pack, peers).await });
+        }
+        let Some(answer) = asking.join_next().await else { return Some(given) };
+        let (peer, directory) = answer.ok()??;
+        records += directory.records();
+        if records > limits::FOREIGN_RECORDS_MAX {
+            return None;
+        }
+        given.push((peer, directory));
+    }
+}
+
+async fn directory(member: &Member, pack: PackRef, peers: Vec<NodeId>) -> Option<(NodeId, ForeignDirectory)> {
+    for peer in peers {
+        match read_directory(member, peer, pack, member.request_timeout()).await {
+            Ok(directory) => return Some((peer, directory)),
+            Err(error) => {
+                let error = error_chain(&error);
+                tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), error, "no directory came");
+            }
+        }
+    }
+    None
+}

@@ -1,0 +1,60 @@
+//! How many losses snapshots survive, on its way to the store and to the node above.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sustain_proto::{ServiceName, SnapshotId};
+use sustain_store::{ErrorKind, error_chain};
+use tokio::sync::Notify;
+
+use crate::cluster::member::Member;
+
+/// What a snapshot survives, and what it is to survive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Level {
+    pub(super) level: Option<u32>,
+    pub(super) tolerance: u32,
+}
+
+/// The newest level of each snapshot of which one is to be told.
+#[derive(Debug, Default)]
+pub(super) struct Levels {
+    waiting: Mutex<BTreeMap<(ServiceName, SnapshotId), Level>>,
+    news: Notify,
+}
+
+impl Levels {
+    pub(super) fn put(&self, service: ServiceName, id: SnapshotId, level: Level) {
+        self.waiting.lock().insert((service, id), level);
+        self.news.notify_one();
+    }
+}
+
+/// Tells the node above, and marks what is durable in the store, until the cluster stops.
+pub(super) async fn run(member: Arc<Member>) {
+    loop {
+        let next = member.keeping.levels.waiting.lock().pop_first();
+        let Some(((service, id), Level { level, tolerance })) = next else {
+            member.keeping.levels.news.notified().await;
+            continue;
+        };
+        // Before it is marked here: others have it, and somebody waits for that.
+        member.handler.level(service, id, level);
+        if level >= Some(tolerance) {
+            let store = member.store.clone();
+            match member.tasks.blocking(move || store.mark_durable(id, tolerance)).await {
+                Ok(Ok(())) => {}
+                // A rebase has replaced it here.
+                Ok(Err(error)) if error.kind() == ErrorKind::NotFound => {
+                    tracing::debug!(snapshot = %id, "durable, and not in this store any more");
+                }
+                // It is durable all the same: other nodes have it.
+                Ok(Err(error)) => {
+                    tracing::warn!(snapshot = %id, error = error_chain(&error), "not marked as durable here");
+                }
+                Err(_) => return,
+            }
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! A depot beside another node's: what comes, what counts, what a restart says.
+
+mod catalog_log;
+mod complete_packs;
+mod cost;
+mod crashes;
+mod fragments;
+mod restart;
+mod world;
+
+#[path = "../../../../../store/tests/it/power_cut.rs"]
+#[allow(dead_code)]
+mod power_cut;
+#[path = "../../../../../store/tests/it/simulated_disk/mod.rs"]
+#[allow(dead_code, unused_imports)]
+mod simulated_disk;

@@ -1,0 +1,63 @@
+//! Packs that somebody at this node waits for, and which are gathered from all who have them: the keeper, which has
+//! time, leaves these alone meanwhile. They would come twice.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use sustain_proto::PackId;
+
+/// How many gatherings want each pack.
+#[derive(Debug, Default)]
+pub(crate) struct Gathered(Mutex<BTreeMap<PackId, usize>>);
+
+/// Packs that are being gathered, until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Gathers<'a> {
+    all: &'a Gathered,
+    packs: Vec<PackId>,
+}
+
+impl Gathered {
+    /// These are gathered from now on.
+    pub(crate) fn begin(&self, packs: impl IntoIterator<Item = PackId>) -> Gathers<'_> {
+        let packs: Vec<PackId> = packs.into_iter().collect();
+        let mut all = self.0.lock();
+        packs.iter().for_each(|pack| *all.entry(*pack).or_default() += 1);
+        Gathers { all: self, packs }
+    }
+
+    pub(crate) fn has(&self, pack: &PackId) -> bool {
+        self.0.lock().contains_key(pack)
+    }
+}
+
+impl Drop for Gathers<'_> {
+    fn drop(&mut self) {
+        let mut all = self.all.0.lock();
+        for pack in &self.packs {
+            if let Some(count) = all.get_mut(pack) {
+                *count -= 1;
+                if *count == 0 {
+                    all.remove(pack);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pack_is_left_alone_until_the_last_gathering_of_it_has_ended() {
+        let (one, two) = (PackId::from_bytes([1; 32]), PackId::from_bytes([2; 32]));
+        let gathered = Gathered::default();
+        let first = gathered.begin([one, two]);
+        let second = gathered.begin([one]);
+        drop(first);
+        assert!(gathered.has(&one) && !gathered.has(&two));
+        drop(second);
+        assert!(!gathered.has(&one));
+    }
+}
