@@ -269,7 +269,7 @@ bench-codes: ## Compare libraries for erasure codes (under a minute)
 .PHONY: sim
 sim: ## Simulate a thousand clusters of up to 1,000 nodes, a seed each (30 to 60 minutes; SEED=n replays one)
 	[[ -n "$(SEED)" ]] || SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
-		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- logic::stores_tests logic::branches --nocapture
+		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- logic::tests::stores logic::branches --nocapture
 	cargo run $(CARGO_FLAGS) -p sustain-bench --example sim
 
 .PHONY: plots

@@ -1,52 +1,46 @@
-//! A node of sustain: the state machine of P2 (pure logic, in [`logic`]) and the daemon that wires it to
-//! gossip, store and vmdriver.
+//! A sustain node: the failover state machine ([`logic`]) and the [`Daemon`] that connects it to the cluster, the
+//! store and the VM driver.
+//!
+//! The modules are layers, and each imports only those in earlier rows:
+//!
+//! | layer | responsibility |
+//! |---|---|
+//! | [`limits`], [`clock`], `failure`, `names` | bounds, time, command errors, node names |
+//! | [`logic`] | elections, handover, branches and merges, without I/O |
+//! | [`config`] | the configuration file |
+//! | [`events`] | the event log |
+//! | `ops` | store commands that run with or without a daemon |
+//! | `replica` | maintenance of this node's replicas: retention, scrubbing, repair |
+//! | `service` | one service at run time: client proxy, VM thread, background jobs, driver task |
+//! | `api` | the [`admin`] socket, public HTTP and DNS |
+//! | `setup` | planning and joining a cluster |
+//! | `daemon` | startup and shutdown |
 
-pub mod admin;
+mod api;
 pub mod clock;
 pub mod config;
+mod daemon;
 pub mod events;
+mod failure;
 pub mod limits;
-pub mod log;
 pub mod logic;
 mod names;
-pub mod operations;
-pub mod upkeep;
-pub mod verify;
-
-mod changed_list;
-mod daemon;
-mod daemon_error;
-mod descriptors;
-mod dns;
-mod drivers;
-mod failure;
-mod follow;
-mod guest_dial;
-mod handler;
-mod holder;
-mod http;
-mod joined;
-mod offered;
-mod open_ports;
-mod plan;
-mod probe;
-mod retain;
-mod run_folder;
-mod scrub;
+mod ops;
+mod replica;
 mod service;
-mod spread;
-mod watched;
-mod woken;
+mod setup;
 
-pub use changed_list::{ChangedListError, parse_changed_list};
+pub use api::admin;
+pub use config::drivers::{driver_of, of_pushed_files, spec_of};
 pub use daemon::Daemon;
-pub use daemon_error::DaemonError;
-pub use drivers::{driver_of, of_pushed_files, spec_of};
-pub use joined::{JoinedError, NewNode};
-pub use offered::{Adoptable, adopt};
-pub use plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedService};
-pub use scrub::ScrubStatus;
+pub use daemon::error::DaemonError;
+pub use events::woken::Woken;
+pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
+pub use ops::{log, operations, upkeep, verify};
+pub use replica::scrub::ScrubStatus;
 pub use service::{
     Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, Standby, Unmerged,
 };
-pub use woken::Woken;
+pub use setup::join::{JoinedError, NewNode};
+pub use setup::offer::{Adoptable, adopt};
+pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedService};

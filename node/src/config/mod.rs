@@ -1,6 +1,7 @@
 //! The configuration file of a node: one TOML file, unknown keys refused, checked before anything is bound.
 
 mod dns;
+pub(crate) mod drivers;
 mod edit;
 mod kind;
 mod load;

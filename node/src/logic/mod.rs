@@ -14,7 +14,7 @@ mod event;
 mod failures;
 mod following;
 mod gaps;
-mod hand_over;
+mod handover;
 mod health;
 mod history;
 mod machine;
@@ -30,31 +30,13 @@ mod timing;
 mod view;
 
 #[cfg(test)]
-mod channel_tests;
-#[cfg(test)]
-mod cluster_tests;
-#[cfg(test)]
-mod hand_over_tests;
-#[cfg(test)]
-mod merging_tests;
-#[cfg(test)]
-mod simulated_actions;
-#[cfg(test)]
-mod simulated_clients;
-#[cfg(test)]
-mod simulated_cluster;
-#[cfg(test)]
-mod simulated_faults;
-#[cfg(test)]
-mod simulated_merges;
-#[cfg(test)]
-mod stores_tests;
+mod tests;
 
 pub use action::Action;
 pub use channel::{Channel, ChannelOutput, ChannelView, SnapshotToken};
 pub use election::{ElectionRule, NewestFirst, Stand, StaticPriority};
 pub use event::Event;
-pub use hand_over::{HandOver, HandOverStep};
+pub use handover::{HandOver, HandOverStep};
 pub use health::{Health, Verdict};
 pub use history::{implied_durable, newest_of_lineage};
 pub use machine::{Machine, MachineConfig};

@@ -71,8 +71,8 @@ impl Timing {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::simulated_cluster::{Cluster, NODES};
     use super::*;
+    use crate::logic::tests::sim::cluster::{Cluster, NODES};
 
     #[test]
     fn no_heartbeat_is_old_before_a_server_has_noticed_that_it_is_cut_off() {

@@ -11,17 +11,17 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, ServiceName, SnapshotId, Stored,
 use sustain_vmdriver::PortForward;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::client::{Followed, Newest};
-use super::copies::Copies;
-use super::copying::CopyNote;
-use super::drilling::{DrillAnswer, DrillReport};
-use super::exporting::MergeError;
-use super::fate::Fate;
-use super::losses::{GivingUp, Loss, LossAnswer};
-use super::output_gate::OutputGate;
-use super::trouble::Trouble;
-use super::vm_messages::VmCommand;
-use super::waiting::WaitingClients;
+use super::driver::fate::Fate;
+use super::jobs::copy::CopyNote;
+use super::jobs::drill::{DrillAnswer, DrillReport};
+use super::jobs::merge::export::MergeError;
+use super::jobs::merge::losses::{GivingUp, Loss, LossAnswer};
+use super::proxy::copies::Copies;
+use super::proxy::replay::{Followed, Newest};
+use super::proxy::waiting::WaitingClients;
+use super::types::output_gate::OutputGate;
+use super::types::trouble::Trouble;
+use super::vm::messages::VmCommand;
 use super::{ServiceHealth, ServiceStatus};
 use crate::logic::branches::Input;
 use crate::logic::{Event, Head};
@@ -60,16 +60,16 @@ impl Ports {
     }
 
     /// The same ports behind a new output gate, for the primary's VM.
-    pub(super) fn gated(self) -> Self {
+    pub(crate) fn gated(self) -> Self {
         Self(self.0, Some(OutputGate::default()))
     }
 
     /// The same ports for a probe, whose answers are not client traffic.
-    pub(super) fn ungated(&self) -> Self {
+    pub(crate) fn ungated(&self) -> Self {
         Self(self.0.clone(), None)
     }
 
-    pub(super) const fn gate(&self) -> Option<&OutputGate> {
+    pub(crate) const fn gate(&self) -> Option<&OutputGate> {
         self.1.as_ref()
     }
 
@@ -81,7 +81,7 @@ impl Ports {
 }
 
 /// What the service's task is asked or told.
-pub(super) enum Command {
+pub(crate) enum Command {
     Event(Event),
     Input(Input),
     /// This node's catalog of a term lacks the term's last snapshot.
@@ -208,12 +208,12 @@ pub(super) enum Command {
 /// A handle on a service's task; clones share it.
 #[derive(Clone)]
 pub(crate) struct ServiceHandle {
-    pub(super) name: ServiceName,
-    pub(super) commands: mpsc::Sender<Command>,
-    pub(super) target: watch::Receiver<Target>,
-    pub(super) newest: watch::Receiver<Option<Newest>>,
-    pub(super) copies: Arc<Copies>,
-    pub(super) waiting: WaitingClients,
+    pub(crate) name: ServiceName,
+    pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) target: watch::Receiver<Target>,
+    pub(crate) newest: watch::Receiver<Option<Newest>>,
+    pub(crate) copies: Arc<Copies>,
+    pub(crate) waiting: WaitingClients,
 }
 
 impl ServiceHandle {
@@ -299,7 +299,7 @@ impl ServiceHandle {
     ///
     /// # Errors
     /// Says why it does not.
-    pub(crate) async fn give_up(&self, head: Head, why: String) -> Result<Loss, String> {
+    pub(crate) async fn declare_lost(&self, head: Head, why: String) -> Result<Loss, String> {
         let (answer, answered) = oneshot::channel();
         let _ = self.commands.send(Command::GiveUp { head, why, answer: Some(answer) }).await;
         answered.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
@@ -369,7 +369,7 @@ impl ServiceHandle {
 
     /// The node that serves now, as far as this one knows.
     #[must_use]
-    pub(crate) fn server(&self) -> Option<NodeId> {
+    pub(crate) fn primary(&self) -> Option<NodeId> {
         self.target.borrow().followed().map(|followed| followed.term.node)
     }
 

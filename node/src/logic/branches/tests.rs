@@ -8,8 +8,8 @@ use sustain_proto::wire::{Cursor, RunRecord};
 use sustain_proto::{Held, Term, TermOrigin, limits};
 
 use super::{Divergence, Input, Refusal};
-use crate::logic::simulated_cluster::{Cluster, NODES, id};
-use crate::logic::stores_tests::seeds;
+use crate::logic::tests::sim::cluster::{Cluster, NODES, id};
+use crate::logic::tests::stores::seeds;
 use crate::logic::{Event, Role, Timing};
 
 const JOINED: [u8; NODES] = [0; NODES];

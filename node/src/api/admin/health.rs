@@ -1,0 +1,92 @@
+//! The fields of `/v1/status` that the released [`NodeStatus`] has no room for.
+
+use axum::Json;
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::api::NodeStatus;
+use super::routes::{AdminState, Answer, Shared, node_status};
+use crate::failure::Failure;
+use crate::service::ServiceHealth;
+
+/// Deserializes from the same JSON object as [`NodeStatus`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeHealth {
+    /// Everything that needs the operator's attention; none if the daemon is too old to report that.
+    pub problems: Option<Vec<String>>,
+    /// The services, in the order of [`NodeStatus::services`].
+    pub services: Vec<ServiceHealth>,
+}
+
+pub(crate) async fn node_health(state: &AdminState) -> (NodeStatus, NodeHealth) {
+    let mut reports = Vec::new();
+    for service in &state.services {
+        reports.extend(service.report().await);
+    }
+    let (statuses, services) = reports.into_iter().unzip();
+    let status = node_status(state, statuses).await;
+    let mut problems = problems(&status);
+    let mut duplicates = state.cluster.duplicate_identities();
+    duplicates.retain(|what| !problems.iter().any(|listed| listed.ends_with(what)));
+    problems.extend(duplicates);
+    (status, NodeHealth { problems: Some(problems), services })
+}
+
+pub(super) async fn status(State(state): Shared) -> Answer<Value> {
+    let (status, health) = node_health(&state).await;
+    let failed = |error: serde_json::Error| Failure::new(1, error.to_string());
+    let mut all = serde_json::to_value(status).map_err(failed)?;
+    overlay(&mut all, serde_json::to_value(health).map_err(failed)?);
+    Ok(Json(all))
+}
+
+/// Adds the fields of `more` to `value`, element by element in arrays.
+fn overlay(value: &mut Value, more: Value) {
+    match (value, more) {
+        (Value::Object(fields), Value::Object(more)) => {
+            more.into_iter()
+                .for_each(|(name, more)| overlay(fields.entry(name).or_insert(Value::Null), more));
+        }
+        (Value::Array(elements), Value::Array(more)) => {
+            elements.iter_mut().zip(more).for_each(|(one, more)| overlay(one, more))
+        }
+        (value, more) => *value = more,
+    }
+}
+
+fn problems(status: &NodeStatus) -> Vec<String> {
+    let mut all = Vec::new();
+    for service in &status.services {
+        let states = [
+            (service.stalled, "the guest is paused because its disk cannot be read or written"),
+            (service.snapshot_late, "snapshots are overdue"),
+            (service.server.is_none(), "there is no primary"),
+        ];
+        let state = states.into_iter().find_map(|(is_so, what)| is_so.then_some(what));
+        let what = service.problem.as_ref().map(|problem| problem.what.as_str()).or(state);
+        all.extend(what.map(|what| format!("{}: {what}", service.service)));
+    }
+    for peer in &status.peers {
+        let states = [
+            (peer.shut_out.is_some(), "is banned for violating the protocol"),
+            (!peer.reachable, "is unreachable"),
+            (peer.fails_audits, "fails audits"),
+        ];
+        let what =
+            peer.obstacle.as_deref().or(states.into_iter().find_map(|(is_so, what)| is_so.then_some(what)));
+        all.extend(what.map(|what| format!("{} {what}", peer.name)));
+    }
+    if let Some(keeping) = &status.keeping {
+        all.extend(keeping.trouble.iter().map(|why| format!("this node cannot store replicas: {why}")));
+        let unavailable = keeping.given_by_nobody.keys();
+        all.extend(
+            unavailable.map(|service| format!("{service}: no reachable node supplies some of its packs")),
+        );
+    }
+    all.extend(
+        status.scrub.bad.iter().map(|bad| format!("pack {} is damaged: {}", bad.id.short(), bad.reason)),
+    );
+    all
+}

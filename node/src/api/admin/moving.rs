@@ -1,0 +1,91 @@
+//! The route that has a service run on another node (P22).
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::extract::rejection::JsonRejection;
+use sustain_proto::wire::{Request, Response};
+use sustain_proto::{NodeId, ServiceName};
+use sustain_store::error_chain;
+
+use super::api::{MoveCall, Moving};
+use super::membership::is_named;
+use super::routes::{AdminState, Answer, Shared, body};
+use crate::failure::Failure;
+use crate::limits;
+use crate::service::ServiceHandle;
+
+/// A service of this node's configuration.
+pub(super) fn handle_of<'a>(
+    state: &'a AdminState,
+    service: &ServiceName,
+) -> Result<&'a ServiceHandle, Failure> {
+    state.services.iter().find(|handle| handle.name() == service).ok_or_else(|| {
+        let what = format!("this node's configuration has no service {service}");
+        Failure::new(10, what).with_hint("`snapctl service ls` lists its services")
+    })
+}
+
+/// Who serves a service now, as far as this node knows.
+pub(super) async fn server_of(
+    state: &AdminState,
+    handle: &ServiceHandle,
+) -> Result<(NodeId, String), Failure> {
+    let Some(server) = handle.status().await.and_then(|status| status.server) else {
+        let what = format!("{} has no server now", handle.name());
+        return Err(Failure::new(11, what).with_hint("`snapctl status` says why"));
+    };
+    let peers = state.cluster.peers().into_iter().map(|status| status.peer);
+    let name = peers.into_iter().find(|peer| peer.id == server).map(|peer| peer.name);
+    Ok((server, name.unwrap_or_else(|| state.config.name.clone())))
+}
+
+/// Begins to hand a service over. Whoever serves it is told by this node.
+pub(super) async fn move_service(
+    State(state): Shared,
+    call: Result<Json<MoveCall>, JsonRejection>,
+) -> Answer<Moving> {
+    let MoveCall { service, to } = body(call)?;
+    let (id, to) = find(&state, &to)?;
+    let handle = handle_of(&state, &service)?;
+    let (server, from) = server_of(&state, handle).await?;
+    let mut peers = state.cluster.peers().into_iter();
+    if peers.any(|status| status.peer.id == id && !status.reachable) {
+        let what = format!("{to} can't be reached: {service} stays on {from}");
+        return Err(Failure::new(12, what).with_hint("`snapctl status` says who can"));
+    }
+    let moving = Moving { service: service.clone(), from, to, id };
+    let agreed = if server == id {
+        Ok(())
+    } else if server == state.cluster.node_id() {
+        handle.move_to(id).await
+    } else {
+        let timeout = Duration::from_millis(limits::MOVE_PATIENCE_MS);
+        match state.cluster.request(server, Request::Move { service, to: id }, timeout).await {
+            Ok(Response::Agreed) => Ok(()),
+            Ok(_) => Err("it answered something else".to_owned()),
+            Err(error) => Err(error_chain(&error)),
+        }
+    };
+    let stays = |reason| {
+        let what = format!("{} is not moved from {}: {reason}", moving.service, moving.from);
+        Failure::new(11, what).with_hint("`snapctl status` says who serves it now")
+    };
+    agreed.map_err(stays)?;
+    Ok(Json(moving))
+}
+
+/// The member that a text names, which may be this node.
+pub(super) fn find(state: &AdminState, text: &str) -> Result<(NodeId, String), Failure> {
+    let own = (state.cluster.node_id(), state.config.name.clone());
+    let peers = state.cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name));
+    let mut found: Vec<(NodeId, String)> =
+        peers.chain([own]).filter(|(id, name)| is_named(text, id, name)).collect();
+    let failure = match (found.pop(), found.len()) {
+        (Some(node), 0) => return Ok(node),
+        (Some(_), _) => Failure::new(2, format!("several nodes are called {text}")),
+        (None, _) => Failure::new(10, format!("{text} is no member of this cluster")),
+    };
+    Err(failure.with_hint("`snapctl status` lists the members"))
+}

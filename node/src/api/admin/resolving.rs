@@ -1,0 +1,151 @@
+//! The route that chooses the branch from which a service continues.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::extract::rejection::JsonRejection;
+use serde::{Deserialize, Serialize};
+use sustain_proto::wire::{Call, Reply, Resolution};
+use sustain_proto::{Held, PinName, ServiceName, SnapshotId, Term};
+use sustain_store::{ReadError, error_chain};
+use tokio::time::{Instant, sleep};
+
+use super::moving::{handle_of, server_of};
+use super::routes::{AdminState, Answer, Shared, blocking, body};
+use crate::failure::Failure;
+use crate::service::{ServiceHandle, printable};
+
+/// How long a busy primary is asked again, and how long it may take for its last snapshot.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+const RETRY: Duration = Duration::from_millis(250);
+
+/// A request to continue a service from one of its branches.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ResolveCall {
+    /// The service.
+    pub service: ServiceName,
+    /// A snapshot of the branch: its id, or a prefix of that.
+    pub keep: String,
+    /// Proceed without a majority, and without snapshots that are unavailable.
+    #[serde(default)]
+    pub force: bool,
+}
+
+impl ResolveCall {
+    /// A request with these values.
+    #[must_use]
+    pub const fn new(service: ServiceName, keep: String, force: bool) -> Self {
+        Self { service, keep, force }
+    }
+}
+
+/// The outcome of a [`ResolveCall`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Resolved {
+    /// The service.
+    pub service: ServiceName,
+    /// The snapshot that is restored, or the named one if its branch was running already.
+    pub kept: SnapshotId,
+    /// The number of the snapshot that is restored; none if the VM keeps running.
+    pub restored_seq: Option<u64>,
+    /// The term in which the service continues.
+    pub term: Term,
+    /// The other branches.
+    pub pinned: Vec<PinnedBranch>,
+}
+
+/// A branch that a resolution has left behind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PinnedBranch {
+    /// The name of its pin on every node.
+    pub name: PinName,
+    /// Its last snapshot.
+    pub snapshot: SnapshotId,
+}
+
+pub(super) async fn resolve(
+    State(state): Shared,
+    call: Result<Json<ResolveCall>, JsonRejection>,
+) -> Answer<Resolved> {
+    let ResolveCall { service, keep, force } = body(call)?;
+    let handle = handle_of(&state, &service)?;
+    let (named, keep) = find(&state, &service, keep).await?;
+    let Resolution { term, restored, pinned } =
+        ask_primary(&state, handle, Call::Resolve { keep, force }).await?;
+    Ok(Json(Resolved {
+        service,
+        kept: restored.map_or(named, |summary| summary.id),
+        restored_seq: restored.map(|summary| summary.seq),
+        term,
+        pinned: pinned.into_iter().map(|(name, snapshot)| PinnedBranch { name, snapshot }).collect(),
+    }))
+}
+
+/// Looks a snapshot up in this node's store, and then among those that the cluster replicates.
+async fn find(
+    state: &AdminState,
+    service: &ServiceName,
+    text: String,
+) -> Result<(SnapshotId, Held), Failure> {
+    let hint = "`snapctl status` names a snapshot of each branch";
+    if text.contains('@') {
+        return Err(
+            Failure::new(2, "SERVICE@... does not identify a branch: give a snapshot id").with_hint(hint)
+        );
+    }
+    let (store, selector) = (state.store.clone(), text.clone());
+    let stored =
+        blocking(move || Ok(store.resolve(&selector).and_then(|id| Ok((id, store.manifest(id)?.0)))));
+    let error = match stored.await? {
+        Ok((id, manifest)) if manifest.service == *service => {
+            return Ok((id, Held { term: manifest.term, seq: manifest.seq }));
+        }
+        Ok((id, manifest)) => {
+            let what = format!("snapshot {} belongs to {}, not to {service}", id.short(), manifest.service);
+            return Err(Failure::new(2, what).with_hint(hint));
+        }
+        Err(error) => error,
+    };
+    let replicated = state.cluster.lines(service).await.into_iter().flat_map(|line| line.snapshots);
+    let mut found: Vec<_> = replicated.filter(|(id, _)| id.to_string().starts_with(&text)).collect();
+    found.dedup();
+    match (&error, &found[..]) {
+        (ReadError::NotFound { .. }, [only]) => Ok(*only),
+        _ => Err(Failure::of(&error, error.kind()).with_hint(hint)),
+    }
+}
+
+async fn ask_primary(state: &AdminState, handle: &ServiceHandle, call: Call) -> Result<Resolution, Failure> {
+    let (deadline, service) = (Instant::now() + TIMEOUT, handle.name());
+    let failure = |code: u8, why: &str| {
+        Failure::new(code, format!("cannot resolve {service}: {}", printable(why)))
+            .with_hint("`snapctl status` shows the running branch and the conflicts")
+    };
+    loop {
+        let (primary, _) = server_of(state, handle).await?;
+        let reply = if primary == state.cluster.node_id() {
+            tokio::time::timeout(TIMEOUT, handle.call(call.clone())).await.map_err(|error| error.to_string())
+        } else {
+            state
+                .cluster
+                .call(primary, service.clone(), call.clone(), TIMEOUT)
+                .await
+                .map_err(|error| error_chain(&error))
+        };
+        match reply.map_err(|why| {
+            failure(12, &format!("the primary did not answer, and may still proceed: {why}"))
+        })? {
+            Reply::Resolved(resolution) => return Ok(*resolution),
+            Reply::Busy(_) if Instant::now() < deadline => sleep(RETRY).await,
+            Reply::Busy(why) => return Err(failure(11, &why)),
+            Reply::Refused(why) => return Err(failure(1, &why)),
+            _ => return Err(failure(1, "the primary sent an unexpected reply")),
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The routes of the admin API.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::rejection::{JsonRejection, QueryRejection};
+use axum::extract::{DefaultBodyLimit, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use sustain_gossip::{Cluster, LineView};
+use sustain_proto::human::counted;
+use sustain_proto::{Forks, NodeId, ServiceName};
+use sustain_store::{NoProgress, Pace, ServiceKeys, Store, VerifyReport};
+use tokio::time::Instant;
+
+use super::api::{
+    EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
+};
+use super::catch_up::before_push;
+use super::gather::{self, Gathers};
+use super::{copying, drill, health, losses, membership, moving, resolving, upkeep};
+use crate::config::Config;
+use crate::events::{EventLog, NodeEvent};
+use crate::limits;
+use crate::ops::log::{self, Listed};
+use crate::ops::operations::{self, CallerView, Failure, PushFiles, PushOutput, RegionFile};
+use crate::ops::verify::{self, VerifyCall};
+use crate::replica::retain::retain_files;
+use crate::replica::scrub::ScrubWatch;
+use crate::service::{ServiceHandle, ServiceStatus};
+
+/// What the routes work on.
+pub(crate) struct AdminState {
+    pub(crate) config: Config,
+    pub(crate) store: Store,
+    pub(crate) cluster: Cluster,
+    pub(crate) services: Vec<ServiceHandle>,
+    pub(crate) events: Arc<EventLog>,
+    pub(crate) scrub: Arc<ScrubWatch>,
+    pub(crate) gathers: Gathers,
+    /// When the node started.
+    pub(crate) started: Instant,
+}
+
+pub(super) type Shared = State<Arc<AdminState>>;
+pub(super) type Answer<T> = Result<Json<T>, Failure>;
+
+/// All routes.
+pub(super) fn router(state: Arc<AdminState>) -> Router {
+    Router::new()
+        .route("/v1/status", get(health::status))
+        .route("/v1/events", get(events))
+        .route("/v1/push", post(push))
+        .route("/v1/gather", post(gather::gather).get(gather::progress))
+        .route("/v1/rebase", post(upkeep::rebase))
+        .route("/v1/gc", post(upkeep::gc))
+        .route("/v1/pin", post(upkeep::pin))
+        .route("/v1/unpin", post(upkeep::unpin))
+        .route("/v1/pins", get(upkeep::pins))
+        .route("/v1/keys", get(keys))
+        .route("/v1/invite", post(membership::invite))
+        .route("/v1/remove", post(membership::remove))
+        .route("/v1/move", post(moving::move_service))
+        .route("/v1/copy", post(copying::copy))
+        .route("/v1/resolve", post(resolving::resolve))
+        .route("/v1/drill", post(drill::drill))
+        .route("/v1/declare-lost", post(losses::declare))
+        .route("/v1/log", get(log))
+        .route("/v1/verify", post(verify))
+        .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES_MAX))
+        .with_state(state)
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let status = match self.exit_code {
+            2 => StatusCode::BAD_REQUEST,
+            10 => StatusCode::NOT_FOUND,
+            11 => StatusCode::CONFLICT,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        (status, Json(self)).into_response()
+    }
+}
+
+pub(super) fn body<T>(parsed: Result<Json<T>, JsonRejection>) -> Result<T, Failure> {
+    parsed.map(|Json(call)| call).map_err(|error| Failure::new(2, error.body_text()))
+}
+
+pub(super) fn query<T>(parsed: Result<Query<T>, QueryRejection>) -> Result<T, Failure> {
+    parsed.map(|Query(call)| call).map_err(|error| Failure::new(2, error.body_text()))
+}
+
+/// Runs what blocks on a thread for it.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::new(1, error.to_string()))?
+}
+
+/// Does what changes pushed files in the store, and then has those services kept as they are by now. Who asked may have
+/// gone away meanwhile: what was begun here comes to its end all the same.
+pub(super) async fn changing<T: Send + 'static>(
+    state: &Arc<AdminState>,
+    changed: impl FnOnce(&T) -> Vec<ServiceName> + Send + 'static,
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let (state, runtime) = (state.clone(), tokio::runtime::Handle::current());
+    blocking(move || {
+        let done = work()?;
+        for service in changed(&done) {
+            runtime.block_on(retain_files(&state.cluster, &state.store, &service));
+        }
+        Ok(done)
+    })
+    .await
+}
+
+/// Tries again for a while what the store is too busy for: the node itself may be letting go of an older generation.
+pub(super) fn patiently<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+    let began = std::time::Instant::now();
+    loop {
+        match work() {
+            Err(failure) if failure.exit_code == 11 && began.elapsed() < limits::BUSY_PATIENCE => {
+                std::thread::sleep(limits::BUSY_PAUSE);
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The node's status, given those of its services.
+pub(super) async fn node_status(state: &AdminState, services: Vec<ServiceStatus>) -> NodeStatus {
+    let view = |peer: sustain_gossip::PeerStatus| PeerView {
+        name: peer.peer.name,
+        id: peer.peer.id,
+        address: peer.peer.address.to_string(),
+        priority: peer.peer.priority,
+        reachable: peer.reachable,
+        neighbour: peer.neighbour,
+        domain: peer.peer.domain,
+        health: peer.health,
+        health_for_ms: peer.health_for_ms,
+        for_ms: peer.for_ms,
+        rtt_ms: peer.rtt_ms,
+        refuses: peer.refuses,
+        shut_out: peer.shut_out.map(|(reason, left_ms)| ShutOutView { reason, left_ms }),
+        fails_audits: peer.fails_audits,
+        obstacle: peer.obstacle,
+    };
+    let mut peers = state.cluster.peers();
+    peers.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
+    let removed = state.cluster.removed().into_iter();
+    let removed = removed.map(|(id, it)| RemovedView { id, name: it.name, by: it.by });
+    NodeStatus {
+        cluster: state.config.cluster.clone(),
+        name: state.config.name.clone(),
+        id: state.cluster.node_id(),
+        address: state.cluster.local_address().to_string(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        pid: std::process::id(),
+        domain: state.config.own().map(|own| own.domain.clone()).unwrap_or_default(),
+        peers: peers.into_iter().map(view).collect(),
+        removed: removed.collect(),
+        keeping: state.cluster.keeping().await,
+        services,
+        scrub: state.scrub.status(state.config.scrub.enabled, &state.store),
+    }
+}
+
+async fn events(
+    State(state): Shared,
+    call: Result<Query<EventsQuery>, QueryRejection>,
+) -> Answer<Vec<NodeEvent>> {
+    let call = query(call)?;
+    let patience = Duration::from_millis(call.wait_ms).min(limits::EVENTS_WAIT_MAX);
+    Ok(Json(state.events.wait_after(call.after, patience).await))
+}
+
+/// A service of the configuration is snapshotted and rebased by its server alone: files pushed in between would
+/// be restored as if they were its state.
+pub(super) fn refuse_sustained(
+    state: &AdminState,
+    service: &ServiceName,
+    what: &str,
+    hint: &str,
+) -> Result<(), Failure> {
+    if state.config.services.iter().any(|known| known.name == *service) {
+        return Err(Failure::new(2, format!("{service} is a service of this cluster: its server {what}"))
+            .with_hint(hint));
+    }
+    Ok(())
+}
+
+async fn push(
+    State(state): Shared,
+    view: Result<Query<CallerView>, QueryRejection>,
+    call: Result<Json<PushCall>, JsonRejection>,
+) -> Answer<PushOutput> {
+    let call = body(call)?;
+    let hint = "push files under another service name";
+    refuse_sustained(&state, &call.service, "takes its snapshots", hint)?;
+    let (view, regions) = (query(view)?, call.regions.clone());
+    blocking(move || view.check(regions.iter().flat_map(RegionFile::paths))).await?;
+    let (store, service) = (state.store.clone(), call.service.clone());
+    let lineage = before_push(&state, &service).await;
+    let caller = gather::Call::begin(&state.gathers, None);
+    let watch = caller.watch.clone();
+    let push = move || {
+        let files =
+            PushFiles { service: &call.service, regions: &call.regions, since: call.since.as_deref() };
+        operations::push(&store, &files, &lineage, &*watch)
+    };
+    changing(&state, |_| vec![service], || patiently(push)).await.map(Json)
+}
+
+/// What to say of a service of which no snapshot is here, if the cluster keeps some.
+async fn elsewhere(state: &AdminState, service: &ServiceName) -> Option<Failure> {
+    let lines = state.cluster.lines(service).await;
+    let kept = lines.iter().map(|line| line.snapshots.len() as u64).sum::<u64>();
+    let what = format!(
+        "no snapshot of {service} is here as a whole; the cluster keeps {}",
+        counted(kept, "snapshot", "snapshots")
+    );
+    let peers = state.cluster.peers();
+    let lost = |line: &&LineView| !peers.iter().any(|peer| peer.peer.id == line.server && peer.reachable);
+    if kept > 0 && lines.iter().all(|line| line.spread.is_empty() && lost(&line)) {
+        let name = |id: &NodeId| {
+            let peer = peers.iter().find(|peer| peer.peer.id == *id);
+            peer.map_or_else(|| id.short(), |peer| peer.peer.name.clone())
+        };
+        let servers: BTreeSet<String> = lines.iter().map(|line| name(&line.server)).collect();
+        let servers = servers.into_iter().collect::<Vec<_>>().join(", ");
+        let what = format!("{what}, which can't be had now: as far as is known only {servers} had all of it");
+        return Some(Failure::new(10, what).with_hint(format!("start {servers} again, if that can be done")));
+    }
+    let hint = format!("`snapctl gather {service}@latest --to FOLDER` fetches the newest");
+    (kept > 0).then(|| Failure::new(10, what).with_hint(hint))
+}
+
+async fn log(
+    State(state): Shared,
+    call: Result<Query<ServiceCall>, QueryRejection>,
+) -> Answer<Vec<LogEntry>> {
+    let call = query(call)?;
+    let (store, node) = (state.store.clone(), state.cluster.node_id());
+    // The server of a service tells all nodes that have it in their configuration; of plain files the node that stored
+    // them hears at once, and the others some time after all have them.
+    let told = state.config.services.iter().any(|known| known.name == call.service);
+    let service = call.service.clone();
+    let list = match blocking(move || log::log(&store, &call.service)).await {
+        Err(failure) if failure.exit_code == 10 => {
+            return Err(elsewhere(&state, &service).await.unwrap_or(failure));
+        }
+        list => list?,
+    };
+    let forks = match moving::handle_of(&state, &service) {
+        Ok(handle) => handle.forks().await.unwrap_or_default(),
+        Err(_) => Forks::default(),
+    };
+    let mergers = log::mergers(&list, &forks);
+    let entry = |listed: Listed| {
+        let info = &listed.info;
+        let is_told = told || info.durable || info.term.node == node;
+        let merged_by = mergers.get(&info.id).copied();
+        LogEntry { durable: is_told.then_some(info.durable), merged_by, listed }
+    };
+    Ok(Json(list.into_iter().map(entry).collect()))
+}
+
+async fn keys(State(state): Shared) -> Answer<Vec<ServiceKeys>> {
+    let store = state.store.clone();
+    blocking(move || Ok(store.all_keys())).await.map(Json)
+}
+
+/// Services go on beside it. Packs that are set aside are then sent again by other nodes.
+async fn verify(State(state): Shared, call: Result<Json<VerifyCall>, JsonRejection>) -> Answer<VerifyReport> {
+    let (store, call) = (state.store.clone(), body(call)?);
+    blocking(move || verify::verify(&store, &call, Pace::Behind, &NoProgress)).await.map(Json)
+}

@@ -1,0 +1,104 @@
+//! From a service's configuration to what its driver is asked for.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sustain_proto::Manifest;
+use sustain_vmdriver::{CommandDriver, CommandSettings, DiskSpec, PortForward, VmDriver, VmSpec, limits};
+
+use crate::config::ServiceConfig;
+
+/// What runs the service: this driver of VMs, or one of its own for its programs.
+#[must_use]
+pub fn driver_of(service: &ServiceConfig, vms: &Arc<dyn VmDriver>) -> Arc<dyn VmDriver> {
+    let Some(command) = &service.command else { return vms.clone() };
+    Arc::new(CommandDriver::new(CommandSettings {
+        folder: command.folder.clone(),
+        snapshot_timeout: Duration::from_millis(command.snapshot_timeout.as_millis()),
+        start_timeout: Duration::from_millis(command.start_timeout.as_millis()),
+        alive_interval: limits::COMMAND_ALIVE_INTERVAL,
+    }))
+}
+
+/// What the service's driver is to run.
+#[must_use]
+pub fn spec_of(service: &ServiceConfig) -> VmSpec {
+    let mut spec = VmSpec::new(service.name.clone(), PathBuf::new());
+    spec.kernel = None;
+    if let Some(vm) = &service.vm {
+        spec.kernel = vm.kernel.clone();
+        spec.disk = vm.disk.clone().map(|image| DiskSpec { image });
+        spec.memory_bytes = vm.memory.get();
+        spec.cpus = vm.cpus;
+        spec.initramfs = vm.initramfs.clone();
+        spec.accel = vm.accel;
+        spec.outbound = vm.outbound;
+        if let Some(arguments) = &vm.kernel_args {
+            spec.kernel_args = arguments.clone();
+        }
+    }
+    // Port 0: a free one, so that any number of nodes fit one machine.
+    let host = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let forward = |port: u16| PortForward { host, guest_port: port };
+    spec.forwards = service.forwards.iter().map(|entry| forward(entry.guest_port.get())).collect();
+    spec
+}
+
+/// What to say of a snapshot that no service has taken which this driver runs: files were pushed under the service's
+/// name before it had one. None if it may be a service's.
+#[must_use]
+pub fn of_pushed_files(driver: &dyn VmDriver, manifest: &Manifest) -> Option<String> {
+    let has = |name: &str| manifest.regions.iter().any(|region| region.name.as_str() == name);
+    if driver.regions().iter().all(|name| has(name)) {
+        return None;
+    }
+    let names: Vec<&str> = manifest.regions.iter().map(|region| region.name.as_str()).collect();
+    let (service, seq, names) = (&manifest.service, manifest.seq, names.join(", "));
+    Some(format!(
+        "the newest state of {service} is no VM's, since files were pushed under this name (snapshot {seq}, of \
+         {names}): the service needs another name"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use sustain_store::{NoProgress, Store, StoreOptions};
+    use sustain_vmdriver::QemuDriver;
+
+    use super::*;
+    use crate::ops::operations::{PushFiles, RegionFile, from_newest, push};
+
+    /// A service was added under the name of pushed files, and all that was said was that a region was missing.
+    #[test]
+    fn files_are_told_from_a_vms_snapshot() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("file");
+        std::fs::write(&path, "state").unwrap();
+        let options = StoreOptions { create: true, ..StoreOptions::default() };
+        let store = Store::open(&folder.path().join("store"), options).unwrap();
+        let said = |driver: &dyn VmDriver, names: &[&str]| {
+            let region =
+                |name: &&str| RegionFile { name: name.parse().unwrap(), path: path.clone(), changed: None };
+            let regions: Vec<RegionFile> = names.iter().map(region).collect();
+            let service = "notes".parse().unwrap();
+            let files = PushFiles { service: &service, regions: &regions, since: None };
+            let lineage = from_newest(sustain_proto::NodeId::from_bytes([1; 32]));
+            let pushed = push(&store, &files, &lineage, &NoProgress).unwrap();
+            of_pushed_files(driver, &store.manifest(pushed.report.snapshot).unwrap().0)
+        };
+        let qemu = QemuDriver::default();
+        let what = said(&qemu, &["ram", "disk0"]).unwrap();
+        assert!(what.contains("notes") && what.contains("(snapshot 1, of ram, disk0)"), "{what}");
+        assert_eq!(said(&qemu, &["ram", "device"]), None);
+        assert_eq!(said(&qemu, &["ram", "device", "disk0"]), None);
+        let programs = CommandDriver::new(CommandSettings {
+            folder: folder.path().to_owned(),
+            snapshot_timeout: Duration::ZERO,
+            start_timeout: Duration::ZERO,
+            alive_interval: Duration::ZERO,
+        });
+        assert_eq!(said(&programs, &["notes"]), None, "a user's programs choose their names");
+    }
+}

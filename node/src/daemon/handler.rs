@@ -1,0 +1,232 @@
+//! What peers tell this node: passed on to the services that it concerns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sustain_gossip::membership::RemovedNode;
+use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
+use sustain_proto::join::Offered;
+use sustain_proto::wire::{Call, Message, Reply, Request, Response};
+use sustain_proto::{NodeId, ServiceName, SnapshotId};
+use sustain_store::{Store, error_chain};
+use tokio::sync::{mpsc, watch};
+use tokio_util::task::TaskTracker;
+
+use crate::config::load_secrets;
+use crate::events::{EventLog, Happening};
+use crate::logic::Event;
+use crate::names::Names;
+use crate::replica::ballot;
+use crate::replica::follow::follow_rebase;
+use crate::service::{ServiceHandle, serve_forwarded};
+
+/// The node, as its cluster sees it.
+pub(crate) struct NodeHandler {
+    pub(crate) services: BTreeMap<ServiceName, ServiceHandle>,
+    pub(crate) names: Names,
+    /// By whom this node was removed.
+    pub(crate) removed: watch::Sender<Option<String>>,
+    pub(crate) node: NodeId,
+    /// Told of services whose files this node may have had kept, when they come back to a store that had lost them, or
+    /// older forms of them go.
+    pub(crate) returned: mpsc::Sender<ServiceName>,
+    /// The file with the cluster's secrets.
+    pub(crate) secret_file: Option<PathBuf>,
+    /// The services as a node that joins is told of them.
+    pub(crate) offered: Vec<Offered>,
+    pub(crate) store: Store,
+    pub(crate) events: Arc<EventLog>,
+    pub(crate) tasks: TaskTracker,
+}
+
+impl Handler for NodeHandler {
+    fn message(&self, from: NodeId, message: Message) {
+        match message {
+            Message::Heartbeat(heartbeat) => {
+                if let Some(service) = self.services.get(&heartbeat.service) {
+                    service.offer(Event::Heartbeat(heartbeat));
+                }
+            }
+            Message::Copy { service } => {
+                if let Some(service) = self.services.get(&service) {
+                    service.copies().heard(from, Instant::now());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn control(&self, from: NodeId, request: Request) -> BoxFuture<Response> {
+        let name = match &request {
+            Request::Poll { service, .. }
+            | Request::Claim { service, .. }
+            | Request::Favour { service, .. }
+            | Request::Move { service, .. }
+            | Request::Forks { service }
+            | Request::Mark { service }
+            | Request::Copy { service, .. } => service,
+            _ => return Box::pin(async { refused("this is no control request") }),
+        };
+        let Some(service) = self.services.get(name).cloned() else {
+            let reason = format!("node knows no service {name}");
+            let Request::Poll { service, .. } = request else {
+                return Box::pin(async move { refused(&reason) });
+            };
+            let store = self.store.clone();
+            let read = self.tasks.spawn_blocking(move || ballot::ballot(&store, &service));
+            return Box::pin(async move {
+                match read.await {
+                    Ok(Ok(Some(ballot))) => Response::Ballot(ballot),
+                    Ok(Ok(None)) => refused(&reason),
+                    Ok(Err(error)) => refused(&error_chain(&error)),
+                    Err(_) => refused("the node is stopping"),
+                }
+            });
+        };
+        Box::pin(async move {
+            match request {
+                Request::Poll { lost, .. } => match service.poll(from, lost).await {
+                    Some(ballot) => Response::Ballot(ballot),
+                    None => refused("the node is stopping"),
+                },
+                Request::Claim { term, origin, .. } => match service.claim(term, origin).await {
+                    Some(greatest) => Response::Claimed { greatest },
+                    None => refused("the node is stopping"),
+                },
+                Request::Favour { term, .. } if service.favour(term).await => Response::Agreed,
+                Request::Favour { .. } => refused("it can't take the service now"),
+                Request::Move { to, .. } => match service.move_to(to).await {
+                    Ok(()) => Response::Agreed,
+                    Err(reason) => refused(&reason),
+                },
+                Request::Forks { .. } => match service.forks().await {
+                    Some(forks) => Response::Forks(Box::new(forks)),
+                    None => refused("the node is stopping"),
+                },
+                Request::Copy { is_to_end, .. } => match service.copy(!is_to_end).await {
+                    Ok(()) => Response::Agreed,
+                    Err(reason) => refused(&reason),
+                },
+                Request::Mark { .. } => match service.mark().await {
+                    Ok(mark) => Response::Mark(mark),
+                    Err(reason) => refused(&reason),
+                },
+                _ => refused("this is no control request"),
+            }
+        })
+    }
+
+    fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+        match self.services.get(&service).cloned() {
+            Some(service) => Box::pin(async move { service.call(call).await }),
+            None => Box::pin(async { Reply::NoService }),
+        }
+    }
+
+    fn connect(
+        &self,
+        _from: NodeId,
+        service: ServiceName,
+        guest_port: NonZeroU16,
+        incoming: IncomingForward,
+    ) -> BoxFuture<()> {
+        match self.services.get(&service).map(ServiceHandle::target) {
+            Some(target) => Box::pin(serve_forwarded(target, guest_port, incoming)),
+            None => Box::pin(async move { incoming.refuse("there is no such service").await }),
+        }
+    }
+
+    fn peer_changed(&self, peer: NodeId, reachable: bool) {
+        let name = self.names.of(&peer);
+        self.events.add(Happening::Peer { node: peer, name, reachable });
+        for service in self.services.values() {
+            service.offer(Event::Peer { node: peer, reachable });
+        }
+    }
+
+    fn shut_out(&self, peer: NodeId, reason: &str, time: Duration) {
+        let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let (name, reason) = (self.names.of(&peer), reason.to_owned());
+        self.events.add(Happening::ShutOut { node: peer, name, reason, for_ms });
+    }
+
+    fn members_changed(&self, peers: Vec<Peer>) {
+        self.names.learn(peers.iter().map(|peer| (peer.id, peer.name.clone())));
+        for service in self.services.values() {
+            service.offer(Event::Members(peers.iter().map(|peer| peer.id).collect()));
+        }
+    }
+
+    fn removed(&self, removed: RemovedNode) {
+        self.removed.send_replace(Some(self.names.of(&removed.by)));
+    }
+
+    fn secrets(&self) -> Option<String> {
+        let path = self.secret_file.as_deref()?;
+        match load_secrets(path) {
+            Ok(secrets) => Some(secrets.format()),
+            Err(error) => {
+                tracing::error!(error = error_chain(&error), "a node that joins gets no secret");
+                None
+            }
+        }
+    }
+
+    fn services(&self) -> Vec<Offered> {
+        self.offered.clone()
+    }
+
+    fn imported(&self, snapshots: Vec<SnapshotId>) {
+        let (store, services) = (self.store.clone(), self.services.clone());
+        let (node, returned) = (self.node, self.returned.clone());
+        self.tasks.spawn_blocking(move || {
+            let manifests = snapshots.iter().filter_map(|snapshot| store.manifest(*snapshot).ok());
+            let mut concerned = BTreeSet::new();
+            for (manifest, _) in manifests {
+                if manifest.term.node == node && !services.contains_key(&manifest.service) {
+                    // Where it is full, others of the service follow, or the next start looks.
+                    let _ = returned.try_send(manifest.service.clone());
+                }
+                concerned.insert(manifest.service);
+            }
+            follow_rebases(&store, concerned, &services, &returned);
+            services.values().for_each(ServiceHandle::refresh);
+        });
+    }
+
+    fn unlisted(&self, services: BTreeSet<ServiceName>) {
+        let (store, sustained, returned) = (self.store.clone(), self.services.clone(), self.returned.clone());
+        self.tasks.spawn_blocking(move || follow_rebases(&store, services, &sustained, &returned));
+    }
+
+    fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {
+        match self.services.get(&service) {
+            Some(service) => service.level(snapshot, level),
+            None => {
+                tracing::debug!(%service, snapshot = %snapshot.short(), level, "a snapshot survives as many losses")
+            }
+        }
+    }
+}
+
+/// Lets go of what rebases of these services have replaced. Of one that this node does not sustain its files may be
+/// among that, which it has had kept: others wait for what is not here any more.
+fn follow_rebases(
+    store: &Store,
+    services: BTreeSet<ServiceName>,
+    sustained: &BTreeMap<ServiceName, ServiceHandle>,
+    returned: &mpsc::Sender<ServiceName>,
+) {
+    let changed = services.into_iter().filter(|service| follow_rebase(store, service));
+    changed.filter(|service| !sustained.contains_key(service)).for_each(|service| {
+        // Where it is full, others of the service follow, or the next start looks.
+        let _ = returned.try_send(service);
+    });
+}
+
+fn refused(reason: &str) -> Response {
+    Response::Refused { reason: reason.to_owned() }
+}

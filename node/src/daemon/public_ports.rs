@@ -1,0 +1,46 @@
+//! Where a node can be asked by anybody, if its configuration says so: over HTTP and by DNS.
+
+use std::sync::Arc;
+
+use tokio::net::{TcpListener, UdpSocket};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::error::DaemonError;
+use crate::api::admin::AdminState;
+use crate::api::{dns, http};
+use crate::config::Config;
+use crate::daemon::bind_error;
+
+/// The ports, taken before anything starts.
+pub(crate) struct PublicPorts {
+    http: Option<TcpListener>,
+    dns: Option<UdpSocket>,
+}
+
+impl PublicPorts {
+    /// # Errors
+    /// If a port can't be had.
+    pub(crate) async fn bind(config: &Config) -> Result<Self, DaemonError> {
+        let mut ports = Self { http: None, dns: None };
+        if let Some(address) = config.http {
+            let bound = TcpListener::bind(address).await;
+            ports.http = Some(bound.map_err(bind_error("listen on", format!("{address} for HTTP")))?);
+        }
+        if let Some(address) = config.dns.as_ref().map(|dns| dns.listen) {
+            let bound = UdpSocket::bind(address).await;
+            ports.dns = Some(bound.map_err(bind_error("listen on", format!("{address} for DNS")))?);
+        }
+        Ok(ports)
+    }
+
+    /// Answers until cancelled.
+    pub(crate) fn serve(self, state: &Arc<AdminState>, tasks: &TaskTracker, cancel: &CancellationToken) {
+        if let Some(listener) = self.http {
+            tasks.spawn(http::serve(listener, state.clone(), cancel.clone()));
+        }
+        if let Some(socket) = self.dns {
+            tasks.spawn(dns::serve(socket, state.clone(), cancel.clone()));
+        }
+    }
+}

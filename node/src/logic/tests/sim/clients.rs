@@ -1,0 +1,114 @@
+//! Clients of the simulated cluster, their history, and the I/O of the branch logic.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::seq::IndexedRandom;
+use sustain_proto::wire::{BranchReport, Cursor, Readiness};
+use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
+
+use super::cluster::{Cluster, Delivery, NODES, id};
+use crate::logic::branches::{Conditions, Effect, Input, PeerAnswer};
+
+/// Between two writes.
+const WRITE_MS: u64 = 150;
+
+/// What the clients know, and what the service holds. None of it comes from the machine's records.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// The nodes that clients connect to.
+    pub(crate) entries: Vec<usize>,
+    /// For each acknowledged write, the node through which it went. Its index is its value.
+    pub(crate) acknowledged: Vec<usize>,
+    pub(crate) durable: BTreeSet<usize>,
+    pub(crate) in_vm: [BTreeSet<usize>; NODES],
+    pub(crate) in_snapshot: BTreeMap<SnapshotId, BTreeSet<usize>>,
+}
+
+fn index(node: NodeId) -> usize {
+    (0..NODES).find(|index| id(*index) == node).unwrap()
+}
+
+impl Cluster {
+    /// Runs for so long, with clients that write through these nodes.
+    pub(crate) fn serve(&mut self, entries: &[usize], duration_ms: u64) {
+        self.history.entries = entries.to_vec();
+        for _ in 0..duration_ms.div_ceil(WRITE_MS) {
+            if let Some(entry) = entries.choose(&mut self.random) {
+                self.write(*entry);
+            }
+            self.run(WRITE_MS);
+        }
+    }
+
+    fn write(&mut self, entry: usize) -> Option<()> {
+        let machine = self.nodes[entry]
+            .machine
+            .as_ref()
+            .filter(|machine| !machine.awaits_better_branch(self.now_ms))?;
+        let primary =
+            Some(index(machine.following()?.node)).filter(|primary| self.reaches(entry, *primary))?;
+        let (_, _, seq) = self.nodes[primary].vm?;
+        let machine = self.nodes[primary].machine.as_mut()?;
+        if machine.serves() && machine.releases_output(self.now_ms) {
+            machine.note_traffic(seq + 1);
+            self.history.in_vm[primary].insert(self.history.acknowledged.len());
+            self.history.acknowledged.push(entry);
+        }
+        Some(())
+    }
+
+    pub(crate) fn conditions(&self, node: usize) -> Conditions {
+        let has_waiting_client = self.history.entries.contains(&node);
+        Conditions {
+            has_waiting_client,
+            is_disqualified: self.nodes[node].knows_full,
+            ..Conditions::default()
+        }
+    }
+
+    pub(crate) fn effect(&mut self, node: usize, effect: Effect) {
+        match effect {
+            Effect::AskView { peer, cursor } => {
+                self.transmit(node, index(peer), Delivery::AskView { from: node, cursor })
+            }
+            Effect::Report { to, report } => {
+                self.transmit(node, index(to), Delivery::Report { from: node, report })
+            }
+            Effect::Renew(term) => self.send(node, 10, Delivery::Renew(term)),
+            Effect::Fetch(snapshot) => drop(self.fetch_snapshot(node, snapshot)),
+            Effect::Pause => self.send(node, 30, Delivery::Pause),
+            Effect::Resume => {}
+        }
+    }
+
+    pub(crate) fn answer(&self, node: usize, cursor: Cursor) -> Input {
+        let view = self.machine(node).view(self.now_ms, cursor, Readiness::default());
+        let answer =
+            if self.nodes[node].is_outdated { PeerAnswer::Outdated } else { PeerAnswer::View(view.into()) };
+        Input::Answer { from: id(node), answer }
+    }
+
+    pub(crate) fn decide(&mut self, node: usize, from: usize, report: BranchReport) {
+        let attempt = report.attempt;
+        let (winner, actions) = self.nodes[node].machine.as_mut().unwrap().decide(self.now_ms, report);
+        actions.into_iter().for_each(|action| self.act(node, action));
+        self.transmit(node, from, Delivery::Input(Input::Verdict { attempt, winner }));
+    }
+
+    pub(crate) fn renew(&mut self, node: usize, term: Term) {
+        let Some((old, origin, seq)) = self.nodes[node].vm.filter(|vm| vm.0.run() == term.run()) else {
+            return;
+        };
+        let has_snapshot = seq > origin.map_or(0, |origin| origin.seq);
+        let origin = if has_snapshot { Some(TermOrigin { parent: old, seq }) } else { origin };
+        self.nodes[node].vm = Some((term, origin, seq));
+        self.input(node, Input::Renewed { term, origin });
+        self.send(node, 1, Delivery::Snapshot(term));
+    }
+
+    pub(crate) fn pause(&mut self, node: usize) {
+        let Some((term, _, seq)) = self.nodes[node].vm else { return };
+        self.take_snapshot(node, term);
+        self.input(node, Input::Paused(Some(seq + 1)));
+    }
+}

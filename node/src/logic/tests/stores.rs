@@ -1,0 +1,273 @@
+//! Servers that work apart, as in `merging_tests`, with a real store on each node: what a snapshot had is read back
+//! from it, servers rebase, which gives snapshots other ids, and the others follow as nodes do (P8–P10, P13, P24).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use sustain_proto::{Held, RegionName, ServiceName, SnapshotId, Stored, Term, TermOrigin};
+use sustain_store::{
+    DirectoryTarget, KeySource, NoProgress, PushLineage, PushRequest, RebaseOptions, RegionSource,
+    SnapshotInfo, Store, StoreOptions,
+};
+
+use super::merging::{check, suffer};
+use super::sim::cluster::{Cluster, NODES, id};
+use super::sim::merges::Content;
+use crate::replica::follow::follow_rebase;
+use crate::replica::retain::stored;
+
+/// A server begins a new generation after so many snapshots.
+const REBASE_AFTER: u32 = 6;
+/// Its newest durable snapshot survives so many losses.
+const LEVEL: u32 = 1;
+
+/// A region, in memory.
+struct Bytes<'a>(&'a [u8]);
+
+impl RegionSource for Bytes<'_> {
+    fn bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let start = usize::try_from(offset).unwrap();
+        buffer.copy_from_slice(&self.0[start..start + buffer.len()]);
+        Ok(())
+    }
+}
+
+/// Where a snapshot is in its lineage.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Place {
+    pub(crate) term: Term,
+    pub(crate) origin: Option<TermOrigin>,
+    pub(crate) seq: u64,
+}
+
+/// The nodes' stores.
+pub(crate) struct Stores {
+    /// In memory, where there is such a place: nobody cuts the power here.
+    folders: Vec<tempfile::TempDir>,
+    open: Vec<Option<Store>>,
+    /// What each snapshot had, by what no rebase changes of it.
+    pushed: BTreeMap<Held, Vec<u8>>,
+    durable: BTreeSet<Held>,
+    since_rebase: [u32; NODES],
+}
+
+fn service() -> ServiceName {
+    ServiceName::new("counter").unwrap()
+}
+
+fn things() -> RegionName {
+    RegionName::new("things").unwrap()
+}
+
+impl Stores {
+    pub(crate) fn new() -> Self {
+        let memory = Path::new("/dev/shm");
+        let folder = || tempfile::tempdir_in(memory).or_else(|_| tempfile::tempdir()).unwrap();
+        let folders = (0..NODES).map(|_| folder()).collect();
+        let open = (0..NODES).map(|_| None).collect();
+        Self { folders, open, pushed: BTreeMap::new(), durable: BTreeSet::new(), since_rebase: [0; NODES] }
+    }
+
+    /// A node starts, with what it had.
+    pub(crate) fn open(&mut self, node: usize) {
+        let options =
+            StoreOptions { key: KeySource::Given([3; 32]), create: true, ..StoreOptions::default() };
+        self.open[node] = Some(Store::open(self.folders[node].path(), options).unwrap());
+    }
+
+    pub(crate) fn close(&mut self, node: usize) {
+        self.open[node] = None;
+    }
+
+    fn of(&self, node: usize) -> &Store {
+        self.open[node].as_ref().unwrap()
+    }
+
+    fn infos(&self, node: usize) -> Vec<SnapshotInfo> {
+        self.of(node).snapshots(Some(&service())).unwrap()
+    }
+
+    pub(crate) fn list(&self, node: usize) -> Vec<Stored> {
+        self.infos(node).into_iter().map(stored).collect()
+    }
+
+    pub(crate) fn push(
+        &mut self,
+        node: usize,
+        content: &Content,
+        Place { term, origin, seq }: Place,
+        parents: Vec<SnapshotId>,
+        time_ms: u64,
+    ) -> SnapshotId {
+        let mut bytes = serde_json::to_vec(content).unwrap();
+        // Several chunks, of which most do not change.
+        bytes.resize(bytes.len().next_multiple_of(4_096).max(200_000), b' ');
+        let lineage = PushLineage::Explicit { term, origin, parents, seq };
+        let request = PushRequest { service: service(), lineage, time_ms };
+        let mut push = self.of(node).begin_push(request).unwrap();
+        push.ingest(&things(), &Bytes(&bytes)).unwrap();
+        let id = push.commit().unwrap().snapshot;
+        self.pushed.insert(Held { term, seq }, bytes);
+        self.since_rebase[node] += 1;
+        id
+    }
+
+    /// What a snapshot has; none if it is not here any more.
+    pub(crate) fn content(&self, node: usize, id: SnapshotId) -> Option<Content> {
+        let store = self.of(node);
+        let id = store.resolve(&id.to_string()).ok()?;
+        let (manifest, _) = store.manifest(id).ok()?;
+        let folder = tempfile::tempdir_in(self.folders[node].path()).unwrap();
+        store.restore(id, &DirectoryTarget::new(folder.path().to_owned()), &NoProgress).unwrap();
+        let bytes = std::fs::read(folder.path().join("things")).unwrap();
+        let held = Held { term: manifest.term, seq: manifest.seq };
+        assert!(bytes == self.pushed[&held], "a restore yields what was pushed: {held:?}");
+        Some(serde_json::from_slice(&bytes).unwrap())
+    }
+
+    /// A snapshot is fetched, and what follows from that is done. False if it is not there any more.
+    pub(crate) fn copy(&mut self, from: usize, to: usize, id: SnapshotId) -> bool {
+        let (from, to) = (self.of(from), self.of(to));
+        if to.has_snapshot(&id) {
+            return true;
+        }
+        let Ok(manifests) = from.manifests_for(id) else { return false };
+        for pack in to.packs_lacking(&manifests).unwrap() {
+            let Ok(reader) = from.read_pack(pack) else { return false };
+            let mut bytes = vec![0; usize::try_from(reader.len()).unwrap()];
+            reader.read_at(0, &mut bytes).unwrap();
+            let mut receiver = to.receive_pack(pack, reader.len()).unwrap();
+            receiver.write(&bytes).unwrap();
+            receiver.finish().unwrap();
+        }
+        to.import(&manifests).unwrap();
+        follow_rebase(to, &service());
+        true
+    }
+
+    /// The others have heard that a snapshot is durable, with all that came before it in its line.
+    pub(crate) fn is_durable(&mut self, node: usize, held: Held) {
+        self.durable.insert(held);
+        self.mark(node);
+    }
+
+    /// Marks what is here and durable.
+    fn mark(&self, node: usize) {
+        let is_durable = |info: &SnapshotInfo| {
+            let same_line = |held: &&Held| held.term == info.term && held.seq >= info.seq;
+            !info.durable && self.durable.iter().any(|held| same_line(&held))
+        };
+        for info in self.infos(node).into_iter().filter(is_durable) {
+            self.of(node).mark_durable(info.id, LEVEL).unwrap();
+        }
+        follow_rebase(self.of(node), &service());
+    }
+
+    /// Begins a new generation with the newest durable snapshot of a line, if it is time. The ids that snapshots had,
+    /// and have now.
+    pub(crate) fn rebase(&mut self, node: usize, term: Term) -> Vec<(SnapshotId, SnapshotId)> {
+        if self.since_rebase[node] < REBASE_AFTER {
+            return Vec::new();
+        }
+        let durable = self.infos(node).into_iter().rfind(|info| info.durable && info.term == term);
+        let Some(promote) = durable.map(|info| info.id) else { return Vec::new() };
+        let options = RebaseOptions { promote: Some(promote), ..RebaseOptions::default() };
+        let prepared = self.of(node).prepare_rebase_with(&service(), options, &NoProgress).unwrap();
+        self.since_rebase[node] = 0;
+        prepared.commit(Duration::ZERO).unwrap().kept
+    }
+
+    /// Fetches what another node has and this one lacks. What a rebase here has done away with does not come back, but
+    /// for what is here in no form.
+    pub(crate) fn fetch(&mut self, node: usize, other: usize, is_needed: impl Fn(&Stored) -> bool) {
+        let (here, there) = (self.infos(node), self.infos(other));
+        let age = |info: &SnapshotInfo| (info.term, info.seq, info.came_from.len());
+        let is_replaced = |info: &SnapshotInfo| {
+            let of = info.base.unwrap_or(info.id);
+            let Some(base) = there.iter().find(|base| base.id == of) else { return false };
+            let mut rebased = here.iter().filter(|newer| newer.id != of && !newer.came_from.is_empty());
+            rebased.any(|newer| age(newer) > age(base) || newer.came_from.contains(&of))
+        };
+        let is_here =
+            |info: &SnapshotInfo| here.iter().any(|own| (own.term, own.seq) == (info.term, info.seq));
+        let wanted = there.iter().filter(|info| !here.iter().any(|own| own.id == info.id));
+        let wanted = wanted.filter(|info| !is_replaced(info) || !is_here(info));
+        let wanted: Vec<SnapshotId> =
+            wanted.filter(|info| is_needed(&stored((*info).clone()))).map(|info| info.id).collect();
+        wanted.into_iter().for_each(|id| _ = self.copy(other, node, id));
+        self.mark(node);
+    }
+}
+
+pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
+    let set = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    match set("SUSTAIN_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..set("SUSTAIN_SEEDS").unwrap_or(usual),
+    }
+}
+
+/// With `SUSTAIN_SEEDS` as many clusters (`make sim`), with `SUSTAIN_SEED` one of them again.
+#[test]
+fn what_two_servers_did_is_joined_from_real_stores() {
+    let suffer = |seed| suffer(Cluster::storing(seed), seed, 10, 6_000);
+    let (seeds, threads) = (seeds(4), std::thread::available_parallelism().map_or(1, usize::from));
+    let merges = std::thread::scope(|scope| {
+        let of = |first: usize| seeds.clone().skip(first).step_by(threads).map(suffer).sum::<usize>();
+        let running: Vec<_> = (0..threads).map(|first| scope.spawn(move || of(first))).collect();
+        running.into_iter().map(|thread| thread.join().unwrap()).sum::<usize>()
+    });
+    assert!(merges > 0 || seeds.end - seeds.start == 1);
+}
+
+/// By whatever ids they go.
+#[test]
+fn a_cut_cluster_ends_with_one_generation_everywhere() {
+    let mut cluster = Cluster::storing(1);
+    cluster.run(12_000);
+    cluster.partition([0, 0, 1, 1, 1]);
+    cluster.run(20_000);
+    cluster.partition([0; NODES]);
+    cluster.run(60_000);
+    check(&cluster, 1);
+    let server = cluster.only_server();
+    let stores = cluster.world.as_ref().unwrap().stores.as_ref().unwrap();
+    let bases = |node: usize| -> BTreeSet<SnapshotId> {
+        stores.infos(node).iter().map(|info| info.base.unwrap_or(info.id)).collect()
+    };
+    assert!(bases(server).len() == 1, "{:?}", bases(server));
+    assert!((0..NODES).all(|node| stores.infos(node).iter().any(|info| info.term.node == id(server))));
+}
+
+/// Nobody looked again at what a busy store had kept, so that a snapshot was listed in its old and its new form.
+#[test]
+fn an_older_generation_goes_though_the_store_is_busy_when_the_new_one_comes() {
+    let mut stores = Stores::new();
+    (0..2).for_each(|node| stores.open(node));
+    let term = Term { counter: 1, node: id(0), nonce: 0 };
+    let mut newest = None;
+    for seq in 1..=u64::from(REBASE_AFTER) {
+        let place = Place { term, origin: None, seq };
+        newest = Some(stores.push(0, &Content::default(), place, newest.into_iter().collect(), seq));
+        assert!(stores.copy(0, 1, newest.unwrap()));
+    }
+    (0..2).for_each(|node| stores.is_durable(node, Held { term, seq: REBASE_AFTER.into() }));
+    let rebased = stores.rebase(0, term);
+    let lineage = PushLineage::ContinueNewest { node: id(1), nonce: 1 };
+    let request = PushRequest { service: service(), lineage, time_ms: 0 };
+    let push = stores.of(1).begin_push(request).unwrap();
+    let busy = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_millis(200));
+        drop(push);
+    });
+    assert!(stores.copy(0, 1, rebased[0].1));
+    busy.join().unwrap();
+    let left: Vec<_> = stores.infos(1).iter().map(|info| info.id).collect();
+    assert_eq!(left, [rebased[0].1]);
+}

@@ -1,0 +1,6 @@
+//! Store commands. `snapctl` runs them directly on a local store, and the admin API runs them on the daemon's.
+
+pub mod log;
+pub mod operations;
+pub mod upkeep;
+pub mod verify;

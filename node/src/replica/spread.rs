@@ -1,0 +1,73 @@
+//! Files that another node is the server of by now: what it says is spread is durable, and is marked so here. Stores
+//! keep the newest snapshot that they know to be durable, and what none of them knows to be would stay for ever.
+
+use std::collections::BTreeSet;
+
+use sustain_gossip::Cluster;
+use sustain_proto::{ServiceName, SnapshotId};
+use sustain_store::{Store, error_chain};
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+
+use crate::limits;
+use crate::replica::follow::follow_rebase;
+
+/// Looks now and then. Services of the configuration are told by their servers.
+pub(crate) async fn mark_spread(
+    cluster: Cluster,
+    store: Store,
+    sustained: BTreeSet<ServiceName>,
+    returned: mpsc::Sender<ServiceName>,
+) {
+    let mut looks = tokio::time::interval(limits::SPREAD_LOOK);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        looks.tick().await;
+        for service in store.services().unwrap_or_default() {
+            if sustained.contains(&service) || !mark_now(&cluster, &store, &service).await {
+                continue;
+            }
+            let (store, returned) = (store.clone(), returned.clone());
+            let following = tokio::task::spawn_blocking(move || {
+                if follow_rebase(&store, &service) {
+                    // Where it is full, others of the service follow, or the next start looks.
+                    let _ = returned.try_send(service);
+                }
+            });
+            if following.await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Marks what is known to be spread of a service by now. Whether there was any.
+pub(crate) async fn mark_now(cluster: &Cluster, store: &Store, service: &ServiceName) -> bool {
+    if unmarked(store, service).is_empty() {
+        return false;
+    }
+    let lines = cluster.lines(service).await;
+    let others = lines.into_iter().filter(|line| line.server != cluster.node_id());
+    let spread: BTreeSet<SnapshotId> = others.flat_map(|line| line.spread).collect();
+    let (store, service) = (store.clone(), service.clone());
+    tokio::task::spawn_blocking(move || mark(&store, &service, &spread)).await.unwrap_or(false)
+}
+
+/// Snapshots that are not known to be durable.
+fn unmarked(store: &Store, service: &ServiceName) -> Vec<SnapshotId> {
+    let all = store.snapshots(Some(service)).unwrap_or_default();
+    all.into_iter().filter(|info| !info.durable).map(|info| info.id).collect()
+}
+
+/// Whether any was marked.
+fn mark(store: &Store, service: &ServiceName, spread: &BTreeSet<SnapshotId>) -> bool {
+    let mut is_any = false;
+    for id in unmarked(store, service).into_iter().filter(|id| spread.contains(id)) {
+        match store.mark_durable(id, limits::FILES_TOLERANCE) {
+            Ok(()) => is_any = true,
+            // It may have gone meanwhile. Otherwise the next look tries again.
+            Err(error) => tracing::debug!(%service, error = error_chain(&error), "not marked as durable"),
+        }
+    }
+    is_any
+}

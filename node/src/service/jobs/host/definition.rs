@@ -1,0 +1,41 @@
+//! Logic: the settings of a service that must be equal on all nodes, and how two nodes differ in them.
+
+use sustain_proto::human::Size;
+
+use crate::config::ServiceConfig;
+
+/// Names and values. Paths and addresses are left out, because they may differ.
+pub(crate) type Definition = Vec<(String, String)>;
+
+pub(crate) fn definition_of(service: &ServiceConfig) -> Definition {
+    let presence = |is_set: bool| if is_set { "set" } else { "not set" }.to_owned();
+    let mut ports: Vec<u16> = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();
+    ports.sort_unstable();
+    ports.dedup();
+    let mut settings = vec![
+        ("type", service.kind.to_string()),
+        ("tolerance", service.tolerance.to_string()),
+        ("driver", if service.command.is_some() { "command" } else { "qemu" }.to_owned()),
+        ("merge helper", presence(service.merge.is_some())),
+        ("guest ports", format!("{ports:?}")),
+    ];
+    if let Some(vm) = &service.vm {
+        settings.extend([
+            ("memory", Size(vm.memory.get()).to_string()),
+            ("cpus", vm.cpus.to_string()),
+            ("disk", presence(vm.disk.is_some())),
+            ("outbound", vm.outbound.to_string()),
+        ]);
+    }
+    settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Describes the settings that both have and that differ.
+pub(crate) fn difference(own: &Definition, primary: &Definition) -> Option<String> {
+    let differs = |(name, value): &(String, String)| {
+        let (_, theirs) = primary.iter().find(|(other, theirs)| other == name && theirs != value)?;
+        Some(format!("{name} {value} instead of {theirs}"))
+    };
+    let all: Vec<String> = own.iter().filter_map(differs).collect();
+    (!all.is_empty()).then(|| format!("its definition differs from the primary's: {}", all.join(", ")))
+}

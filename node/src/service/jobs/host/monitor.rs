@@ -1,0 +1,117 @@
+//! A background task that checks whether this host could run a service: disk space, memory and accelerator.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sustain_proto::human::Size;
+use sustain_store::error_chain;
+use sustain_vmdriver::{Accel, SpaceReserve};
+use tokio::sync::watch;
+
+use super::reserve::ReserveDisk;
+use crate::service::vm::thread::VmSettings;
+
+/// A file system with less free space counts as full. A guess: the delta of a quiet service is far smaller.
+const FREE_BYTES_MIN: u64 = 4 << 20;
+
+/// Reserved in the `run` folder and freed at once for a last snapshot, which other processes write there. A guess.
+const RUN_RESERVE_BYTES: u64 = 16 << 20;
+
+/// Between two checks of the free space.
+const DISK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Between two checks for replication that fails to write.
+const REPLICA_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Between two checks by the VM driver, each of which starts a process.
+const DRIVER_INTERVAL: Duration = Duration::from_secs(30);
+
+/// What the service's task wants of the watcher.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Orders {
+    /// The space to reserve in the store; 0 while the VM is not serving, which makes the reserve available.
+    pub(crate) reserve_bytes: u64,
+    /// The disk was full a short time ago, so the freed reserve does not count as free space.
+    pub(crate) has_evacuated: bool,
+    /// The VM runs here and has its memory already.
+    pub(crate) has_vm: bool,
+}
+
+/// The results of the last checks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    pub(crate) disk_shortage: Option<String>,
+    pub(crate) replica_error: Option<String>,
+    pub(crate) driver_error: Option<String>,
+    pub(crate) accel: Option<Accel>,
+}
+
+/// The folders in which a service writes.
+struct Folders {
+    disk: ReserveDisk,
+    store: Arc<SpaceReserve>,
+    run: SpaceReserve,
+    released_bytes: u64,
+}
+
+impl Folders {
+    /// Adjusts the reserves, and describes a shortage of space. Blocks.
+    fn check(&mut self, Orders { reserve_bytes, has_evacuated, has_vm }: Orders) -> Option<String> {
+        self.disk.allow(&self.store, reserve_bytes == 0);
+        if reserve_bytes > 0 {
+            self.store.grow(reserve_bytes);
+            self.run.grow(RUN_RESERVE_BYTES);
+            self.released_bytes = 0;
+        } else {
+            self.released_bytes +=
+                self.run.release(u64::MAX) + if has_vm { 0 } else { self.store.release(u64::MAX) };
+        }
+        let needed_bytes = FREE_BYTES_MIN + if has_evacuated { self.released_bytes } else { 0 };
+        [&self.store, &self.run].into_iter().find_map(|reserve| {
+            let free_bytes = reserve.free_bytes().filter(|bytes| *bytes < needed_bytes)?;
+            let (folder, free, needed) = (reserve.folder().display(), Size(free_bytes), Size(needed_bytes));
+            Some(format!("too little disk space: {folder} has {free} free, and needs {needed}"))
+        })
+    }
+}
+
+/// Runs until the orders' sender is dropped.
+pub(crate) async fn watch_host(
+    settings: VmSettings,
+    disk: ReserveDisk,
+    mut orders: watch::Receiver<Orders>,
+    findings: watch::Sender<Findings>,
+) {
+    let store = Arc::new(SpaceReserve::new(settings.store.path().to_owned()));
+    let run = SpaceReserve::new(settings.run.parent().unwrap_or(&settings.run).to_owned());
+    let mut folders = Folders { disk, store, run, released_bytes: 0 };
+    // The command driver's check is the user's program, which runs at startup only.
+    let is_vm = !settings.driver.regions().is_empty();
+    let (mut replica_due, mut driver_due) = (Instant::now(), Instant::now());
+    loop {
+        let current = *orders.borrow_and_update();
+        let checked = tokio::task::spawn_blocking(move || (folders.check(current), folders));
+        let Ok((shortage, same)) = checked.await else { return };
+        folders = same;
+        findings.send_modify(|found| found.disk_shortage = shortage);
+        if Instant::now() >= replica_due {
+            let error = settings.cluster.keeping().await.and_then(|status| status.trouble);
+            findings.send_modify(|found| found.replica_error = error);
+            replica_due = Instant::now() + REPLICA_INTERVAL;
+        }
+        if current.has_vm {
+            findings.send_modify(|found| found.driver_error = None);
+        } else if is_vm && Instant::now() >= driver_due {
+            let (driver, spec) = (settings.driver.clone(), settings.spec.clone());
+            let Ok(checked) = tokio::task::spawn_blocking(move || driver.check(&spec)).await else { return };
+            findings.send_modify(|found| match checked {
+                Ok(report) => (found.driver_error, found.accel) = (None, Some(report.accel)),
+                Err(error) => found.driver_error = Some(error_chain(&error)),
+            });
+            driver_due = Instant::now() + DRIVER_INTERVAL;
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(DISK_INTERVAL, orders.changed()).await {
+            return;
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The disk under a node's store. While a service takes its last snapshot, writes may draw on that service's reserve.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
+use sustain_vmdriver::SpaceReserve;
+
+/// Clones share the list of reserves.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReserveDisk(Arc<Mutex<Vec<Arc<SpaceReserve>>>>);
+
+impl ReserveDisk {
+    /// Allows or forbids drawing on a reserve.
+    pub(crate) fn allow(&self, reserve: &Arc<SpaceReserve>, is_allowed: bool) {
+        let mut reserves = self.0.lock();
+        reserves.retain(|other| !Arc::ptr_eq(other, reserve));
+        reserves.extend(is_allowed.then(|| reserve.clone()));
+    }
+
+    fn cover<T>(&self, bytes: usize, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        let mut outcome = write();
+        if outcome.as_ref().is_err_and(|error| crate::service::vm::errors::is_out_of_space(error)) {
+            let reserves = self.0.lock().clone();
+            for reserve in reserves {
+                outcome = outcome.or_else(|_| reserve.cover(bytes, &write));
+            }
+        }
+        outcome
+    }
+}
+
+impl Disk for ReserveDisk {
+    fn create_folder(&self, path: &Path) -> io::Result<()> {
+        self.cover(0, || RealDisk.create_folder(path))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(ReserveFile { file: self.cover(0, || RealDisk.create(path))?, disk: self.clone() }))
+    }
+
+    fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(ReserveFile { file: RealDisk.open(path, write)?, disk: self.clone() }))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.cover(0, || RealDisk.rename(from, to))
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<DiskEntry>> {
+        RealDisk.list(path)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)
+    }
+
+    fn sync_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.sync_folder(path)
+    }
+
+    fn remove_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove_folder(path)
+    }
+
+    fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
+        RealDisk.stamp(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        RealDisk.lock(path)
+    }
+
+    fn lock_holder(&self, path: &Path) -> Option<u32> {
+        RealDisk.lock_holder(path)
+    }
+}
+
+#[derive(Debug)]
+struct ReserveFile {
+    file: Box<dyn DiskFile>,
+    disk: ReserveDisk,
+}
+
+impl DiskFile for ReserveFile {
+    fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.disk.cover(buf.len(), || self.file.write_at(offset, buf))
+    }
+
+    fn number(&self) -> io::Result<u64> {
+        self.file.number()
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        self.file.bytes()
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.file.read_at(offset, buf)
+    }
+
+    fn set_bytes(&self, bytes: u64) -> io::Result<()> {
+        self.file.set_bytes(bytes)
+    }
+
+    fn punch(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        self.file.punch(offset, bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.file.sync()
+    }
+}

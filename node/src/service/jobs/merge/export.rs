@@ -1,0 +1,200 @@
+//! What one state of a service has that another one lacks: its snapshot is restored apart from all clients, and the
+//! service's own helper tells it (P25).
+
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use sustain_proto::SnapshotId;
+use sustain_proto::human::Size;
+use sustain_vmdriver::{
+    ErrorKind, GuestAgent, GuestCommand, GuestError, GuestExit, StartError, Vm, nameless_file,
+    remove_left_behind,
+};
+
+use crate::limits;
+use crate::service::vm::restore::{FillError, Filler};
+use crate::service::vm::thread::VmSettings;
+
+/// The folder in a service's own in which a state is restored to be merged.
+pub(crate) const MERGE_FOLDER: &str = "merge";
+
+/// Set for `export`: `available` if it may request the running service's inventory, `stdin` if it is given that.
+const INVENTORY_VARIABLE: &str = "SUSTAIN_INVENTORY";
+
+/// The exit code with which `export` requests the inventory. Other helpers are never called with `inventory`.
+const NEEDS_INVENTORY: i32 = 90;
+
+/// A program of the service's own, inside its VM or beside it, that tells what a state has and takes in what another
+/// had.
+#[derive(Debug, Clone)]
+pub(crate) struct Helper {
+    pub(crate) program: String,
+    /// How long it may take for either.
+    pub(crate) deadline: Duration,
+}
+
+/// Why a line could not be merged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MergeError {
+    #[error("its snapshot can't be restored")]
+    Fill(#[from] FillError),
+    #[error("it does not start")]
+    Start(#[from] StartError),
+    #[error("the helper can't be run")]
+    Guest(#[from] GuestError),
+    #[error("`{program} {verb}` failed: {}", ending(exit))]
+    Helper { program: String, verb: &'static str, exit: GuestExit },
+    #[error("no room for what is to be merged")]
+    Archive(#[from] io::Error),
+    #[error("the service ended here meanwhile")]
+    Over,
+}
+
+fn ending(exit: &GuestExit) -> String {
+    let how = match (exit.code, exit.signal) {
+        (Some(code), _) => format!("exit code {code}"),
+        (None, signal) => format!("signal {}", signal.unwrap_or_default()),
+    };
+    let said = exit.stderr_tail.trim();
+    if said.is_empty() { how } else { format!("{how}; it said: {said}") }
+}
+
+impl Helper {
+    /// Exports from `branch` what `primary` lacks, into a file in `folder`. `since_ms` is in the branch's guest time.
+    fn export(
+        &self,
+        branch: &dyn GuestAgent,
+        primary: &dyn GuestAgent,
+        since_ms: u64,
+        folder: &Path,
+    ) -> Result<File, MergeError> {
+        let since = format!("{}.{:03}", since_ms / 1_000, since_ms % 1_000);
+        let export = |inventory: &str, input: &mut dyn Read| {
+            let environment = vec![(INVENTORY_VARIABLE.to_owned(), inventory.to_owned())];
+            Archive::capture(folder, |output| {
+                self.run(branch, "export", vec![since.clone()], environment, input, output)
+            })
+        };
+        match export("available", &mut io::empty()) {
+            Err(MergeError::Helper { exit, .. }) if exit.code == Some(NEEDS_INVENTORY) => {
+                let mut inventory = Archive::capture(folder, |output| {
+                    self.run(primary, "inventory", Vec::new(), Vec::new(), &mut io::empty(), output)
+                })?;
+                export("stdin", &mut inventory)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Has it add what a state lacks.
+    pub(crate) fn import(&self, agent: &dyn GuestAgent, archive: &mut dyn Read) -> Result<(), MergeError> {
+        self.run(agent, "import", Vec::new(), Vec::new(), archive, &mut io::sink())
+    }
+
+    fn run(
+        &self,
+        agent: &dyn GuestAgent,
+        verb: &'static str,
+        more: Vec<String>,
+        environment: Vec<(String, String)>,
+        input: &mut dyn Read,
+        output: &mut dyn Write,
+    ) -> Result<(), MergeError> {
+        let command = GuestCommand {
+            program: self.program.clone(),
+            arguments: [vec![verb.to_owned()], more].concat(),
+            environment,
+            deadline: self.deadline,
+        };
+        let exit = agent.run(&command, input, output)?;
+        if exit.code == Some(0) {
+            return Ok(());
+        }
+        Err(MergeError::Helper { program: self.program.clone(), verb, exit })
+    }
+}
+
+/// A state that is to be told.
+pub(crate) struct Export {
+    /// Those of the service, with a folder apart.
+    pub(crate) settings: VmSettings,
+    pub(crate) helper: Helper,
+    pub(crate) snapshot: SnapshotId,
+    /// In host time; 0 if unknown.
+    pub(crate) since_ms: u64,
+}
+
+impl Export {
+    /// Restores the state, which is whole in the store, has the helper tell it, and ends it. Blocks; the thread must
+    /// live until then, as the VM ends with it. The archive is read from its beginning.
+    pub(crate) fn run(&self, primary: &dyn GuestAgent, cancelled: &AtomicBool) -> Result<File, MergeError> {
+        let folder = &self.settings.run;
+        remove_left_behind(folder)?;
+        let filler = Filler { settings: &self.settings, cancelled };
+        let filled = filler.fill_or_mend(self.snapshot, None, |what| tracing::warn!("{what}"))?;
+        let mut vm = filled.vm.resume()?;
+        let archive = agent_of(&mut *vm, cancelled).and_then(|branch| {
+            let since_ms = if self.since_ms == 0 { 0 } else { vm.guest_time_ms(self.since_ms)? };
+            tracing::info!(host_since_ms = self.since_ms, guest_since_ms = since_ms, "exporting a branch");
+            self.helper.export(&*branch, primary, since_ms, folder)
+        });
+        if let Err(error) = vm.stop() {
+            tracing::warn!(%error, "a state that was told does not end");
+        }
+        archive
+    }
+}
+
+/// The way into a guest that has just been restored: its agent may take a while to answer.
+fn agent_of(vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Arc<dyn GuestAgent>, MergeError> {
+    let deadline = Instant::now() + limits::MERGE_AGENT_PATIENCE;
+    loop {
+        match vm.guest_agent() {
+            Ok(agent) => return Ok(agent),
+            Err(_) if cancelled.load(Ordering::Acquire) => return Err(MergeError::Over),
+            Err(error) if error.kind() == ErrorKind::Unsupported || Instant::now() >= deadline => {
+                return Err(error.into());
+            }
+            Err(_) => std::thread::sleep(limits::VM_WATCH),
+        }
+    }
+}
+
+/// What a helper tells, up to a limit.
+struct Archive {
+    file: File,
+    left: u64,
+}
+
+impl Archive {
+    /// Collects output in a temporary file, positioned at its start.
+    fn capture(
+        folder: &Path,
+        write: impl FnOnce(&mut Self) -> Result<(), MergeError>,
+    ) -> Result<File, MergeError> {
+        let mut archive = Self { file: nameless_file(folder)?, left: limits::MERGE_BYTES_MAX };
+        write(&mut archive)?;
+        archive.file.rewind()?;
+        Ok(archive.file)
+    }
+}
+
+impl Write for Archive {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
+            let most = Size(limits::MERGE_BYTES_MAX);
+            io::Error::new(io::ErrorKind::FileTooLarge, format!("a merge has at most {most}"))
+        })?;
+        self.file.write_all(bytes)?;
+        self.left = left;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}

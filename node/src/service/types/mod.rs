@@ -1,0 +1,4 @@
+//! Shared types.
+
+pub(crate) mod output_gate;
+pub(crate) mod trouble;
