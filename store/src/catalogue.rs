@@ -1,8 +1,9 @@
 //! Catalogues: where each chunk and index of a set of packs is; and the cache of packs' directories behind them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use sustain_proto::{ChunkId, IndexRoot, PackId, PackRef};
 
 use crate::block::StoredChunk;
@@ -27,7 +28,7 @@ pub(crate) struct DirectoryCache {
 
 impl DirectoryCache {
     fn get(&self, id: &PackId) -> Option<Arc<PackDirectory>> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         cached.clock += 1;
         let clock = cached.clock;
         let (directory, used) = cached.directories.get_mut(id)?;
@@ -37,7 +38,7 @@ impl DirectoryCache {
 
     /// Remembers a directory, and forgets the ones used longest ago if there are too many.
     pub(crate) fn put(&self, id: PackId, directory: Arc<PackDirectory>) {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         cached.clock += 1;
         let clock = cached.clock;
         cached.records += directory.records() + 1;
@@ -55,7 +56,7 @@ impl DirectoryCache {
 
     /// Forgets a pack that is gone.
     pub(crate) fn forget(&self, id: &PackId) {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some((old, _)) = cached.directories.remove(id) {
             cached.records -= old.records() + 1;
         }

@@ -12,8 +12,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::ChunkId;
 use sustain_proto::limits::CHUNK_BYTES;
 
@@ -48,14 +49,14 @@ pub(crate) struct Supplied {
 
 impl Supplied {
     pub(crate) fn put(&self, chunk: ChunkId, plain: Arc<[u8]>) {
-        let mut chunks = self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chunks = self.chunks.lock();
         if kept(&mut chunks, &chunk).is_none() {
             keep(&mut chunks, chunk, plain, limits::SUPPLIED_CHUNKS_MAX);
         }
     }
 
     fn get(&self, chunk: &ChunkId) -> Option<Arc<[u8]>> {
-        let mut chunks = self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chunks = self.chunks.lock();
         kept(&mut chunks, chunk).map(|found| chunks[found].1.clone())
     }
 }
@@ -115,8 +116,7 @@ impl<'a> Chunks<'a> {
     /// Whether a pack is here that was not. One that came since is used if its own directory is the one that was given:
     /// that may have been false.
     pub(crate) fn has_arrived(&self, number: u32) -> Result<bool, Fault> {
-        let arrived =
-            |supplied: &'a Supplied| supplied.arrived.lock().unwrap_or_else(PoisonError::into_inner);
+        let arrived = |supplied: &'a Supplied| supplied.arrived.lock();
         if self.supplied.is_some_and(|supplied| arrived(supplied).contains(&number)) {
             return Ok(true);
         }

@@ -7,13 +7,13 @@ mod matrix;
 mod mix;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::Cut;
 
 use crate::limits;
 use matrix::{Matrix, generator, invert, times};
-use mix::mix;
 
 /// Why fragments can't be made of those that are there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -118,7 +118,7 @@ pub(crate) struct Codes(Mutex<BTreeMap<(u8, u8), Arc<Code>>>);
 impl Codes {
     /// The code of a cut that has passed [`Cut::check`].
     pub(crate) fn of(&self, cut: &Cut) -> Arc<Code> {
-        let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut codes = self.0.lock();
         let key = (cut.needed, cut.total);
         if codes.len() >= limits::CODES_KEPT && !codes.contains_key(&key) {
             codes.clear();

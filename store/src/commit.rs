@@ -2,9 +2,10 @@
 //! visible. And looking without it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard, PoisonError, RwLockReadGuard, TryLockError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{MutexGuard, RwLockReadGuard};
 use sustain_proto::{PackId, SnapshotId};
 
 use crate::commit_lock::lock_folder;
@@ -38,32 +39,28 @@ impl Shared {
 
     /// Everything visible, as it was found at the last look.
     pub(crate) fn seen(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     /// Looks at what other processes have committed.
     pub(crate) fn refresh(&self) -> Result<(), Fault> {
-        self.take_news(&mut self.database.lock().unwrap_or_else(PoisonError::into_inner))
+        self.take_news(&mut self.database.lock())
     }
 
     /// The same, unless a commit of this process is going on, which has looked. Whether all went well.
     pub(crate) fn try_refresh(&self) -> bool {
-        match self.database.try_lock() {
-            Ok(mut database) => self.take_news(&mut database).is_ok(),
-            Err(TryLockError::Poisoned(poisoned)) => self.take_news(&mut poisoned.into_inner()).is_ok(),
-            Err(TryLockError::WouldBlock) => false,
-        }
+        self.database.try_lock().is_some_and(|mut database| self.take_news(&mut database).is_ok())
     }
 
     /// Takes the commit lock.
     pub(crate) fn begin_commit(&self) -> Result<Commit<'_>, Fault> {
-        let committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        let committing = self.committing.lock();
         self.commit_with(committing, limits::COMMIT_LOCK_PATIENCE)
     }
 
     /// The same, unless a commit of this process is going on, or another one's takes longer than this.
     pub(crate) fn try_commit(&self, patience: Duration) -> Option<Commit<'_>> {
-        let committing = self.committing.try_lock().ok()?;
+        let committing = self.committing.try_lock()?;
         self.commit_with(committing, patience).ok()
     }
 
@@ -78,7 +75,7 @@ impl Shared {
             Err(fault) if fault.kind() == ErrorKind::NoSpace => {}
             other => other?,
         }
-        let mut database = self.database.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.database.lock();
         self.take_news(&mut database)?;
         Ok(Commit { shared: self, others_pins: None, database, _lock: lock, _committing: committing })
     }
@@ -93,7 +90,7 @@ impl Shared {
             match self.read_new_manifests(database.contents()) {
                 Ok(new) => {
                     new.values().for_each(|snapshot| self.keys.learn(&snapshot.manifest.service));
-                    let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+                    let mut state = self.state.write();
                     if let News::Changes(all) = database.news() {
                         all.iter().for_each(|changes| self.change(&mut state, changes, &new));
                         // What was lost and has come back is in none of them.
@@ -155,7 +152,7 @@ impl Commit<'_> {
         self.database.apply(changes)?;
         self.others_pins = None;
         let new = new.into_iter().map(|snapshot| (snapshot.id, snapshot)).collect();
-        let mut state = self.shared.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shared.state.write();
         self.shared.change(&mut state, changes, &new);
         Ok(())
     }

@@ -2,8 +2,8 @@
 //! and are to stay though no snapshot lists them yet. It lives in memory, so none of it outlives its process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{Lineage, PackId, ServiceName, SnapshotId};
 
 use crate::store::Store;
@@ -20,7 +20,7 @@ pub(crate) struct Expected(Mutex<BTreeMap<ServiceName, OfService>>);
 
 impl Expected {
     fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, OfService>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn snapshots(&self) -> BTreeSet<SnapshotId> {
@@ -36,7 +36,7 @@ impl Store {
     /// Where a service's terms branched off, instead of what was given before. The store knows of those whose snapshots
     /// are here; without the others it may take an ancestor for a head, which stays.
     pub fn know_lineage(&self, service: &ServiceName, lineage: Lineage) {
-        let mut state = self.shared.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shared.state.write();
         state.know_lineage(service.clone(), lineage);
     }
 

@@ -33,13 +33,16 @@ mod verify;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{ServiceName, Sheet};
 
 use crate::BadFile;
 use crate::disk::DiskLock;
 use crate::store::Shared;
+use table::Shelf;
+
 pub use append::Appended;
 pub(crate) use append::example;
 pub use build::{FragmentBuilder, PackBuilder};
@@ -54,7 +57,6 @@ pub(crate) use reader::check_record;
 pub(crate) use record::with_check;
 pub(crate) use scan::scan;
 pub use table::KeptManifest;
-use table::Shelf;
 pub(crate) use verify::ToVerify;
 
 /// A sheet as it is kept: what it says, and the bytes in which its maker has signed it. Whoever gives it has checked
@@ -90,7 +92,7 @@ pub(crate) struct Inner {
 
 impl Inner {
     pub(crate) fn shelves(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Shelf>> {
-        self.shelves.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shelves.lock()
     }
 
     /// Refuses what changes something if this process only looks.

@@ -1,9 +1,10 @@
 //! Gates: who may change a service's snapshots. They live in memory, so none outlives its process.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sustain_proto::ServiceName;
 
 /// What one of a service goes on at a time.
@@ -25,7 +26,7 @@ pub(crate) struct Gates {
 
 impl Gates {
     fn taken(&self) -> MutexGuard<'_, BTreeSet<(Work, ServiceName)>> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.taken.lock()
     }
 
     /// Takes the service's gate, if nobody has it.
@@ -41,8 +42,8 @@ impl Gates {
         patience: Duration,
     ) -> Option<Gate> {
         let key = (work, service.clone());
-        let waiting = self.freed.wait_timeout_while(self.taken(), patience, |taken| taken.contains(&key));
-        let (mut taken, _) = waiting.unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken();
+        self.freed.wait_while_for(&mut taken, |taken| taken.contains(&key), patience);
         let free = taken.insert(key.clone());
         drop(taken);
         free.then(|| Gate { gates: self.clone(), key })

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sustain_proto::{PackId, PackRef};
 
 use crate::disk::{Disk, DiskFile, DiskLock};
@@ -60,7 +61,7 @@ impl Incoming {
     pub(crate) fn receiver(&self, id: &PackId) -> Option<Arc<GroupReceiver>> {
         let mut used = self.used();
         while used.claimed.get(id).is_some_and(|claim| claim.receiver.is_none()) {
-            used = self.opened.wait(used).unwrap_or_else(PoisonError::into_inner);
+            self.opened.wait(&mut used);
         }
         used.claimed.get(id)?.receiver.as_ref()?.upgrade()
     }
@@ -74,7 +75,7 @@ impl Incoming {
     }
 
     fn used(&self) -> MutexGuard<'_, Used> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock()
     }
 }
 

@@ -6,9 +6,10 @@ use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use sustain_proto::limits::{CHUNK_BYTES, INDEX_BYTES_MAX};
 use sustain_proto::{ChunkId, Region, RegionIndex, chunk_bytes_at, is_zero};
 
@@ -75,7 +76,7 @@ pub(crate) fn ingest(
     let found_count = AtomicU64::new(0);
     let idle = Mutex::new(std::mem::take(workers));
     let make = || {
-        if let Some(worker) = lock(&idle).pop() {
+        if let Some(worker) = idle.lock().pop() {
             return Ok(worker);
         }
         let encoder = Encoder::new(known.key, known.shared.zstd_level, limits::ZSTD_DELTA_LEVEL);
@@ -113,16 +114,12 @@ pub(crate) fn ingest(
     // What did not fill a block.
     let end = |worker: &mut Worker| Ok(store_block(&output, &mut worker.encoder)?);
     *workers = for_each_batch_then(Pace::Full, spans.total, limits::BATCH_POSITIONS, make, work, end)?;
-    workers.append(&mut lock(&idle));
+    workers.append(&mut idle.lock());
     let mut found: Vec<(u64, ChunkId)> =
         workers.iter_mut().flat_map(|worker| worker.found.drain(..)).collect();
     found.sort_unstable_by_key(|(position, _)| *position);
     let chunks = found.into_iter().map(|(position, id)| (position, Some(id))).collect();
     Ok(Ingested { chunks })
-}
-
-fn lock<T>(part: &Mutex<T>) -> MutexGuard<'_, T> {
-    part.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Adds a chunk to the block that the worker fills.
@@ -136,7 +133,7 @@ fn add_chunk(
     plain: &[u8],
 ) -> Result<(), Fault> {
     // Claimed before it is compressed, so that two workers don't compress the same chunk.
-    if !lock(&output.new).insert(id) {
+    if !output.new.lock().insert(id) {
         return Ok(());
     }
     let at = |region: &LocatedRegion| region.get(position).map(|chunk| known.catalogue.place(chunk));
@@ -211,7 +208,7 @@ fn stored_pages(chunk: &StoredChunk) -> [Option<SharedPage>; PAGES_MAX] {
 
 fn store_block(output: &Output<'_>, encoder: &mut Encoder) -> Result<(), Fault> {
     if let Some(block) = encoder.finish()? {
-        lock(&output.sink).append(&block)?;
+        output.sink.lock().append(&block)?;
     }
     encoder.clear();
     Ok(())

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use sustain_proto::{KeyId, ServiceName};
 
 use crate::disk::Disk;
@@ -179,10 +180,10 @@ impl Keys {
     }
 
     pub(crate) fn with<T>(&self, look: impl FnOnce(&Ring) -> T) -> T {
-        look(&self.ring.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.ring.read())
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Ring) -> T) -> T {
-        change(&mut self.ring.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.ring.write())
     }
 }

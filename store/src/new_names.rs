@@ -1,8 +1,8 @@
 //! What chunks are called under another key. A chunk's id is keyed, so whatever is sealed anew is named anew too.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{ChunkId, KeyId, Manifest, RegionIndex, SnapshotIndex};
 
 use crate::catalogue::Place;
@@ -36,7 +36,7 @@ impl NewNames {
     }
 
     fn names(&self) -> MutexGuard<'_, HashMap<ChunkId, ChunkId>> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+        self.names.lock()
     }
 
     /// The name of a chunk with these bytes, which its id from before was compared with.

@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp};
 use crate::limits;
@@ -42,7 +44,7 @@ impl Lenient {
     }
 
     fn shadow(&self) -> MutexGuard<'_, Shadow> {
-        self.shadow.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shadow.lock()
     }
 
     /// Whether this outcome is to be made up for.
@@ -182,7 +184,7 @@ struct MemoryFile {
 
 impl MemoryFile {
     fn all(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bytes.lock()
     }
 
     /// All bytes, to be changed, and a place in them as an index.

@@ -1,8 +1,9 @@
 //! Reading single chunks of a snapshot, in any order: for what is restored on demand.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::{ChunkId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
 use crate::chunk_reader::{ChunkReader, Chunks, Supplied};
@@ -138,12 +139,12 @@ impl SnapshotReader {
     }
 
     fn take(&self) -> Result<ChunkReader, Fault> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle.lock().pop();
         idle.map_or_else(ChunkReader::new, Ok)
     }
 
     fn put(&self, reader: ChunkReader) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() < limits::READERS_IDLE_MAX {
             idle.push(reader);
         }

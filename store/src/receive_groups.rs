@@ -1,8 +1,9 @@
 //! Receiving packs group by group, in any order and from any number of peers at once.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::limits::{GROUP_BYTES, PACK_BYTES_MAX};
 use sustain_proto::{GroupList, GroupValue, PackId, PackRef, group_value};
 
@@ -242,6 +243,6 @@ impl GroupReceiver {
     }
 
     fn lock(&self) -> MutexGuard<'_, Groups> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock()
     }
 }

@@ -2,8 +2,8 @@
 //! little: its cost is then that of the changes, and not that of the generation.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{ServiceName, SnapshotId};
 
 use crate::catalogue::Catalogue;
@@ -28,7 +28,7 @@ pub(crate) struct Recents {
 
 impl Recents {
     fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Recent>> {
-        self.services.lock().unwrap_or_else(PoisonError::into_inner)
+        self.services.lock()
     }
 
     /// What was kept for this parent, if all its packs are here still.

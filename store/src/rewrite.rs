@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::{
     ChunkId, IndexRoot, PackId, PackRef, Region, RegionIndex, RegionName, SnapshotId, SnapshotIndex,
     SnapshotKind,
@@ -130,7 +131,7 @@ fn check_and_move(
     let sink = Mutex::new(sink);
     let append = |encoder: &mut Encoder| -> Result<(), Fault> {
         if let Some(block) = encoder.finish()? {
-            sink.lock().unwrap_or_else(PoisonError::into_inner).append(&block)?;
+            sink.lock().append(&block)?;
         }
         encoder.clear();
         Ok(())

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, RwLock};
 use sustain_proto::ServiceName;
 
 use crate::block_cache::BlockCache;
@@ -113,12 +114,12 @@ impl Shared {
 
     /// Whether the store has its services' keys in files of its own.
     pub(crate) fn makes_keys(&self) -> bool {
-        self.key_note.lock().unwrap_or_else(PoisonError::into_inner).own
+        self.key_note.lock().own
     }
 
     /// Makes sure that the folder says whose secret it was given.
     pub(crate) fn note_given_key(&self) -> Result<(), Fault> {
-        self.note_key(&mut self.key_note.lock().unwrap_or_else(PoisonError::into_inner))
+        self.note_key(&mut self.key_note.lock())
     }
 
     fn note_key(&self, note: &mut KeyNote) -> Result<(), Fault> {
@@ -131,14 +132,14 @@ impl Shared {
 
     /// Makes folders of packs, if they are not there. They stay once they are synced.
     pub(crate) fn make_pack_folders(&self, folders: &BTreeSet<PathBuf>) -> Result<(), Fault> {
-        let known = self.pack_folders.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.pack_folders.lock();
         let mut new = folders.difference(&known);
         new.try_for_each(|folder| self.disk.create_folder(folder).during("create", folder))
     }
 
     /// Makes what was put into folders of packs survive a power cut, and the folders themselves.
     pub(crate) fn sync_pack_folders(&self, folders: BTreeSet<PathBuf>) -> Result<(), Fault> {
-        let mut known = self.pack_folders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.pack_folders.lock();
         let is_new = !folders.is_subset(&known);
         let all: Vec<PathBuf> = folders.iter().cloned().chain(is_new.then(|| self.layout.packs())).collect();
         all_at_once(&all, |folder| self.disk.sync_folder(folder).during("sync", folder))?;

@@ -2,8 +2,10 @@
 //! work at the same time.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+
+use parking_lot::Mutex;
 
 use crate::disk::DiskFile;
 
@@ -32,7 +34,7 @@ impl Syncing {
 
     /// Begins it, unless that was done or there is no thread to be had.
     pub(crate) fn begin(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if matches!(*state, State::NotBegun) {
             let file = self.file.clone();
             if let Ok(thread) = thread::Builder::new().spawn(move || file.sync()) {
@@ -46,7 +48,7 @@ impl Syncing {
     /// # Errors
     /// If the sync failed. It is not tried again then, as the system may take what it lost for saved.
     pub(crate) fn wait(&self) -> io::Result<()> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         // What ends in between has not succeeded.
         let outcome = match std::mem::replace(&mut *state, State::Failed) {
             State::NotBegun => self.file.sync(),
@@ -64,7 +66,7 @@ impl Syncing {
 
 impl Drop for Syncing {
     fn drop(&mut self) {
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.get_mut();
         if let State::Running(thread) = std::mem::replace(state, State::Done) {
             // Nobody wants the file any more.
             let _ = thread.join();

@@ -6,8 +6,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock, linkat};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName};
@@ -76,6 +76,10 @@ struct Part {
     path: Option<PathBuf>,
 }
 
+// Part of the public API. A panic cannot leave `open` inconsistent, but `parking_lot` locks lack these traits.
+impl std::panic::UnwindSafe for DirectoryTarget {}
+impl std::panic::RefUnwindSafe for DirectoryTarget {}
+
 impl DirectoryTarget {
     /// Restores into this folder, which is made if need be.
     #[must_use]
@@ -92,7 +96,7 @@ impl DirectoryTarget {
     }
 
     fn take(&self) -> Open {
-        std::mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.open.lock())
     }
 }
 
@@ -168,7 +172,7 @@ impl RestoreTarget for DirectoryTarget {
         };
         flock(&part.file, FlockOperation::NonBlockingLockExclusive)?;
         let [file, again] = [part.file.try_clone()?, part.file.try_clone()?];
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.parts.insert(region.name.clone(), part);
         open.write_back.add(again);
         Ok(Some(file))

@@ -2,7 +2,7 @@
 //! and the database are compared with the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use sustain_proto::{KeyId, PackId, PackRef};
 
@@ -116,7 +116,7 @@ impl Run<'_> {
             self.chunks(catalogue, number, reader).or_else(|error| self.chunks_as_listed(&pack.id, error))?;
         }
         self.good(pack.id, false);
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner).chunks += directory.chunk_count() as u64;
+        self.findings.lock().chunks += directory.chunk_count() as u64;
         Ok(())
     }
 

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use sustain_proto::PackId;
 
-use crate::aside;
 use crate::block_cache::BlockCache;
 use crate::checked::Checked;
 use crate::fragments::ToVerify;
@@ -21,7 +21,7 @@ use crate::state::{Snapshot, State};
 use crate::store::{Shared, Store};
 use crate::sweep::{list_packs, read_manifest};
 use crate::verify::{BadFile, DamagedSnapshot, Depth, Scope, VerifyError, VerifyOptions, VerifyReport};
-use crate::{Fault, Progress, ReadError, limits};
+use crate::{Fault, Progress, ReadError, aside, limits};
 
 /// What the workers have found so far.
 #[derive(Default)]
@@ -63,10 +63,6 @@ pub(crate) struct Run<'a> {
     notes: Mutex<Notes>,
     bucket: Option<Mutex<Bucket>>,
     started: Instant,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn now_ms() -> u64 {
@@ -178,14 +174,14 @@ impl<'a> Run<'a> {
 
     /// Sets aside what was found to be damaged, writes the notes, and reports.
     pub(crate) fn end(self, outcome: Result<(), VerifyError>) -> Result<VerifyReport, VerifyError> {
-        let bad: Vec<PathBuf> = lock(&self.findings).bad.keys().cloned().collect();
+        let bad: Vec<PathBuf> = self.findings.lock().bad.keys().cloned().collect();
         for path in bad.iter().filter(|_| self.options.set_aside) {
             if let Some(id) = Layout::pack_of(path) {
                 self.set_aside(&id);
             }
         }
         {
-            let mut notes = lock(&self.notes);
+            let mut notes = self.notes.lock();
             if outcome.is_ok() && !matches!(self.options.depth, Depth::Sample(_)) {
                 notes.checked.began_ms = None;
                 if self.options.scope == Scope::Everything {
@@ -198,7 +194,7 @@ impl<'a> Run<'a> {
         let damaged: BTreeSet<_> = self.store.bad_packs().into_iter().flat_map(|bad| bad.snapshots).collect();
         let damaged =
             self.snapshots.iter().filter(|s| damaged.contains(&s.id)).map(|s| describe(s)).collect();
-        let findings = self.findings.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let findings = self.findings.into_inner();
         let Findings { bad, set_aside, packs, packs_sealed, chunks, fragments, bytes } = findings;
         let snapshots = match self.options.depth {
             Depth::Contents => self.snapshots.len() as u64,
@@ -224,12 +220,12 @@ impl<'a> Run<'a> {
         let pack = Layout::pack_of(path).filter(|_| aside);
         let path = pack.map_or_else(|| path.to_owned(), |id| layout.pack(&id));
         // The first reason is the closest to the cause.
-        lock(&self.findings).bad.entry(path).or_insert_with(|| reason.to_owned());
+        self.findings.lock().bad.entry(path).or_insert_with(|| reason.to_owned());
     }
 
     /// Names another thing that is bad in a file.
     pub(crate) fn blame_also(&self, path: &Path, reason: &str) {
-        let mut findings = lock(&self.findings);
+        let mut findings = self.findings.lock();
         let all = findings.bad.entry(path.to_owned()).or_default();
         if all.len() < limits::ASIDE_REASON_BYTES_MAX {
             *all += if all.is_empty() { "" } else { "; " };
@@ -239,7 +235,7 @@ impl<'a> Run<'a> {
 
     /// Notes that a fragment was found good.
     pub(crate) fn good_fragment(&self) {
-        lock(&self.findings).fragments += 1;
+        self.findings.lock().fragments += 1;
     }
 
     /// Damage goes into the report, a failing disk ends the work.
@@ -262,10 +258,10 @@ impl<'a> Run<'a> {
     /// Notes that so many bytes were read, and waits as the rate says.
     pub(crate) fn done(&self, bytes: u64) -> Result<(), VerifyError> {
         self.progress.advance(bytes);
-        lock(&self.findings).bytes += bytes;
+        self.findings.lock().bytes += bytes;
         let mut wait = self.bucket.as_ref().map_or(Duration::ZERO, |bucket| {
             let now = self.started.elapsed();
-            lock(bucket).take(bytes, now)
+            bucket.lock().take(bytes, now)
         });
         loop {
             if self.progress.cancelled() {
@@ -282,11 +278,11 @@ impl<'a> Run<'a> {
 
     /// Notes that a pack was found good.
     pub(crate) fn good(&self, id: PackId, is_sealed: bool) {
-        let mut findings = lock(&self.findings);
+        let mut findings = self.findings.lock();
         findings.packs += 1;
         findings.packs_sealed += u64::from(is_sealed);
         drop(findings);
-        let mut notes = lock(&self.notes);
+        let mut notes = self.notes.lock();
         notes.checked.packs.insert(id, now_ms());
         if notes.written.elapsed() >= limits::CHECKED_WRITE_EVERY {
             self.write(&mut notes);
@@ -307,7 +303,7 @@ impl<'a> Run<'a> {
     pub(crate) fn set_aside(&self, id: &PackId) {
         match self.store.set_aside_if_damaged(*id) {
             Ok(true) if self.state.packs.contains_key(id) => {
-                lock(&self.findings).set_aside.insert(*id);
+                self.findings.lock().set_aside.insert(*id);
             }
             Ok(_) => {}
             Err(error) => {

@@ -3,8 +3,10 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::limits;
 
@@ -27,7 +29,7 @@ pub(crate) struct WriteBack {
 impl WriteBack {
     /// Adds a file. Where there is no thread to be had, all is left to [`end`](Self::end)'s caller.
     pub(crate) fn add(&mut self, file: File) {
-        self.shared.0.lock().unwrap_or_else(PoisonError::into_inner).files.push(file);
+        self.shared.0.lock().files.push(file);
         if self.thread.is_none() {
             let shared = self.shared.clone();
             self.thread = thread::Builder::new().spawn(move || run(&shared.0, &shared.1)).ok();
@@ -39,7 +41,7 @@ impl WriteBack {
     /// # Errors
     /// If a sync has failed: what it lost is lost.
     pub(crate) fn end(&mut self) -> io::Result<()> {
-        let lock = || self.shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.shared.0.lock();
         lock().ended = true;
         self.shared.1.notify_all();
         if let Some(thread) = self.thread.take() {
@@ -59,10 +61,9 @@ impl Drop for WriteBack {
 
 fn run(shared: &Mutex<Shared>, ended: &Condvar) {
     loop {
-        let guard = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = shared.lock();
         let goes_on = |shared: &mut Shared| !shared.ended && shared.failed.is_none();
-        let waited = ended.wait_timeout_while(guard, limits::WRITE_BACK_EVERY, goes_on);
-        let (guard, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        ended.wait_while_for(&mut guard, goes_on, limits::WRITE_BACK_EVERY);
         if guard.ended || guard.failed.is_some() {
             return;
         }
@@ -70,7 +71,7 @@ fn run(shared: &Mutex<Shared>, ended: &Condvar) {
         let files: Vec<File> = guard.files.iter().filter_map(|file| file.try_clone().ok()).collect();
         drop(guard);
         if let Some(error) = files.iter().find_map(|file| file.sync_data().err()) {
-            shared.lock().unwrap_or_else(PoisonError::into_inner).failed = Some(error);
+            shared.lock().failed = Some(error);
             ended.notify_all();
         }
     }
@@ -87,12 +88,10 @@ mod tests {
         let mut write_back = WriteBack::default();
         write_back.add(File::from(std::os::fd::OwnedFd::from(one)));
         let shared = write_back.shared.clone();
-        let guard = shared.0.lock().unwrap();
+        let mut guard = shared.0.lock();
         // Its thread is to find out by itself.
-        let noted = shared
-            .1
-            .wait_timeout_while(guard, limits::WRITE_BACK_EVERY * 500, |shared| shared.failed.is_none());
-        drop(noted);
+        shared.1.wait_while_for(&mut guard, |shared| shared.failed.is_none(), limits::WRITE_BACK_EVERY * 500);
+        drop(guard);
         assert!(write_back.end().is_err());
     }
 

@@ -3,8 +3,9 @@
 
 use std::convert::Infallible;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use sustain_proto::{FragmentId, GroupHasher, GroupList, PackRef, Sheet};
 
 use super::append::{Appended, Record};
@@ -40,10 +41,6 @@ struct Done<T> {
     out: T,
 }
 
-fn lock<T>(done: &Mutex<Done<T>>) -> MutexGuard<'_, Done<T>> {
-    done.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Takes a group of a fragment, and decodes what can be decoded now.
 fn take<T>(
     gather: &Gather,
@@ -54,7 +51,7 @@ fn take<T>(
     let outcome = gather.write(index, group, bytes)?;
     if outcome == Received::New {
         // If another thread is decoding, it does this, too, or whoever comes next.
-        if let Ok(mut done) = done.try_lock() {
+        if let Some(mut done) = done.try_lock() {
             decode(&mut done)?;
         }
     }
@@ -128,7 +125,7 @@ impl PackBuilder {
 
     /// Whether it came to its end: nothing more is needed then.
     fn has_ended(&self) -> bool {
-        lock(&self.done).out.is_none()
+        self.done.lock().out.is_none()
     }
 
     /// Adds a fragment that is being received by itself. Its groups count as far as they have come.
@@ -154,7 +151,7 @@ impl PackBuilder {
     /// Bytes of the pack that were decoded, from its beginning; 0 after its end.
     #[must_use]
     pub fn decoded(&self) -> u64 {
-        lock(&self.done).out.as_ref().map_or(0, PackReceiver::written)
+        self.done.lock().out.as_ref().map_or(0, PackReceiver::written)
     }
 
     /// Whether enough has come for all of the pack. Decodes what can be decoded.
@@ -162,7 +159,7 @@ impl PackBuilder {
     /// # Errors
     /// If the disk is full or fails.
     pub fn is_whole(&self) -> Result<bool, FragmentError> {
-        let mut done = lock(&self.done);
+        let mut done = self.done.lock();
         self.decode(&mut done)?;
         Ok(done.extent == self.gather.extents())
     }
@@ -219,10 +216,10 @@ impl PackBuilder {
     /// Compares the pack with its id, and syncs it.
     fn sync(&self) -> Result<SyncedPack, FragmentError> {
         if !self.is_whole()? {
-            let extents = self.gather.extents() - lock(&self.done).extent;
+            let extents = self.gather.extents() - self.done.lock().extent;
             return Err(FragmentError::Incomplete { groups: extents as usize });
         }
-        let Some(receiver) = lock(&self.done).out.take() else {
+        let Some(receiver) = self.done.lock().out.take() else {
             return Err(FragmentError::Incomplete { groups: 0 });
         };
         let outcome = receiver.sync();
@@ -264,7 +261,7 @@ impl FragmentBuilder {
     /// # Errors
     /// As there.
     pub fn is_whole(&self) -> Result<bool, FragmentError> {
-        let mut done = lock(&self.done);
+        let mut done = self.done.lock();
         self.decode(&mut done)?;
         Ok(done.extent == self.gather.extents())
     }
@@ -290,11 +287,11 @@ impl FragmentBuilder {
     /// If not enough has come, what was made is not what the sheet names, or the disk is full or fails.
     pub fn finish(self) -> Result<Appended, FragmentError> {
         if !self.is_whole()? {
-            let extents = self.gather.extents() - lock(&self.done).extent;
+            let extents = self.gather.extents() - self.done.lock().extent;
             return Err(FragmentError::Incomplete { groups: extents as usize });
         }
         let Self { gather, stored, index, id, done } = self;
-        let (file, hasher) = done.into_inner().unwrap_or_else(PoisonError::into_inner).out;
+        let (file, hasher) = done.into_inner().out;
         let list = hasher.finish();
         if list.root() != id.as_bytes() {
             gather.remove_parts();

@@ -1,8 +1,7 @@
 //! Cutting: fragments are made of a pack that is here, window by window, on all cores. Never is more of the pack in
 //! memory than a window and what is made of it.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use sustain_proto::{Cut, FragmentId, GroupHasher, PackId, PackRef, ServiceName, Sheet};
 
 use super::{FragmentError, StoredSheet};
@@ -125,18 +124,18 @@ impl Store {
                 |(), range| match range.start.checked_sub(1) {
                     None => {
                         if let Some(hasher) = &hasher {
-                            window.hash(&mut hasher.lock().unwrap_or_else(PoisonError::into_inner));
+                            window.hash(&mut hasher.lock());
                         }
                         Ok::<_, CodingError>(())
                     }
                     Some(lane) => {
                         let lane = &lanes[lane as usize];
-                        lane.lock().unwrap_or_else(PoisonError::into_inner).make(&window, cut.needed)
+                        lane.lock().make(&window, cut.needed)
                     }
                 },
             )?;
             for lane in &lanes {
-                let lane = lane.lock().unwrap_or_else(PoisonError::into_inner);
+                let lane = lane.lock();
                 for (number, made) in lane.numbers.iter().zip(&lane.made) {
                     if wanted.contains(number) {
                         sink(*number, made)?;
@@ -145,7 +144,7 @@ impl Store {
             }
         }
         let finish = |lane: Mutex<Lane>| {
-            let hashers = lane.into_inner().unwrap_or_else(PoisonError::into_inner).hashers;
+            let hashers = lane.into_inner().hashers;
             hashers.into_iter().map(|hasher| *hasher.finish().root())
         };
         Ok(lanes.into_iter().flat_map(finish).collect())

@@ -2,7 +2,6 @@
 //! room is freed. So a power cut leaves each record whole or dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 
 use serde::Serialize;
 use sustain_proto::{PackId, ServiceName, SnapshotId};
@@ -37,7 +36,7 @@ impl Fragments {
     pub fn sweep(&self) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
-        let _one = inner.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = inner.syncing.lock();
         inner.sweep()
     }
 
@@ -54,7 +53,7 @@ impl Fragments {
         let inner = &self.0;
         inner.must_keep()?;
         let goes = |key: &Key| key.index.is_some_and(|index| fragments.contains(&(key.pack, index)));
-        let _one = inner.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = inner.syncing.lock();
         let is_pending = |shelf: &Shelf| shelf.pending.keys().any(goes);
         if inner.shelves().get(service).is_some_and(is_pending) {
             inner.sync_all()?;

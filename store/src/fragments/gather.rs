@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{GroupList, Sheet};
 
 use super::incoming::Part;
@@ -63,7 +64,7 @@ impl Gather {
     }
 
     fn sources(&self) -> MutexGuard<'_, BTreeMap<u8, Arc<Source>>> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sources.lock()
     }
 
     /// Adds a fragment that is held.

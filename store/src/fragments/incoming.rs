@@ -2,11 +2,11 @@
 //! process: each group is compared with the list before it counts, also what an earlier process wrote.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::{fmt, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{FragmentId, GroupList, ServiceName};
 
@@ -91,7 +91,7 @@ impl Part {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Group>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock()
     }
 
     pub(super) fn id(&self) -> FragmentId {

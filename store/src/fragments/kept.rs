@@ -3,20 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId};
 
 use super::open::{bad_file, list};
 use super::table::{KeptManifest, Shelf};
 use super::{FragmentError, Fragments, FragmentsFreed, Inner};
-use crate::BadFile;
-use crate::Fault;
 use crate::error::DiskContext;
 use crate::layout::Layout;
 use crate::publish::{TemporaryFile, new_name};
 use crate::store::Shared;
 use crate::sweep::read_manifest;
+use crate::{BadFile, Fault};
 
 impl Fragments {
     /// Keeps manifests, on the disk when it returns, all of them or none that was not kept before. A delta's base comes
@@ -33,7 +32,7 @@ impl Fragments {
             given.push(Arc::new(KeptManifest { id, manifest, encoded: encoded.clone() }));
         }
         let ids = given.iter().map(|kept| kept.id).collect();
-        let _one = inner.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = inner.syncing.lock();
         {
             let shelves = inner.shelves();
             given.retain(|kept| {
@@ -95,7 +94,7 @@ impl Fragments {
     pub fn release(&self, ids: &BTreeSet<SnapshotId>) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
-        let _one = inner.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = inner.syncing.lock();
         let going = {
             let shelves = inner.shelves();
             for kept in shelves.values().flat_map(|shelf| shelf.manifests.values()) {

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::ServiceName;
 
 use super::record::State;
@@ -26,7 +27,7 @@ impl Store {
     /// [`FragmentError::Busy`] if another process keeps them; else if the disk fails.
     pub fn fragments(&self) -> Result<Fragments, FragmentError> {
         let shared = &self.shared;
-        let mut known = shared.fragments.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = shared.fragments.lock();
         if let Some(inner) = known.upgrade() {
             return Ok(Fragments(inner));
         }
@@ -53,7 +54,7 @@ impl Store {
     /// If the disk fails.
     pub fn look_at_fragments(&self) -> Result<Option<Fragments>, FragmentError> {
         let shared = &self.shared;
-        let known = shared.fragments.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        let known = shared.fragments.lock().upgrade();
         if let Some(inner) = known {
             return Ok(Some(Fragments(inner)));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use sustain_proto::ServiceName;
 
@@ -42,7 +42,7 @@ impl Fragments {
     pub fn sync(&self, appended: &[Appended]) -> Result<(), FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
-        let one = inner.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let one = inner.syncing.lock();
         inner.sync_all()?;
         drop(one);
         let shelves = inner.shelves();
@@ -167,7 +167,7 @@ impl Inner {
 
     /// What was synced is marked, so that the next opening need not look at it.
     pub(super) fn close(&self) {
-        let _one = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.syncing.lock();
         for (service, shelf) in self.shelves().iter_mut() {
             let Shelf { current, full, .. } = shelf;
             full.iter_mut().chain(current).for_each(|current| self.mark(service, current));
