@@ -124,7 +124,7 @@ impl Secrets {
         let mut body = format!("{TITLE}\n");
         for secret in self.iter() {
             // Writing to a text can't fail.
-            let _ = writeln!(body, "secret {}", hex(&secret.0));
+            let _ = writeln!(body, "secret {}", blake3::Hash::from_bytes(secret.0).to_hex());
         }
         let check = check(&body);
         format!("{body}check {check}\n")
@@ -143,7 +143,11 @@ impl Secrets {
         if checksum != format!("check {}\n", check(body)) {
             return Err("its checksum does not match");
         }
-        let secret = |line: &str| line.strip_prefix("secret ").and_then(unhex).map(Secret);
+        let secret = |line: &str| {
+            // The decoder's error is dropped because it quotes a character of the secret.
+            let bytes = blake3::Hash::from_hex(line.strip_prefix("secret ")?).ok()?;
+            Some(Secret(bytes.into()))
+        };
         let found: Option<Vec<Secret>> = body.lines().skip(1).map(secret).collect();
         let mut older = found.ok_or("it holds something else than secrets")?;
         if older.len() > limits::SECRETS_MAX {
@@ -155,26 +159,7 @@ impl Secrets {
 }
 
 pub(crate) fn check(body: &str) -> String {
-    hex(&blake3::hash(body.as_bytes()).as_bytes()[..16])
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        // Writing to a text can't fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-fn unhex<const N: usize>(digits: &str) -> Option<[u8; N]> {
-    if digits.len() != N * 2 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut bytes = [0; N];
-    for (position, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&digits[position * 2..position * 2 + 2], 16).ok()?;
-    }
-    Some(bytes)
+    blake3::hash(body.as_bytes()).to_hex()[..32].to_owned()
 }
 
 #[cfg(test)]
