@@ -13,6 +13,7 @@ use sustain_proto::{PackId, PackRef};
 
 use crate::disk::{Disk, DiskFile, DiskLock};
 use crate::error::DiskContext;
+use crate::group_file::open_or_create;
 use crate::layout::Layout;
 use crate::publish::{TemporaryFile, new_name};
 use crate::receive_groups::GroupReceiver;
@@ -91,7 +92,7 @@ pub(crate) enum IncomingFile {
         /// The claim to it.
         claim: u64,
         /// The open file.
-        file: Box<dyn DiskFile>,
+        file: Arc<dyn DiskFile>,
     },
     /// A temporary one: somebody else receives the pack, too.
     Temporary(TemporaryFile),
@@ -120,12 +121,7 @@ impl IncomingFile {
         }
         if used.claimed.get(&id).is_none_or(Claim::is_over) && used.enter(disk.as_ref(), layout) {
             used.make_room(disk.as_ref(), layout);
-            let path = layout.incoming_pack(&id);
-            let file = match disk.open(&path, true) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&path),
-                outcome => outcome,
-            };
-            let file = file.during("open", &path)?;
+            let file = open_or_create(disk.as_ref(), &layout.incoming_pack(&id))?;
             used.claims_ever += 1;
             let claim = used.claims_ever;
             used.claimed.insert(id, Claim { number: claim, receiver: None, named: false });
@@ -141,6 +137,13 @@ impl IncomingFile {
         match self {
             Self::Kept { file, .. } => file.as_ref(),
             Self::Temporary(file) => file.file(),
+        }
+    }
+
+    pub(crate) fn share(&self) -> Arc<dyn DiskFile> {
+        match self {
+            Self::Kept { file, .. } => file.clone(),
+            Self::Temporary(file) => file.share(),
         }
     }
 

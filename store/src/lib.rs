@@ -34,6 +34,7 @@ mod foreign;
 mod fragments;
 mod gate;
 mod generation;
+mod group_file;
 mod growth;
 mod holds;
 mod id_table;
@@ -118,6 +119,7 @@ pub use fragments::{
     Appended, CutReader, FragmentBuilder, FragmentError, FragmentReader, FragmentReceiver, FragmentSink,
     FragmentUsage, Fragments, FragmentsFreed, HeldFragment, KeptManifest, PackBuilder, StoredSheet,
 };
+pub use group_file::Received;
 pub use holds::Reason;
 pub use import::ImportError;
 pub use key::{ClusterKeys, KeySource};
@@ -138,7 +140,7 @@ pub use rebase::{PreparedRebase, RebaseOptions};
 pub use rebase_error::RebaseError;
 pub use rebase_report::RebaseReport;
 pub use receive::PackReceiver;
-pub use receive_groups::{GroupReceiver, Received};
+pub use receive_groups::GroupReceiver;
 pub use restore::{RestoreError, RestoreReport};
 pub use retention::{Dated, Retention, Rule};
 pub use retire::RetireReport;

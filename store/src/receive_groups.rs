@@ -3,11 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::limits::{GROUP_BYTES, PACK_BYTES_MAX};
 use sustain_proto::{GroupList, GroupValue, PackId, PackRef, group_value};
 
 use crate::error::DiskContext;
+use crate::group_file::{GroupFile, Received};
 use crate::incoming::IncomingFile;
 use crate::parallel::all_at_once;
 use crate::receive::{check_directory, name_packs};
@@ -17,28 +18,10 @@ use crate::{Fault, ImportError, ReadError, limits};
 /// A pack on its way in. Dropping it keeps what came: who receives the pack again goes on from there.
 pub struct GroupReceiver {
     pack: PackRef,
-    list: GroupList,
+    groups: GroupFile,
     file: IncomingFile,
-    groups: Mutex<Groups>,
-}
-
-/// How far the groups are.
-struct Groups {
-    here: Vec<bool>,
-    left: usize,
-    /// Nobody wants it any more, and its file is gone.
-    discarded: bool,
-}
-
-/// What became of a group that was written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Received {
-    /// It is here now.
-    New,
-    /// It was here before.
-    Known,
-    /// It is not what the list says.
-    Wrong,
+    /// Set once the file has been removed.
+    discarded: Mutex<bool>,
 }
 
 impl fmt::Debug for GroupReceiver {
@@ -64,7 +47,7 @@ impl Store {
         }
         let known = || {
             let known = self.shared.incoming.receiver(&id);
-            known.filter(|receiver| receiver.pack == pack && !receiver.lock().discarded)
+            known.filter(|receiver| receiver.pack == pack && !*receiver.discarded.lock())
         };
         if let Some(receiver) = known() {
             return Ok(Some(receiver));
@@ -75,27 +58,13 @@ impl Store {
         if let Some(receiver) = is_late.then(known).flatten() {
             return Ok(Some(receiver));
         }
-        let mut states = vec![false; list.count()];
-        let here = file.file().bytes().during("measure", &file.path())?;
-        let mut buffer = vec![0; GROUP_BYTES as usize];
-        for (group, state) in states.iter_mut().enumerate() {
-            let range = list.range(group);
-            if range.end > here {
-                break;
-            }
-            let buffer = &mut buffer[..(range.end - range.start) as usize];
-            // What can't be read comes again.
-            if file.file().read_at(range.start, buffer).is_ok() && list.verify(group, buffer) {
-                *state = true;
-            }
-        }
-        let left = states.iter().filter(|state| !**state).count();
-        if here > bytes {
+        let (groups, file_bytes) = GroupFile::resume(file.path(), file.share(), list)?;
+        if file_bytes > bytes {
             file.file().set_bytes(bytes).during("cut", &file.path())?;
         }
-        let groups = Mutex::new(Groups { here: states, left, discarded: false });
+
         let is_kept = matches!(file, IncomingFile::Kept { .. });
-        let receiver = Arc::new(GroupReceiver { pack, list, file, groups });
+        let receiver = Arc::new(GroupReceiver { pack, groups, file, discarded: Mutex::new(false) });
         if is_kept {
             self.shared.incoming.note(&id, &receiver);
         }
@@ -154,13 +123,13 @@ impl GroupReceiver {
     /// Whether each group is here.
     #[must_use]
     pub fn here(&self) -> Vec<bool> {
-        self.lock().here.clone()
+        self.groups.present()
     }
 
     /// Bytes of a group; 0 if there is none of this number.
     #[must_use]
     pub fn group_bytes(&self, group: usize) -> usize {
-        let range = self.list.range(group);
+        let range = self.groups.list().range(group);
         (range.end - range.start) as usize
     }
 
@@ -169,28 +138,13 @@ impl GroupReceiver {
     /// # Errors
     /// If the disk is full or fails.
     pub fn write(&self, group: usize, bytes: &[u8]) -> Result<Received, ImportError> {
-        if self.lock().here.get(group) == Some(&true) {
-            return Ok(Received::Known);
-        }
-        if !self.list.verify(group, bytes) {
-            return Ok(Received::Wrong);
-        }
-        // Of two threads that write it at once both write the same bytes.
-        let written = self.file.file().write_at(self.list.range(group).start, bytes);
-        written.during("write", &self.file.path())?;
-        let mut groups = self.lock();
-        match groups.here.get_mut(group) {
-            Some(here) if !*here => *here = true,
-            _ => return Ok(Received::Known),
-        }
-        groups.left -= 1;
-        Ok(Received::New)
+        Ok(self.groups.write(group, bytes)?)
     }
 
     /// The list of its groups.
     #[must_use]
     pub fn list(&self) -> &GroupList {
-        &self.list
+        self.groups.list()
     }
 
     /// Fills the buffer from this offset, if all groups that it touches are here. Whether they are.
@@ -198,24 +152,13 @@ impl GroupReceiver {
     /// # Errors
     /// If the disk fails.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<bool, Fault> {
-        let Some(end) = offset.checked_add(buf.len() as u64).filter(|end| *end <= self.pack.bytes) else {
-            return Ok(false);
-        };
-        let groups = (offset / GROUP_BYTES) as usize..end.div_ceil(GROUP_BYTES) as usize;
-        let is_here = self.lock().here.get(groups).is_some_and(|here| here.iter().all(|here| *here));
-        if is_here {
-            self.file
-                .file()
-                .read_at(offset, buf)
-                .map_err(|error| Fault::reading(&self.file.path(), error))?;
-        }
-        Ok(is_here)
+        self.groups.read_if_present(offset, buf)
     }
 
     /// Removes what came: nobody wants it any more. Whoever receives the pack from now on begins anew.
     pub fn discard(&self) {
-        let mut groups = self.lock();
-        if !std::mem::replace(&mut groups.discarded, true) {
+        let mut discarded = self.discarded.lock();
+        if !std::mem::replace(&mut *discarded, true) {
             self.file.remove();
         }
     }
@@ -223,16 +166,16 @@ impl GroupReceiver {
     /// Whether all of it is here.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        self.lock().left == 0
+        self.groups.missing() == 0
     }
 
     fn sync(&self) -> Result<(), ImportError> {
         let PackRef { id, .. } = self.pack;
-        if self.lock().discarded {
+        if *self.discarded.lock() {
             return Err(ImportError::PackDamaged { id, reason: "it was discarded".to_owned() });
         }
         if !self.is_whole() {
-            let reason = format!("{} groups have not come", self.lock().left);
+            let reason = format!("{} groups have not come", self.groups.missing());
             return Err(ImportError::PackDamaged { id, reason });
         }
         self.file.file().sync().during("sync", &self.file.path()).map_err(|fault| {
@@ -240,9 +183,5 @@ impl GroupReceiver {
             self.discard();
             fault.into()
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Groups> {
-        self.groups.lock()
     }
 }

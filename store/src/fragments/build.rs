@@ -11,12 +11,13 @@ use sustain_proto::{FragmentId, GroupHasher, GroupList, PackRef, Sheet};
 use super::append::{Appended, Record};
 use super::gather::{Gather, Scratch};
 use super::{FragmentError, FragmentReceiver, Fragments, StoredSheet};
+use crate::PackReceiver;
 use crate::error::DiskContext;
+use crate::group_file::Received;
 use crate::parallel::all_at_once;
 use crate::publish::{TemporaryFile, new_name};
 use crate::receive::SyncedPack;
 use crate::store::Store;
-use crate::{PackReceiver, Received};
 
 /// A pack that is made of its fragments. What came of these is kept when it is dropped before its end.
 pub struct PackBuilder {

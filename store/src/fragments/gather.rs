@@ -10,8 +10,8 @@ use sustain_proto::{GroupList, Sheet};
 use super::incoming::Part;
 use super::reader::FragmentReader;
 use super::{FragmentError, FragmentReceiver, Inner};
-use crate::Received;
 use crate::coding::{Code, Recipe};
+use crate::group_file::Received;
 
 enum Source {
     Held(FragmentReader),
@@ -24,16 +24,16 @@ impl Source {
     fn has(&self, range: &Range<u64>) -> bool {
         match self {
             Self::Held(_) => true,
-            Self::Coming(part) => part.has(range),
-            Self::Received(part) => part.has(range),
+            Self::Coming(part) => part.groups.has(range),
+            Self::Received(part) => part.groups.has(range),
         }
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), FragmentError> {
         match self {
             Self::Held(reader) => reader.read_at(offset, buf),
-            Self::Coming(part) => Ok(part.read_at(offset, buf)?),
-            Self::Received(part) => Ok(part.read_at(offset, buf)?),
+            Self::Coming(part) => Ok(part.groups.read_at(offset, buf)?),
+            Self::Received(part) => Ok(part.groups.read_at(offset, buf)?),
         }
     }
 }
@@ -89,10 +89,10 @@ impl Gather {
         }
         if let Some(Source::Coming(part)) = self.sources().get(&index).map(Arc::as_ref) {
             // Another peer goes on with it.
-            return Ok(part.here());
+            return Ok(part.groups.present());
         }
         let part = Part::open(&self.inner, &self.sheet.service, id, list)?;
-        let here = part.here();
+        let here = part.groups.present();
         self.sources().insert(index, Arc::new(Source::Coming(part)));
         Ok(here)
     }
@@ -110,8 +110,8 @@ impl Gather {
     pub(super) fn write(&self, index: u8, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
         let source = self.sources().get(&index).cloned();
         match source.as_deref() {
-            Some(Source::Coming(part)) => part.write(group, bytes),
-            Some(Source::Received(part)) => part.write(group, bytes),
+            Some(Source::Coming(part)) => Ok(part.groups.write(group, bytes)?),
+            Some(Source::Received(part)) => Ok(part.groups.write(group, bytes)?),
             Some(Source::Held(_)) => Ok(Received::Known),
             None => Err(FragmentError::NoIndex { index, total: self.sheet.cut.total }),
         }

@@ -2,36 +2,23 @@
 //! process: each group is compared with the list before it counts, also what an earlier process wrote.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, io};
 
-use parking_lot::{Mutex, MutexGuard};
-use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{FragmentId, GroupList, ServiceName};
 
 use super::append::{Appended, Record, named};
 use super::{FragmentError, Fragments, Inner, StoredSheet};
-use crate::disk::DiskFile;
 use crate::error::DiskContext;
-use crate::{Fault, Received, limits};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Group {
-    Lacking,
-    Written,
-    Here,
-}
+use crate::group_file::{GroupFile, Received, open_or_create};
+use crate::limits;
 
 /// A file with the groups of a fragment that have come. Dropping it keeps the file.
 pub(super) struct Part {
     inner: Arc<Inner>,
     service: ServiceName,
     id: FragmentId,
-    path: PathBuf,
-    file: Box<dyn DiskFile>,
-    list: GroupList,
-    groups: Mutex<Vec<Group>>,
+    pub(super) groups: GroupFile,
 }
 
 impl Drop for Part {
@@ -53,92 +40,26 @@ impl Part {
         inner.must_keep()?;
         inner.claim(service, id)?;
         let path = inner.shared.layout.fragment_part(service, &id);
-        let opened = match inner.shared.disk.open(&path, true) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => inner.shared.disk.create(&path),
-            outcome => outcome,
-        };
-        let file = match opened.during("open", &path) {
-            Ok(file) => file,
+        let file = open_or_create(inner.shared.disk.as_ref(), &path);
+        match file.and_then(|file| GroupFile::resume(path, file, list)) {
+            Ok((groups, _)) => Ok(Self { inner: inner.clone(), service: service.clone(), id, groups }),
             Err(fault) => {
                 if let Some(shelf) = inner.shelves().get_mut(service) {
                     shelf.receiving.remove(&id);
                 }
-                return Err(fault.into());
-            }
-        };
-        let groups = Mutex::new(vec![Group::Lacking; list.count()]);
-        let part = Self { inner: inner.clone(), service: service.clone(), id, path, file, list, groups };
-        part.look()?;
-        Ok(part)
-    }
-
-    /// Finds out which groups are here.
-    fn look(&self) -> Result<(), FragmentError> {
-        let here = self.file.bytes().during("measure", &self.path)?;
-        let mut buffer = vec![0; GROUP_BYTES as usize];
-        for (number, group) in self.lock().iter_mut().enumerate() {
-            let range = self.list.range(number);
-            if range.end > here {
-                break;
-            }
-            let buffer = &mut buffer[..(range.end - range.start) as usize];
-            // What can't be read comes again.
-            if self.file.read_at(range.start, buffer).is_ok() && self.list.verify(number, buffer) {
-                *group = Group::Here;
+                Err(fault.into())
             }
         }
-        Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Group>> {
-        self.groups.lock()
     }
 
     pub(super) fn id(&self) -> FragmentId {
         self.id
     }
 
-    pub(super) fn here(&self) -> Vec<bool> {
-        self.lock().iter().map(|group| *group == Group::Here).collect()
-    }
-
-    /// Whether all groups that a range touches are here.
-    pub(super) fn has(&self, range: &std::ops::Range<u64>) -> bool {
-        let groups = (range.start / GROUP_BYTES) as usize..range.end.div_ceil(GROUP_BYTES) as usize;
-        self.lock().get(groups).is_some_and(|groups| groups.iter().all(|group| *group == Group::Here))
-    }
-
-    pub(super) fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), Fault> {
-        self.file.read_at(offset, buf).map_err(|error| Fault::reading(&self.path, error))
-    }
-
-    pub(super) fn write(&self, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
-        if self.lock().get(group) == Some(&Group::Here) {
-            return Ok(Received::Known);
-        }
-        if !self.list.verify(group, bytes) {
-            return Ok(Received::Wrong);
-        }
-        match self.lock().get_mut(group) {
-            Some(state @ Group::Lacking) => *state = Group::Written,
-            _ => return Ok(Received::Known),
-        }
-        let written = self.file.write_at(self.list.range(group).start, bytes);
-        if let Some(state) = self.lock().get_mut(group) {
-            *state = if written.is_ok() { Group::Here } else { Group::Lacking };
-        }
-        written.during("write", &self.path)?;
-        Ok(Received::New)
-    }
-
-    fn lacking(&self) -> usize {
-        self.lock().iter().filter(|group| **group != Group::Here).count()
-    }
-
     /// Removes the file.
     pub(super) fn remove(&self) {
         // What stays is removed by a sweep.
-        if self.inner.shared.disk.remove(&self.path).is_ok() {
+        if self.inner.shared.disk.remove(self.groups.path()).is_ok() {
             if let Some(shelf) = self.inner.shelves().get_mut(&self.service) {
                 shelf.parts.remove(&self.id);
             }
@@ -193,7 +114,7 @@ impl FragmentReceiver {
     /// Whether each group is here.
     #[must_use]
     pub fn here(&self) -> Vec<bool> {
-        self.part.here()
+        self.part.groups.present()
     }
 
     /// Takes a group, if its bytes are the right ones. From several threads, in any order.
@@ -201,13 +122,13 @@ impl FragmentReceiver {
     /// # Errors
     /// If the disk is full or fails.
     pub fn write(&self, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
-        self.part.write(group, bytes)
+        Ok(self.part.groups.write(group, bytes)?)
     }
 
     /// The list of its groups.
     #[must_use]
     pub fn list(&self) -> &GroupList {
-        &self.part.list
+        self.part.groups.list()
     }
 
     /// Its number among the fragments of its pack.
@@ -219,7 +140,7 @@ impl FragmentReceiver {
     /// Whether all of it is here.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        self.part.lacking() == 0
+        self.part.groups.missing() == 0
     }
 
     /// Fills the buffer from this offset, if all groups that it touches are here. Whether they are.
@@ -227,12 +148,7 @@ impl FragmentReceiver {
     /// # Errors
     /// If the disk fails.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<bool, FragmentError> {
-        let end = offset.checked_add(buf.len() as u64).filter(|end| *end <= self.part.list.bytes());
-        let is_here = end.is_some_and(|end| self.part.has(&(offset..end)));
-        if is_here {
-            self.part.read_at(offset, buf)?;
-        }
-        Ok(is_here)
+        Ok(self.part.groups.read_if_present(offset, buf)?)
     }
 
     /// Removes what came: nobody wants it any more.
@@ -245,15 +161,15 @@ impl FragmentReceiver {
     /// # Errors
     /// If groups are lacking, or the disk is full or fails.
     pub fn finish(&self) -> Result<Appended, FragmentError> {
-        let groups = self.part.lacking();
+        let groups = self.part.groups.missing();
         if groups > 0 {
             return Err(FragmentError::Incomplete { groups });
         }
-        let read = |offset: u64, buf: &mut [u8]| self.part.read_at(offset, buf);
+        let read = |offset: u64, buf: &mut [u8]| self.part.groups.read_at(offset, buf);
         self.part.inner.append(&Record {
             sheet: &self.sheet,
             index: Some(self.index),
-            list: Some(&self.part.list),
+            list: Some(self.part.groups.list()),
             read: &read,
             from_part: true,
         })
