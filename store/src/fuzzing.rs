@@ -7,20 +7,23 @@ use sustain_proto::limits::{CHUNK_BYTES, INDEX_BYTES_MAX};
 use sustain_proto::{ServiceName, decode, encode};
 use sustain_seal::NONCE_BYTES;
 
-use crate::block::{BLOCK_BYTES_MAX, Decoder, Encoding};
-use crate::checked::{self, Checked};
-use crate::database;
-use crate::directory::{PackDirectory, directory_context};
-use crate::disk::DiskFile;
-use crate::fragments::{StoredSheet, check_record, example, scan, with_check};
-use crate::key;
-use crate::keys::{Keys, Ring};
-use crate::named_pins;
-use crate::pack_ends::{HEADER_BYTES, TRAILER_BYTES, Trailer};
-use crate::pack_file::{read_directory, read_ends};
-use crate::pages::PageMap;
-use crate::secret::{Secret, Secrets};
-use crate::service_key::ServiceKey;
+use crate::format::block::{BLOCK_BYTES_MAX, Decoder, Encoding};
+use crate::format::directory::{PackDirectory, directory_context};
+use crate::format::pack_ends::{HEADER_BYTES, TRAILER_BYTES, Trailer};
+use crate::format::pages::PageMap;
+use crate::format::secret::{Secret, Secrets};
+use crate::format::service_key::ServiceKey;
+use crate::fragments::StoredSheet;
+use crate::fragments::append::example;
+use crate::fragments::reader::check_record;
+use crate::fragments::record::with_check;
+use crate::fragments::scan::scan;
+use crate::gc::named_pins;
+use crate::state::journal;
+use crate::state::keys::{Keys, Ring, source};
+use crate::state::packs::file::{read_directory, read_ends};
+use crate::sys::disk::DiskFile;
+use crate::verify::scrub_log::{self, Checked};
 
 /// What the key is derived from that the packs of the corpus are sealed under, those of [`SERVICE`].
 pub const SECRET: [u8; 32] = [7; 32];
@@ -80,7 +83,9 @@ pub fn pack(bytes: &[u8]) {
         ring.set(&service, Some(&secrets));
     }
     let file = InMemory(bytes);
-    let Ok(directory) = read_directory(Path::new("pack"), &file, &Keys::new(ring, None)) else { return };
+    let Ok(directory) = read_directory(Path::new("pack"), &file, &Keys::new(ring, None, true)) else {
+        return;
+    };
     walk(&directory, bytes);
 }
 
@@ -186,9 +191,9 @@ pub fn pin(bytes: &[u8]) {
 
 /// The list of checked packs. What it says is said again the same way.
 pub fn checked(bytes: &[u8]) {
-    let Ok(read) = decode::<Checked>(checked::FORMAT, bytes) else { return };
-    if let Ok(again) = encode(checked::FORMAT, &read) {
-        assert!(decode::<Checked>(checked::FORMAT, &again).is_ok_and(|twice| twice == read));
+    let Ok(read) = decode::<Checked>(scrub_log::FORMAT, bytes) else { return };
+    if let Ok(again) = encode(scrub_log::FORMAT, &read) {
+        assert!(decode::<Checked>(scrub_log::FORMAT, &again).is_ok_and(|twice| twice == read));
     }
 }
 
@@ -217,13 +222,13 @@ pub fn segment_of(salt: [u8; 16], sheet: &StoredSheet, index: u8, fragment: &[u8
 
 /// The database.
 pub fn journal(bytes: &[u8]) {
-    database::try_read(bytes);
+    journal::load::try_read(bytes);
 }
 
 /// A file of secrets, and the note of whose secret a store was given.
 pub fn key_file(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = Secrets::parse(text);
-        let _ = key::parse(text);
+        let _ = source::parse(text);
     }
 }

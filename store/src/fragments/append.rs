@@ -3,13 +3,14 @@
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{FragmentId, GroupHasher, GroupList, ServiceName};
 
+use super::error::FragmentError;
 use super::record::{Header, Key, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Salt, segment_header};
 use super::scan::Found;
 use super::table::{Current, Pending, Place, Shelf};
-use super::{FragmentError, Fragments, Inner, StoredSheet};
-use crate::error::DiskContext;
-use crate::publish::{TemporaryFile, new_name};
-use crate::{Fault, limits};
+use super::{Fragments, Inner, StoredSheet};
+use crate::error::{DiskContext, Fault};
+use crate::limits;
+use crate::sys::temporary::TemporaryFile;
 
 /// A fragment, or a sheet, that was appended. Give it to [`Fragments::sync`]; until then it does not count.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,9 +122,9 @@ impl Inner {
 
     /// Makes a service's folder, which stays.
     pub(super) fn make_shelf(&self, service: &ServiceName) -> Result<(), Fault> {
-        let (disk, folder) = (self.shared.disk.as_ref(), self.shared.layout.fragments_of(service));
+        let (disk, folder) = (self.catalog.disk.as_ref(), self.catalog.layout.fragments_of(service));
         disk.create_folder(&folder).during("create", &folder)?;
-        let parent = self.shared.layout.fragments();
+        let parent = self.catalog.layout.fragments();
         disk.sync_folder(&parent).during("sync", &parent)
     }
 
@@ -135,14 +136,13 @@ impl Inner {
         let mut salt = [0; 16];
         getrandom::fill(&mut salt).map_err(|error| Fault::Random { reason: error.to_string() })?;
         let salt = Salt(salt);
-        let temporary = self.shared.layout.temporaries().join(new_name("segment")?);
-        let temporary = TemporaryFile::create(&self.shared.disk, temporary)?;
+
         // Whole before it has its name: a segment without a header could not be read.
-        temporary.file().write_at(0, &segment_header(salt)).during("write", temporary.path())?;
-        temporary.file().sync().during("sync", temporary.path())?;
+        let header = segment_header(salt);
+        let temporary = TemporaryFile::write(&self.catalog.disk, &self.catalog.layout, "segment", &header)?;
         let number = shelf.next_number();
         let file = temporary.share();
-        temporary.rename(&self.shared.layout.segment(service, number))?;
+        temporary.rename(&self.catalog.layout.segment(service, number))?;
         let end = SEGMENT_HEADER_BYTES as u64;
         let next = Current { number, file, salt, end, synced: end, marked: true };
         shelf.full.extend(shelf.current.replace(next));
@@ -159,7 +159,7 @@ impl Inner {
         record: &Record<'_>,
     ) -> Result<Place, FragmentError> {
         let Some(current) = &mut shelf.current else { return Err(FragmentError::ReadOnly) };
-        let path = self.shared.layout.segment(service, current.number);
+        let path = self.catalog.layout.segment(service, current.number);
         let (header, at) = (Header { synced: current.synced, ..header }, current.end);
         let found = Found { place: at, header, state: super::record::State::Here };
         let file = current.file.clone();
@@ -187,7 +187,7 @@ impl Inner {
         let mark = Header::mark(current.end, 0).encode(current.salt, current.end);
         // Without it the next opening reads the last records whole.
         if let Err(error) = current.file.write_at(current.end, &mark) {
-            let path = self.shared.layout.segment(service, current.number);
+            let path = self.catalog.layout.segment(service, current.number);
             tracing::debug!(path = %path.display(), %error, "the end of a segment is not marked");
             return;
         }
@@ -231,6 +231,7 @@ fn write_record(
 }
 
 /// A segment with a fragment and a mark, in memory.
+#[cfg(any(test, feature = "testing"))]
 pub(crate) fn example(
     salt: [u8; 16],
     sheet: &StoredSheet,

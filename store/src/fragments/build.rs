@@ -9,15 +9,15 @@ use parking_lot::Mutex;
 use sustain_proto::{FragmentId, GroupHasher, GroupList, PackRef, Sheet};
 
 use super::append::{Appended, Record};
-use super::gather::{Gather, Scratch};
-use super::{FragmentError, FragmentReceiver, Fragments, StoredSheet};
-use crate::PackReceiver;
+use super::error::FragmentError;
+use super::incoming::FragmentReceiver;
+use super::sources::{Gather, Scratch};
+use super::{Fragments, StoredSheet};
 use crate::error::DiskContext;
-use crate::group_file::Received;
-use crate::parallel::all_at_once;
-use crate::publish::{TemporaryFile, new_name};
-use crate::receive::SyncedPack;
-use crate::store::Store;
+use crate::receive::group_file::Received;
+use crate::receive::pack::{PackReceiver, SyncedPack, receive_pack};
+use crate::sys::parallel::all_at_once;
+use crate::sys::temporary::{TemporaryFile, new_name};
 
 /// A pack that is made of its fragments. What came of these is kept when it is dropped before its end.
 pub struct PackBuilder {
@@ -79,8 +79,7 @@ impl Fragments {
     pub fn build_pack(&self, sheet: &Sheet) -> Result<PackBuilder, FragmentError> {
         let gather = Gather::new(&self.0, sheet)?;
         self.add_held(&gather);
-        let store = Store { shared: self.0.shared.clone() };
-        let out = store.receive_pack(sheet.pack.id, sheet.pack.bytes)?;
+        let out = receive_pack(&self.0.catalog, sheet.pack.id, sheet.pack.bytes)?;
         let done = Done { extent: 0, scratch: Scratch::default(), out: Some(out) };
         Ok(PackBuilder { gather, done: Mutex::new(done) })
     }
@@ -93,9 +92,9 @@ impl Fragments {
         let id = super::append::named(&sheet, index)?;
         let gather = Gather::new(&self.0, &sheet.sheet)?;
         self.add_held(&gather);
-        let shared = &self.0.shared;
-        let path = shared.layout.temporaries().join(new_name("fragment")?);
-        let out = (TemporaryFile::create(&shared.disk, path)?, GroupHasher::default());
+        let catalog = &self.0.catalog;
+        let path = catalog.layout.temporaries().join(new_name("fragment")?);
+        let out = (TemporaryFile::create(&catalog.disk, path)?, GroupHasher::default());
         let done = Mutex::new(Done { extent: 0, scratch: Scratch::default(), out });
         Ok(FragmentBuilder { gather, stored: sheet, index, id, done })
     }
@@ -224,7 +223,7 @@ impl PackBuilder {
             return Err(FragmentError::Incomplete { groups: 0 });
         };
         let outcome = receiver.sync();
-        if outcome.as_ref().is_err_and(|error| error.kind() == crate::ErrorKind::Corrupt) {
+        if outcome.as_ref().is_err_and(|error| error.kind() == crate::error::ErrorKind::Corrupt) {
             // It is not what its sheet says: they would make it again.
             self.gather.remove_parts();
         }
@@ -299,7 +298,7 @@ impl FragmentBuilder {
             return Err(FragmentError::Contradiction { pack: gather.sheet.pack.id });
         }
         let read = |offset: u64, buf: &mut [u8]| {
-            file.file().read_at(offset, buf).map_err(|error| crate::Fault::reading(file.path(), error))
+            file.file().read_at(offset, buf).map_err(|error| crate::error::Fault::reading(file.path(), error))
         };
         let (index, list) = (Some(index), Some(&list));
         let record = Record { sheet: &stored, index, list, read: &read, from_part: false };

@@ -4,10 +4,11 @@ use std::fmt;
 
 use sustain_proto::{Cut, GroupHasher, GroupList, PackId};
 
-use super::FragmentError;
-use crate::coding::Recipe;
-use crate::store::Store;
-use crate::{PackReader, limits};
+use super::error::FragmentError;
+use crate::format::coding::{Codes, Recipe};
+use crate::limits;
+use crate::read::query::{PackReader, read_pack};
+use crate::state::catalog::Catalog;
 
 /// A fragment of a pack that is here, made as it is read. What it gives is as good as the pack's file, which is not
 /// compared with its id here: whoever receives it compares each group.
@@ -23,18 +24,19 @@ impl fmt::Debug for CutReader {
     }
 }
 
-impl Store {
-    /// Opens a fragment of a pack that is here.
-    ///
-    /// # Errors
-    /// If the pack is not here, or the cut has no such fragment.
-    pub fn open_cut(&self, pack: PackId, cut: Cut, index: u8) -> Result<CutReader, FragmentError> {
-        cut.check()?;
-        let shards: Vec<u8> = (0..cut.needed).collect();
-        let recipe = self.shared.codes.of(&cut).recipe(&shards, &[index]);
-        let recipe = recipe.map_err(|_| FragmentError::NoIndex { index, total: cut.total })?;
-        Ok(CutReader { reader: self.read_pack(pack)?, cut, recipe })
-    }
+/// Implements [`Store::open_cut`](crate::Store::open_cut).
+pub(crate) fn open_cut(
+    catalog: &Catalog,
+    codes: &Codes,
+    pack: PackId,
+    cut: Cut,
+    index: u8,
+) -> Result<CutReader, FragmentError> {
+    cut.check()?;
+    let shards: Vec<u8> = (0..cut.needed).collect();
+    let recipe = codes.of(&cut).recipe(&shards, &[index]);
+    let recipe = recipe.map_err(|_| FragmentError::NoIndex { index, total: cut.total })?;
+    Ok(CutReader { reader: read_pack(catalog, pack)?, cut, recipe })
 }
 
 impl CutReader {
@@ -60,7 +62,7 @@ impl CutReader {
             let inside = at % full_shard;
             let part = shard.saturating_sub(inside).min(rest.len() as u64) as usize;
             if part == 0 {
-                return Err(crate::CodingError::Lengths.into());
+                return Err(crate::format::coding::CodingError::Lengths.into());
             }
             let (now, later) = rest.split_at_mut(part);
             shards.clear();

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use sustain_proto::{CutError, FragmentId, ManifestError, PackId, SnapshotId};
 
-use crate::{CodingError, ErrorKind, Fault, ImportError, ReadError};
+use crate::error::{ErrorKind, Fault, ReadError};
+use crate::format::coding::CodingError;
+use crate::receive::import::ImportError;
 
 /// Why something with fragments was not done.
 #[derive(Debug, thiserror::Error)]

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use sustain_proto::{Cut, FragmentId, PackId, PackRef, ServiceName};
 
+use super::error::FragmentError;
 use super::reader::{FragmentReader, check_all, read_sheet};
 use super::record::{Header, Key, RECORD_HEADER_BYTES, State};
-use super::settle::write_state;
+use super::recovery::write_state;
 use super::table::{Place, Shelf};
-use super::{FragmentError, Fragments, Inner};
-use crate::{BadFile, Fault};
+use super::{Fragments, Inner};
+use crate::error::{BadFile, Fault};
 
 /// A fragment that is held, or a sheet alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,14 +127,14 @@ impl Fragments {
 impl Inner {
     fn read_sheet(&self, service: &ServiceName, record: (Key, Place)) -> Result<Vec<u8>, FragmentError> {
         let (key, place) = record;
-        let path = self.shared.layout.segment(service, place.segment);
-        let file = self.shared.disk.open(&path, false).map_err(|error| Fault::reading(&path, error));
+        let path = self.catalog.layout.segment(service, place.segment);
+        let file = self.catalog.disk.open(&path, false).map_err(|error| Fault::reading(&path, error));
         let sheet = file.and_then(|file| read_sheet(&path, file.as_ref(), &place.header(&key), place.at));
         sheet.map_err(|fault| self.doubt(service, record, fault))
     }
 
     /// A record could not be read. If it was dropped meanwhile, it is not here. If it is damaged, it is set aside.
-    pub(super) fn doubt(
+    pub(crate) fn doubt(
         &self,
         service: &ServiceName,
         (key, place): (Key, Place),
@@ -160,9 +161,9 @@ impl Inner {
         shelf.aside.push((key, place));
         drop(shelves);
         tracing::warn!(fragment = %id, pack = %place.pack.id, %fault, "a damaged fragment is set aside");
-        let path = self.shared.layout.segment(service, place.segment);
+        let path = self.catalog.layout.segment(service, place.segment);
         // What can't be noted is found again.
-        let noted = self.shared.disk.open(&path, true).map_err(|error| Fault::reading(&path, error));
+        let noted = self.catalog.disk.open(&path, true).map_err(|error| Fault::reading(&path, error));
         let noted = noted.and_then(|file| write_state(&path, file.as_ref(), place.at, State::Aside));
         if let Err(error) = noted {
             tracing::debug!(%error, "a damaged fragment is not noted");
@@ -172,21 +173,21 @@ impl Inner {
 
     /// Reads all of a record.
     fn check(&self, service: &ServiceName, key: &Key, place: &Place) -> Result<(), Fault> {
-        let path = self.shared.layout.segment(service, place.segment);
-        let file = self.shared.disk.open(&path, false).map_err(|error| Fault::reading(&path, error))?;
+        let path = self.catalog.layout.segment(service, place.segment);
+        let file = self.catalog.disk.open(&path, false).map_err(|error| Fault::reading(&path, error))?;
         check_all(&path, file.as_ref(), &place.header(key), place.at, |_| Ok(()))
     }
 
     /// Whether a record that was found to be damaged was not dropped meanwhile.
-    pub(super) fn is_held(&self, service: &ServiceName, (key, place): &(Key, Place)) -> bool {
+    pub(crate) fn is_held(&self, service: &ServiceName, (key, place): &(Key, Place)) -> bool {
         let known = self.shelves().get(service).is_some_and(|shelf| shelf.records.get(key) == Some(place));
         known && (self.lock.is_some() || !self.is_dropped(service, place))
     }
 
     /// Whether its keeper has dropped a record that this process only looks at.
     fn is_dropped(&self, service: &ServiceName, place: &Place) -> bool {
-        let path = self.shared.layout.segment(service, place.segment);
-        let Ok(file) = self.shared.disk.open(&path, false) else { return true };
+        let path = self.catalog.layout.segment(service, place.segment);
+        let Ok(file) = self.catalog.disk.open(&path, false) else { return true };
         let (mut head, mut header) = ([0; super::record::SEGMENT_HEADER_BYTES], [0; RECORD_HEADER_BYTES]);
         if file.read_at(0, &mut head).is_err() || file.read_at(place.at, &mut header).is_err() {
             return true;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use sustain_proto::{FragmentId, GroupList, ServiceName};
 
 use super::append::{Appended, Record, named};
-use super::{FragmentError, Fragments, Inner, StoredSheet};
+use super::error::FragmentError;
+use super::{Fragments, Inner, StoredSheet};
 use crate::error::DiskContext;
-use crate::group_file::{GroupFile, Received, open_or_create};
 use crate::limits;
+use crate::receive::group_file::{GroupFile, Received, open_or_create};
 
 /// A file with the groups of a fragment that have come. Dropping it keeps the file.
 pub(super) struct Part {
@@ -39,8 +40,8 @@ impl Part {
     ) -> Result<Self, FragmentError> {
         inner.must_keep()?;
         inner.claim(service, id)?;
-        let path = inner.shared.layout.fragment_part(service, &id);
-        let file = open_or_create(inner.shared.disk.as_ref(), &path);
+        let path = inner.catalog.layout.fragment_part(service, &id);
+        let file = open_or_create(inner.catalog.disk.as_ref(), &path);
         match file.and_then(|file| GroupFile::resume(path, file, list)) {
             Ok((groups, _)) => Ok(Self { inner: inner.clone(), service: service.clone(), id, groups }),
             Err(fault) => {
@@ -59,7 +60,7 @@ impl Part {
     /// Removes the file.
     pub(super) fn remove(&self) {
         // What stays is removed by a sweep.
-        if self.inner.shared.disk.remove(self.groups.path()).is_ok() {
+        if self.inner.catalog.disk.remove(self.groups.path()).is_ok() {
             if let Some(shelf) = self.inner.shelves().get_mut(&self.service) {
                 shelf.parts.remove(&self.id);
             }
@@ -101,9 +102,7 @@ impl Fragments {
         let part = Part::open(&self.0, &sheet.sheet.service, id, list)?;
         Ok(FragmentReceiver { part: Arc::new(part), sheet, index })
     }
-}
 
-impl Fragments {
     /// Removes what came of fragments that nobody receives at present.
     pub fn remove_incoming(&self) {
         self.0.remove_parts();
@@ -183,8 +182,8 @@ impl Inner {
         if !shelves.contains_key(service) {
             self.make_shelf(service)?;
         }
-        let folder = self.shared.layout.fragment_parts(service);
-        self.shared.disk.create_folder(&folder).during("create", &folder)?;
+        let folder = self.catalog.layout.fragment_parts(service);
+        self.catalog.disk.create_folder(&folder).during("create", &folder)?;
         let shelf = shelves.entry(service.clone()).or_default();
         if !shelf.receiving.insert(id) {
             return Err(FragmentError::Receiving { id });
@@ -206,8 +205,8 @@ impl Inner {
                 shelf.pending.values().map(|pending| pending.place.fragment).collect();
             let receiving = &shelf.receiving;
             shelf.parts.retain(|id| {
-                let path = self.shared.layout.fragment_part(service, id);
-                receiving.contains(id) || pending.contains(id) || self.shared.disk.remove(&path).is_err()
+                let path = self.catalog.layout.fragment_part(service, id);
+                receiving.contains(id) || pending.contains(id) || self.catalog.disk.remove(&path).is_err()
             });
         }
     }

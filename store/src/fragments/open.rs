@@ -3,66 +3,71 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sustain_proto::ServiceName;
 
+use super::error::FragmentError;
 use super::record::State;
+use super::recovery::{drop_doubles, settle};
 use super::scan::{Found, scan};
-use super::settle::{drop_doubles, settle};
 use super::table::{Current, Place, Shelf};
-use super::{FragmentError, Fragments, Inner, kept};
-use crate::disk::{Disk, DiskEntry, DiskLock};
-use crate::error::DiskContext;
-use crate::layout::Layout;
-use crate::store::{Shared, Store};
-use crate::{BadFile, Fault, error_chain, limits};
+use super::{Fragments, Inner, manifests};
+use crate::error::{BadFile, DiskContext, Fault, error_chain};
+use crate::format::coding::Codes;
+use crate::limits;
+use crate::state::catalog::Catalog;
+use crate::sys::disk::{Disk, DiskEntry, DiskLock};
+use crate::sys::layout::Layout;
 
-impl Store {
-    /// The fragments of this store, which this process keeps from now on, until the last handle is dropped. What an
-    /// interruption has left half written is removed.
-    ///
-    /// # Errors
-    /// [`FragmentError::Busy`] if another process keeps them; else if the disk fails.
-    pub fn fragments(&self) -> Result<Fragments, FragmentError> {
-        let shared = &self.shared;
-        let mut known = shared.fragments.lock();
-        if let Some(inner) = known.upgrade() {
-            return Ok(Fragments(inner));
-        }
-        let folder = shared.layout.fragments();
-        shared.disk.create_folder(&folder).during("create", &folder)?;
-        let root = shared.layout.root();
-        shared.disk.sync_folder(root).during("sync", root)?;
-        let lock = match shared.disk.lock(&folder) {
-            Ok(lock) => lock,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                return Err(FragmentError::Busy { path: folder });
-            }
-            Err(error) => return Err(crate::commit_lock::fault(&folder, error).into()),
-        };
-        let inner = Arc::new(open(shared, Some(lock))?);
-        *known = Arc::downgrade(&inner);
-        Ok(Fragments(inner))
-    }
+/// Opens the fragments of a store on demand, so that all handles in a process share one state.
+pub(crate) struct FragmentOpener {
+    catalog: Arc<Catalog>,
+    pub(crate) codes: Arc<Codes>,
+    current: Mutex<Weak<Inner>>,
+}
 
-    /// The fragments of this store as they are now, only to be looked at: another process may keep them. What it drops
-    /// later is found to be gone when it is read. None if there never were any.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn look_at_fragments(&self) -> Result<Option<Fragments>, FragmentError> {
-        let shared = &self.shared;
-        let known = shared.fragments.lock().upgrade();
-        if let Some(inner) = known {
-            return Ok(Some(Fragments(inner)));
-        }
-        if list(shared.disk.as_ref(), &shared.layout.fragments())?.is_none() {
-            return Ok(None);
-        }
-        Ok(Some(Fragments(Arc::new(open(shared, None)?))))
+impl FragmentOpener {
+    pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
+        Self { catalog, codes: Arc::default(), current: Mutex::default() }
     }
+}
+
+/// Implements [`Store::fragments`](crate::Store::fragments).
+pub(crate) fn fragments(opener: &FragmentOpener) -> Result<Fragments, FragmentError> {
+    let catalog = &opener.catalog;
+    let mut known = opener.current.lock();
+    if let Some(inner) = known.upgrade() {
+        return Ok(Fragments(inner));
+    }
+    let folder = catalog.layout.fragments();
+    catalog.disk.create_folder(&folder).during("create", &folder)?;
+    let root = catalog.layout.root();
+    catalog.disk.sync_folder(root).during("sync", root)?;
+    let lock = match catalog.disk.lock(&folder) {
+        Ok(lock) => lock,
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            return Err(FragmentError::Busy { path: folder });
+        }
+        Err(error) => return Err(crate::sys::lock::fault(&folder, error).into()),
+    };
+    let inner = Arc::new(open(opener, Some(lock))?);
+    *known = Arc::downgrade(&inner);
+    Ok(Fragments(inner))
+}
+
+/// Implements [`Store::look_at_fragments`](crate::Store::look_at_fragments).
+pub(crate) fn look_at_fragments(opener: &FragmentOpener) -> Result<Option<Fragments>, FragmentError> {
+    let catalog = &opener.catalog;
+    let known = opener.current.lock().upgrade();
+    if let Some(inner) = known {
+        return Ok(Some(Fragments(inner)));
+    }
+    if list(catalog.disk.as_ref(), &catalog.layout.fragments())?.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(Fragments(Arc::new(open(opener, None)?))))
 }
 
 /// A file that can't be read.
@@ -83,35 +88,43 @@ pub(crate) fn list(disk: &dyn Disk, folder: &std::path::Path) -> Result<Option<V
     }
 }
 
-fn open(shared: &Arc<Shared>, lock: Option<Box<dyn DiskLock>>) -> Result<Inner, FragmentError> {
-    let disk = shared.disk.as_ref();
+fn open(opener: &FragmentOpener, lock: Option<Box<dyn DiskLock>>) -> Result<Inner, FragmentError> {
+    let catalog = &opener.catalog;
+    let disk = catalog.disk.as_ref();
     let (mut shelves, mut bad) = (BTreeMap::new(), Vec::new());
-    for entry in list(disk, &shared.layout.fragments())?.unwrap_or_default() {
+    for entry in list(disk, &catalog.layout.fragments())?.unwrap_or_default() {
         let Ok(service) = ServiceName::new(&entry.name) else { continue };
         if entry.folder {
-            let shelf = open_shelf(shared, &service, lock.is_some(), &mut bad)?;
+            let shelf = open_shelf(catalog, &service, lock.is_some(), &mut bad)?;
             shelves.insert(service, shelf);
         }
     }
     if lock.is_some() {
-        let folder = shared.layout.fragments();
+        let folder = catalog.layout.fragments();
         disk.sync_folder(&folder).during("sync", &folder)?;
     }
     for bad in &bad {
         tracing::warn!(path = %bad.path.display(), reason = bad.reason, "fragments are damaged");
     }
-    Ok(Inner { shared: shared.clone(), shelves: Mutex::new(shelves), syncing: Mutex::default(), bad, lock })
+    Ok(Inner {
+        catalog: catalog.clone(),
+        codes: opener.codes.clone(),
+        shelves: Mutex::new(shelves),
+        syncing: Mutex::default(),
+        bad,
+        lock,
+    })
 }
 
 fn open_shelf(
-    shared: &Arc<Shared>,
+    catalog: &Arc<Catalog>,
     service: &ServiceName,
     keeps: bool,
     bad: &mut Vec<BadFile>,
 ) -> Result<Shelf, FragmentError> {
-    let (disk, layout) = (shared.disk.as_ref(), &shared.layout);
+    let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
     let mut shelf = Shelf::default();
-    kept::read(shared, service, keeps, &mut shelf, bad)?;
+    manifests::read(catalog, service, keeps, &mut shelf, bad)?;
     let folder = layout.fragments_of(service);
     let entries = list(disk, &folder)?.unwrap_or_default();
     let mut numbers: Vec<u32> =
@@ -122,7 +135,7 @@ fn open_shelf(
     for number in &numbers {
         let path = layout.segment(service, *number);
         // What goes wrong on the way from the disk once must not cost a segment.
-        let open = |bad: &mut Vec<BadFile>| open_segment(shared, service, *number, keeps, bad);
+        let open = |bad: &mut Vec<BadFile>| open_segment(catalog, service, *number, keeps, bad);
         match open(bad).or_else(|fault| if fault.is_unreadable() { open(bad) } else { Err(fault) }) {
             // Nothing of it counts. It is gone for good, or what an earlier sync has lost might be found again.
             Ok((records, Some(_))) if records.is_empty() => {
@@ -150,22 +163,22 @@ fn open_shelf(
     if keeps {
         // Names may be there that have not lasted.
         disk.sync_folder(&folder).during("sync", &folder)?;
-        drop_doubles(shared, service, &mut shelf, doubles)?;
-        find_parts(shared, service, &mut shelf)?;
+        drop_doubles(catalog, service, &mut shelf, doubles)?;
+        find_parts(catalog, service, &mut shelf)?;
     }
     Ok(shelf)
 }
 
 /// Reads a segment, and puts right what is at its end. It can be appended to if it is whole.
 fn open_segment(
-    shared: &Shared,
+    catalog: &Catalog,
     service: &ServiceName,
     number: u32,
     keeps: bool,
     bad: &mut Vec<BadFile>,
 ) -> Result<(Vec<Found>, Option<Current>), Fault> {
-    let path = shared.layout.segment(service, number);
-    let file = shared.disk.open(&path, keeps).map_err(|error| Fault::reading(&path, error))?;
+    let path = catalog.layout.segment(service, number);
+    let file = catalog.disk.open(&path, keeps).map_err(|error| Fault::reading(&path, error))?;
     let mut scanned = scan(&path, file.as_ref())?;
     for gap in scanned.damaged() {
         let reason = format!("what begins at byte {} is damaged", gap.start);
@@ -200,8 +213,8 @@ fn take(shelf: &mut Shelf, number: u32, record: &Found, doubles: &mut Vec<Place>
 }
 
 /// Finds what came of fragments that were being received, and removes what is of use no more.
-fn find_parts(shared: &Shared, service: &ServiceName, shelf: &mut Shelf) -> Result<(), Fault> {
-    let (disk, layout) = (shared.disk.as_ref(), &shared.layout);
+fn find_parts(catalog: &Catalog, service: &ServiceName, shelf: &mut Shelf) -> Result<(), Fault> {
+    let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
     for entry in list(disk, &layout.fragment_parts(service))?.unwrap_or_default() {
         match Layout::parse_fragment_part(&entry.name) {
             Some(id) if !shelf.names.contains_key(&id) => {

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{GROUP_VALUE_BYTES, GroupList, ServiceName};
 
+use super::Inner;
+use super::error::FragmentError;
 use super::record::{Header, Key, half_hash};
 use super::scan::Found;
 use super::table::Place;
-use super::{FragmentError, Inner};
-use crate::Fault;
-use crate::disk::DiskFile;
+use crate::error::Fault;
+use crate::sys::disk::DiskFile;
 
 /// A held fragment opened for reading.
 pub struct FragmentReader {
@@ -37,8 +38,8 @@ impl FragmentReader {
         service: &ServiceName,
         (key, place): (Key, Place),
     ) -> Result<Self, FragmentError> {
-        let path = inner.shared.layout.segment(service, place.segment);
-        let opened = inner.shared.disk.open(&path, false).map_err(|error| Fault::reading(&path, error));
+        let path = inner.catalog.layout.segment(service, place.segment);
+        let opened = inner.catalog.disk.open(&path, false).map_err(|error| Fault::reading(&path, error));
         let read = opened.and_then(|file| {
             let list = read_list(&path, file.as_ref(), &place.header(&key), place.at)?;
             Ok((file, list))
@@ -154,7 +155,7 @@ pub(super) fn read_sheet(
 }
 
 /// Reads all of a record. `done` is told of each part, and may stop it.
-pub(super) fn check_all<E: From<Fault>>(
+pub(crate) fn check_all<E: From<Fault>>(
     path: &Path,
     file: &dyn DiskFile,
     header: &Header,

@@ -254,6 +254,7 @@ fn part<const N: usize>(header: &[u8; RECORD_HEADER_BYTES], at: usize) -> [u8; N
 }
 
 /// Makes the check of the first record that of its header, whatever that says.
+#[cfg(any(test, feature = "testing"))]
 pub(crate) fn with_check(segment: &[u8]) -> Option<Vec<u8>> {
     let (head, record) = segment.split_first_chunk::<SEGMENT_HEADER_BYTES>()?;
     let salt = read_segment_header(head).ok()?;

@@ -8,8 +8,8 @@ use super::record::{
     ALIGNMENT, Header, Kind, RECORD_HEADER_BYTES, RECORD_MAGIC, SEGMENT_HEADER_BYTES, Salt, State,
     read_segment_header,
 };
-use crate::Fault;
-use crate::disk::DiskFile;
+use crate::error::Fault;
+use crate::sys::disk::DiskFile;
 
 /// A record that was found.
 #[derive(Debug, Clone, PartialEq, Eq)]

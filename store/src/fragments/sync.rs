@@ -7,13 +7,13 @@ use std::sync::Arc;
 use sustain_proto::ServiceName;
 
 use super::append::Appended;
+use super::error::FragmentError;
 use super::record::Key;
 use super::table::{Pending, Shelf};
-use super::{FragmentError, Fragments, Inner};
-use crate::Fault;
-use crate::disk::DiskFile;
-use crate::error::DiskContext;
-use crate::parallel::all_at_once;
+use super::{Fragments, Inner};
+use crate::error::{DiskContext, Fault};
+use crate::sys::disk::DiskFile;
+use crate::sys::parallel::all_at_once;
 
 /// A segment that was appended to, and where it ended when it was taken to be synced.
 struct Written {
@@ -60,7 +60,7 @@ impl Inner {
     /// The caller has `syncing`.
     pub(super) fn sync_all(&self) -> Result<(), Fault> {
         let batch = self.take_batch();
-        let disk = self.shared.disk.as_ref();
+        let disk = self.catalog.disk.as_ref();
         let outcome = all_at_once(&batch.files, |written| written.file.sync().during("sync", &written.path))
             .and_then(|()| {
                 all_at_once(&batch.folders, |folder| disk.sync_folder(folder).during("sync", folder))
@@ -89,7 +89,7 @@ impl Inner {
                     batch.files.push(Written {
                         service: service.clone(),
                         number: current.number,
-                        path: self.shared.layout.segment(service, current.number),
+                        path: self.catalog.layout.segment(service, current.number),
                         file: current.file.clone(),
                         end: current.end,
                     });
@@ -97,7 +97,7 @@ impl Inner {
             }
             // One that is made from now on is the next sync's.
             if std::mem::take(&mut shelf.new_names) {
-                batch.folders.push(self.shared.layout.fragments_of(service));
+                batch.folders.push(self.catalog.layout.fragments_of(service));
             }
             batch.services.push(service.clone());
             batch.pending.insert(service.clone(), pending);
@@ -128,14 +128,14 @@ impl Inner {
             for (key, Pending { place, from_part }) in pending {
                 shelf.show(key, place);
                 if from_part && shelf.parts.remove(&place.fragment) {
-                    parts.push(self.shared.layout.fragment_part(&service, &place.fragment));
+                    parts.push(self.catalog.layout.fragment_part(&service, &place.fragment));
                 }
             }
         }
         drop(shelves);
         for path in parts {
             // What stays is removed by the next opening.
-            let _ = self.shared.disk.remove(&path);
+            let _ = self.catalog.disk.remove(&path);
         }
     }
 

@@ -7,7 +7,7 @@ use sustain_proto::{FragmentId, Manifest, PackRef, SnapshotId};
 
 use super::record::{Header, Key, Kind, Salt};
 use super::scan::Found;
-use crate::disk::DiskFile;
+use crate::sys::disk::DiskFile;
 
 /// Where a record is, and what one has to know of it without reading it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

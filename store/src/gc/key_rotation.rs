@@ -1,0 +1,202 @@
+//! Changing a service's key: a new secret seals from the next rebase on, and older ones go when nothing needs them.
+//!
+//! ```text
+//! change_key ─▶ a file with both, synced ─▶ rebase: everything that stays is sealed anew, synced, one transaction
+//!            ─▶ the old manifests and packs are removed, synced ─▶ a file without the old secret
+//! ```
+//! At each step the file has every secret that a manifest names, so a crash anywhere loses nothing.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::{KeyId, ServiceName};
+
+use crate::error::{DiskContext, ErrorKind, Fault};
+use crate::format::secret::{Secret, TooManySecrets};
+use crate::state::catalog::Catalog;
+use crate::state::catalog::write_key::refuse_other_key;
+use crate::state::keys::key_files;
+use crate::sys::layout::Layout;
+
+/// Why a key is not changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ChangeKeyError {
+    /// The keys are a cluster's.
+    #[error("the store's keys are kept by its cluster, and are changed there")]
+    Given,
+    /// Nothing of the service is here.
+    #[error("there is no key of {service} here, and nothing that is sealed under one")]
+    NoService {
+        /// The service.
+        service: ServiceName,
+    },
+    /// It was changed too often without a rebase.
+    #[error("the key of {service} can't be changed")]
+    TooMany {
+        /// The service.
+        service: ServiceName,
+        /// How many there are.
+        source: TooManySecrets,
+    },
+    /// A file, or a key that is lost.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+impl ChangeKeyError {
+    /// What a caller can do about it.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Given | Self::TooMany { .. } => ErrorKind::Refused,
+            Self::NoService { .. } => ErrorKind::NotFound,
+            Self::Fault(fault) => fault.kind(),
+        }
+    }
+}
+
+/// A key of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyInfo {
+    /// Its id.
+    pub id: KeyId,
+    /// Whether it is here. What is sealed under one that is not can't be read.
+    pub here: bool,
+    /// Whether the service's next base is sealed under it.
+    pub seals: bool,
+    /// Snapshots here that are sealed under it.
+    pub snapshots: usize,
+}
+
+/// The keys of a service, the oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceKeys {
+    /// The service.
+    pub service: ServiceName,
+    /// Its keys, those that snapshots name and that are not here first.
+    pub keys: Vec<KeyInfo>,
+}
+
+impl ServiceKeys {
+    /// Whether the service can be run here: its next base can be sealed, and its newest snapshots can be read.
+    #[must_use]
+    pub fn can_seal(&self) -> bool {
+        self.keys.iter().any(|key| key.seals)
+    }
+}
+
+/// Implements [`Store::change_key`](crate::Store::change_key).
+pub(crate) fn change_key(catalog: &Catalog, service: &ServiceName) -> Result<KeyId, ChangeKeyError> {
+    if !catalog.keys.makes_keys() {
+        return Err(ChangeKeyError::Given);
+    }
+    let _commit = catalog.begin_commit()?;
+    let mut used = used_keys(catalog, service);
+    let Some(mut secrets) = key_files::read(catalog.disk.as_ref(), &catalog.layout, service)? else {
+        return Err(match used.pop_first() {
+            Some(key) => Fault::KeyMissing { key }.into(),
+            None => ChangeKeyError::NoService { service: service.clone() },
+        });
+    };
+    refuse_other_key(catalog, service, &secrets)?;
+    if used.is_empty() || used.contains(&secrets.newest().id()) {
+        let added = secrets.add(Secret::generate()?);
+        added.map_err(|source| ChangeKeyError::TooMany { service: service.clone(), source })?;
+        key_files::write(&catalog.disk, &catalog.layout, service, &secrets)?;
+    }
+    catalog.keys.change(|ring| ring.set(service, Some(&secrets)));
+    Ok(secrets.newest().id())
+}
+
+/// Implements [`Store::lacks_key`](crate::Store::lacks_key).
+pub(crate) fn lacks_key(catalog: &Catalog, service: &ServiceName) -> Option<KeyId> {
+    catalog.keys.learn(service);
+    let newest = catalog.state().of_service(service).pop()?.manifest.key;
+    catalog.keys.find(newest).is_err().then_some(newest)
+}
+
+/// Implements [`Store::all_keys`](crate::Store::all_keys).
+pub(crate) fn all_keys(catalog: &Catalog) -> Vec<ServiceKeys> {
+    let mut services = catalog.state().services();
+    services.extend(catalog.keys.with(crate::state::keys::Ring::services));
+    services.iter().map(|service| keys(catalog, service)).collect()
+}
+
+/// Implements [`Store::keys`](crate::Store::keys).
+pub(crate) fn keys(catalog: &Catalog, service: &ServiceName) -> ServiceKeys {
+    catalog.keys.learn(service);
+    let (known, seals) = catalog.keys.with(|ring| ring.all_of(service));
+    let state = catalog.state();
+    let of_service: Vec<_> = state.snapshots.values().filter(|s| s.manifest.service == *service).collect();
+    let used: BTreeSet<KeyId> = of_service.iter().map(|s| s.manifest.key).collect();
+    let sealing = known.last().copied().filter(|_| seals);
+    let missing = used.iter().filter(|id| !known.contains(id));
+    let info = |id: &KeyId| KeyInfo {
+        id: *id,
+        here: known.contains(id),
+        seals: sealing == Some(*id),
+        snapshots: of_service.iter().filter(|s| s.manifest.key == *id).count(),
+    };
+    ServiceKeys { service: service.clone(), keys: missing.chain(&known).map(info).collect() }
+}
+
+/// Takes those of the store's own secrets away that nothing here is sealed under any more. What can't be done now
+/// is done at another time. The caller holds no commit lock.
+pub(crate) fn forget_unused_keys(catalog: &Catalog, service: &ServiceName) {
+    if let Err(error) = forget(catalog, service) {
+        tracing::warn!(%service, %error, "an old key stays for now");
+    }
+}
+
+/// The same, for all services that have several.
+pub(crate) fn forget_all_unused_keys(catalog: &Catalog) {
+    let services = catalog.keys.with(crate::state::keys::Ring::with_several_own);
+    services.iter().for_each(|service| forget_unused_keys(catalog, service));
+}
+
+fn used_keys(catalog: &Catalog, service: &ServiceName) -> BTreeSet<KeyId> {
+    let state = catalog.seen();
+    state.snapshots.values().filter(|s| s.manifest.service == *service).map(|s| s.manifest.key).collect()
+}
+
+fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
+    let _commit = catalog.begin_commit()?;
+    let is_single = catalog.keys.with(|ring| !ring.with_several_own().contains(service));
+    // A manifest that can't be read may name any key.
+    if !catalog.keys.makes_keys()
+        || is_single
+        || !catalog.lost.bad_files.is_empty()
+        || has_unknown_manifests(catalog)?
+    {
+        return Ok(());
+    }
+    let Some(mut secrets) = key_files::read(catalog.disk.as_ref(), &catalog.layout, service)? else {
+        return Ok(());
+    };
+    // Of any service: a file may have been put in another's place for a while.
+    let used: BTreeSet<KeyId> = catalog.seen().snapshots.values().map(|s| s.manifest.key).collect();
+    let Some(oldest) = secrets.iter().map(Secret::id).find(|id| used.contains(id)) else { return Ok(()) };
+    // Newer ones than one that is in use may be on their way to being used.
+    let mut is_passed = false;
+    let before = secrets.iter().count();
+    secrets.remove_older(|secret| {
+        is_passed |= secret.id() == oldest;
+        !is_passed
+    });
+    if secrets.iter().count() == before {
+        return Ok(());
+    }
+    key_files::write(&catalog.disk, &catalog.layout, service, &secrets)?;
+    catalog.keys.change(|ring| ring.set(service, Some(&secrets)));
+    Ok(())
+}
+
+/// Whether a manifest's file is there that was to be removed: if the database were lost, it would count again.
+fn has_unknown_manifests(catalog: &Catalog) -> Result<bool, Fault> {
+    let folder = catalog.layout.manifests();
+    let entries = catalog.disk.list(&folder).during("list", &folder)?;
+    let state = catalog.seen();
+    let mut ids = entries.iter().filter_map(|entry| Layout::parse_manifest(&entry.name));
+    Ok(ids.any(|id| !state.snapshots.contains_key(&id)))
+}

@@ -1,0 +1,16 @@
+//! Garbage collection: decides which snapshots to keep, rebases generations, and removes what nothing needs.
+
+pub(crate) mod collect;
+pub(crate) mod decision;
+pub(crate) mod draft;
+pub(crate) mod growth;
+pub(crate) mod holds;
+pub(crate) mod key_rotation;
+pub(crate) mod named_pins;
+pub(crate) mod policy;
+pub(crate) mod prune;
+pub(crate) mod rebase;
+pub(crate) mod rekey;
+pub(crate) mod retention;
+pub(crate) mod retire;
+pub(crate) mod rewrite;

@@ -1,0 +1,94 @@
+//! Letting go of snapshots that others hold: a node that held whole packs is to hold something else from now on.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use serde::Serialize;
+use sustain_proto::{NodeId, ServiceName, SnapshotId};
+
+use super::named_pins::NamedPins;
+use super::rebase::error::RebaseError;
+use crate::error::Fault;
+use crate::state::catalog::Catalog;
+use crate::state::catalog::gate::Work;
+use crate::state::catalog::manifest_file::read_manifest;
+use crate::state::catalog::replace::replace;
+use crate::state::catalog::view::{Snapshot, State};
+use crate::state::journal::contents::Changes;
+use crate::sys::layout::Layout;
+
+/// What was let go.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct LetGo {
+    /// Snapshots that are gone.
+    pub dropped: BTreeSet<SnapshotId>,
+    /// Bytes of files that were removed.
+    pub bytes_freed: u64,
+}
+
+/// Implements [`Store::let_go`](crate::Store::let_go).
+pub(crate) fn let_go(
+    catalog: &Catalog,
+    service: &ServiceName,
+    snapshots: &BTreeSet<SnapshotId>,
+    own: NodeId,
+) -> Result<LetGo, RebaseError> {
+    let busy = || RebaseError::Busy { service: service.clone() };
+    let _rebase = catalog.gates.take(Work::Rebase, service).ok_or_else(busy)?;
+    let _change = catalog.gates.take(Work::Change, service).ok_or_else(busy)?;
+    let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
+    let mut commit = catalog.begin_commit()?;
+    let going = going(&catalog.seen(), service, |snapshot: &Snapshot| {
+        let is_only_here = snapshot.manifest.term.node == own && snapshot.level.is_none();
+        snapshots.contains(&snapshot.id) && !is_only_here && pins.of(snapshot).is_empty()
+    });
+    if going.is_empty() {
+        return Ok(LetGo::default());
+    }
+    let freed = replace(catalog, &mut commit, Vec::new(), &[], &going, &[])?;
+    Ok(LetGo { dropped: going.iter().map(|snapshot| snapshot.id).collect(), bytes_freed: freed.bytes })
+}
+
+/// What may go, but for bases of what stays.
+fn going(state: &State, service: &ServiceName, may_go: impl Fn(&Snapshot) -> bool) -> Vec<Arc<Snapshot>> {
+    let all = state.all_of_service(service);
+    let (mut going, stays): (Vec<_>, Vec<_>) = all.into_iter().partition(|snapshot| may_go(snapshot));
+    let needed: BTreeSet<SnapshotId> = stays.iter().map(|snapshot| snapshot.generation()).collect();
+    going.retain(|snapshot| !needed.contains(&snapshot.id));
+    going
+}
+
+/// Implements [`Store::forget_lost`](crate::Store::forget_lost).
+pub(crate) fn forget_lost(catalog: &Catalog, dry_run: bool) -> Result<BTreeSet<SnapshotId>, Fault> {
+    let mut commit = catalog.begin_commit()?;
+    let state = catalog.seen().clone();
+    let is_lost = |id: &SnapshotId| {
+        let path = catalog.layout.manifest(id);
+        !state.snapshots.contains_key(id) && read_manifest(catalog.disk.as_ref(), &path, *id).is_err()
+    };
+    let folder = catalog.layout.manifests();
+    let bad = catalog.lost.bad_files.iter().filter(|bad| bad.path.parent() == Some(&folder));
+    let lost: BTreeSet<SnapshotId> =
+        bad.filter_map(|bad| Layout::manifest_of(&bad.path)).filter(is_lost).collect();
+    let needs_lost = |s: &&Arc<Snapshot>| s.manifest.base().is_some_and(|base| lost.contains(&base));
+    let deltas: Vec<Arc<Snapshot>> = state.snapshots.values().filter(needs_lost).cloned().collect();
+    let all = lost.iter().copied().chain(deltas.iter().map(|delta| delta.id)).collect();
+    if dry_run || lost.is_empty() {
+        return Ok(all);
+    }
+    let mut changes = Changes::default();
+    changes.remove.snapshots = lost.iter().map(|id| (*id, None)).collect();
+    changes.add.gone = lost.iter().map(|id| (*id, ())).collect();
+    commit.apply(&changes, Vec::new())?;
+    replace(catalog, &mut commit, Vec::new(), &[], &deltas, &[])?;
+    for path in lost.iter().map(|id| catalog.layout.manifest(id)) {
+        match catalog.disk.remove(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(path = %path.display(), %error, "a damaged manifest stays until the next opening");
+            }
+            _ => {}
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,357 @@
+//! Rebasing: a snapshot becomes the base of a new generation, and what nobody needs any more goes (P10).
+
+pub(crate) mod error;
+pub(crate) mod report;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sustain_proto::{PackId, ServiceName, SnapshotId};
+
+use super::decision::{Fate, Goal};
+use super::draft::{Draft, Plan, Planned};
+use super::holds::Wishes;
+use super::key_rotation::forget_unused_keys;
+use super::named_pins::NamedPins;
+use super::policy::RebasePolicy;
+use super::retention::Retention;
+use super::rewrite::Effort;
+use crate::error::{Fault, ReadError};
+use crate::limits;
+use crate::read::loaded::{visible, with_base};
+use crate::read::reader::SnapshotReader;
+use crate::read::restore::{self, RestoreError};
+use crate::read::selector::refuse_doubt;
+use crate::state::catalog::Catalog;
+use crate::state::catalog::commit::Commit;
+use crate::state::catalog::gate::{Gate, Work};
+use crate::state::catalog::pins::Pin;
+use crate::state::catalog::publish::{Unpublished, instead_of, intend, rename_packs, write_manifests};
+use crate::state::catalog::quarantine::set_aside_found;
+use crate::state::catalog::replace::{freed, replace};
+use crate::state::catalog::view::{Snapshot, State};
+use crate::state::catalog::write_key::key_to_write;
+use crate::sys::parallel::{Pace, behind};
+use crate::sys::progress::{NoProgress, Progress};
+use error::RebaseError;
+use report::report;
+use report::{RebaseReport, renamed};
+
+/// What a rebase is to do.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RebaseOptions {
+    /// The snapshot to become the base; the newest one if none is named.
+    pub promote: Option<SnapshotId>,
+    /// Which older snapshots are kept too.
+    pub retention: Retention,
+    /// The time now, in milliseconds since 1970, for the retention.
+    pub now_ms: u64,
+    /// How much of a pack may be dead.
+    pub policy: RebasePolicy,
+    /// How much of the machine it takes.
+    pub pace: Pace,
+    /// Other nodes follow this store. They let go of snapshots by their generations, so what drops any begins a new
+    /// one.
+    pub is_followed: bool,
+}
+
+/// A rebase that is ready: what it keeps was read and checked, and the new base is written. Nothing is visible
+/// yet, and dropping it leaves nothing behind. Pushes go on meanwhile; packs that it needs stay.
+#[derive(Debug)]
+pub struct PreparedRebase {
+    catalog: Arc<Catalog>,
+    service: ServiceName,
+    promoted: SnapshotId,
+    goal: Goal,
+    options: RebaseOptions,
+    /// None: no snapshot has to be described anew.
+    draft: Option<Draft>,
+    pin: Pin,
+    _gate: Gate,
+}
+
+/// Implements [`Store::prepare_rebase_with`](crate::Store::prepare_rebase_with).
+pub(crate) fn prepare_rebase_with(
+    catalog: &Arc<Catalog>,
+    service: &ServiceName,
+    options: RebaseOptions,
+    progress: &dyn Progress,
+) -> Result<PreparedRebase, RebaseError> {
+    if options.promote.is_none() {
+        refuse_doubt(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
+    }
+    let choose_new = |state: &State| {
+        let promoted = choose(state, service, options.promote)?;
+        let is_new = promoted.manifest.base().is_some()
+            || catalog.keys.changes_key(&promoted.manifest)
+            || (options.is_followed && {
+                let fate = decide(catalog, state, &promoted, Goal::ItsGeneration, &options)?;
+                !fate.dropped.is_empty()
+            });
+        let goal = if is_new { Goal::NewGeneration } else { Goal::ItsGeneration };
+        Ok((promoted, goal))
+    };
+    prepare(catalog, service, options, choose_new, progress)
+}
+
+/// Prepares whatever `choose` says is to be promoted, and where to.
+pub(crate) fn prepare(
+    catalog: &Arc<Catalog>,
+    service: &ServiceName,
+    options: RebaseOptions,
+    choose: impl Fn(&State) -> Result<(Arc<Snapshot>, Goal), RebaseError>,
+    progress: &dyn Progress,
+) -> Result<PreparedRebase, RebaseError> {
+    let busy = || RebaseError::Busy { service: service.clone() };
+    let gate = catalog.gates.take(Work::Rebase, service).ok_or_else(busy)?;
+    let choose = |state: &State| {
+        let (promoted, goal) = choose(state)?;
+        // What is checked here is what is dropped for it later: it must still be there then.
+        let all = state.all_of_service(service);
+        let packs = all.iter().flat_map(|snapshot| &snapshot.manifest.packs);
+        let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
+        Ok::<_, RebaseError>(((state.clone(), promoted, goal), pinned))
+    };
+    let ((state, promoted, goal), pin) = catalog.pinned(choose)?;
+    let gone = |error| match error {
+        // What another process has dropped meanwhile is missing, and not damaged.
+        _ if !catalog.state().snapshots.contains_key(&promoted.id) => busy(),
+        RebaseError::Fault(fault) | RebaseError::Read(ReadError::Fault(fault)) => {
+            set_aside_found(catalog, &fault);
+            fault.into()
+        }
+        error => error,
+    };
+    let draft = draft(catalog, &state, &promoted, goal, &options, progress).map_err(gone)?;
+    let (catalog, service, promoted) = (catalog.clone(), service.clone(), promoted.id);
+    Ok(PreparedRebase { catalog, service, promoted, goal, options, draft, pin, _gate: gate })
+}
+
+/// Writes what is to be there, if anything is.
+fn draft(
+    catalog: &Arc<Catalog>,
+    state: &State,
+    promoted: &Arc<Snapshot>,
+    goal: Goal,
+    options: &RebaseOptions,
+    progress: &dyn Progress,
+) -> Result<Option<Draft>, RebaseError> {
+    let service = &promoted.manifest.service;
+    let fate = decide(catalog, state, promoted, goal, options)?;
+    let draft = match goal {
+        Goal::NewGeneration => {
+            let effort = Effort { policy: &options.policy, pace: options.pace, progress };
+            let key = key_to_write(catalog, service)?;
+            Some(Draft::begin(catalog, state, promoted, key, fate.held(), &effort)?)
+        }
+        Goal::ItsGeneration => {
+            check_restorable(catalog, promoted.id, progress, options.pace)?;
+            let base = with_base(&catalog.lost, state, promoted)?.0;
+            let is_needed = !fate.rewritten.is_empty();
+            is_needed.then(|| Draft::onto(catalog, &base)).transpose()?
+        }
+    };
+    let extend = |mut draft: Draft| {
+        draft.extend(catalog, state, &fate.rewritten, progress)?;
+        draft.sync()?;
+        Ok::<_, RebaseError>(draft)
+    };
+    let draft = draft.map(|draft| match options.pace {
+        Pace::Full => extend(draft),
+        Pace::Behind => behind(|| extend(draft)),
+    });
+    draft.transpose()
+}
+
+fn decide(
+    catalog: &Catalog,
+    state: &State,
+    promoted: &Snapshot,
+    goal: Goal,
+    options: &RebaseOptions,
+) -> Result<Fate, RebaseError> {
+    let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
+    let lineage = state.lineage(&promoted.manifest.service);
+    let wishes = Wishes { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    Ok(Fate::decide(state, promoted, goal, wishes))
+}
+
+impl PreparedRebase {
+    pub(crate) fn service(&self) -> &ServiceName {
+        &self.service
+    }
+
+    /// What is visible, the promoted snapshot, and what becomes of each.
+    pub(crate) fn look(&self) -> Result<(State, Arc<Snapshot>, Fate), RebaseError> {
+        let state = self.catalog.state().clone();
+        // Another process may have rebased, and then it has another id.
+        let busy = || RebaseError::Busy { service: self.service.clone() };
+        let promoted = state.snapshots.get(&self.promoted).cloned().ok_or_else(busy)?;
+        if !state.is_whole(&promoted) {
+            return Err(ReadError::NotFound { selector: promoted.id.to_string() }.into());
+        }
+        let fate = decide(&self.catalog, &state, &promoted, self.goal, &self.options)?;
+        Ok((state, promoted, fate))
+    }
+
+    /// What [`commit`](Self::commit) would do now, if nothing is pushed meanwhile.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn preview(&self) -> Result<RebaseReport, RebaseError> {
+        let (state, promoted, fate) = self.look()?;
+        let planned = self.draft.as_ref().map(|draft| draft.planned(&fate.rewritten)).unwrap_or_default();
+        let (mut report, gone) = report(&state, &promoted, self.goal, &fate, &planned);
+        let new: Vec<_> = planned.iter().map(|planned| planned.new.clone()).collect();
+        let freed = freed(&state, &new, &gone);
+        report.packs_freed = freed.len();
+        report.bytes_freed = freed.iter().map(|pack| pack.bytes).sum::<u64>()
+            + gone.iter().map(|snapshot| snapshot.encoded.len() as u64).sum::<u64>();
+        let listed: BTreeSet<PackId> =
+            new.iter().flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
+        let packs = self.draft.iter().flat_map(|draft| &draft.packs).map(|pack| pack.reference);
+        report.bytes_rewritten = packs.filter(|pack| listed.contains(&pack.id)).map(|pack| pack.bytes).sum();
+        Ok(report)
+    }
+
+    /// Makes it so: describes what was pushed meanwhile anew too, and replaces the old generation. Waits for a
+    /// push that is going on, but not longer than this. One of another process that takes longer is overtaken.
+    ///
+    /// # Errors
+    /// If a push of this process goes on for longer, if another process has rebased the service, if what was checked
+    /// has been found damaged since, or if the disk is full or fails. Nothing is dropped then.
+    pub fn commit(mut self, patience: Duration) -> Result<RebaseReport, RebaseError> {
+        let (catalog, started) = (self.catalog.clone(), Instant::now());
+        let busy = || RebaseError::Busy { service: self.service.clone() };
+        let change = catalog.gates.wait(Work::Change, &self.service, patience);
+        let _change = change.ok_or_else(busy)?;
+        for look in 0..limits::REBASE_LOOKS_MAX {
+            // What takes long is done before the lock is taken.
+            let (state, promoted, fate) = self.look()?;
+            self.describe(&state, &promoted, &fate)?;
+            let mut commit = catalog.begin_commit()?;
+            let (state, promoted, fate) = self.look()?;
+            if self.goal == Goal::NewGeneration && commit.others_pin(promoted.generation().as_bytes()) {
+                // Pushes that follow each other without a pause are overtaken, too.
+                let rest = patience.checked_sub(started.elapsed());
+                if let Some(rest) = rest.filter(|_| look < limits::REBASE_LOOKS_MAX / 2) {
+                    drop(commit);
+                    wait_for_push(&catalog, &promoted, rest)?;
+                    continue;
+                }
+            }
+            if self.has_described(&fate) {
+                let service = self.service.clone();
+                let report = self.replace(&mut commit, (&state, &promoted, &fate))?;
+                drop(commit);
+                forget_unused_keys(&catalog, &service);
+                return Ok(report);
+            }
+            // Others have pushed or pinned something in between.
+        }
+        Err(RebaseError::Busy { service: self.service.clone() })
+    }
+
+    /// Describes what stays and has not been described.
+    fn describe(&mut self, state: &State, promoted: &Arc<Snapshot>, fate: &Fate) -> Result<(), RebaseError> {
+        if self.draft.is_none() && !fate.rewritten.is_empty() {
+            self.draft =
+                Some(Draft::onto(&self.catalog, &with_base(&self.catalog.lost, state, promoted)?.0)?);
+        }
+        if let Some(draft) = &mut self.draft {
+            draft.extend(&self.catalog, state, &fate.rewritten, &NoProgress)?;
+            draft.sync()?;
+        }
+        Ok(())
+    }
+
+    fn has_described(&self, fate: &Fate) -> bool {
+        let described = |snapshot: &Arc<Snapshot>| {
+            self.draft.as_ref().is_some_and(|draft| draft.described.contains_key(&snapshot.id))
+        };
+        fate.rewritten.iter().all(described)
+    }
+
+    fn replace(
+        self,
+        commit: &mut Commit<'_>,
+        (state, promoted, fate): (&State, &Arc<Snapshot>, &Fate),
+    ) -> Result<RebaseReport, RebaseError> {
+        let Self { catalog, draft, pin, goal, .. } = self;
+        let Plan { snapshots, packs } = draft.map(|draft| draft.finish(&fate.rewritten)).unwrap_or_default();
+        let (mut report, gone) = report(state, promoted, goal, fate, &snapshots);
+        report.bytes_rewritten = packs.iter().map(|pack| pack.reference.bytes).sum();
+        let mut undo = Unpublished::new(&catalog);
+        intend(commit, instead_of(&report.kept))?;
+        let refs = rename_packs(&catalog, packs, &mut undo)?;
+        write_manifests(&catalog, snapshots.iter().map(|p| (p.new.id, p.new.encoded.as_slice())), &mut undo)?;
+        undo.keep();
+        let new = with_levels_of_now(&catalog, snapshots);
+        let renamed = renamed(&report, fate);
+        // From here on the commit lock is enough.
+        drop(pin);
+        let freed = replace(&catalog, commit, new, &refs, &gone, &renamed)?;
+        (report.packs_freed, report.bytes_freed) = (freed.packs, freed.bytes);
+        (report.packs_held, report.bytes_held) = (freed.packs_held, freed.bytes_held);
+        (report.packs_later, report.bytes_later) = (freed.packs_later, freed.bytes_later);
+        Ok(report)
+    }
+}
+
+/// Waits until no other process pushes into a snapshot's generation, or for so long.
+fn wait_for_push(catalog: &Catalog, promoted: &Snapshot, patience: Duration) -> Result<(), RebaseError> {
+    let started = Instant::now();
+    while started.elapsed() < patience {
+        std::thread::sleep(limits::PUSH_POLL);
+        if !catalog.begin_commit()?.others_pin(promoted.generation().as_bytes()) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Snapshots may have become durable since they were described. The caller holds the commit lock.
+fn with_levels_of_now(catalog: &Catalog, planned: Vec<Planned>) -> Vec<Arc<Snapshot>> {
+    let state = catalog.state();
+    let now = |planned: Planned| {
+        let level = state.snapshots.get(&planned.old).and_then(|old| old.level);
+        Arc::new(Snapshot { level, ..Snapshot::clone(&planned.new) })
+    };
+    planned.into_iter().map(now).collect()
+}
+
+fn choose(
+    state: &State,
+    service: &ServiceName,
+    promote: Option<SnapshotId>,
+) -> Result<Arc<Snapshot>, RebaseError> {
+    let Some(id) = promote else {
+        // Among all: one whose files are missing is damaged, and an older one must not be taken for the newest.
+        let newest = state.all_of_service(service).pop();
+        return newest.ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") }.into());
+    };
+    let snapshot = visible(state, id)?;
+    if snapshot.manifest.service == *service {
+        Ok(snapshot)
+    } else {
+        Err(RebaseError::OtherService { id, service: service.clone() })
+    }
+}
+
+/// Reads and checks all that a restore would, before what could replace it is dropped.
+fn check_restorable(
+    catalog: &Arc<Catalog>,
+    id: SnapshotId,
+    progress: &dyn Progress,
+    pace: Pace,
+) -> Result<(), RebaseError> {
+    let reader = SnapshotReader::open(catalog, id)?;
+    match restore::check(&reader, progress, pace) {
+        Ok(()) => Ok(()),
+        Err(RestoreError::Read(error)) => Err(error.into()),
+        Err(RestoreError::Fault(fault)) => Err(fault.into()),
+        Err(RestoreError::Cancelled) => Err(RebaseError::Cancelled),
+        Err(error) => Err(Fault::damaged(catalog.layout.root(), error).into()),
+    }
+}

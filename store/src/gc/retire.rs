@@ -1,0 +1,236 @@
+//! Retiring: a follower arrives at the generation of the base that it received, as its server did (P10).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::Serialize;
+use sustain_proto::{Held, SnapshotId};
+
+use super::draft::{Draft, Plan};
+use super::holds::{Family, Reason, Wishes, holds};
+use super::named_pins::{Identity, NamedPins};
+use super::rebase::error::RebaseError;
+use super::retention::Retention;
+use crate::error::ReadError;
+use crate::read::loaded::visible;
+use crate::state::catalog::Catalog;
+use crate::state::catalog::commit::Commit;
+use crate::state::catalog::gate::Work;
+use crate::state::catalog::publish::{Unpublished, instead_of, intend, rename_packs, write_manifests};
+use crate::state::catalog::replace::replace;
+use crate::state::catalog::view::{Snapshot, State};
+use crate::sys::parallel::behind;
+use crate::sys::progress::NoProgress;
+
+/// What was dropped.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RetireReport {
+    /// Snapshots that are gone.
+    pub dropped: Vec<SnapshotId>,
+    /// Snapshots that only this node has a reason to keep, and that are described by the new base now: old and new ids.
+    pub kept: Vec<(SnapshotId, SnapshotId)>,
+    /// Bytes of files that were removed.
+    pub bytes_freed: u64,
+}
+
+/// What becomes of older generations once a base is here.
+#[derive(Debug, Default)]
+struct Outcome {
+    /// They go, and nothing replaces them.
+    dropped: Vec<Arc<Snapshot>>,
+    /// They go, since the same is here in the base's generation, in another form.
+    doubles: Vec<(Arc<Snapshot>, Arc<Snapshot>)>,
+    /// The base's server may not have them: they are to be described by the base.
+    own: Vec<Arc<Snapshot>>,
+}
+
+impl Outcome {
+    fn is_nothing(&self) -> bool {
+        self.dropped.is_empty() && self.doubles.is_empty() && self.own.is_empty()
+    }
+
+    /// Leaves snapshots that somebody counts on.
+    fn keep(&mut self, expected: &BTreeSet<SnapshotId>) {
+        let Self { dropped, doubles, own } = self;
+        dropped.retain(|s| !expected.contains(&s.id));
+        doubles.retain(|(s, _)| !expected.contains(&s.id));
+        own.retain(|s| !expected.contains(&s.id));
+    }
+
+    /// Leaves bases of older generations that what stays of these needs, when so many are described by the new base.
+    fn keep_bases(&mut self, state: &State, base: &Snapshot, described: impl Fn(&SnapshotId) -> bool) {
+        let mut going: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
+        going.extend(self.doubles.iter().map(|(double, _)| double.id));
+        let of_service = state.all_of_service(&base.manifest.service);
+        let stays = of_service.iter().filter(|s| !going.contains(&s.id) && !described(&s.id));
+        let needed: BTreeSet<SnapshotId> = stays.map(|s| s.generation()).collect();
+        self.dropped.retain(|s| !needed.contains(&s.id));
+        self.doubles.retain(|(s, _)| !needed.contains(&s.id));
+        self.own.retain(|s| described(&s.id) && !needed.contains(&s.id));
+    }
+}
+
+/// Implements [`Store::retire_superseded`](crate::Store::retire_superseded).
+pub(crate) fn retire_superseded(
+    catalog: &Arc<Catalog>,
+    base: SnapshotId,
+) -> Result<RetireReport, RebaseError> {
+    let (found, outcome) = look(catalog, &catalog.state().clone(), base)?;
+    if outcome.is_nothing() {
+        return Ok(RetireReport::default());
+    }
+    let service = found.manifest.service.clone();
+    let busy = || RebaseError::Busy { service: service.clone() };
+    let _rebase = catalog.gates.take(Work::Rebase, &service).ok_or_else(busy)?;
+    let choose = |state: &State| {
+        let (base, outcome) = look(catalog, state, base)?;
+        let packs = base.manifest.packs.iter().chain(outcome.own.iter().flat_map(|s| {
+            let base = state.snapshots.get(&s.generation());
+            s.manifest.packs.iter().chain(base.into_iter().flat_map(|base| &base.manifest.packs))
+        }));
+        let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
+        Ok::<_, RebaseError>(((state.clone(), base, outcome), pinned))
+    };
+    let ((state, base, outcome), pin) = catalog.pinned(choose)?;
+    let draft = describe_own(catalog, &state, &base, &outcome.own);
+    let _change = catalog.gates.take(Work::Change, &service).ok_or_else(busy)?;
+    // More may have come, or have gone; from here on it can't.
+    let mut lock = catalog.begin_commit()?;
+    let state = catalog.state().clone();
+    let (base, outcome) = look(catalog, &state, base.id)?;
+    drop(pin);
+    commit(catalog, &mut lock, &state, &base, (outcome, draft))
+}
+
+/// Describes snapshots by a base. Those that can't be, since they are damaged here or the key is elsewhere, stay as
+/// they are, with the base that they have.
+fn describe_own(
+    catalog: &Catalog,
+    state: &State,
+    base: &Arc<Snapshot>,
+    own: &[Arc<Snapshot>],
+) -> Option<Draft> {
+    if own.is_empty() {
+        return None;
+    }
+    let outcome = behind(|| {
+        let mut draft = Draft::onto(catalog, base)?;
+        for snapshot in own {
+            if let Err(error) = draft.extend(catalog, state, std::slice::from_ref(snapshot), &NoProgress) {
+                tracing::warn!(snapshot = %snapshot.id, %error, "a snapshot of an older generation stays as it is");
+            }
+        }
+        draft.sync()?;
+        Ok::<_, RebaseError>(draft)
+    });
+    outcome
+        .inspect_err(|error| tracing::warn!(base = %base.id, %error, "an older generation stays for now"))
+        .ok()
+}
+
+fn look(catalog: &Catalog, state: &State, base: SnapshotId) -> Result<(Arc<Snapshot>, Outcome), RebaseError> {
+    let base = visible(state, base)?;
+    if base.manifest.base().is_some() {
+        return Err(RebaseError::NoBase { id: base.id });
+    }
+    if !state.is_whole(&base) {
+        return Err(ReadError::NotFound { selector: base.id.to_string() }.into());
+    }
+    let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
+    let mut outcome = decide(state, &base, &pins);
+    outcome.keep(&catalog.expected.snapshots());
+    let own: BTreeSet<SnapshotId> = outcome.own.iter().map(|snapshot| snapshot.id).collect();
+    outcome.keep_bases(state, &base, |id| own.contains(id));
+    Ok((base, outcome))
+}
+
+fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
+    let mut outcome = Outcome::default();
+    if base.came_from().is_empty() {
+        return outcome;
+    }
+    let all = state.of_service(&base.manifest.service);
+    let lineage = state.lineage(&base.manifest.service);
+    let family = Family::of(&all, lineage);
+    let wishes = Wishes { retention: Retention::NOTHING, now_ms: 0, pins, lineage };
+    let reasons = holds(&all, base, wishes);
+    let expected: BTreeSet<Held> = base.held().iter().copied().collect();
+    // Two nodes may each have described a snapshot by this base, in ways of their own: the least id stays everywhere.
+    let mut of_base: Vec<_> = all.iter().filter(|s| s.generation() == base.id).collect();
+    of_base.sort_by_key(|s| (s.id != base.id, s.id));
+    let mut here: BTreeMap<Identity, &Arc<Snapshot>> = BTreeMap::new();
+    for snapshot in of_base {
+        let first = *here.entry(Identity::of(snapshot)).or_insert(snapshot);
+        if first.id != snapshot.id {
+            outcome.doubles.push((snapshot.clone(), first.clone()));
+        }
+    }
+    for snapshot in all.iter().filter(|s| state.is_older(s, base)) {
+        if let Some(same) = here.get(&Identity::of(snapshot)) {
+            outcome.doubles.push((snapshot.clone(), Arc::clone(same)));
+            continue;
+        }
+        let (term, seq) = (snapshot.manifest.term, snapshot.manifest.seq);
+        let why = reasons.get(&snapshot.id);
+        let is = |reason| why.is_some_and(|why| why.contains(&reason));
+        let has_pin = !pins.of(snapshot).is_empty();
+        if expected.contains(&Held { term, seq }) || (is(Reason::Newer) && is(Reason::Head)) {
+            // Its server sends it, or what comes after it.
+        } else if has_pin || (is(Reason::Head) && !is(Reason::Newer)) {
+            outcome.own.push(snapshot.clone());
+        } else if !is(Reason::NewestDurable) {
+            outcome.dropped.push(snapshot.clone());
+        }
+    }
+    // What has lost packs can't be described anew, and goes with what it continued.
+    let all_known = state.all_of_service(&base.manifest.service);
+    let broken = all_known.iter().filter(|s| !state.is_whole(s) && state.is_older(s, base));
+    outcome.dropped.extend(broken.filter(|s| family.precedes(s, base)).cloned());
+    outcome
+}
+
+/// Makes it so. The caller holds the service's gates.
+fn commit(
+    catalog: &Catalog,
+    lock: &mut Commit<'_>,
+    state: &State,
+    base: &Arc<Snapshot>,
+    (outcome, draft): (Outcome, Option<Draft>),
+) -> Result<RetireReport, RebaseError> {
+    let mut outcome = outcome;
+    let described = |id: &SnapshotId| draft.as_ref().is_some_and(|draft| draft.described.contains_key(id));
+    outcome.keep_bases(state, base, described);
+    if outcome.is_nothing() {
+        return Ok(RetireReport::default());
+    }
+    let Outcome { dropped, doubles, own } = outcome;
+    let Plan { snapshots, packs } = draft.map(|draft| draft.finish(&own)).unwrap_or_default();
+    let kept: Vec<_> = snapshots.iter().map(|planned| (planned.old, planned.new.id)).collect();
+    let old: Vec<Arc<Snapshot>> =
+        dropped.into_iter().chain(doubles.iter().map(|(double, _)| double.clone())).chain(own).collect();
+    let replaced: BTreeSet<SnapshotId> = kept.iter().map(|(old, _)| *old).collect();
+    let mut undo = Unpublished::new(catalog);
+    intend(lock, instead_of(&kept))?;
+    let refs = rename_packs(catalog, packs, &mut undo)?;
+    write_manifests(catalog, snapshots.iter().map(|p| (p.new.id, p.new.encoded.as_slice())), &mut undo)?;
+    undo.keep();
+    let mut renamed = kept.clone();
+    renamed.extend(doubles.iter().map(|(old, same)| (old.id, same.id)));
+    let mut new: Vec<_> = snapshots.into_iter().map(|planned| planned.new).collect();
+    new.extend(marked(&catalog.state(), &doubles));
+    let freed = replace(catalog, lock, new, &refs, &old, &renamed)?;
+    let dropped = old.iter().map(|s| s.id).filter(|id| !replaced.contains(id)).collect();
+    Ok(RetireReport { dropped, kept, bytes_freed: freed.bytes })
+}
+
+/// The same contents are as durable by their new ids as by their old ones.
+fn marked(state: &State, doubles: &[(Arc<Snapshot>, Arc<Snapshot>)]) -> Vec<Arc<Snapshot>> {
+    let mut marked: Vec<Arc<Snapshot>> = Vec::new();
+    for (old, same) in doubles {
+        let level = |s: &Snapshot| state.snapshots.get(&s.id).and_then(|now| now.level);
+        if level(old) > level(same) {
+            marked.push(Arc::new(Snapshot { level: level(old), ..Snapshot::clone(same) }));
+        }
+    }
+    marked
+}

@@ -1,0 +1,218 @@
+//! Opening a store: options, what was found, and what is refused.
+
+pub(crate) mod join;
+pub(crate) mod recovery;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::error::{BadFile, DiskContext, Fault, OpenError};
+use crate::fragments::open::FragmentOpener;
+use crate::gc::key_rotation::forget_all_unused_keys;
+use crate::limits;
+use crate::receive::incoming::{Incoming, sweep_incoming};
+use crate::state::catalog::Catalog;
+use crate::state::catalog::processes::{Others, Registration, new_process};
+use crate::state::catalog::view::State;
+use crate::state::journal::{Database, Trust};
+use crate::state::keys::Keys;
+use crate::state::keys::source::{KeySource, compare_keys, read_keys};
+use crate::state::packs::PackStore;
+use crate::sys::disk::{Disk, DiskLock, RealDisk};
+use crate::sys::layout::Layout;
+use crate::sys::lock::lock_folder;
+use crate::sys::owner::preserve_owner;
+use crate::sys::read_only::Lenient;
+use crate::sys::reserve;
+use crate::write::Writer;
+use join::join;
+use recovery::{reconcile, sweep_temporaries};
+
+/// How to open a store.
+#[derive(Debug, Clone)]
+pub struct StoreOptions {
+    /// Where the keys come from that services are sealed under.
+    pub key: KeySource,
+    /// Make the folder if it does not exist.
+    pub create: bool,
+    /// What to read and write through.
+    pub disk: Arc<dyn Disk>,
+    /// Level of zstd.
+    pub zstd_level: i32,
+    /// Whether this is a cluster's node, whose store counts as a copy: two can't have the same.
+    pub node: bool,
+}
+
+impl Default for StoreOptions {
+    fn default() -> Self {
+        Self {
+            key: KeySource::Own,
+            create: false,
+            disk: Arc::new(RealDisk),
+            zstd_level: limits::ZSTD_LEVEL,
+            node: false,
+        }
+    }
+}
+
+/// What opening found.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OpenReport {
+    /// Why the database was made anew from packs and manifests, if it was.
+    pub rebuilt: Option<String>,
+    /// Files that are missing or damaged. What needs them can't be restored; everything else works.
+    pub bad: Vec<BadFile>,
+    /// Leftovers of interrupted work that were removed.
+    pub swept: usize,
+    /// Complete snapshots that the database did not know and knows now.
+    pub adopted: usize,
+}
+
+/// The components of an open store. Each owns its state and refers only to components of lower layers.
+pub(crate) struct Parts {
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) incoming: Arc<Incoming>,
+    pub(crate) fragments: FragmentOpener,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) report: OpenReport,
+}
+
+/// Implements [`Store::open`](crate::Store::open).
+pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError> {
+    let StoreOptions { key, create, disk, zstd_level, node } = options;
+    let lenient = Lenient::over(preserve_owner(disk, dir));
+    let disk: Arc<dyn Disk> = lenient.clone();
+    let layout = Layout::new(dir, new_process(node)?);
+    let lock = prepare(&disk, &layout, create)?;
+    let (mut ring, note) = read_keys(disk.as_ref(), &layout, key)?;
+    let mut report = OpenReport::default();
+    let others = Others::look(disk.as_ref(), &layout)?;
+    if node && others.have_node() {
+        return Err(OpenError::Node { path: dir.to_owned() });
+    }
+    let registration = Registration::new(&disk, &layout)?;
+    // Two nodes that don't see each other would count as two copies.
+    if node {
+        registration.enter()?;
+    }
+    reserve::keep(disk.as_ref(), &layout);
+    let (database, state) = settle(&disk, &layout, others, lock, &mut report)?;
+    state.services().iter().for_each(|service| ring.learn(service));
+    state.snapshots.values().for_each(|s| ring.note_owner(&s.manifest.service, s.manifest.key));
+    if !note.on_disk {
+        compare_keys(&layout, &state, &ring)?;
+    }
+    if let Some(reason) = &report.rebuilt {
+        tracing::warn!(store = %dir.display(), reason, "the database was made anew from packs and manifests");
+    }
+    for bad in &report.bad {
+        tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a file of the store is bad");
+    }
+    lenient.seal();
+    let keys = Arc::new(Keys::new(ring, note.own.then(|| (disk.clone(), layout.clone())), note.on_disk));
+    let pack_store = PackStore::new(disk, layout, keys, zstd_level);
+    let catalog = Arc::new(Catalog::new(pack_store, database, state, registration, report.bad.clone()));
+    forget_all_unused_keys(&catalog);
+    Ok(Parts {
+        writer: Arc::new(Writer::new(catalog.clone())),
+        incoming: Arc::new(Incoming::new(catalog.clone())),
+        fragments: FragmentOpener::new(catalog.clone()),
+        catalog,
+        report,
+    })
+}
+
+/// Reads the database and what it speaks of. Who is alone, or finds that somebody died, puts right what was left, which
+/// takes the commit lock: who holds it is in the middle of nothing, so nothing is taken from the living.
+fn settle(
+    disk: &Arc<dyn Disk>,
+    layout: &Layout,
+    mut others: Others,
+    mut lock: Box<dyn DiskLock>,
+    report: &mut OpenReport,
+) -> Result<(Database, State), Fault> {
+    let (mut database, mut trust) = Database::open(disk, layout)?;
+    if !others.living.is_empty() && others.dead.is_empty() && trust == Trust::Whole {
+        drop(lock);
+        if let Some(state) = join(disk.as_ref(), layout, &mut database)? {
+            return Ok((database, state));
+        }
+        lock = lock_folder(disk.as_ref(), layout.root(), limits::COMMIT_LOCK_PATIENCE)?;
+        others = Others::look(disk.as_ref(), layout)?;
+        (database, trust) = Database::open(disk, layout)?;
+    }
+    report.swept = sweep_temporaries(disk.as_ref(), layout, &others)?;
+    let pins = others.pins(disk.as_ref(), layout);
+    let state = reconcile(disk, layout, &mut database, (trust, &pins), report)?;
+    report.swept += sweep_incoming(disk.as_ref(), layout, &state);
+    // Last: until then the next opening does it all again.
+    for dead in &others.dead {
+        let path = layout.process_file(dead);
+        match disk.remove(&path) {
+            // It ended in peace, between the look at its file and at its lock.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            outcome => outcome.during("remove", &path)?,
+        }
+    }
+    drop(lock);
+    Ok((database, state))
+}
+
+/// Names of which a store's folder has at least one.
+const MARKS: [&str; 5] = ["packs", "manifests", "journal", "tmp", "processes"];
+/// What a folder may hold in which a store is made: file systems put the one at their root, and the other is what
+/// somebody has kept of an earlier store.
+const HARMLESS: [&str; 2] = ["lost+found", "keys"];
+
+/// Has a folder's name last, also of one that was here: whoever made it may have failed to do that. Somebody who may
+/// not look into the folder above has not made it.
+fn sync_name(disk: &dyn Disk, folder: &Path) -> Result<(), Fault> {
+    let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) else { return Ok(()) };
+    match disk.sync_folder(parent) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        outcome => outcome.during("sync", parent),
+    }
+}
+
+/// Makes sure that there is a store, locks it, and makes its folders.
+fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dyn DiskLock>, OpenError> {
+    let root = layout.root();
+    let not_found = || OpenError::NotFound { path: root.to_owned() };
+    let entries = match disk.list(root) {
+        Ok(entries) => entries,
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            if !create {
+                return Err(not_found());
+            }
+            disk.create_folder(root).during("create", root)?;
+            Vec::new()
+        }
+        Err(error) => {
+            return Err(OpenError::Fault(Fault::Disk {
+                doing: "list",
+                path: root.to_owned(),
+                source: error,
+            }));
+        }
+    };
+    if !entries.iter().any(|entry| MARKS.contains(&entry.name.as_str())) {
+        if entries.iter().any(|entry| !HARMLESS.contains(&entry.name.as_str())) {
+            return Err(OpenError::Foreign { path: root.to_owned() });
+        }
+        if !create {
+            return Err(not_found());
+        }
+        sync_name(disk.as_ref(), root)?;
+    }
+    let lock = lock_folder(disk.as_ref(), root, limits::COMMIT_LOCK_PATIENCE)?;
+    for folder in [layout.packs(), layout.manifests(), layout.all_temporaries(), layout.processes()] {
+        disk.create_folder(&folder).map_err(|error| match Fault::listing(&folder, error) {
+            Fault::Disk { path, source, .. } => Fault::Disk { doing: "create", path, source },
+            damage => damage,
+        })?;
+    }
+    // Before anything else is in it: by these the next opening knows it for a store.
+    disk.sync_folder(root).during("sync", root)?;
+    Ok(lock)
+}

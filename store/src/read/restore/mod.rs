@@ -1,0 +1,384 @@
+//! Restoring: every chunk is checked against its id before it counts.
+
+pub(crate) mod device;
+pub(crate) mod target;
+pub(crate) mod write_back;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::Serialize;
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{Region, RegionName, SnapshotId};
+
+use super::chunk_reader::{ChunkReader, Chunks};
+use super::loaded::Whole;
+use super::reader::SnapshotReader;
+use crate::error::{ErrorKind, Fault, ReadError, error_chain, io_kind};
+use crate::limits;
+use crate::state::catalog::Catalog;
+use crate::state::catalog::quarantine::set_aside_found;
+use crate::state::packs::block_cache::BlockCache;
+use crate::state::packs::chunk_index::Place;
+use crate::sys::parallel::{Pace, for_each_batch};
+use crate::sys::progress::Progress;
+use target::RestoreTarget;
+
+/// What a restore did.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RestoreReport {
+    /// The snapshot.
+    pub snapshot: SnapshotId,
+    /// Bytes of its regions, zeros included.
+    pub bytes_out: u64,
+    /// Bytes that were written; the rest are holes.
+    pub bytes_written: u64,
+    /// Chunks that were written.
+    pub chunks: u64,
+}
+
+/// Why a restore failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The target can't be written.
+    #[error("could not write region {region}")]
+    Target {
+        /// Which region.
+        region: RegionName,
+        /// What the system says.
+        source: std::io::Error,
+    },
+    /// The target's files are complete but can't be made visible.
+    #[error("could not finish the restored files")]
+    Finish {
+        /// What the system says.
+        source: std::io::Error,
+    },
+    /// Stopped on request.
+    #[error("the restore was stopped")]
+    Cancelled,
+    /// The snapshot is not here, or can't be put together.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// A file or the database.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+impl RestoreError {
+    /// What a caller can do about it.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Target { source, .. } | Self::Finish { source } => io_kind(source),
+            Self::Cancelled => ErrorKind::Failed,
+            Self::Read(error) => error.kind(),
+            Self::Fault(fault) => fault.kind(),
+        }
+    }
+}
+
+/// One chunk to write. They are worked on in the order of their positions: what a position's chunk refers to, and the
+/// chunks of its block, are then needed at about the same time, so that each block is decoded about once.
+#[derive(Debug, Clone, Copy)]
+struct Job {
+    place: Place,
+    region: u32,
+    position: u64,
+}
+
+/// How finely the progress of regions is compared.
+const BATCHES_SCALE: usize = 1 << 20;
+
+/// How a restore goes about it.
+#[derive(Clone, Copy)]
+struct Manner<'a> {
+    pace: Pace,
+    progress: &'a dyn Progress,
+    cache: &'a BlockCache,
+    /// Waits a little for packs that are on their way. False if all that will come were here before it returned.
+    wait: &'a dyn Fn() -> bool,
+}
+
+struct Restore<'a> {
+    reader: &'a SnapshotReader,
+    /// None: everything is read and checked, and nothing is written. The same holds for a region without a file.
+    files: Option<Vec<Option<File>>>,
+    jobs: Vec<Job>,
+    written: AtomicU64,
+    progress: &'a dyn Progress,
+    cache: &'a BlockCache,
+}
+
+/// Jobs that are done one after the other.
+struct Batch<'a> {
+    jobs: &'a [Job],
+    /// The packs that they take and that were not here when the snapshot was opened.
+    awaited: BTreeSet<u32>,
+}
+
+/// Implements [`Store::restore`](crate::Store::restore).
+pub(crate) fn restore(
+    catalog: &Arc<Catalog>,
+    id: SnapshotId,
+    target: &dyn RestoreTarget,
+    progress: &dyn Progress,
+) -> Result<RestoreReport, RestoreError> {
+    let outcome = match SnapshotReader::open(catalog, id) {
+        Ok(reader) => reader.restore(target, progress),
+        Err(error) => {
+            target.abandon();
+            Err(error.into())
+        }
+    };
+    if let Err(RestoreError::Fault(fault) | RestoreError::Read(ReadError::Fault(fault))) = &outcome {
+        set_aside_found(catalog, fault);
+    }
+    outcome
+}
+
+impl SnapshotReader {
+    /// As [`Store::restore`]. Of a snapshot of which not all is here, the target leaves out the regions that can wait.
+    ///
+    /// # Errors
+    /// As for [`Store::restore`], or if what is wanted is not here.
+    pub fn restore(
+        &self,
+        target: &dyn RestoreTarget,
+        progress: &dyn Progress,
+    ) -> Result<RestoreReport, RestoreError> {
+        self.restore_as_it_comes(target, progress, &|| false)
+    }
+
+    /// As [`SnapshotReader::restore`], while packs that were not here when the snapshot was opened are received: what
+    /// is put together from those that are here is written first. `wait` waits a little for others, and is false if
+    /// all that will come were here before it returned.
+    ///
+    /// # Errors
+    /// As for [`SnapshotReader::restore`]. A pack that is another one than the given directory said counts as not here:
+    /// the snapshot is then to be opened anew.
+    pub fn restore_as_it_comes(
+        &self,
+        target: &dyn RestoreTarget,
+        progress: &dyn Progress,
+        wait: &dyn Fn() -> bool,
+    ) -> Result<RestoreReport, RestoreError> {
+        let manner = Manner { pace: Pace::Full, progress, cache: &self.catalog.pack_store.blocks, wait };
+        let outcome = run_restore(self, Some(target), manner).and_then(|report| {
+            target.finish().map_err(|source| RestoreError::Finish { source })?;
+            Ok(report)
+        });
+        if outcome.is_err() {
+            target.abandon();
+        }
+        outcome
+    }
+}
+
+fn run_restore(
+    reader: &SnapshotReader,
+    target: Option<&dyn RestoreTarget>,
+    Manner { pace, progress, cache, wait }: Manner<'_>,
+) -> Result<RestoreReport, RestoreError> {
+    let snapshot = &reader.whole.snapshot;
+    let regions = &snapshot.manifest.regions;
+    let mut files = match target {
+        Some(target) => {
+            Some(regions.iter().map(|region| open_target(target, region)).collect::<Result<Vec<_>, _>>()?)
+        }
+        None => None,
+    };
+    let wanted = |region: usize| files.as_ref().is_none_or(|files| files[region].is_some());
+    let jobs = jobs(&reader.whole, regions, wanted);
+    // Overwriting a device cannot be undone, so the first pass only verifies its chunks.
+    let devices: Vec<Option<File>> =
+        files.iter_mut().flatten().map(|file| file.take_if(|file| device::is_device(file))).collect();
+    let passes = |job: &Job| if matches!(devices.get(job.region as usize), Some(Some(_))) { 2 } else { 1 };
+    let bytes = |job: &Job| u64::from(reader.whole.catalogue.plain_bytes(job.place));
+    progress.total(jobs.iter().map(|job| passes(job) * bytes(job)).sum());
+    let restore = Restore { reader, files, jobs, written: AtomicU64::new(0), progress, cache };
+    restore.run(pace, wait)?;
+    for (number, device) in devices.into_iter().enumerate() {
+        let Some(device) = device else { continue };
+        restore.overwrite(number, &device, pace).map_err(|error| {
+            let source =
+                std::io::Error::other(format!("its block device may be partly overwritten: {error}"));
+            RestoreError::Target { region: regions[number].name.clone(), source }
+        })?;
+    }
+    Ok(RestoreReport {
+        snapshot: snapshot.id,
+        bytes_out: snapshot.manifest.bytes(),
+        bytes_written: restore.written.into_inner(),
+        chunks: restore.jobs.len() as u64,
+    })
+}
+
+fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<File>, RestoreError> {
+    let prepare = || {
+        let file = target.open(region)?;
+        if let Some(file) = file.as_ref().filter(|file| !target.is_blank(region) && !device::is_device(file))
+        {
+            // Emptied first: what a reused file held must not show through the holes.
+            file.set_len(0)?;
+            file.set_len(region.bytes)?;
+        }
+        Ok(file)
+    };
+    prepare().map_err(|source| RestoreError::Target { region: region.name.clone(), source })
+}
+
+fn jobs(whole: &Whole, regions: &[Region], wanted: impl Fn(usize) -> bool) -> Vec<Job> {
+    let mut jobs = Vec::new();
+    for (number, region) in regions.iter().enumerate().filter(|(number, _)| wanted(*number)) {
+        let chunks = whole.located.chunks_from(&region.name, 0);
+        jobs.extend(chunks.map(|(position, chunk)| {
+            let place = whole.catalogue.place(chunk);
+            Job { place, region: number as u32, position }
+        }));
+    }
+    jobs
+}
+
+/// The jobs in batches, each of one region, with the regions side by side: whoever writes to a file keeps the others
+/// from writing to it.
+fn batches(jobs: &[Job]) -> Vec<&[Job]> {
+    let mut batches = Vec::new();
+    for jobs in jobs.chunk_by(|one, next| one.region == next.region) {
+        let count = jobs.len().div_ceil(limits::BATCH_JOBS);
+        for (number, batch) in jobs.chunks(limits::BATCH_JOBS).enumerate() {
+            batches.push(((2 * number + 1) * BATCHES_SCALE / count, batch));
+        }
+    }
+    batches.sort_by_key(|(progress, _)| *progress);
+    batches.into_iter().map(|(_, batch)| batch).collect()
+}
+
+impl Restore<'_> {
+    /// The second pass for a region whose target is a block device.
+    fn overwrite(&self, region: usize, device: &File, pace: Pace) -> std::io::Result<()> {
+        let regions = &self.reader.whole.snapshot.manifest.regions;
+        let jobs = jobs(&self.reader.whole, regions, |number| number == region);
+        device::zero_gaps(device, regions[region].bytes, jobs.iter().map(|job| job.position), self.progress)?;
+        let files = (0..region).map(|_| None).chain([Some(device.try_clone()?)]).collect();
+        let pass = Restore { files: Some(files), jobs, written: AtomicU64::new(0), ..*self };
+        pass.run(pace, &|| false).map_err(|error| match error {
+            RestoreError::Target { source, .. } => source,
+            error => std::io::Error::other(error_chain(&error)),
+        })?;
+        device.sync_all()
+    }
+
+    fn run(&self, pace: Pace, wait: &dyn Fn() -> bool) -> Result<(), RestoreError> {
+        let batch = |jobs| Batch { jobs, awaited: self.awaited_by(jobs) };
+        let mut left: Vec<Batch<'_>> = batches(&self.jobs).into_iter().map(batch).collect();
+        let mut may_come = true;
+        loop {
+            let arrived = self.arrived(&left)?;
+            let ready = |batch: &Batch<'_>| batch.awaited.is_subset(&arrived);
+            let (mut ready, mut waiting): (Vec<_>, Vec<_>) = left.into_iter().partition(ready);
+            let pace = if waiting.is_empty() {
+                pace
+            } else {
+                // What comes has to be received, too; and as soon as all is here, nothing is to hold this up.
+                waiting.extend(ready.drain(ready.len().min(limits::BATCHES_AHEAD)..));
+                Pace::Behind
+            };
+            let make = || Ok(ChunkReader::new()?);
+            for_each_batch(pace, ready.len() as u64, 1, make, |reader, number| {
+                self.work(reader, ready[number.start as usize].jobs)
+            })?;
+            left = waiting;
+            match left.first() {
+                None => return Ok(()),
+                Some(_) if !ready.is_empty() => {}
+                Some(_) if may_come => may_come = wait(),
+                Some(batch) => return Err(self.elsewhere(batch, &arrived).into()),
+            }
+            if self.progress.cancelled() {
+                return Err(RestoreError::Cancelled);
+            }
+        }
+    }
+
+    fn awaited_by(&self, jobs: &[Job]) -> BTreeSet<u32> {
+        let catalogue = &self.reader.whole.catalogue;
+        if catalogue.foreign().next().is_none() {
+            return BTreeSet::new();
+        }
+        let blocks = catalogue.blocks_needed(jobs.iter().map(|job| catalogue.block_of(job.place)));
+        blocks.into_iter().map(|block| block.pack).filter(|pack| catalogue.is_foreign(*pack)).collect()
+    }
+
+    /// The awaited packs that have come.
+    fn arrived(&self, batches: &[Batch<'_>]) -> Result<BTreeSet<u32>, Fault> {
+        let awaited: BTreeSet<u32> = batches.iter().flat_map(|batch| batch.awaited.iter().copied()).collect();
+        let chunks = self.reader.chunks();
+        let arrived = awaited.into_iter().map(|pack| Ok(chunks.has_arrived(pack)?.then_some(pack)));
+        arrived.filter_map(Result::transpose).collect()
+    }
+
+    /// What a batch still waits for.
+    fn elsewhere(&self, batch: &Batch<'_>, arrived: &BTreeSet<u32>) -> ReadError {
+        let catalogue = &self.reader.whole.catalogue;
+        let pack = batch.awaited.difference(arrived).next().copied().unwrap_or_default();
+        ReadError::Elsewhere { pack: catalogue.pack(pack), chunk: catalogue.id_at(batch.jobs[0].place) }
+    }
+
+    fn work(&self, reader: &mut ChunkReader, batch: &[Job]) -> Result<(), RestoreError> {
+        if self.progress.cancelled() {
+            return Err(RestoreError::Cancelled);
+        }
+        let from = Chunks { cache: self.cache, ..self.reader.chunks() };
+        let mut bytes = 0;
+        for job in batch {
+            let plain = reader.chunk(from, job.place)?;
+            if let Some(file) = self.files.as_ref().and_then(|files| files[job.region as usize].as_ref()) {
+                file.write_all_at(plain, job.position * CHUNK_BYTES as u64)
+                    .map_err(|source| self.target_error(job, source))?;
+            }
+            bytes += plain.len() as u64;
+        }
+        self.written.fetch_add(bytes, Ordering::Relaxed);
+        self.progress.advance(bytes);
+        Ok(())
+    }
+
+    fn target_error(&self, job: &Job, source: std::io::Error) -> RestoreError {
+        let region = self.reader.whole.snapshot.manifest.regions[job.region as usize].name.clone();
+        RestoreError::Target { region, source }
+    }
+}
+
+/// Reads and verifies everything that a restore would, and writes nothing.
+pub(crate) fn check(
+    reader: &SnapshotReader,
+    progress: &dyn Progress,
+    pace: Pace,
+) -> Result<(), RestoreError> {
+    let manner = Manner { pace, progress, cache: &BlockCache::default(), wait: &|| false };
+    run_restore(reader, None, manner).map(drop)
+}
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regions_advance_side_by_side() {
+        let job = |region, position| Job { place: Place { pack: 0, chunk: 0 }, region, position };
+        let long = (0..4 * limits::BATCH_JOBS as u64 - 1).map(|position| job(0, position));
+        let jobs: Vec<Job> = long.chain((0..limits::BATCH_JOBS as u64 + 1).map(|at| job(7, at))).collect();
+        let batches = batches(&jobs);
+        let regions: Vec<u32> = batches.iter().map(|batch| batch[0].region).collect();
+        assert_eq!(regions, [0, 7, 0, 0, 7, 0]);
+        let mut all: Vec<(u32, u64)> =
+            batches.concat().iter().map(|job| (job.region, job.position)).collect();
+        all.sort_unstable();
+        assert!(all.iter().copied().eq(jobs.iter().map(|job| (job.region, job.position))));
+        assert!(super::batches(&[]).is_empty());
+    }
+}

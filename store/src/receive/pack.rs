@@ -1,0 +1,233 @@
+//! Receiving packs: bytes from elsewhere, worth nothing until their hash is checked.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use sustain_proto::limits::PACK_BYTES_MAX;
+use sustain_proto::{PackId, PackRef};
+
+use super::import::ImportError;
+use super::incoming::IncomingFile;
+use crate::error::{DiskContext, Fault};
+use crate::format::directory::PackDirectory;
+use crate::limits;
+use crate::state::catalog::Catalog;
+use crate::state::catalog::commit::Commit;
+use crate::state::catalog::view::IN_DOUBT;
+use crate::state::journal::contents::{Changes, Contents};
+use crate::state::keys::Keys;
+use crate::state::packs::file::read_directory;
+use crate::sys::disk::DiskFile;
+use crate::sys::temporary::{TemporaryFile, new_name};
+
+/// A pack on its way in. Dropping it discards what came.
+pub struct PackReceiver {
+    catalog: Arc<Catalog>,
+    expected: PackRef,
+    file: TemporaryFile,
+    hasher: blake3::Hasher,
+    written: u64,
+}
+
+impl fmt::Debug for PackReceiver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { expected, written, .. } = self;
+        f.debug_struct("PackReceiver")
+            .field("pack", &expected.id)
+            .field("written", written)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Implements [`Store::receive_pack`](crate::Store::receive_pack).
+pub(crate) fn receive_pack(
+    catalog: &Arc<Catalog>,
+    id: PackId,
+    bytes: u64,
+) -> Result<PackReceiver, ImportError> {
+    if bytes > PACK_BYTES_MAX {
+        return Err(ImportError::PackTooLarge { id, bytes, bytes_max: PACK_BYTES_MAX });
+    }
+    let path = catalog.layout.temporaries().join(new_name("received")?);
+    let file = TemporaryFile::create(&catalog.disk, path)?;
+    let expected = PackRef { id, bytes };
+    Ok(PackReceiver { catalog: catalog.clone(), expected, file, hasher: blake3::Hasher::new(), written: 0 })
+}
+
+impl PackReceiver {
+    /// Takes the next bytes.
+    ///
+    /// # Errors
+    /// If there are more than announced, or the disk is full or fails.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
+        let total = self.written.saturating_add(bytes.len() as u64);
+        if total > self.expected.bytes {
+            let PackRef { id, bytes: bytes_max } = self.expected;
+            return Err(ImportError::PackTooLarge { id, bytes: total, bytes_max });
+        }
+        self.file.file().write_at(self.written, bytes).during("write", self.file.path())?;
+        self.hasher.update(bytes);
+        self.written = total;
+        Ok(())
+    }
+
+    /// How many bytes came so far.
+    #[must_use]
+    pub fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// Checks the hash and, if its key is here, the directory, syncs, and gives the pack its name. It is then kept
+    /// until a manifest that lists it is imported, or until too many others came after it.
+    ///
+    /// # Errors
+    /// If the bytes are not the pack's, or the disk is full or fails.
+    pub fn finish(self) -> Result<PackRef, ImportError> {
+        let pack = self.expected;
+        SyncedPack::name_all(&[self.sync()?])?;
+        Ok(pack)
+    }
+
+    /// The same without giving it its name.
+    pub(crate) fn sync(self) -> Result<SyncedPack, ImportError> {
+        let directory = self.check()?.map(Arc::new);
+        self.file.file().sync().during("sync", self.file.path())?;
+        let Self { catalog, expected, file, .. } = self;
+        Ok(SyncedPack { catalog, pack: expected, file: IncomingFile::Temporary(file), directory })
+    }
+
+    /// The pack's directory, if its key is here.
+    fn check(&self) -> Result<Option<PackDirectory>, ImportError> {
+        let PackRef { id, bytes } = self.expected;
+        let damaged = |reason: String| ImportError::PackDamaged { id, reason };
+        if self.written != bytes {
+            return Err(damaged(format!("only {} of {bytes} bytes came", self.written)));
+        }
+        if PackId::from_bytes(*self.hasher.finalize().as_bytes()) != id {
+            return Err(damaged("its hash is another one".to_owned()));
+        }
+        check_directory(&self.catalog.keys, id, self.file.path(), self.file.file())
+    }
+}
+
+/// A pack that is whole, checked and synced, and has no name yet. Dropping it discards it.
+pub(crate) struct SyncedPack {
+    catalog: Arc<Catalog>,
+    pub(crate) pack: PackRef,
+    file: IncomingFile,
+    directory: Option<Arc<PackDirectory>>,
+}
+
+impl SyncedPack {
+    /// Gives packs of one store their names.
+    pub(crate) fn name_all(packs: &[Self]) -> Result<(), Fault> {
+        let Some(first) = packs.first() else { return Ok(()) };
+        name_packs(&first.catalog, packs.iter().map(|it| (it.pack, &it.file, it.directory.clone())).collect())
+    }
+}
+
+/// A synced pack that gets its name, and its directory if the key is here.
+type Unnamed<'a> = (PackRef, &'a IncomingFile, Option<Arc<PackDirectory>>);
+
+/// Gives packs that are synced their names, all together, and notes them. Files of those that are here already go.
+pub(crate) fn name_packs(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
+    let files: Vec<&IncomingFile> = packs.iter().map(|(_, file, _)| *file).collect();
+    let outcome = name_and_note(catalog, packs);
+    files.into_iter().for_each(IncomingFile::settled);
+    outcome
+}
+
+fn name_and_note(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
+    let mut commit = catalog.begin_commit()?;
+    let is_here = |pack: &PackRef| catalog.state().packs.get(&pack.id) == Some(&pack.bytes);
+    let (here, new): (Vec<_>, Vec<_>) = packs.into_iter().partition(|(pack, ..)| is_here(pack));
+    here.into_iter().for_each(|(_, file, _)| file.remove());
+    let folders: BTreeSet<_> = new.iter().map(|(pack, ..)| catalog.layout.pack_folder(&pack.id)).collect();
+    catalog.pack_store.make_pack_folders(&folders)?;
+    let mut named = Vec::with_capacity(new.len());
+    for (pack, file, directory) in new {
+        file.rename(catalog, &pack.id)?;
+        if let Some(directory) = directory {
+            catalog.pack_store.directories.put(pack.id, directory);
+        }
+        named.push(pack);
+    }
+    catalog.pack_store.sync_pack_folders(folders)?;
+    register(catalog, &mut commit, &named)
+}
+
+/// The directory of a pack whose bytes are as they should be, if its key is here.
+pub(crate) fn check_directory(
+    keys: &Keys,
+    id: PackId,
+    path: &Path,
+    file: &dyn DiskFile,
+) -> Result<Option<PackDirectory>, ImportError> {
+    match read_directory(path, file, keys) {
+        Ok(directory) => Ok(Some(directory)),
+        Err(Fault::KeyMissing { .. }) => Ok(None),
+        Err(Fault::Damaged { reason, .. }) => Err(ImportError::PackDamaged { id, reason }),
+        Err(other) => Err(other.into()),
+    }
+}
+
+/// Notes received packs; drops the oldest ones if there are too many that nobody has imported.
+fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Result<(), Fault> {
+    let state = catalog.state();
+    let mut changes = Changes { add: Contents::default(), remove: Contents::default() };
+    let listed = state.listed_packs();
+    let turns = state.received.values().filter(|order| **order < IN_DOUBT);
+    let mut order = turns.max().map_or(1, |last| last.saturating_add(1));
+    for pack in packs {
+        changes.add.packs.insert(pack.id, pack.bytes);
+        if !listed.contains(&pack.id) {
+            changes.add.received.insert(pack.id, order);
+            order = order.saturating_add(1);
+        }
+    }
+    let surplus =
+        (state.received.len() + changes.add.received.len()).saturating_sub(limits::RECEIVED_PACKS_MAX);
+    let expected = catalog.expected.packs();
+    let may_go = state.received.iter().filter(|(id, _)| !expected.contains(*id));
+    let mut oldest: Vec<_> = may_go.map(|(id, order)| (order.wrapping_add(1), *id)).collect();
+    oldest.sort_unstable();
+    let goes = oldest.into_iter().take(surplus).map(|(turn, id)| (id, turn.wrapping_sub(1)));
+    changes.remove.received.extend(goes);
+    drop(state);
+    changes.remove.packs.clone_from(&changes.remove.received);
+    commit.apply(&changes, Vec::new())?;
+    commit.settle_aside();
+    for id in changes.remove.received.keys() {
+        // What can't be removed now is swept at the next opening.
+        let _ = commit.remove_pack(*id);
+    }
+    Ok(())
+}
+
+/// Implements [`Store::discard_received`](crate::Store::discard_received).
+pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> Result<(), Fault> {
+    let is_waiting = |id: &PackId| catalog.seen().received.contains_key(id);
+    if !packs.iter().any(is_waiting) {
+        return Ok(());
+    }
+    let mut commit = catalog.begin_commit()?;
+    let mut changes = Changes::default();
+    {
+        let state = catalog.seen();
+        // Of the others something may still be to come.
+        let waits = |id: &&PackId| state.received.get(id).is_some_and(|turn| *turn < IN_DOUBT);
+        for id in packs.iter().filter(waits).filter(|id| !state.lists(id)) {
+            changes.remove.received.extend(state.received.get(id).map(|turn| (*id, *turn)));
+            changes.remove.packs.extend(state.packs.get(id).map(|bytes| (*id, *bytes)));
+        }
+    }
+    commit.apply(&changes, Vec::new())?;
+    commit.settle_aside();
+    for id in changes.remove.packs.keys() {
+        // What can't be removed now is swept at the next opening.
+        let _ = commit.remove_pack(*id);
+    }
+    Ok(())
+}

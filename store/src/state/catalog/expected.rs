@@ -1,0 +1,46 @@
+//! What a caller counts on: snapshots that are to stay though a newer generation is here, and packs that were received
+//! and are to stay though no snapshot lists them yet. It lives in memory, so none of it outlives its process.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::{Mutex, MutexGuard};
+use sustain_proto::{PackId, ServiceName, SnapshotId};
+
+#[derive(Debug, Default)]
+struct OfService {
+    snapshots: BTreeSet<SnapshotId>,
+    packs: BTreeSet<PackId>,
+}
+
+/// What is counted on, of each service.
+#[derive(Debug, Default)]
+pub(crate) struct Expected(Mutex<BTreeMap<ServiceName, OfService>>);
+
+impl Expected {
+    fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, OfService>> {
+        self.0.lock()
+    }
+
+    /// Replaces the expected snapshots and packs of a service.
+    pub(crate) fn set(
+        &self,
+        service: &ServiceName,
+        snapshots: BTreeSet<SnapshotId>,
+        packs: BTreeSet<PackId>,
+    ) {
+        let mut services = self.services();
+        if snapshots.is_empty() && packs.is_empty() {
+            services.remove(service);
+        } else {
+            services.insert(service.clone(), OfService { snapshots, packs });
+        }
+    }
+
+    pub(crate) fn snapshots(&self) -> BTreeSet<SnapshotId> {
+        self.services().values().flat_map(|of| &of.snapshots).copied().collect()
+    }
+
+    pub(crate) fn packs(&self) -> BTreeSet<PackId> {
+        self.services().values().flat_map(|of| &of.packs).copied().collect()
+    }
+}

@@ -1,0 +1,190 @@
+//! The catalog: which snapshots and packs are visible, and the commit protocol that changes that.
+//!
+//! Several processes may have a store open. Each keeps the visible state in memory and follows the journal to see the
+//! others' commits. Only the holder of the commit lock changes anything visible.
+
+pub(crate) mod commit;
+pub(crate) mod expected;
+pub(crate) mod gate;
+pub(crate) mod lost;
+pub(crate) mod manifest_file;
+pub(crate) mod pins;
+pub(crate) mod processes;
+pub(crate) mod publish;
+pub(crate) mod quarantine;
+pub(crate) mod replace;
+pub(crate) mod view;
+pub(crate) mod write_key;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use sustain_proto::{Lineage, ServiceName, SnapshotId};
+
+use super::journal::contents::{Changes, Contents};
+use super::journal::{Database, News};
+use super::keys::Keys;
+use super::packs::PackStore;
+use crate::error::{BadFile, Fault};
+use crate::limits;
+use crate::sys::disk::Disk;
+use crate::sys::layout::Layout;
+use commit::Commit;
+use expected::Expected;
+use gate::Gates;
+use lost::Lost;
+use manifest_file::read_manifest;
+use pins::Pins;
+use processes::Registration;
+use view::{Snapshot, State};
+
+/// The visible state of a store, and the locks and pins that protect it.
+///
+/// Locks are taken in this order:
+///
+/// 1. `committing`, then the lock on the store's directory. Both are held while anything visible changes.
+/// 2. `journal`, held for a commit and while other processes' commits are read.
+/// 3. The key note.
+/// 4. `state`.
+/// 5. The leaf locks of keys, pins, gates and caches, which are never held while another lock is taken.
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) layout: Layout,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) pack_store: PackStore,
+    committing: Mutex<()>,
+    database: Mutex<Database>,
+    state: RwLock<State>,
+    pub(crate) expected: Expected,
+    // Deregisters the process when the last handle is dropped.
+    pins: Pins,
+    pub(crate) gates: Arc<Gates>,
+    pub(crate) lost: Lost,
+}
+
+impl Catalog {
+    pub(crate) fn new(
+        pack_store: PackStore,
+        database: Database,
+        state: State,
+        registration: Registration,
+        bad_files: Vec<BadFile>,
+    ) -> Self {
+        Self {
+            disk: pack_store.disk.clone(),
+            layout: pack_store.layout.clone(),
+            keys: pack_store.keys.clone(),
+            lost: Lost::new(pack_store.layout.clone(), bad_files),
+            pack_store,
+            committing: Mutex::default(),
+            database: Mutex::new(database),
+            state: RwLock::new(state),
+            expected: Expected::default(),
+            pins: Pins::new(registration),
+            gates: Arc::default(),
+        }
+    }
+
+    /// Replaces the caller's knowledge of where a service's terms branched off.
+    pub(crate) fn know_lineage(&self, service: &ServiceName, lineage: Lineage) {
+        self.state.write().know_lineage(service.clone(), lineage);
+    }
+
+    /// Everything visible, with what other processes have committed.
+    pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
+        // What can't be looked at now is met by whoever commits.
+        self.try_refresh();
+        self.seen()
+    }
+
+    /// Everything visible, as it was found at the last look.
+    pub(crate) fn seen(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read()
+    }
+
+    /// Looks at what other processes have committed.
+    pub(crate) fn refresh(&self) -> Result<(), Fault> {
+        self.take_news(&mut self.database.lock())
+    }
+
+    /// The same, unless a commit of this process is going on, which has looked. Whether all went well.
+    pub(crate) fn try_refresh(&self) -> bool {
+        self.database.try_lock().is_some_and(|mut database| self.take_news(&mut database).is_ok())
+    }
+
+    /// Takes the commit lock.
+    pub(crate) fn begin_commit(&self) -> Result<Commit<'_>, Fault> {
+        let committing = self.committing.lock();
+        Commit::begin(self, committing, limits::COMMIT_LOCK_PATIENCE)
+    }
+
+    /// The same, unless a commit of this process is going on, or another one's takes longer than this.
+    pub(crate) fn try_commit(&self, patience: Duration) -> Option<Commit<'_>> {
+        let committing = self.committing.try_lock()?;
+        Commit::begin(self, committing, patience).ok()
+    }
+
+    /// Makes visible here what others have committed.
+    fn take_news(&self, database: &mut Database) -> Result<(), Fault> {
+        let mut tries = 0;
+        loop {
+            if matches!(database.follow()?, News::None) {
+                return Ok(());
+            }
+            match self.read_new_manifests(database.contents()) {
+                Ok(new) => {
+                    new.values().for_each(|snapshot| self.keys.learn(&snapshot.manifest.service));
+                    let mut state = self.state.write();
+                    if let News::Changes(all) = database.news() {
+                        all.iter().for_each(|changes| self.change(&mut state, changes, &new));
+                        // What was lost and has come back is in none of them.
+                        let levels = &database.contents().snapshots;
+                        let all = new.keys().filter_map(|id| Some((*id, *levels.get(id)?)));
+                        all.for_each(|(id, level)| state.show(id, level, &new));
+                    } else {
+                        state.become_like(database.contents(), &new);
+                    }
+                    drop(state);
+                    database.settled();
+                    return Ok(());
+                }
+                // It may have been dropped in this moment, which the next look shows.
+                Err(_) if tries < limits::JOIN_TRIES => tries += 1,
+                Err(fault) => return Err(fault),
+            }
+        }
+    }
+
+    fn read_new_manifests(&self, contents: &Contents) -> Result<BTreeMap<SnapshotId, Arc<Snapshot>>, Fault> {
+        let new: Vec<(SnapshotId, Option<u32>)> = {
+            let state = self.seen();
+            let is_new = |(id, _): &(&SnapshotId, &Option<u32>)| !state.snapshots.contains_key(*id);
+            contents.snapshots.iter().filter(is_new).map(|(id, level)| (*id, *level)).collect()
+        };
+        let read = |(id, level)| match read_snapshot(self, &self.layout, id, level) {
+            Ok(snapshot) => Some(Ok((id, Arc::new(snapshot)))),
+            // It has been lost since before this process began, and is still to come back.
+            Err(_) if self.lost.bad_files.iter().any(|bad| bad.path == self.layout.manifest(&id)) => None,
+            Err(fault) => Some(Err(fault)),
+        };
+        new.into_iter().filter_map(read).collect()
+    }
+
+    fn change(&self, state: &mut State, changes: &Changes, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
+        state.change(changes, new);
+        changes.remove.packs.keys().for_each(|pack| self.pack_store.directories.forget(pack));
+    }
+}
+
+fn read_snapshot(
+    catalog: &Catalog,
+    layout: &Layout,
+    id: SnapshotId,
+    level: Option<u32>,
+) -> Result<Snapshot, Fault> {
+    let (manifest, encoded) = read_manifest(catalog.disk.as_ref(), &layout.manifest(&id), id)?;
+    Ok(Snapshot { id, manifest, encoded, level })
+}

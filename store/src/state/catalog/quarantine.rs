@@ -1,0 +1,110 @@
+//! Quarantining damaged packs, and reporting the snapshots that need them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::{PackId, ServiceName, SnapshotId};
+
+use super::Catalog;
+use super::commit::Commit;
+use super::view::State;
+use crate::error::{Fault, error_chain};
+use crate::state::journal::contents::Changes;
+use crate::state::packs::aside;
+use crate::sys::layout::Layout;
+
+/// A pack that snapshots list and that is not here as it should be.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BadPack {
+    /// The pack.
+    pub id: PackId,
+    /// What is wrong with it.
+    pub reason: String,
+    /// Whether what is left of it is in the folder `aside`, and is read from there.
+    pub set_aside: bool,
+    /// The snapshots that need it, in no particular order. Those parts of them that it does not hold can be read.
+    pub snapshots: Vec<SnapshotId>,
+    /// Whose snapshots they are.
+    pub services: BTreeSet<ServiceName>,
+}
+
+/// Implements [`Store::set_aside_if_damaged`](crate::Store::set_aside_if_damaged).
+pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool, Fault> {
+    let is_lacking = |state: &State| !state.packs.contains_key(&id) && state.lists(&id);
+    if aside::damage(&catalog.pack_store, &id)?.is_none() {
+        return Ok(is_lacking(&catalog.state()));
+    }
+    let mut commit = catalog.begin_commit()?;
+    // A good one may have taken its place since.
+    let Some(reason) = aside::damage(&catalog.pack_store, &id)? else {
+        return Ok(is_lacking(&catalog.seen()));
+    };
+    aside::move_aside(&catalog.pack_store, &id, &reason)?;
+    let known = catalog.seen().packs.get(&id).copied();
+    if let Some(bytes) = known {
+        let mut changes = Changes::default();
+        changes.remove.packs.insert(id, bytes);
+        commit.apply(&changes, Vec::new())?;
+        tracing::warn!(pack = %id, reason, "a pack is damaged, and counts as not here");
+    }
+    commit.settle_aside();
+    Ok(known.is_some() || is_lacking(&catalog.seen()))
+}
+
+/// Sets the pack aside that reading has found to be damaged, so that no push relies on it.
+pub(crate) fn set_aside_found(catalog: &Catalog, fault: &Fault) {
+    let Fault::Damaged { path, .. } = fault else { return };
+    let Some(id) = Layout::pack_of(path) else { return };
+    if let Err(error) = set_aside_if_damaged(catalog, id) {
+        tracing::warn!(pack = %id, error = error_chain(&error), "a damaged pack can't be set aside");
+    }
+}
+
+/// Implements [`Store::bad_packs`](crate::Store::bad_packs).
+pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
+    let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
+    let state = catalog.state();
+    let mut bad: BTreeMap<PackId, BadPack> = BTreeMap::new();
+    for snapshot in state.snapshots.values() {
+        for pack in snapshot.manifest.packs.iter().filter(|pack| !state.packs.contains_key(&pack.id)) {
+            let found = bad.entry(pack.id).or_insert_with(|| {
+                let reason = aside::reason(disk, layout, &pack.id);
+                BadPack {
+                    id: pack.id,
+                    set_aside: reason.is_some(),
+                    reason: reason.unwrap_or_else(|| "the file is missing".to_owned()),
+                    snapshots: Vec::new(),
+                    services: BTreeSet::new(),
+                }
+            });
+            found.snapshots.push(snapshot.id);
+            found.services.insert(snapshot.manifest.service.clone());
+        }
+    }
+    // What a base lacks, its deltas lack.
+    for found in bad.values_mut() {
+        let bases: BTreeSet<SnapshotId> = found.snapshots.iter().copied().collect();
+        let deltas = state.snapshots.values().filter(|snapshot| {
+            !bases.contains(&snapshot.id)
+                && snapshot.manifest.base().is_some_and(|base| bases.contains(&base))
+        });
+        found.snapshots.extend(deltas.map(|snapshot| snapshot.id));
+    }
+    bad.into_values().collect()
+}
+
+impl Commit<'_> {
+    /// Removes what is left of damaged packs that are here again, or that nobody lists any more.
+    pub(crate) fn settle_aside(&self) {
+        let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
+        let Ok(aside) = aside::list(disk, layout) else { return };
+        if aside.is_empty() {
+            return;
+        }
+        let state = self.catalog.seen();
+        let listed = state.listed_packs();
+        for id in aside.iter().filter(|id| !listed.contains(id) || state.packs.contains_key(id)) {
+            aside::remove(disk, layout, id);
+        }
+    }
+}

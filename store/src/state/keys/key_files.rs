@@ -1,0 +1,63 @@
+//! The secrets of a store that is used by itself: a file `keys/SERVICE` for each service, made on its first push.
+
+use std::io;
+use std::sync::Arc;
+
+use sustain_proto::ServiceName;
+
+use super::source::{read_text, write_text};
+use crate::error::{DiskContext, Fault};
+use crate::format::secret::Secrets;
+use crate::sys::disk::Disk;
+use crate::sys::layout::Layout;
+use crate::sys::parallel::all_at_once;
+
+/// A service and its secrets, or what is wrong with its file.
+type KeyFile = (ServiceName, Result<Secrets, Fault>);
+
+/// All files. One that is damaged concerns its own service only.
+pub(crate) fn read_all(disk: &dyn Disk, layout: &Layout) -> Result<Vec<KeyFile>, Fault> {
+    let folder = layout.keys();
+    let entries = match disk.list(&folder) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(Fault::listing(&folder, error)),
+    };
+    let mut files = Vec::new();
+    for entry in entries.into_iter().filter(|entry| !entry.folder) {
+        // What people put there besides is not ours.
+        let Ok(service) = ServiceName::new(entry.name) else { continue };
+        match read(disk, layout, &service) {
+            Ok(Some(secrets)) => files.push((service, Ok(secrets))),
+            Ok(None) => {}
+            Err(fault) if fault.is_unreadable() => files.push((service, Err(fault))),
+            Err(fault) => return Err(fault),
+        }
+    }
+    Ok(files)
+}
+
+/// A service's file, if there is one.
+pub(crate) fn read(
+    disk: &dyn Disk,
+    layout: &Layout,
+    service: &ServiceName,
+) -> Result<Option<Secrets>, Fault> {
+    let path = layout.service_key(service);
+    let Some(text) = read_text(disk, &path)? else { return Ok(None) };
+    Secrets::parse(&text).map(Some).map_err(|reason| Fault::damaged(&path, reason))
+}
+
+/// Writes a service's file: afterwards the old one or the new one is there, whatever happens.
+pub(crate) fn write(
+    disk: &Arc<dyn Disk>,
+    layout: &Layout,
+    service: &ServiceName,
+    secrets: &Secrets,
+) -> Result<(), Fault> {
+    let folder = layout.keys();
+    disk.create_folder(&folder).during("create", &folder)?;
+    write_text(disk, layout, &layout.service_key(service), &secrets.format())?;
+    let folders = [folder.as_path(), layout.root()];
+    all_at_once(&folders, |folder| disk.sync_folder(folder).during("sync", folder))
+}

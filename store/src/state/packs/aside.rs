@@ -1,0 +1,104 @@
+//! Setting damaged packs aside: they count as not here, so that they are received again, and what can still be read of
+//! them is read until then.
+//!
+//! ```text
+//! packs/ab/ID.pack ──its hash is not its name──▶ aside/ID.pack, aside/ID.reason
+//!        ▲                                              │
+//!        └── received or pushed again ── removes ───────┴── no snapshot lists it ── removes
+//! ```
+//! So the folder holds at most what snapshots list, each pack once and in no other place: it takes no space that the
+//! packs did not take before, and nothing in it goes that something needs.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use sustain_proto::PackId;
+
+use super::PackStore;
+use crate::error::{DiskContext, Fault, error_chain};
+use crate::limits;
+use crate::sys::disk::Disk;
+use crate::sys::layout::Layout;
+use crate::sys::temporary::TemporaryFile;
+
+/// What is wrong with a pack's file.
+pub(crate) fn damage(pack_store: &PackStore, id: &PackId) -> Result<Option<String>, Fault> {
+    let mut scratch = Vec::with_capacity(limits::PACK_BUFFER_BYTES);
+    let read = pack_store.open(id).and_then(|file| file.check_hash(*id, &mut scratch, |_| Ok(())));
+    match read {
+        Ok(()) => Ok(None),
+        Err(Fault::Damaged { reason, .. }) => Ok(Some(reason)),
+        Err(fault) if fault.is_unreadable() => Ok(Some(error_chain(&fault))),
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Moves a pack's file, if there is one where packs are, and notes why.
+pub(crate) fn move_aside(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
+    let (folder, path) = (pack_store.layout.aside(), pack_store.layout.pack(id));
+    // It is gone, or was set aside before.
+    if pack_store.disk.open(&path, false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        return Ok(());
+    }
+    pack_store.disk.create_folder(&folder).during("create", &folder)?;
+    pack_store.disk.sync_folder(pack_store.layout.root()).during("sync", pack_store.layout.root())?;
+    let aside = pack_store.layout.aside_pack(id);
+    pack_store.disk.rename(&path, &aside).during("rename to", &aside)?;
+    // A full disk must not keep a damaged pack where it counts as good.
+    if let Err(error) = write_reason(pack_store, id, reason) {
+        tracing::debug!(%error, "why a pack was set aside is not noted");
+    }
+    pack_store.disk.sync_folder(&folder).during("sync", &folder)?;
+    let from = pack_store.layout.pack_folder(id);
+    pack_store.disk.sync_folder(&from).during("sync", &from)
+}
+
+fn write_reason(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
+    let most = reason.len().min(limits::ASIDE_REASON_BYTES_MAX);
+    let end = (0..=most).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or(0);
+    TemporaryFile::write(&pack_store.disk, &pack_store.layout, "reason", &reason.as_bytes()[..end])?
+        .rename(&pack_store.layout.aside_reason(id))
+}
+
+/// Why a pack is set aside, if it is.
+pub(crate) fn reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
+    disk.open(&layout.aside_pack(id), false).ok()?;
+    Some(read_reason(disk, layout, id).unwrap_or_else(|| "it is damaged".to_owned()))
+}
+
+/// What its file says.
+fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
+    let file = disk.open(&layout.aside_reason(id), false).ok()?;
+    let bytes = file.bytes().ok().filter(|bytes| *bytes <= limits::ASIDE_REASON_BYTES_MAX as u64)?;
+    let mut text = vec![0; bytes as usize];
+    file.read_at(0, &mut text).ok()?;
+    String::from_utf8(text).ok()
+}
+
+/// The packs that are set aside. Reasons that a power cut has left without their packs are removed.
+pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<PackId>, Fault> {
+    let folder = layout.aside();
+    let entries = match disk.list(&folder) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        Err(error) => return Err(Fault::listing(&folder, error)),
+    };
+    let names = || entries.iter().filter(|entry| !entry.folder).map(|entry| entry.name.as_str());
+    let packs: BTreeSet<PackId> = names().filter_map(Layout::parse_pack).collect();
+    for id in names().filter_map(Layout::parse_reason).filter(|id| !packs.contains(id)) {
+        remove(disk, layout, &id);
+    }
+    Ok(packs)
+}
+
+/// Removes what is left of a pack. What can't be removed now goes at the next opening.
+pub(crate) fn remove(disk: &dyn Disk, layout: &Layout, id: &PackId) {
+    for path in [layout.aside_reason(id), layout.aside_pack(id)] {
+        match disk.remove(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::debug!(path = %path.display(), %error, "what was set aside stays for now");
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Pack files: reading, writing, caching, locating chunks in them, and quarantining damaged ones.
+
+pub(crate) mod aside;
+pub(crate) mod block_cache;
+pub(crate) mod chunk_index;
+pub(crate) mod directory_cache;
+pub(crate) mod file;
+pub(crate) mod id_table;
+pub(crate) mod writer;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sustain_proto::{PackId, PackRef};
+
+use super::keys::Keys;
+use crate::error::{DiskContext, Fault};
+use crate::format::directory::PackDirectory;
+use crate::format::service_key::ServiceKey;
+use crate::sys::disk::Disk;
+use crate::sys::layout::Layout;
+use crate::sys::parallel::all_at_once;
+use block_cache::BlockCache;
+use directory_cache::DirectoryCache;
+use file::PackFile;
+use writer::PackSink;
+
+/// The pack files of a store and their caches. Only the catalog knows which packs are visible.
+#[derive(Debug)]
+pub(crate) struct PackStore {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) layout: Layout,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) zstd_level: i32,
+    pub(crate) directories: DirectoryCache,
+    pub(crate) blocks: BlockCache,
+    /// The subdirectories of `packs/` that are known to be durable.
+    pack_folders: Mutex<BTreeSet<PathBuf>>,
+}
+
+impl PackStore {
+    pub(crate) fn new(disk: Arc<dyn Disk>, layout: Layout, keys: Arc<Keys>, zstd_level: i32) -> Self {
+        let (directories, blocks) = (DirectoryCache::default(), BlockCache::default());
+        Self { disk, layout, keys, zstd_level, directories, blocks, pack_folders: Mutex::default() }
+    }
+
+    /// Opens a pack, or its quarantined remains.
+    pub(crate) fn open(&self, id: &PackId) -> Result<PackFile, Fault> {
+        PackFile::open(self.disk.as_ref(), &self.layout, id)
+    }
+
+    /// Creates a writer of temporary packs that are encrypted under `key`.
+    pub(crate) fn sink(&self, key: ServiceKey) -> PackSink {
+        PackSink::new(self.disk.clone(), self.layout.temporaries(), key)
+    }
+
+    /// A pack's directory, from memory or from its file.
+    pub(crate) fn directory(&self, pack: &PackRef) -> Result<Arc<PackDirectory>, Fault> {
+        if let Some(directory) = self.directories.get(&pack.id) {
+            return Ok(directory);
+        }
+        let file = self.open(&pack.id)?;
+        if file.bytes()? != pack.bytes {
+            return Err(Fault::damaged(file.path(), "it has another size than its manifest says"));
+        }
+        let directory = Arc::new(file.directory(&self.keys)?);
+        self.directories.put(pack.id, directory.clone());
+        Ok(directory)
+    }
+
+    /// Makes folders of packs, if they are not there. They stay once they are synced.
+    pub(crate) fn make_pack_folders(&self, folders: &BTreeSet<PathBuf>) -> Result<(), Fault> {
+        let known = self.pack_folders.lock();
+        let mut new = folders.difference(&known);
+        new.try_for_each(|folder| self.disk.create_folder(folder).during("create", folder))
+    }
+
+    /// Makes what was put into folders of packs survive a power cut, and the folders themselves.
+    pub(crate) fn sync_pack_folders(&self, folders: BTreeSet<PathBuf>) -> Result<(), Fault> {
+        let mut known = self.pack_folders.lock();
+        let is_new = !folders.is_subset(&known);
+        let all: Vec<PathBuf> = folders.iter().cloned().chain(is_new.then(|| self.layout.packs())).collect();
+        all_at_once(&all, |folder| self.disk.sync_folder(folder).during("sync", folder))?;
+        known.extend(folders);
+        Ok(())
+    }
+}

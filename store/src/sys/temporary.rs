@@ -1,0 +1,89 @@
+//! Temporary files. Every file is written under a unique name in `tmp/`, synced, and then renamed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::disk::{Disk, DiskFile};
+use super::layout::Layout;
+use crate::error::{DiskContext, Fault};
+
+/// A name that no other temporary file has or had.
+pub(crate) fn new_name(prefix: &str) -> Result<String, Fault> {
+    let mut random = [0; 8];
+    getrandom::fill(&mut random).map_err(|error| Fault::Random { reason: error.to_string() })?;
+    Ok(format!("{prefix}-{:016x}", u64::from_le_bytes(random)))
+}
+
+/// A file that goes away when dropped, unless it was renamed.
+#[derive(Debug)]
+pub(crate) struct TemporaryFile {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    file: Arc<dyn DiskFile>,
+    armed: AtomicBool,
+}
+
+impl TemporaryFile {
+    pub(crate) fn create(disk: &Arc<dyn Disk>, path: PathBuf) -> Result<Self, Fault> {
+        let file = match disk.create(&path) {
+            // There was no room for the process's folder when it began.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let folder = path.parent().unwrap_or(&path);
+                disk.create_folder(folder).during("create", folder)?;
+                disk.create(&path)
+            }
+            outcome => outcome,
+        };
+        let file = file.during("create", &path)?;
+        Ok(Self { disk: disk.clone(), path, file: file.into(), armed: AtomicBool::new(true) })
+    }
+
+    /// Creates a file in this process's temporary directory, writes `bytes` to it and syncs it.
+    pub(crate) fn write(
+        disk: &Arc<dyn Disk>,
+        layout: &Layout,
+        prefix: &str,
+        bytes: &[u8],
+    ) -> Result<Self, Fault> {
+        let temporary = Self::create(disk, layout.temporaries().join(new_name(prefix)?))?;
+        temporary.file.write_at(0, bytes).during("write", &temporary.path)?;
+        temporary.file.sync().during("sync", &temporary.path)?;
+        Ok(temporary)
+    }
+
+    pub(crate) fn file(&self) -> &dyn DiskFile {
+        self.file.as_ref()
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The file, for a thread that syncs it.
+    pub(crate) fn share(&self) -> Arc<dyn DiskFile> {
+        self.file.clone()
+    }
+
+    /// Gives the file its final name. The caller syncs the folder.
+    pub(crate) fn rename(self, to: &Path) -> Result<(), Fault> {
+        self.rename_to(to)
+    }
+
+    /// The same, for one that is shared.
+    pub(crate) fn rename_to(&self, to: &Path) -> Result<(), Fault> {
+        self.disk.rename(&self.path, to).during("rename to", to)?;
+        self.armed.store(false, Ordering::Release);
+        Ok(())
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if self.armed.load(Ordering::Acquire) {
+            // Opening the store sweeps what stays here.
+            let _ = self.disk.remove(&self.path);
+        }
+    }
+}

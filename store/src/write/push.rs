@@ -1,0 +1,527 @@
+//! Pushing: a snapshot from the bytes of its regions, stored as what differs from the base.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use sustain_proto::limits::{MANIFEST_PACKS_MAX, REGION_BYTES_MAX};
+use sustain_proto::{
+    ChunkId, IndexRoot, Manifest, NodeId, PackId, PackRef, Region, RegionIndex, RegionName, ServiceName,
+    SnapshotId, SnapshotIndex, SnapshotKind, Term, TermOrigin, chunk_count,
+};
+
+use super::Writer;
+use super::error::PushError;
+use super::ingest::{Known, Spans, Worker, ingest};
+use super::listing::{append_index, manifest_packs};
+use super::recent::{Parent, Recent};
+use super::request::{PushLineage, PushReport, PushRequest};
+use super::source::RegionSource;
+use crate::format::index_diff::{difference, differing};
+use crate::format::index_parts::{IndexPart, extend};
+use crate::format::service_key::ServiceKey;
+use crate::read::loaded::{Whole, with_base};
+use crate::read::located::{Located, LocatedRegion};
+use crate::state::catalog::Catalog;
+use crate::state::catalog::gate::{Gate, Work};
+use crate::state::catalog::pins::Pin;
+use crate::state::catalog::processes::Pinned;
+use crate::state::catalog::publish::{Unpublished, add_snapshots, rename_packs, sync_packs, write_manifests};
+use crate::state::catalog::view::{Snapshot, State};
+use crate::state::catalog::write_key::key_to_write;
+use crate::state::packs::block_cache::BlockCache;
+use crate::state::packs::chunk_index::Catalogue;
+use crate::state::packs::writer::{FinishedPack, PackSink};
+use crate::sys::parallel::workers_max;
+
+/// A push under way. Dropping it leaves nothing behind.
+pub struct Push {
+    catalog: Arc<Catalog>,
+    writer: Arc<Writer>,
+    _gate: Gate,
+    /// What the generation has stored, which other processes see, and that it is pushed into.
+    _pin: Pin,
+    key: ServiceKey,
+    service: ServiceName,
+    term: Term,
+    origin: Option<TermOrigin>,
+    parents: Vec<SnapshotId>,
+    seq: u64,
+    /// Whether it is to continue the newest snapshot, whichever that is in the end.
+    follows_newest: Option<Author>,
+    /// Whether parts of the parent were taken over unseen, so that it can continue no other one.
+    relies_on_parent: bool,
+    time_ms: u64,
+    parent: Option<Parent>,
+    /// Everything that the generation has stored.
+    catalogue: Catalogue,
+    /// Decoded blocks, if it does not use the store's.
+    cache: Option<BlockCache>,
+    /// Those of the regions before.
+    workers: Vec<Worker>,
+    sink: PackSink,
+    new: HashSet<ChunkId>,
+    regions: Vec<Region>,
+    index: SnapshotIndex,
+    broken: bool,
+}
+
+impl fmt::Debug for Push {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Push").field("service", &self.service).field("seq", &self.seq).finish_non_exhaustive()
+    }
+}
+
+/// The numbers of a new snapshot.
+struct Position {
+    term: Term,
+    origin: Option<TermOrigin>,
+    parents: Vec<SnapshotId>,
+    seq: u64,
+}
+
+/// Decides what a push continues: its numbers, and the snapshot whose generation it joins.
+fn place(
+    catalog: &Catalog,
+    state: &State,
+    service: &ServiceName,
+    lineage: &PushLineage,
+) -> (Position, Option<Arc<Snapshot>>) {
+    match *lineage {
+        PushLineage::ContinueNewest { node, nonce } => match state.all_of_service(service).pop() {
+            Some(newest) => {
+                let (term, origin) = Author { node, nonce }.continues(&newest.manifest);
+                let seq = catalog.lost.next_number(state, &newest.manifest);
+                (
+                    Position { term, origin, parents: vec![newest.id], seq },
+                    // What is damaged is followed all the same, by a base: else it would be the newest again one day.
+                    Some(newest).filter(|newest| state.is_whole(newest)),
+                )
+            }
+            None => {
+                let term = Term { counter: 1, node, nonce };
+                (Position { term, origin: None, parents: Vec::new(), seq: 1 }, None)
+            }
+        },
+        PushLineage::Explicit { term, origin, ref parents, seq } => {
+            // A parent that a rebase has renamed meanwhile is named as it is now.
+            let held: Vec<_> = parents.iter().map(|id| state.follow(*id)).collect();
+            let ids = parents.iter().zip(&held).map(|(id, held)| held.as_ref().map_or(*id, |held| held.id));
+            let position = Position { term, origin, parents: ids.collect(), seq };
+            // What changed is counted from the first parent. A merge's other one is another state.
+            let first = held.into_iter().next().flatten();
+            let is_good = |first: &Arc<Snapshot>| first.manifest.service == *service && state.is_whole(first);
+            (position, first.filter(is_good))
+        }
+    }
+}
+
+/// What is damaged is followed by a base, which costs more than a delta: somebody may wonder.
+fn say_why_base(state: &State, service: &ServiceName, parents: &[SnapshotId]) {
+    let parent = parents.first().and_then(|id| state.snapshots.get(id));
+    if let Some(parent) = parent.filter(|parent| parent.manifest.service == *service) {
+        let snapshot = parent.id.short();
+        tracing::warn!(%service, %snapshot, "all is stored anew, since files of the snapshot before are bad");
+    }
+}
+
+/// Implements [`Store::begin_push`](crate::Store::begin_push).
+pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<Push, PushError> {
+    let catalog = writer.catalog.clone();
+    let PushRequest { service, lineage, time_ms } = request;
+    let gate = catalog.gates.take(Work::Change, &service);
+    let gate = gate.ok_or_else(|| PushError::Busy { service: service.clone() })?;
+    let choose = |state: &State| {
+        let (position, snapshot) = place(&catalog, state, &service, &lineage);
+        let found = snapshot.map(|snapshot| with_base(&catalog.lost, state, &snapshot)).transpose()?;
+        let siblings = found.as_ref().map(|(base, _)| state.of_generation(base.id)).unwrap_or_default();
+        let packs = siblings.iter().flat_map(|sibling| &sibling.manifest.packs);
+        let mut pinned: Vec<Pinned> = packs.map(|pack| *pack.id.as_bytes()).collect();
+        pinned.extend(found.as_ref().map(|(base, _)| *base.id.as_bytes()));
+        Ok::<_, PushError>(((position, found, siblings), pinned))
+    };
+    let ((position, found, siblings), pin) = catalog.pinned(choose)?;
+    if found.is_none() {
+        say_why_base(&catalog.seen(), &service, &position.parents);
+    }
+    let parent = found.as_ref().map(|(_, snapshot)| snapshot.id);
+    let recent = parent.and_then(|parent| writer.recents.take(&service, parent, &catalog.state()));
+    // A generation stays under the key of its base.
+    let key = match &found {
+        Some((base, _)) => catalog.keys.find(base.manifest.key)?,
+        None => key_to_write(&catalog, &service)?,
+    };
+    let (mut parent, mut catalogue) = (None, Catalogue::default());
+    // Only who pushes again may find there what it needs.
+    let cache = recent.is_none().then(|| BlockCache::of_push(workers_max()));
+    if let Some((base, snapshot)) = found {
+        let recent = match recent.filter(|recent| recent.parent.base == base.id) {
+            Some(recent) => recent,
+            None => load(&catalog, &base, &snapshot)?,
+        };
+        catalogue = recent.catalogue;
+        for sibling in siblings {
+            let is_visible = |pack: &PackId| catalog.state().packs.contains_key(pack);
+            catalogue.add_related(&catalog.pack_store, &sibling.manifest.packs, is_visible);
+        }
+        parent = Some(recent.parent);
+    }
+    let sink = catalog.pack_store.sink(key.clone());
+    let Position { term, origin, parents, seq } = position;
+    Ok(Push {
+        catalog,
+        writer: writer.clone(),
+        _gate: gate,
+        _pin: pin,
+        key,
+        service,
+        term,
+        origin,
+        parents,
+        seq,
+        follows_newest: match lineage {
+            PushLineage::ContinueNewest { node, nonce } => Some(Author { node, nonce }),
+            PushLineage::Explicit { .. } => None,
+        },
+        relies_on_parent: false,
+        time_ms,
+        parent,
+        catalogue,
+        cache,
+        workers: Vec::new(),
+        sink,
+        new: HashSet::new(),
+        regions: Vec::new(),
+        index: SnapshotIndex::default(),
+        broken: false,
+    })
+}
+
+/// Reads what a push continues.
+fn load(catalog: &Catalog, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<Recent, PushError> {
+    let whole = Whole::load(&catalog.pack_store, base, snapshot)?;
+    let Whole { base: base_located, located, parts, catalogue, .. } = whole;
+    let base_packs = base.manifest.packs.iter().map(|pack| pack.id).collect();
+    let regions = snapshot.manifest.regions.clone();
+    let parent = Parent { base: base.id, base_packs, base_located, located, parts, regions };
+    Ok(Recent { snapshot: snapshot.id, parent, catalogue })
+}
+
+impl Push {
+    /// Makes the snapshot durable and visible.
+    ///
+    /// # Errors
+    /// If the disk is full or fails, or a limit is exceeded. If the database's own commit fails, the
+    /// snapshot may turn up when the store is opened again; in all other cases nothing of it is left.
+    pub fn commit(mut self) -> Result<PushReport, PushError> {
+        if self.broken {
+            return Err(PushError::Broken);
+        }
+        let stored = match &self.parent {
+            Some(parent) => self.difference(&parent.base_located),
+            None => self.index.clone(),
+        };
+        let chunks_new = self.sink.records();
+        let (mut parts, new) = self.index_parts(&stored);
+        if let Some(index) = new {
+            let (root, encoded) = index.encode().map_err(PushError::Index)?;
+            if self.catalogue.index(&root).is_none() {
+                append_index(&mut self.sink, root, &encoded, self.catalog.pack_store.zstd_level)?;
+            }
+            parts.push(IndexPart { root, index: Arc::new(index) });
+        }
+        let roots: Vec<IndexRoot> = parts.iter().map(|part| part.root).collect();
+        let sink = std::mem::replace(&mut self.sink, self.catalog.pack_store.sink(self.key.clone()));
+        let packs = sink.finish()?;
+        // While the manifest is made.
+        packs.iter().for_each(FinishedPack::begin_sync);
+        let base_packs = self.parent.as_ref().map(|parent| &parent.base_packs);
+        let new: Vec<PackRef> = packs.iter().map(|pack| pack.reference).collect();
+        let owners = packs.iter().flat_map(|pack| pack.directory.owners()).collect();
+        let listed = manifest_packs(&self.catalogue, base_packs, &stored, &roots, &new, &owners);
+        let manifest = self.describe(roots, listed)?;
+        sync_packs(&packs)?;
+        let report = self.publish(manifest, packs, chunks_new)?;
+        self.leave(report.snapshot, parts, &new);
+        Ok(report)
+    }
+
+    /// What this snapshot has that another one has not.
+    fn difference(&self, other: &Located) -> SnapshotIndex {
+        let chunks = |region: &Region| other.named(&region.name, &self.catalogue);
+        difference(self.regions.iter().map(|region| (region, chunks(region))), &self.index)
+    }
+
+    /// The parts of the parent's index that are the new one's too, and what is to be stored besides.
+    fn index_parts(&self, stored: &SnapshotIndex) -> (Vec<IndexPart>, Option<SnapshotIndex>) {
+        let Some(parent) = &self.parent else { return (Vec::new(), Some(stored.clone())) };
+        // A region of another size has lost what lay outside, of which the parent's parts may speak.
+        if parent.regions != self.regions {
+            return extend(Vec::new(), stored.clone());
+        }
+        let change = self.difference(&parent.located);
+        match extend(parent.parts.clone(), change) {
+            // Without what is as in the base again.
+            (kept, Some(_)) if kept.is_empty() => extend(kept, stored.clone()),
+            extended => extended,
+        }
+    }
+
+    /// Leaves to the next push what it would have to read.
+    fn leave(self, snapshot: SnapshotId, parts: Vec<IndexPart>, new: &[PackRef]) {
+        let Self { catalog, writer, service, parent, mut catalogue, index, regions, .. } = self;
+        // A base's own index is read again once.
+        let Some(parent) = parent else { return };
+        if catalogue.add(&catalog.pack_store, new).is_err() {
+            return;
+        }
+        if let Ok(located) = Located::new(&index, |_, _, chunk| catalogue.number(chunk).ok_or(())) {
+            let parent = Parent { located: Arc::new(located), parts, regions, ..parent };
+            writer.recents.put(service, Recent { snapshot, parent, catalogue });
+        }
+    }
+
+    fn describe(&self, indexes: Vec<IndexRoot>, packs: Vec<PackRef>) -> Result<Manifest, PushError> {
+        if packs.len() > MANIFEST_PACKS_MAX {
+            return Err(PushError::TooManyPacks { service: self.service.clone() });
+        }
+        let kind = match &self.parent {
+            Some(parent) => SnapshotKind::Delta { base: parent.base },
+            None => SnapshotKind::Base { came_from: Vec::new(), held: Vec::new() },
+        };
+        Ok(Manifest {
+            service: self.service.clone(),
+            key: self.key.id(),
+            term: self.term,
+            origin: self.origin,
+            seq: self.seq,
+            time_ms: self.time_ms,
+            kind,
+            parents: self.parents.clone(),
+            regions: self.regions.clone(),
+            indexes,
+            content: self.index.content_hash(&self.regions),
+            first_content: None,
+            packs,
+        })
+    }
+
+    /// Grid positions that differ from the parent's, or that are not zero if there is none.
+    fn chunks_changed(&self) -> u64 {
+        let changed = |region: &Region| {
+            let before =
+                self.parent.iter().flat_map(|parent| parent.located.named(&region.name, &self.catalogue));
+            let now = self.index.regions.get(&region.name).into_iter().flat_map(RegionIndex::chunks);
+            let count = chunk_count(region.bytes);
+            differing(before.take_while(|(position, _)| *position < count), now).count() as u64
+        };
+        self.regions.iter().map(changed).sum()
+    }
+
+    fn publish(
+        &self,
+        mut manifest: Manifest,
+        packs: Vec<FinishedPack>,
+        chunks_new: u64,
+    ) -> Result<PushReport, PushError> {
+        let bytes_new = packs.iter().map(|pack| pack.reference.bytes).sum();
+        let chunks_changed = self.chunks_changed();
+        let mut commit = self.catalog.begin_commit()?;
+        self.settle(&mut manifest)?;
+        let mut listed = self.still_here(&manifest, &packs)?;
+        let (id, encoded) = manifest.encode()?;
+        let report = PushReport {
+            snapshot: id,
+            base: manifest.base(),
+            term: manifest.term,
+            seq: manifest.seq,
+            bytes_in: manifest.bytes(),
+            bytes_new,
+            chunks_changed,
+            chunks_new,
+            packs: manifest.packs.clone(),
+        };
+        let mut undo = Unpublished::new(&self.catalog);
+        listed.extend(rename_packs(&self.catalog, packs, &mut undo)?);
+        write_manifests(&self.catalog, std::iter::once((id, encoded.as_slice())), &mut undo)?;
+        undo.keep();
+        let level = self.catalog.state().snapshots.get(&id).and_then(|snapshot| snapshot.level);
+        let snapshot = Arc::new(Snapshot { id, manifest, encoded, level });
+        add_snapshots(&mut commit, vec![snapshot], &listed)?;
+        Ok(report)
+    }
+
+    /// Whether the snapshot continues one that is held here, so that [`Push::ingest_changes`] is possible for
+    /// that one's regions.
+    #[must_use]
+    pub fn continues(&self) -> bool {
+        self.parent.is_some()
+    }
+
+    /// The snapshot that this one continues, by its id at the time of [`Store::begin_push`](crate::Store::begin_push).
+    /// None for a service's first one.
+    #[must_use]
+    pub fn continued(&self) -> Option<SnapshotId> {
+        self.parents.first().copied()
+    }
+
+    /// Reads, hashes, compresses and writes a region. Packs that are full are synced behind it, for which it waits only
+    /// if the disk does not keep up.
+    ///
+    /// # Errors
+    /// If the source can't be read, or the disk is full or fails. The push is then broken.
+    pub fn ingest(&mut self, name: &RegionName, source: &dyn RegionSource) -> Result<(), PushError> {
+        let region = self.check(name, source)?;
+        if self.index.regions.contains_key(name) {
+            return Err(PushError::DuplicateRegion { region: name.clone() });
+        }
+        let ranges = source.data_ranges();
+        let ranges = ranges.map_err(|source| PushError::Source { region: name.clone(), source })?;
+        let chunks = self.store_chunks(&region, source, &Spans::of(&ranges, region.bytes))?;
+        self.index.regions.insert(name.clone(), chunks);
+        self.regions.push(region);
+        Ok(())
+    }
+
+    /// As [`Push::ingest`], but reads only the grid positions that these ranges of bytes touch. All others
+    /// stay as an earlier call of this push left them or, if there was none, as the parent has them. May
+    /// be called any number of times for a region, and what was read last counts.
+    ///
+    /// # Errors
+    /// As for [`Push::ingest`], and if neither this push nor the parent has a region of this name and size.
+    pub fn ingest_changes(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: &[Range<u64>],
+    ) -> Result<(), PushError> {
+        let region = self.check(name, source)?;
+        if !self.index.regions.contains_key(name) {
+            let chunks = self.inherited(&region)?;
+            self.relies_on_parent = true;
+            self.index.regions.insert(name.clone(), chunks);
+            self.regions.push(region.clone());
+        }
+        let spans = Spans::of(changed, region.bytes);
+        let found = self.store_chunks(&region, source, &spans)?;
+        let chunks = self.index.regions.entry(name.clone()).or_default();
+        let mut ranges = spans.ranges().peekable();
+        // What is not found again has become zero, which is not listed.
+        chunks.retain(|position, _| {
+            while ranges.next_if(|range| range.end <= position).is_some() {}
+            ranges.peek().is_none_or(|range| position < range.start)
+        });
+        *chunks = chunks.overlaid_by(&found);
+        Ok(())
+    }
+
+    /// The chunks that the parent has of a region.
+    fn inherited(&self, region: &Region) -> Result<RegionIndex, PushError> {
+        let parent = self.parent.as_ref().filter(|parent| parent.regions.contains(region));
+        let parent = parent.ok_or_else(|| PushError::NothingToContinue { region: region.name.clone() })?;
+        let chunks = parent.located.named(&region.name, &self.catalogue);
+        Ok(chunks.map(|(position, chunk)| (position, Some(chunk))).collect())
+    }
+
+    fn check(&self, name: &RegionName, source: &dyn RegionSource) -> Result<Region, PushError> {
+        if self.broken {
+            return Err(PushError::Broken);
+        }
+        let region = Region { name: name.clone(), bytes: source.bytes() };
+        if region.bytes > REGION_BYTES_MAX {
+            let (region, bytes, bytes_max) = (region.name, region.bytes, REGION_BYTES_MAX);
+            return Err(PushError::RegionTooLarge { region, bytes, bytes_max });
+        }
+        match self.regions.iter().find(|known| known.name == *name) {
+            Some(known) if known.bytes != region.bytes => {
+                Err(PushError::DuplicateRegion { region: name.clone() })
+            }
+            _ => Ok(region),
+        }
+    }
+
+    fn store_chunks(
+        &mut self,
+        region: &Region,
+        source: &dyn RegionSource,
+        spans: &Spans,
+    ) -> Result<RegionIndex, PushError> {
+        let (pack_store, catalogue, key) = (&self.catalog.pack_store, &self.catalogue, &self.key);
+        let none = LocatedRegion::default();
+        let base = self.parent.as_ref().map(|parent| parent.base_located.region(&region.name));
+        let base = base.map(|region| region.unwrap_or(&none));
+        let parent = self.parent.as_ref().and_then(|parent| parent.located.region(&region.name));
+        let cache = self.cache.as_ref().unwrap_or(&pack_store.blocks);
+        let known = Known { pack_store, marks: &self.writer.marks, catalogue, cache, key, base, parent };
+        let output = (&mut self.sink, &mut self.new);
+        let stored = ingest(&known, region, source, spans, &mut self.workers, output);
+        let stored = stored.and_then(|ingested| {
+            if self.sink.finished_count() > MANIFEST_PACKS_MAX {
+                return Err(PushError::TooManyPacks { service: self.service.clone() });
+            }
+            Ok(ingested.chunks)
+        });
+        self.broken |= stored.is_err();
+        stored
+    }
+
+    /// Gives the snapshot its place behind what is the newest one now, if it was to be there. The caller holds the
+    /// commit lock.
+    fn settle(&self, manifest: &mut Manifest) -> Result<(), PushError> {
+        let overtaken = || PushError::Overtaken { service: self.service.clone() };
+        let state = self.catalog.state();
+        if manifest.base().is_some_and(|base| !state.snapshots.contains_key(&base)) {
+            return Err(overtaken());
+        }
+        let Some(author) = self.follows_newest else { return Ok(()) };
+        let newest = state.all_of_service(&self.service).pop();
+        if newest.as_ref().map(|newest| newest.id) == self.parents.first().copied() {
+            return Ok(());
+        }
+        if self.relies_on_parent {
+            return Err(overtaken());
+        }
+        // With nothing left to continue it would have a number that was another snapshot's.
+        let newest = newest.ok_or_else(overtaken)?;
+        manifest.parents = vec![newest.id];
+        (manifest.term, manifest.origin) = author.continues(&newest.manifest);
+        manifest.seq = self.catalog.lost.next_number(&state, &newest.manifest);
+        Ok(())
+    }
+
+    /// The packs that the snapshot lists besides its own and that another process has dropped meanwhile: they are
+    /// pinned, so their files are here, and they count again. The caller holds the commit lock.
+    fn still_here(&self, manifest: &Manifest, own: &[FinishedPack]) -> Result<Vec<PackRef>, PushError> {
+        let state = self.catalog.state();
+        let is_own = |id: &PackId| own.iter().any(|pack| pack.reference.id == *id);
+        let mut dropped: Vec<PackRef> = manifest.packs.clone();
+        dropped.retain(|pack| !state.packs.contains_key(&pack.id) && !is_own(&pack.id));
+        for pack in &dropped {
+            let stamp = self.catalog.disk.stamp(&self.catalog.layout.pack(&pack.id));
+            if !stamp.is_ok_and(|stamp| stamp.bytes == pack.bytes) {
+                return Err(PushError::Overtaken { service: self.service.clone() });
+            }
+        }
+        Ok(dropped)
+    }
+}
+
+/// Who pushes what is to be the newest snapshot.
+#[derive(Debug, Clone, Copy)]
+struct Author {
+    node: NodeId,
+    nonce: u64,
+}
+
+impl Author {
+    /// The term of the snapshot that comes after this one, and where it branches off.
+    fn continues(self, newest: &Manifest) -> (Term, Option<TermOrigin>) {
+        let Self { node, nonce } = self;
+        if newest.term.node == node {
+            return (newest.term, newest.origin);
+        }
+        let origin = TermOrigin { parent: newest.term, seq: newest.seq };
+        (Term { counter: newest.term.counter.saturating_add(1), node, nonce }, Some(origin))
+    }
+}
