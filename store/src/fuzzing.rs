@@ -140,7 +140,7 @@ pub fn opened(pack: &[u8]) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
 fn walk(directory: &PackDirectory, file: &[u8]) {
     let Ok(mut decoder) = Decoder::new() else { return };
     for id in directory.chunk_ids() {
-        assert!(directory.find(&id).is_some(), "a chunk that is listed is not found");
+        assert!(directory.find(&id).is_some(), "a listed chunk was not found");
     }
     for (number, block) in (0_u32..).zip(directory.blocks()) {
         let (start, stored) = (block.offset as usize, block.stored_bytes as usize);

@@ -50,7 +50,7 @@ pub enum Fault {
         source: io::Error,
     },
     /// Another process is in the middle of a commit, and does not get on with it.
-    #[error("the store at {} is being changed by {}, which does not get on with it", path.display(), named(*process))]
+    #[error("timed out waiting for the store at {}, which is locked by {}", path.display(), named(*process))]
     Busy {
         /// The store.
         path: PathBuf,
@@ -58,7 +58,7 @@ pub enum Fault {
         process: Option<u32>,
     },
     /// The file system has no locks, without which processes could not tell who lives.
-    #[error("the file system of {} has no locks (flock), and a store can't do without", path.display())]
+    #[error("the file system of {} has no locks (flock), which a store requires", path.display())]
     NoLocks {
         /// What was to be locked.
         path: PathBuf,
@@ -74,13 +74,13 @@ pub enum Fault {
         reason: String,
     },
     /// What is wanted is here, but not the key that it is sealed under.
-    #[error("key {key} is not here, and nothing that is sealed under it can be read without it")]
+    #[error("key {key} is missing, so the data encrypted under it cannot be read")]
     KeyMissing {
         /// Its id.
         key: KeyId,
     },
     /// Nothing of the service can be sealed.
-    #[error("there is no key of {service} here, so that nothing of it can be stored")]
+    #[error("the key of {service} is missing, so its snapshots cannot be stored")]
     ServiceKeyMissing {
         /// The service.
         service: ServiceName,
@@ -135,7 +135,7 @@ impl Fault {
     pub(crate) fn listing(path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
-                Self::damaged(path, "this is no folder")
+                Self::damaged(path, "it is not a directory")
             }
             _ if is_no_file(&source) => Self::damaged(path, NO_FILE),
             _ => Self::Disk { doing: "list", path: path.to_owned(), source },
@@ -146,15 +146,15 @@ impl Fault {
     pub(crate) fn reading(path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotFound => Self::damaged(path, "the file is missing"),
-            io::ErrorKind::UnexpectedEof => Self::damaged(path, "the file is cut short"),
-            io::ErrorKind::IsADirectory => Self::damaged(path, "this is a folder"),
+            io::ErrorKind::UnexpectedEof => Self::damaged(path, "the file is truncated"),
+            io::ErrorKind::IsADirectory => Self::damaged(path, "it is a directory"),
             _ if is_no_file(&source) => Self::damaged(path, NO_FILE),
             _ => Self::Disk { doing: "read", path: path.to_owned(), source },
         }
     }
 }
 
-const NO_FILE: &str = "this is no file, but a pipe, a socket, a device, or a link that leads to itself";
+const NO_FILE: &str = "it is not a regular file but a pipe, a socket, a device or a symbolic link loop";
 
 /// Whether a name leads to what is neither a file nor a folder, or to nothing that could ever be one.
 pub(crate) fn is_no_file(source: &io::Error) -> bool {
@@ -212,5 +212,5 @@ pub struct BadFile {
 
 /// For a compressor that can't be made.
 pub(crate) fn no_memory(source: io::Error) -> Fault {
-    Fault::Disk { doing: "set memory aside for", path: PathBuf::from("compression"), source }
+    Fault::Disk { doing: "allocate memory for", path: PathBuf::from("compression"), source }
 }

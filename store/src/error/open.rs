@@ -15,25 +15,25 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// A node has it.
-    #[error("the store at {} is another node's, which is running", path.display())]
+    #[error("the store at {} is in use by another running node", path.display())]
     Node {
         /// Where it is.
         path: PathBuf,
     },
     /// The folder holds things that are no store's.
-    #[error("{} is no store, and it is not empty", path.display())]
+    #[error("{} is not a store and is not empty", path.display())]
     Foreign {
         /// The folder.
         path: PathBuf,
     },
     /// The key is not the one that the store was made with.
-    #[error("the store at {} was made with another key", path.display())]
+    #[error("the store at {} was created with another key", path.display())]
     WrongKey {
         /// Where it is.
         path: PathBuf,
     },
     /// The store holds no key of its own: it belongs to a cluster.
-    #[error("the store at {} belongs to a cluster, which keeps its key", path.display())]
+    #[error("the store at {} belongs to a cluster, which manages its key", path.display())]
     ClusterKey {
         /// Where it is.
         path: PathBuf,

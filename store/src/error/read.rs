@@ -11,19 +11,19 @@ use super::{ErrorKind, Fault};
 #[non_exhaustive]
 pub enum ReadError {
     /// No such snapshot.
-    #[error("there is no snapshot {selector} here")]
+    #[error("there is no snapshot {selector} in this store")]
     NotFound {
         /// What was asked for.
         selector: String,
     },
     /// No such pack.
-    #[error("there is no pack {id} here")]
+    #[error("there is no pack {id} in this store")]
     PackNotFound {
         /// Its id.
         id: PackId,
     },
     /// A chunk's pack is not here. Somebody else has it.
-    #[error("chunk {} is in pack {}, which is not here", chunk.short(), pack.id.short())]
+    #[error("chunk {} is in pack {}, which is not in this store", chunk.short(), pack.id.short())]
     Elsewhere {
         /// The pack.
         pack: PackRef,
@@ -31,7 +31,7 @@ pub enum ReadError {
         chunk: ChunkId,
     },
     /// A prefix of several ids.
-    #[error("{selector} is the beginning of {count} snapshots' ids")]
+    #[error("{selector} is a prefix of {count} snapshot ids")]
     Ambiguous {
         /// What was asked for.
         selector: String,
@@ -39,7 +39,7 @@ pub enum ReadError {
         count: usize,
     },
     /// Neither an id nor `SERVICE@latest` nor `SERVICE@-1`.
-    #[error("{selector:?} names no snapshot: {reason}")]
+    #[error("invalid snapshot selector {selector:?}: {reason}")]
     Selector {
         /// What was asked for.
         selector: String,
@@ -47,7 +47,7 @@ pub enum ReadError {
         reason: &'static str,
     },
     /// The packs hold something else than the manifest says.
-    #[error("snapshot {id} can't be put together from {}: {reason}", path.display())]
+    #[error("cannot assemble snapshot {id} from {}: {reason}", path.display())]
     Inconsistent {
         /// The snapshot.
         id: SnapshotId,

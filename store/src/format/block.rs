@@ -255,7 +255,7 @@ impl Decoder {
                 plain.extend_from_slice(stored);
                 Some(stored.len())
             }
-            Encoding::Raw => return Err("a block has another length than its directory says"),
+            Encoding::Raw => return Err("a block's length does not match the pack directory"),
             Encoding::Zstd => self.zstd.decompress_to_buffer(stored, plain).ok(),
             Encoding::Delta if is_plain(prefix) => {
                 self.delta.decompress_using_dict(plain, stored, prefix).ok()
@@ -264,8 +264,8 @@ impl Decoder {
         };
         match bytes {
             Some(bytes) if bytes == plain_bytes => Ok(()),
-            Some(_) => Err("a block expands to another length than its directory says"),
-            None => Err("a block does not decompress"),
+            Some(_) => Err("a block's decompressed length does not match the pack directory"),
+            None => Err("a block cannot be decompressed"),
         }
     }
 }
@@ -318,7 +318,9 @@ mod tests {
             let prefix = encoder.prefix.clone();
             let block = encoder.finish().unwrap().unwrap();
             assert_eq!(block.encoding, expected);
-            let BlockContent::Chunks([chunk]) = block.content else { panic!("one chunk went in") };
+            let BlockContent::Chunks([chunk]) = block.content else {
+                panic!("the block must hold the one chunk that was added")
+            };
             let (bytes, mut data) = (chunk.data_bytes(), Vec::new());
             let stored = opened(&block);
             decoder.decode(block.encoding, &stored, &prefix, bytes, &mut data).unwrap();

@@ -127,7 +127,7 @@ pub(crate) fn decode_chunk(reader: &mut Reader<'_>) -> Result<StoredChunk, Strin
     let plain_bytes = if flags & FLAG_FULL != 0 { CHUNK_BYTES as u32 } else { reader.number()? };
     let bytes = plain_bytes as usize;
     if bytes == 0 || bytes > CHUNK_BYTES || flags & !FLAGS != 0 {
-        return Err("a chunk has an impossible length".to_owned());
+        return Err("a chunk has an invalid length".to_owned());
     }
     let pages = if flags & FLAG_ALL_DATA != 0 {
         PageMap::all_data(bytes)
@@ -139,7 +139,7 @@ pub(crate) fn decode_chunk(reader: &mut Reader<'_>) -> Result<StoredChunk, Strin
     pages.check(bytes, refers)?;
     let count = pages.count(Page::Shared);
     if (count > 0) != (flags & FLAG_SHARES != 0) {
-        return Err("a chunk's shared pages are not where they should be".to_owned());
+        return Err("a chunk's shared pages do not match its flags".to_owned());
     }
     let shared = if count > 0 { decode_shared(reader, count)? } else { Vec::new() };
     Ok(StoredChunk { id, plain_bytes, pages, reference, shared })
@@ -154,11 +154,11 @@ fn decode_shared(reader: &mut Reader<'_>, count: usize) -> Result<Vec<SharedPage
         (0..owners).map(|_| reader.take().map(ChunkId::from_bytes)).collect::<Result<_, _>>()?;
     let page = |_| {
         let [owner, page] = reader.take()?;
-        let chunk = *owners.get(usize::from(owner)).ok_or("a chunk shares a page with no chunk")?;
+        let chunk = *owners.get(usize::from(owner)).ok_or("a shared page names no chunk")?;
         if usize::from(page) < PAGES_MAX {
             Ok(SharedPage { chunk, page })
         } else {
-            Err("a chunk shares a page past another's end".to_owned())
+            Err("a shared page is beyond the end of its chunk".to_owned())
         }
     };
     (0..count).map(page).collect()

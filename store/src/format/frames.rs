@@ -33,9 +33,9 @@ pub(crate) fn header(salt: Salt) -> Vec<u8> {
 
 /// Reads the header.
 pub(crate) fn read_header(bytes: &[u8]) -> Result<Salt, String> {
-    let header = bytes.get(..HEADER_BYTES).ok_or("it is cut short")?;
+    let header = bytes.get(..HEADER_BYTES).ok_or("it is truncated")?;
     if header[..4] != MAGIC {
-        return Err("it is no journal".to_owned());
+        return Err("it is not a journal".to_owned());
     }
     let version = u16::from_le_bytes([header[4], header[5]]);
     if version != VERSION {

@@ -37,7 +37,7 @@ pub(crate) fn header() -> [u8; HEADER_BYTES] {
 
 pub(crate) fn check_header(bytes: &[u8; HEADER_BYTES]) -> Result<(), String> {
     if bytes[..4] != MAGIC {
-        return Err("it is no pack: its magic number is wrong".to_owned());
+        return Err("not a pack: wrong magic number".to_owned());
     }
     let found = u16::from_le_bytes([bytes[4], bytes[5]]);
     if found != VERSION {
@@ -53,7 +53,7 @@ pub(crate) struct Reader<'a> {
 
 impl Reader<'_> {
     pub(crate) fn take<const N: usize>(&mut self) -> Result<[u8; N], String> {
-        let (now, later) = self.bytes.split_first_chunk().ok_or("its directory is cut short")?;
+        let (now, later) = self.bytes.split_first_chunk().ok_or("its directory is truncated")?;
         self.bytes = later;
         Ok(*now)
     }
@@ -70,7 +70,7 @@ impl Trailer {
         let offset = u64::from_le_bytes(reader.take()?);
         let (key, nonce) = (KeyId::from_bytes(reader.take()?), reader.take()?);
         if reader.take()? != check(bytes) || reader.bytes != TRAILER_MAGIC {
-            return Err("its end is damaged".to_owned());
+            return Err("its trailer is damaged".to_owned());
         }
         let end = pack_bytes.checked_sub(TRAILER_BYTES as u64);
         let directory_bytes = end.and_then(|end| end.checked_sub(offset));
@@ -83,7 +83,7 @@ impl Trailer {
                 // At most the limit on packs.
                 Ok(Self { offset, directory_bytes: bytes as usize, key, nonce })
             }
-            _ => Err("its end does not fit its size".to_owned()),
+            _ => Err("its trailer does not match its size".to_owned()),
         }
     }
 

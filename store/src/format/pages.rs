@@ -124,9 +124,13 @@ impl PageMap {
     pub(crate) fn check(self, chunk_bytes: usize, refers: bool) -> Result<(), &'static str> {
         let pages = page_count(chunk_bytes);
         if pages < PAGES_MAX && self.0 >> (2 * pages) != 0 {
-            return Err("a chunk's pages are past its end");
+            return Err("a chunk has pages beyond its end");
         }
-        if self.count(Page::Same) > 0 && !refers { Err("a chunk refers to nothing") } else { Ok(()) }
+        if self.count(Page::Same) > 0 && !refers {
+            Err("a chunk has unchanged pages but no reference")
+        } else {
+            Ok(())
+        }
     }
 
     /// Bytes that are stored.
@@ -175,12 +179,14 @@ impl PageMap {
             let to = &mut plain[start..start + bytes];
             match self.get(number) {
                 Page::Data => {
-                    let (now, later) = rest.split_at_checked(bytes).ok_or("a chunk's bytes are too few")?;
+                    let (now, later) =
+                        rest.split_at_checked(bytes).ok_or("a chunk has too few stored bytes")?;
                     to.copy_from_slice(now);
                     rest = later;
                 }
                 Page::Shared => {
-                    let (now, later) = shared.split_at_checked(bytes).ok_or("a chunk's pages are too few")?;
+                    let (now, later) =
+                        shared.split_at_checked(bytes).ok_or("a chunk has too few shared pages")?;
                     to.copy_from_slice(now);
                     shared = later;
                 }
@@ -192,7 +198,7 @@ impl PageMap {
                 Page::Zero => to.fill(0),
             }
         }
-        if rest.is_empty() && shared.is_empty() { Ok(()) } else { Err("a chunk's bytes are too many") }
+        if rest.is_empty() && shared.is_empty() { Ok(()) } else { Err("a chunk has too many stored bytes") }
     }
 }
 

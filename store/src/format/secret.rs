@@ -73,7 +73,7 @@ pub struct Secrets {
 
 /// A file would have more secrets than it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("there are {} secrets already, and no more are allowed", limits::SECRETS_MAX)]
+#[error("the maximum of {} secrets has been reached", limits::SECRETS_MAX)]
 pub struct TooManySecrets;
 
 impl Secrets {
@@ -136,9 +136,9 @@ impl Secrets {
     /// What is wrong with it.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         if text.lines().next() != Some(TITLE) {
-            return Err("it holds no secrets of a version that this build reads");
+            return Err("it is not a secrets file of a version that this build reads");
         }
-        let end = text.rfind("check ").ok_or("it is cut short")?;
+        let end = text.rfind("check ").ok_or("it is truncated")?;
         let (body, checksum) = text.split_at(end);
         if checksum != format!("check {}\n", check(body)) {
             return Err("its checksum does not match");
@@ -149,11 +149,11 @@ impl Secrets {
             Some(Secret(bytes.into()))
         };
         let found: Option<Vec<Secret>> = body.lines().skip(1).map(secret).collect();
-        let mut older = found.ok_or("it holds something else than secrets")?;
+        let mut older = found.ok_or("it contains a line that is not a secret")?;
         if older.len() > limits::SECRETS_MAX {
-            return Err("it holds too many secrets");
+            return Err("it contains too many secrets");
         }
-        let newest = older.pop().ok_or("it holds no secret")?;
+        let newest = older.pop().ok_or("it contains no secret")?;
         Ok(Self { older, newest })
     }
 }
@@ -190,7 +190,7 @@ mod tests {
             assert!(Secrets::parse(&text).is_err(), "byte {position}");
         }
         for end in 0..text.len() {
-            assert!(Secrets::parse(&text[..end]).is_err(), "cut at {end}");
+            assert!(Secrets::parse(&text[..end]).is_err(), "truncated at {end}");
         }
         assert!(Secrets::parse(&format!("{text} ")).is_err());
     }

@@ -188,7 +188,7 @@ impl Inner {
         // Without it the next opening reads the last records whole.
         if let Err(error) = current.file.write_at(current.end, &mark) {
             let path = self.catalog.layout.segment(service, current.number);
-            tracing::debug!(path = %path.display(), %error, "the end of a segment is not marked");
+            tracing::debug!(path = %path.display(), %error, "cannot mark the end of a segment");
             return;
         }
         current.end += RECORD_HEADER_BYTES as u64;

@@ -13,31 +13,31 @@ use crate::receive::import::ImportError;
 #[non_exhaustive]
 pub enum FragmentError {
     /// It is not here.
-    #[error("fragment {id} is not here")]
+    #[error("fragment {id} is not stored on this node")]
     NotFound {
         /// Its id.
         id: FragmentId,
     },
     /// Another process keeps the fragments of this store.
-    #[error("the fragments at {} are another process's, which is running", path.display())]
+    #[error("the fragments at {} are in use by another process", path.display())]
     Busy {
         /// Their folder.
         path: PathBuf,
     },
     /// Somebody here receives it already.
-    #[error("fragment {id} is being received already")]
+    #[error("fragment {id} is already being received")]
     Receiving {
         /// Its id.
         id: FragmentId,
     },
     /// These fragments can only be looked at: another process keeps them, or may.
-    #[error("the fragments were opened only to be read")]
+    #[error("the fragments were opened read-only")]
     ReadOnly,
     /// A sheet that names something impossible.
     #[error(transparent)]
     Sheet(#[from] CutError),
     /// A sheet, as it is to be stored, is too large.
-    #[error("a sheet of {bytes} bytes, at most {max} are allowed", max = crate::limits::STORED_SHEET_BYTES_MAX)]
+    #[error("a fragment manifest has {bytes} bytes, at most {max} are allowed", max = crate::limits::STORED_SHEET_BYTES_MAX)]
     SheetTooLarge {
         /// Its bytes.
         bytes: usize,
@@ -51,7 +51,7 @@ pub enum FragmentError {
         total: u8,
     },
     /// The bytes, or the list of their groups, are another fragment's.
-    #[error("what was given is not fragment {id}")]
+    #[error("the supplied data is not fragment {id}")]
     Wrong {
         /// The fragment that it should be.
         id: FragmentId,
@@ -63,37 +63,37 @@ pub enum FragmentError {
         id: FragmentId,
     },
     /// The sheet that is here is damaged.
-    #[error("the sheet of pack {pack} is damaged")]
+    #[error("the fragment manifest of pack {pack} is damaged")]
     SheetDamaged {
         /// The pack.
         pack: PackId,
     },
     /// Parts of it have not come.
-    #[error("{groups} groups have not come")]
+    #[error("{groups} groups have not been received")]
     Incomplete {
         /// How many groups are lacking.
         groups: usize,
     },
     /// What a sheet names is not what its pack is cut into, or the other way round.
-    #[error("the sheet of pack {pack} is not what is made of that pack")]
+    #[error("the fragment manifest of pack {pack} does not match the pack")]
     Contradiction {
         /// The pack.
         pack: PackId,
     },
     /// It was written, but nobody knows whether it is on the disk.
-    #[error("fragment {id} was lost on its way to the disk")]
+    #[error("fragment {id} was lost because a sync failed")]
     NotDurable {
         /// Its id.
         id: FragmentId,
     },
     /// There are as many as a store holds.
-    #[error("there are {max} fragments here already", max = crate::limits::FRAGMENTS_MAX)]
+    #[error("the store already holds the maximum of {max} fragments", max = crate::limits::FRAGMENTS_MAX)]
     TooMany,
     /// The bytes are no manifest.
-    #[error("this is no manifest")]
+    #[error("invalid manifest")]
     Manifest(#[from] ManifestError),
     /// A base whose deltas are kept.
-    #[error("the base {base} is needed by {delta}, which is kept")]
+    #[error("base {base} is still needed by {delta}")]
     BaseNeeded {
         /// The base.
         base: SnapshotId,

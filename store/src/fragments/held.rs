@@ -160,13 +160,13 @@ impl Inner {
         shelf.hide(&key);
         shelf.aside.push((key, place));
         drop(shelves);
-        tracing::warn!(fragment = %id, pack = %place.pack.id, %fault, "a damaged fragment is set aside");
+        tracing::warn!(fragment = %id, pack = %place.pack.id, %fault, "quarantined a damaged fragment");
         let path = self.catalog.layout.segment(service, place.segment);
         // What can't be noted is found again.
         let noted = self.catalog.disk.open(&path, true).map_err(|error| Fault::reading(&path, error));
         let noted = noted.and_then(|file| write_state(&path, file.as_ref(), place.at, State::Aside));
         if let Err(error) = noted {
-            tracing::debug!(%error, "a damaged fragment is not noted");
+            tracing::debug!(%error, "cannot mark a fragment as damaged");
         }
         FragmentError::Damaged { id }
     }

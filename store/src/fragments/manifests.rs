@@ -195,7 +195,7 @@ pub(super) fn read(
             Ok((manifest, encoded)) if manifest.service == *service => {
                 shelf.manifests.insert(id, Arc::new(KeptManifest { id, manifest, encoded }));
             }
-            Ok(_) => bad.push(BadFile { path, reason: "it is another service's manifest".to_owned() }),
+            Ok(_) => bad.push(BadFile { path, reason: "the manifest belongs to another service".to_owned() }),
             Err(fault) if fault.is_unreadable() => {
                 shelf.unreadable.insert(id);
                 bad.push(bad_file(path, &fault));

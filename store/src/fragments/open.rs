@@ -104,7 +104,7 @@ fn open(opener: &FragmentOpener, lock: Option<Box<dyn DiskLock>>) -> Result<Inne
         disk.sync_folder(&folder).during("sync", &folder)?;
     }
     for bad in &bad {
-        tracing::warn!(path = %bad.path.display(), reason = bad.reason, "fragments are damaged");
+        tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a fragment file is damaged");
     }
     Ok(Inner {
         catalog: catalog.clone(),
@@ -181,7 +181,7 @@ fn open_segment(
     let file = catalog.disk.open(&path, keeps).map_err(|error| Fault::reading(&path, error))?;
     let mut scanned = scan(&path, file.as_ref())?;
     for gap in scanned.damaged() {
-        let reason = format!("what begins at byte {} is damaged", gap.start);
+        let reason = format!("the record at byte {} is damaged", gap.start);
         bad.push(BadFile { path: path.clone(), reason });
     }
     let is_whole = scanned.damaged().next().is_none();

@@ -121,7 +121,7 @@ fn read_group(
     if list.verify(group, buf) {
         Ok(())
     } else {
-        Err(Fault::damaged(path, "a fragment is not what its id says"))
+        Err(Fault::damaged(path, "a fragment does not match its id"))
     }
 }
 
@@ -150,7 +150,7 @@ pub(super) fn read_sheet(
     if half_hash(&sheet) == header.sheet_check {
         Ok(sheet)
     } else {
-        Err(Fault::damaged(path, "a sheet is not what its record's header says"))
+        Err(Fault::damaged(path, "a fragment manifest does not match its record header"))
     }
 }
 

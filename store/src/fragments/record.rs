@@ -35,7 +35,7 @@ pub(crate) fn segment_header(salt: Salt) -> [u8; SEGMENT_HEADER_BYTES] {
 /// Reads it.
 pub(crate) fn read_segment_header(header: &[u8; SEGMENT_HEADER_BYTES]) -> Result<Salt, String> {
     if header[..4] != SEGMENT_MAGIC {
-        return Err("this is no segment of fragments: its magic number is wrong".to_owned());
+        return Err("not a fragment segment: wrong magic number".to_owned());
     }
     let version = u16::from_le_bytes([header[4], header[5]]);
     if version != VERSION {

@@ -161,7 +161,7 @@ impl Gather {
             if let Err(error) = source.read_at(start, input) {
                 // Another one may make up for it.
                 self.sources().remove(index);
-                tracing::debug!(%error, index, "a fragment can't be read, and is left out");
+                tracing::debug!(%error, index, "skipping an unreadable fragment");
                 return self.make(extent, wanted, scratch);
             }
         }

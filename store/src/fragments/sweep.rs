@@ -217,7 +217,7 @@ impl Inner {
         for (key, place) in records {
             let body = place.at + RECORD_HEADER_BYTES as u64;
             let bytes = place.header(key).record_bytes() - RECORD_HEADER_BYTES as u64;
-            file.punch(body, bytes).during("free room in", &path)?;
+            file.punch(body, bytes).during("free space in", &path)?;
             // It says only that there is nothing left to be freed.
             write_state(&path, file.as_ref(), place.at, State::Free)?;
         }

@@ -23,16 +23,16 @@ use crate::sys::layout::Layout;
 #[non_exhaustive]
 pub enum ChangeKeyError {
     /// The keys are a cluster's.
-    #[error("the store's keys are kept by its cluster, and are changed there")]
+    #[error("the store's keys are managed by its cluster and must be changed there")]
     Given,
     /// Nothing of the service is here.
-    #[error("there is no key of {service} here, and nothing that is sealed under one")]
+    #[error("the store has no key and no snapshots for {service}")]
     NoService {
         /// The service.
         service: ServiceName,
     },
     /// It was changed too often without a rebase.
-    #[error("the key of {service} can't be changed")]
+    #[error("cannot change the key of {service}")]
     TooMany {
         /// The service.
         service: ServiceName,
@@ -145,7 +145,7 @@ pub(crate) fn keys(catalog: &Catalog, service: &ServiceName) -> ServiceKeys {
 /// is done at another time. The caller holds no commit lock.
 pub(crate) fn forget_unused_keys(catalog: &Catalog, service: &ServiceName) {
     if let Err(error) = forget(catalog, service) {
-        tracing::warn!(%service, %error, "an old key stays for now");
+        tracing::warn!(%service, %error, "cannot remove an old key yet");
     }
 }
 

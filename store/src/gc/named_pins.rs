@@ -79,7 +79,7 @@ fn read_files(disk: &dyn Disk, layout: &Layout) -> Result<Vec<(PinName, PinFile)
         // What people put there besides is not ours.
         let Ok(name) = PinName::new(entry.name) else { continue };
         if entry.folder {
-            return Err(Fault::damaged(&layout.pin(&name), "this is a folder"));
+            return Err(Fault::damaged(&layout.pin(&name), "it is a directory"));
         }
         files.push((name.clone(), read_file(disk, layout, &name)?));
     }
@@ -93,7 +93,7 @@ fn read_file(disk: &dyn Disk, layout: &Layout, name: &PinName) -> Result<PinFile
     let file = disk.open(&path, false).map_err(reading)?;
     let bytes = file.bytes().map_err(reading)?;
     if bytes > limits::PIN_BYTES_MAX as u64 {
-        return Err(Fault::damaged(&path, format!("a pin can't have {bytes} bytes")));
+        return Err(Fault::damaged(&path, format!("{bytes} bytes is not a valid size for a pin")));
     }
     let mut encoded = vec![0; bytes as usize];
     file.read_at(0, &mut encoded).map_err(reading)?;
@@ -116,7 +116,7 @@ impl PinFile {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let (encoded, found) = bytes.split_last_chunk().ok_or("it is cut short")?;
+        let (encoded, found) = bytes.split_last_chunk().ok_or("it is truncated")?;
         if check(encoded) != *found {
             return Err("its checksum does not match".to_owned());
         }
@@ -151,19 +151,19 @@ pub struct NamedPin {
 #[non_exhaustive]
 pub enum PinError {
     /// Another snapshot has a pin of this name.
-    #[error("there is a pin {name} already, of another snapshot")]
+    #[error("pin {name} already exists for another snapshot")]
     Exists {
         /// The name.
         name: PinName,
     },
     /// There is no such pin.
-    #[error("there is no pin {name} here")]
+    #[error("there is no pin {name} in this store")]
     Absent {
         /// The name.
         name: PinName,
     },
     /// There are as many pins as there may be.
-    #[error("there are {max} pins already, and no more are allowed")]
+    #[error("the store already has the maximum of {max} pins")]
     TooMany {
         /// The limit.
         max: usize,

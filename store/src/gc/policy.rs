@@ -62,9 +62,9 @@ impl Trigger {
     #[must_use]
     pub const fn words(self) -> &'static str {
         match self {
-            Self::Deltas => "it has as many deltas as it may",
-            Self::DeltaBytes => "its deltas take too much beside the base",
-            Self::DeadBytes => "too much of it is needed by nobody",
+            Self::Deltas => "it has reached the maximum number of deltas",
+            Self::DeltaBytes => "its deltas are too large relative to the base",
+            Self::DeadBytes => "too much of its data is unused",
             Self::Key => "the service's key was changed",
         }
     }

@@ -105,7 +105,7 @@ impl NewNames {
 
 /// For a chunk that loading the snapshot has found in its packs.
 pub(crate) fn absent(whole: &Whole, chunk: ChunkId) -> Fault {
-    let reason = format!("no pack holds chunk {}", chunk.short());
+    let reason = format!("no pack contains chunk {}", chunk.short());
     Fault::damaged(std::path::Path::new(&whole.snapshot.id.to_string()), reason)
 }
 

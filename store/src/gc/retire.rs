@@ -117,14 +117,14 @@ fn describe_own(
         let mut draft = Draft::onto(catalog, base)?;
         for snapshot in own {
             if let Err(error) = draft.extend(catalog, state, std::slice::from_ref(snapshot), &NoProgress) {
-                tracing::warn!(snapshot = %snapshot.id, %error, "a snapshot of an older generation stays as it is");
+                tracing::warn!(snapshot = %snapshot.id, %error, "cannot rewrite a snapshot of an older generation; keeping it unchanged");
             }
         }
         draft.sync()?;
         Ok::<_, RebaseError>(draft)
     });
     outcome
-        .inspect_err(|error| tracing::warn!(base = %base.id, %error, "an older generation stays for now"))
+        .inspect_err(|error| tracing::warn!(base = %base.id, %error, "cannot retire an older generation yet"))
         .ok()
 }
 

@@ -104,10 +104,10 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
         compare_keys(&layout, &state, &ring)?;
     }
     if let Some(reason) = &report.rebuilt {
-        tracing::warn!(store = %dir.display(), reason, "the database was made anew from packs and manifests");
+        tracing::warn!(store = %dir.display(), reason, "rebuilt the journal from packs and manifests");
     }
     for bad in &report.bad {
-        tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a file of the store is bad");
+        tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a store file is missing or damaged");
     }
     lenient.seal();
     let keys = Arc::new(Keys::new(ring, note.own.then(|| (disk.clone(), layout.clone())), note.on_disk));

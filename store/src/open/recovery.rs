@@ -56,7 +56,7 @@ fn sweep_folder(disk: &dyn Disk, folder: &Path, deep: u32) -> Result<usize, Faul
     }
     match disk.remove_folder(folder) {
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-            tracing::warn!(path = %folder.display(), "a folder of temporary files is not empty, and stays");
+            tracing::warn!(path = %folder.display(), "cannot remove a temporary directory that is not empty");
             Ok(swept)
         }
         outcome => outcome.during("remove", folder).map(|()| swept),
@@ -268,7 +268,7 @@ fn settle_packs(
     settle_aside(disk, layout, &listed, may_sweep, state, report)?;
     for id in listed.keys().filter(|id| !present.contains(id)) {
         let (path, reason) = match aside::reason(disk, layout, id) {
-            Some(reason) => (layout.aside_pack(id), format!("it is set aside: {reason}")),
+            Some(reason) => (layout.aside_pack(id), format!("it is quarantined: {reason}")),
             None => (layout.pack(id), "the file is missing".to_owned()),
         };
         report.bad.push(BadFile { path, reason });

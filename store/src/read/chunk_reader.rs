@@ -28,7 +28,7 @@ use crate::state::packs::block_cache::BlockCache;
 use crate::state::packs::chunk_index::{BlockPlace, Catalogue, Place};
 use crate::state::packs::file::PackFile;
 
-const FORGED: &str = "a chunk is not what its id says";
+const FORGED: &str = "a chunk does not match its id";
 
 /// Where chunks are read from. A reader is for one of these.
 #[derive(Clone, Copy)]
@@ -115,7 +115,7 @@ impl<'a> Chunks<'a> {
     fn needed(&self, by: u32, chunk: &ChunkId) -> Result<Place, Fault> {
         let place = self.catalogue.chunk(chunk);
         place.ok_or_else(|| {
-            self.damaged(by, format_args!("it needs chunk {}, which is nowhere", chunk.short()))
+            self.damaged(by, format_args!("it needs chunk {}, which no pack contains", chunk.short()))
         })
     }
 
@@ -218,7 +218,7 @@ impl ChunkReader {
             let owned = from.catalogue.entry(owner);
             let range = owned.pages.data_range(owned.plain_bytes as usize, page.page.into());
             let range = range.ok_or_else(|| {
-                from.damaged(place.pack, "a chunk shares a page that is not stored where it says")
+                from.damaged(place.pack, "a chunk shares a page that the other chunk does not store")
             })?;
             let block = self.block(from, from.catalogue.block_of(owner), true)?;
             let start = from.catalogue.start_of(owner);
@@ -303,7 +303,7 @@ impl ChunkReader {
     fn reference(&mut self, from: Chunks<'_>, by: u32, id: &ChunkId) -> Result<Part, ReadError> {
         let place = from.needed(by, id)?;
         if !from.catalogue.is_alone(place) {
-            return Err(from.damaged(by, "a chunk refers to one that does not stand alone").into());
+            return Err(from.damaged(by, "a chunk refers to one that is not self-contained").into());
         }
         self.referred(from, place)
     }

@@ -19,13 +19,13 @@ use crate::state::keys::Keys;
 #[non_exhaustive]
 pub enum ForeignError {
     /// The directory is longer than what was given.
-    #[error("the directory takes the last {bytes} bytes of the pack")]
+    #[error("the pack directory occupies the last {bytes} bytes of the pack")]
     Short {
         /// Bytes at the pack's end that hold it.
         bytes: u64,
     },
     /// The bytes are not the pack's.
-    #[error("what came is not of pack {}: {reason}", id.short())]
+    #[error("the received data does not belong to pack {}: {reason}", id.short())]
     Wrong {
         /// The pack.
         id: PackId,
@@ -133,7 +133,7 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
     let mut rest = stored;
     let mut chunks: Vec<(ChunkId, Vec<u8>)> = Vec::new();
     for (number, block) in run.blocks.clone().zip(run.blocks()) {
-        let opened = rest.split_at_checked(block.stored_bytes as usize).ok_or("it came short");
+        let opened = rest.split_at_checked(block.stored_bytes as usize).ok_or("the data is truncated");
         let opened = opened.and_then(|(record, after)| {
             rest = after;
             open_block(&mut decoder, directory, number, record)
@@ -147,7 +147,7 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
         opened.sort_by_key(|(id, _)| *id != run.wanted);
         let sound = opened.iter().take_while(|(id, plain)| directory.key().chunk_id(plain) == *id).count();
         if chunks.is_empty() && sound == 0 {
-            return Err(wrong("a record is not what its id says"));
+            return Err(wrong("a record does not match its id"));
         }
         let all = sound == opened.len();
         opened.truncate(sound);

@@ -172,7 +172,7 @@ pub(crate) fn check_whole(
     catalogue: &Catalogue,
 ) -> Result<Located, String> {
     if index.content_hash(&manifest.regions) != manifest.content {
-        return Err("its index does not yield the contents that it says".to_owned());
+        return Err("its index does not match its content hash".to_owned());
     }
     let mut blocks = HashSet::new();
     let region_of = |name: &RegionName| manifest.regions.iter().find(|region| region.name == *name);
@@ -208,17 +208,14 @@ fn check_references(
             if let Some(reference) = chunk.reference {
                 let place = catalogue.chunk(&reference).ok_or_else(|| absent(&reference))?;
                 if !catalogue.is_alone(place) {
-                    return Err(format!(
-                        "chunk {} is referred to, and does not stand alone",
-                        reference.short()
-                    ));
+                    return Err(format!("chunk {} is referenced but not self-contained", reference.short()));
                 }
             }
             for page in chunk.shared {
                 let place = catalogue.chunk(&page.chunk).ok_or_else(|| absent(&page.chunk))?;
                 let owner = catalogue.entry(place);
                 if owner.pages.data_range(owner.plain_bytes as usize, page.page.into()).is_none() {
-                    return Err(format!("chunk {} does not store a page that is shared", page.chunk.short()));
+                    return Err(format!("chunk {} does not store a shared page", page.chunk.short()));
                 }
                 waiting.push(catalogue.block_of(place));
             }

@@ -32,7 +32,7 @@ pub(crate) fn refuse_doubt(
     match catalog.lost.of_service(state, service).first() {
         None => Ok(()),
         Some(bad) => {
-            let reason = format!("{}; it may be {selector}, so name a snapshot by its id", bad.reason);
+            let reason = format!("{}; it may be {selector}, so select a snapshot by id", bad.reason);
             Err(ReadError::Fault(Fault::damaged(&bad.path, reason)))
         }
     }
@@ -41,13 +41,13 @@ pub(crate) fn refuse_doubt(
 fn by_age(state: &State, selector: &str, service: &str, which: &str) -> Result<SnapshotId, ReadError> {
     let malformed = |reason| ReadError::Selector { selector: selector.to_owned(), reason };
     let service =
-        ServiceName::new(service).map_err(|_| malformed("what is before @ is no service's name"))?;
+        ServiceName::new(service).map_err(|_| malformed("the text before @ is not a valid service name"))?;
     let back = match (which, which.strip_prefix('-')) {
         ("latest", _) => 0,
         (_, Some(digits)) if digits.bytes().all(|digit| digit.is_ascii_digit()) => {
-            digits.parse().map_err(|_| malformed("after @ comes latest, -1, -2 and so on"))?
+            digits.parse().map_err(|_| malformed("@ must be followed by latest, -1, -2 and so on"))?
         }
-        _ => return Err(malformed("after @ comes latest, -1, -2 and so on")),
+        _ => return Err(malformed("@ must be followed by latest, -1, -2 and so on")),
     };
     let not_found = || ReadError::NotFound { selector: selector.to_owned() };
     // Counted among all: an older snapshot must not be taken for one whose files are missing. Reading that one
@@ -58,7 +58,9 @@ fn by_age(state: &State, selector: &str, service: &str, which: &str) -> Result<S
 fn by_id(catalog: &Catalog, state: &State, selector: &str) -> Result<SnapshotId, ReadError> {
     let malformed = |reason| ReadError::Selector { selector: selector.to_owned(), reason };
     if !selector.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
-        return Err(malformed("an id is of the digits 0-9 and a-f; a service's snapshot is SERVICE@latest"));
+        return Err(malformed(
+            "an id consists of the digits 0-9 and a-f; select a service's snapshot with SERVICE@latest",
+        ));
     }
     if selector.len() < limits::PREFIX_DIGITS_MIN {
         return Err(malformed("at least 4 digits are needed"));

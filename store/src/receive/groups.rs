@@ -162,7 +162,7 @@ impl GroupReceiver {
             return Err(ImportError::PackDamaged { id, reason: "it was discarded".to_owned() });
         }
         if !self.is_whole() {
-            let reason = format!("{} groups have not come", self.groups.missing());
+            let reason = format!("{} groups have not been received", self.groups.missing());
             return Err(ImportError::PackDamaged { id, reason });
         }
         self.file.file().sync().during("sync", &self.file.path()).map_err(|fault| {

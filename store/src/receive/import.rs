@@ -20,10 +20,10 @@ use crate::state::packs::chunk_index::Catalogue;
 #[non_exhaustive]
 pub enum ImportError {
     /// The bytes are no manifest.
-    #[error("this is no manifest")]
+    #[error("invalid manifest")]
     Manifest(#[from] ManifestError),
     /// A delta came without its base, which is not here either.
-    #[error("snapshot {snapshot} needs the base {base}, which is neither given nor here")]
+    #[error("snapshot {snapshot} needs base {base}, which was not supplied and is not in the store")]
     BaseUnknown {
         /// The delta.
         snapshot: SnapshotId,
@@ -31,7 +31,7 @@ pub enum ImportError {
         base: SnapshotId,
     },
     /// A delta refers to something that can't be its base.
-    #[error("snapshot {snapshot} can't be a delta against {base}: {reason}")]
+    #[error("snapshot {snapshot} cannot be a delta against {base}: {reason}")]
     WrongBase {
         /// The delta.
         snapshot: SnapshotId,
@@ -41,13 +41,13 @@ pub enum ImportError {
         reason: &'static str,
     },
     /// A pack that a manifest lists is not here.
-    #[error("pack {id} is not here yet")]
+    #[error("pack {id} has not been received yet")]
     PackMissing {
         /// Its id.
         id: PackId,
     },
     /// The packs do not hold what the manifest says.
-    #[error("snapshot {snapshot} is not what its packs hold: {reason}")]
+    #[error("snapshot {snapshot} does not match its packs: {reason}")]
     Contradiction {
         /// The snapshot.
         snapshot: SnapshotId,
@@ -65,7 +65,7 @@ pub enum ImportError {
         bytes_max: u64,
     },
     /// The bytes received are not the pack's.
-    #[error("what was received is not pack {id}: {reason}")]
+    #[error("the received data is not pack {id}: {reason}")]
     PackDamaged {
         /// Its id.
         id: PackId,
@@ -133,13 +133,13 @@ impl Given {
         let found = found.ok_or(ImportError::BaseUnknown { snapshot: snapshot.id, base })?;
         let wrong = |reason| ImportError::WrongBase { snapshot: snapshot.id, base, reason };
         if found.manifest.base().is_some() {
-            return Err(wrong("that is a delta itself"));
+            return Err(wrong("the base is itself a delta"));
         }
         if found.manifest.service != snapshot.manifest.service {
-            return Err(wrong("that is another service's"));
+            return Err(wrong("the base belongs to another service"));
         }
         if found.manifest.key != snapshot.manifest.key {
-            return Err(wrong("that is sealed under another key"));
+            return Err(wrong("the base is encrypted under another key"));
         }
         Ok(found.clone())
     }
@@ -242,7 +242,9 @@ fn check(pack_store: &PackStore, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>)
         let index = together(&parts);
         let known = |name: &RegionName| of.manifest.regions.iter().any(|region| region.name == *name);
         match index.regions.keys().find(|name| !known(name)) {
-            Some(name) => Err(contradiction(format!("its index has a region {name}, its manifest has none"))),
+            Some(name) => {
+                Err(contradiction(format!("region {name} is in its index but not in its manifest")))
+            }
             None => Ok(index),
         }
     };

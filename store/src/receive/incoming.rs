@@ -224,7 +224,7 @@ impl Used {
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::WouldBlock {
-                    tracing::warn!(path = %folder.display(), %error, "what comes is lost if its transfer breaks off");
+                    tracing::warn!(path = %folder.display(), %error, "cannot use the incoming directory; interrupted transfers will not resume");
                 }
                 false
             }

@@ -103,10 +103,10 @@ impl PackReceiver {
         let PackRef { id, bytes } = self.expected;
         let damaged = |reason: String| ImportError::PackDamaged { id, reason };
         if self.written != bytes {
-            return Err(damaged(format!("only {} of {bytes} bytes came", self.written)));
+            return Err(damaged(format!("only {} of {bytes} bytes were received", self.written)));
         }
         if PackId::from_bytes(*self.hasher.finalize().as_bytes()) != id {
-            return Err(damaged("its hash is another one".to_owned()));
+            return Err(damaged("its hash does not match".to_owned()));
         }
         check_directory(&self.catalog.keys, id, self.file.path(), self.file.file())
     }

@@ -55,7 +55,7 @@ impl Syncing {
             // Its panic is a bug; it goes on as if it had happened here.
             State::Running(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
             State::Done => Ok(()),
-            State::Failed => Err(io::Error::other("it failed before")),
+            State::Failed => Err(io::Error::other("an earlier sync failed")),
         };
         if outcome.is_ok() {
             *state = State::Done;

@@ -292,7 +292,11 @@ mod tests {
         let locks = "1: POSIX  ADVISORY  WRITE 77 fe:00:5 0 EOF\n2: FLOCK  ADVISORY  WRITE 78 fe:00:5 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 79 fe:00:6 0 EOF\n";
         assert_eq!(holder_in(locks, 5), Some(78));
-        assert_eq!((holder_in(locks, 6), holder_in(locks, 7)), (None, None), "one that waits holds nothing");
+        assert_eq!(
+            (holder_in(locks, 6), holder_in(locks, 7)),
+            (None, None),
+            "a waiting process does not hold the lock"
+        );
         let folder = tempfile::tempdir().unwrap();
         let lock = RealDisk.lock(folder.path()).unwrap();
         assert_eq!(RealDisk.lock(folder.path()).unwrap_err().kind(), io::ErrorKind::WouldBlock);

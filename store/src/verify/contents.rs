@@ -59,7 +59,7 @@ impl Run<'_> {
             let ids: BTreeSet<KeyId> = secrets.iter().map(Secret::id).collect();
             let of_service = self.state.snapshots.values().filter(|s| s.manifest.service == service);
             if let Some(lost) = of_service.map(|s| s.manifest.key).find(|id| !ids.contains(id)) {
-                self.blame(&path, &format!("key {lost}, which snapshots are sealed under, is not in it"));
+                self.blame(&path, &format!("it lacks key {lost}, under which snapshots are encrypted"));
             }
         }
     }
@@ -213,7 +213,7 @@ impl Run<'_> {
         for id in listed.difference(&present) {
             let manifest = self.catalog.layout.manifest(id);
             if !self.catalog.lost.bad_files.iter().any(|bad| bad.path == manifest) {
-                self.blame(&path, &format!("it lists snapshot {}, which is not here", id.short()));
+                self.blame(&path, &format!("it lists snapshot {}, which is missing", id.short()));
             }
         }
         Ok(())

@@ -117,7 +117,7 @@ impl Run<'_> {
                 if inner.is_held(service, &record) {
                     let what = match key.index {
                         Some(index) => format!("fragment {index}, {}", place.fragment.short()),
-                        None => "the sheet".to_owned(),
+                        None => "the fragment manifest".to_owned(),
                     };
                     self.blame_also(&path, &format!("{what}, of pack {} is damaged", place.pack.id.short()));
                     if self.options.set_aside {

@@ -113,7 +113,7 @@ impl VerifyReport {
 #[non_exhaustive]
 pub enum VerifyError {
     /// Stopped on request. What was checked is noted.
-    #[error("verifying was stopped")]
+    #[error("verification was cancelled")]
     Cancelled,
     /// There is no such service or snapshot.
     #[error(transparent)]

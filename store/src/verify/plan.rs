@@ -93,7 +93,7 @@ mod tests {
         let order = in_turn(candidates(&checked, 5), 100, 7);
         assert_eq!(order[2..], [pack(1), pack(3), pack(0)]);
         let unknown: BTreeSet<_> = order[..2].iter().copied().collect();
-        assert_eq!(unknown, BTreeSet::from([pack(2), pack(4)]), "the future counts as never");
+        assert_eq!(unknown, BTreeSet::from([pack(2), pack(4)]), "a check in the future counts as no check");
     }
 
     #[test]

@@ -153,7 +153,7 @@ impl<'a> Run<'a> {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         for id in listed.iter().filter(|id| disk.open(&layout.pack(id), false).is_err()) {
             match aside::reason(disk, layout, id) {
-                Some(reason) => self.blame(&layout.pack(id), &format!("it is set aside: {reason}")),
+                Some(reason) => self.blame(&layout.pack(id), &format!("it is quarantined: {reason}")),
                 None => self.blame(&layout.pack(id), "the file is missing"),
             }
         }
@@ -303,7 +303,7 @@ impl<'a> Run<'a> {
         notes.written = Instant::now();
         // Without it the next run checks more.
         if let Err(error) = notes.checked.write(&self.catalog.disk, &self.catalog.layout) {
-            tracing::debug!(%error, "what was checked can't be noted");
+            tracing::debug!(%error, "cannot save scrub progress");
         }
     }
 
@@ -314,7 +314,7 @@ impl<'a> Run<'a> {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(pack = %id, error = crate::error::error_chain(&error), "a damaged pack can't be set aside");
+                tracing::warn!(pack = %id, error = crate::error::error_chain(&error), "cannot quarantine a damaged pack");
             }
         }
     }

@@ -9,14 +9,14 @@ use crate::error::{ErrorKind, Fault, ReadError};
 #[non_exhaustive]
 pub enum PushError {
     /// Another push of the service is going on, or a rebase is being committed.
-    #[error("another push of {service} is going on, or a rebase is being committed")]
+    #[error("another push of {service} is in progress, or a rebase is being committed")]
     Busy {
         /// The service.
         service: ServiceName,
     },
     /// What it continues was replaced meanwhile by another process: its generation has ended or, if it relies on what
     /// was the newest snapshot, there is a newer one.
-    #[error("another process has pushed or rebased {service} meanwhile")]
+    #[error("another process has pushed or rebased {service} concurrently")]
     Overtaken {
         /// The service.
         service: ServiceName,
@@ -28,7 +28,7 @@ pub enum PushError {
         region: RegionName,
     },
     /// Changes of a region that the snapshot to continue does not have, or has in another size.
-    #[error("there is no region {region} of this size yet that could be changed")]
+    #[error("there is no earlier region {region} of this size to apply changes to")]
     NothingToContinue {
         /// The region.
         region: RegionName,
@@ -58,10 +58,10 @@ pub enum PushError {
         source: std::io::Error,
     },
     /// An ingest failed before, so that the snapshot is not whole.
-    #[error("a region of this push failed before")]
+    #[error("an earlier region of this push failed")]
     Broken,
     /// The manifest breaks a limit.
-    #[error("could not describe the snapshot")]
+    #[error("could not encode the snapshot's manifest")]
     Manifest(#[from] ManifestError),
     /// The index breaks a limit.
     #[error("could not encode the snapshot's index")]

@@ -192,7 +192,7 @@ fn made_use_of<T>(known: &Known<'_>, place: Place, read: Result<T, ReadError>) -
     match read {
         Ok(read) => Some((chunk, read)),
         Err(error) => {
-            tracing::warn!(chunk = %chunk.id.short(), %error, "a chunk that was stored before is not made use of");
+            tracing::warn!(chunk = %chunk.id.short(), %error, "cannot read a stored chunk; the new chunk will not refer to it");
             None
         }
     }

@@ -122,7 +122,7 @@ fn say_why_base(state: &State, service: &ServiceName, parents: &[SnapshotId]) {
     let parent = parents.first().and_then(|id| state.snapshots.get(id));
     if let Some(parent) = parent.filter(|parent| parent.manifest.service == *service) {
         let snapshot = parent.id.short();
-        tracing::warn!(%service, %snapshot, "all is stored anew, since files of the snapshot before are bad");
+        tracing::warn!(%service, %snapshot, "storing a full snapshot because files of the previous snapshot are missing or damaged");
     }
 }
 

@@ -54,7 +54,7 @@ impl FileSource {
         }
         let source = Self::from_file(File::open(path)?)?;
         if source.bytes == 0 && source.file.read_at(&mut [0], 0)? > 0 {
-            let reason = "its size is given as 0 and yet it holds something, as files in /proc and /sys do";
+            let reason = "its size is given as 0 but it has contents, like the files in /proc and /sys";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         Ok(source)

@@ -105,7 +105,7 @@ fn a_damaged_pack_is_set_aside_read_as_far_as_it_can_be_and_comes_back() {
     check(&store);
     drop(store);
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    assert!(store.opened().bad[0].reason.contains("set aside"), "{:?}", store.opened());
+    assert!(store.opened().bad[0].reason.contains("quarantined"), "{:?}", store.opened());
     check(&store);
 
     receive(&store, pack, &good);

@@ -49,7 +49,7 @@ fn a_file_in_place_of_a_folder_that_may_be_missing_is_named_and_passed_over() {
         push(&store, "mail", &state(2));
         let bad = store.verify(&NoProgress).unwrap().bad;
         assert!(
-            bad.iter().any(|bad| bad.path == stray && bad.reason.contains("no folder")),
+            bad.iter().any(|bad| bad.path == stray && bad.reason.contains("not a directory")),
             "{name}: {bad:?}"
         );
         assert_eq!(store.rebase(&service("mail"), None).is_ok(), name == "aside", "pins may forbid it");

@@ -21,7 +21,7 @@ use mix::mix;
 #[non_exhaustive]
 pub enum CodingError {
     /// Not exactly as many different ones as are needed, or one that the code does not have.
-    #[error("these are not {needed} different fragments of {total}")]
+    #[error("expected {needed} distinct fragments out of {total}")]
     Fragments {
         /// Fragments needed.
         needed: u8,
@@ -29,7 +29,7 @@ pub enum CodingError {
         total: u8,
     },
     /// Parts of fragments that are not equally long.
-    #[error("parts of fragments that are not equally long, or not as many as announced")]
+    #[error("the fragment buffers differ in length or have the wrong count")]
     Lengths,
 }
 

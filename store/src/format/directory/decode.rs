@@ -21,7 +21,7 @@ pub(super) fn decode(
         0 => Encoding::Raw,
         1 => Encoding::Zstd,
         2 => Encoding::Delta,
-        _ => return Err(format!("a block is of the unknown kind {code}")),
+        _ => return Err(format!("a block has the unknown kind {code}")),
     };
     let stored_bytes = reader.number()?;
     let first = directory.chunks.len() as u32;
@@ -33,7 +33,7 @@ pub(super) fn decode(
         block.plain_bytes = reader.number()?;
         check_lengths(&block, INDEX_BYTES_MAX)?;
         if count != 0 {
-            return Err("an index has chunks".to_owned());
+            return Err("an index block lists chunks".to_owned());
         }
         directory.push_index(block, root);
     } else {
@@ -47,7 +47,7 @@ pub(super) fn decode(
         directory.push_chunks(block, &chunks);
     }
     if encoding == Encoding::Delta && !refers {
-        return Err("a block has a dictionary of nothing".to_owned());
+        return Err("a delta block has no references".to_owned());
     }
     Ok(stored_bytes.into())
 }
@@ -56,7 +56,7 @@ fn check_lengths(block: &Block, plain_bytes_max: usize) -> Result<(), String> {
     let Block { plain_bytes, stored_bytes, .. } = *block;
     let sealed = stored_bytes.checked_sub(TAG_BYTES as u32);
     if plain_bytes as usize > plain_bytes_max || sealed.is_none_or(|bytes| bytes > plain_bytes) {
-        return Err("a block has an impossible length".to_owned());
+        return Err("a block has an invalid length".to_owned());
     }
     Ok(())
 }

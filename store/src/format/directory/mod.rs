@@ -340,7 +340,7 @@ impl PackDirectory {
     pub(crate) fn open(key: ServiceKey, trailer: &Trailer, mut sealed: Vec<u8>) -> Result<Self, String> {
         let context = directory_context(trailer.offset, &key);
         let opened = key.seal().open(trailer.nonce, &context, &mut sealed);
-        opened.map_err(|reason| format!("its directory can't be opened: {reason}"))?;
+        opened.map_err(|reason| format!("cannot decrypt its directory: {reason}"))?;
         Self::decode(key, trailer, &sealed)
     }
 
@@ -351,13 +351,13 @@ impl PackDirectory {
         let mut offset = HEADER_BYTES as u64;
         while !reader.bytes.is_empty() {
             if offset > trailer.offset || directory.records() > PACK_RECORDS_MAX {
-                return Err("it has more records than it says".to_owned());
+                return Err("it has more records than it declares".to_owned());
             }
             offset += decode::decode(&mut reader, &mut directory, offset as u32)?;
         }
         let counts = (directory.blocks.len() as u64, directory.chunks.len() as u64);
         if offset != trailer.offset || counts != (blocks.into(), chunks.into()) {
-            return Err("its blocks do not fill it".to_owned());
+            return Err("its blocks do not match its size".to_owned());
         }
         directory.shrink();
         Ok(directory)

@@ -9,16 +9,16 @@ use crate::error::{ErrorKind, Fault, ReadError};
 #[non_exhaustive]
 pub enum RebaseError {
     /// A push or another rebase of the service is going on.
-    #[error("a push or another rebase of {service} is going on")]
+    #[error("a push or another rebase of {service} is in progress")]
     Busy {
         /// The service.
         service: ServiceName,
     },
     /// Stopped on request.
-    #[error("the rebase was stopped")]
+    #[error("the rebase was cancelled")]
     Cancelled,
     /// The snapshot to promote belongs to another service.
-    #[error("snapshot {id} is not of {service}")]
+    #[error("snapshot {id} does not belong to {service}")]
     OtherService {
         /// The snapshot.
         id: SnapshotId,
@@ -26,13 +26,13 @@ pub enum RebaseError {
         service: ServiceName,
     },
     /// Only bases came from other snapshots.
-    #[error("snapshot {id} is no base")]
+    #[error("snapshot {id} is not a base")]
     NoBase {
         /// The snapshot.
         id: SnapshotId,
     },
     /// A manifest breaks a limit.
-    #[error("could not describe a snapshot of the new generation")]
+    #[error("could not encode a manifest of the new generation")]
     Manifest(#[from] ManifestError),
     /// An index breaks a limit.
     #[error("could not encode an index of the new generation")]

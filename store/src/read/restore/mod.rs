@@ -59,7 +59,7 @@ pub enum RestoreError {
         source: std::io::Error,
     },
     /// Stopped on request.
-    #[error("the restore was stopped")]
+    #[error("the restore was cancelled")]
     Cancelled,
     /// The snapshot is not here, or can't be put together.
     #[error(transparent)]

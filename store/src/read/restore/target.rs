@@ -145,7 +145,7 @@ impl RestoreTarget for DirectoryTarget {
         fs::create_dir_all(&self.folder)?;
         let place = self.folder.join(region.name.as_str());
         if place.is_dir() {
-            let reason = format!("{} is a folder", place.display());
+            let reason = format!("{} is a directory", place.display());
             return Err(io::Error::new(io::ErrorKind::IsADirectory, reason));
         }
         if !self.keeps {
@@ -200,7 +200,7 @@ impl Drop for DirectoryTarget {
 }
 
 fn taken(place: &Path) -> io::Error {
-    let reason = format!("{} is there already, and is another file", place.display());
+    let reason = format!("{} already exists with different contents", place.display());
     io::Error::new(io::ErrorKind::AlreadyExists, reason)
 }
 

@@ -76,7 +76,7 @@ impl<'a> Commit<'a> {
         let look = || match Others::look(catalog.disk.as_ref(), &catalog.layout) {
             Ok(others) => others.pins(catalog.disk.as_ref(), &catalog.layout),
             Err(error) => {
-                tracing::warn!(%error, "other processes can't be looked at: nothing is removed");
+                tracing::warn!(%error, "cannot inspect other processes; no packs will be removed");
                 OthersPins::Everything
             }
         };

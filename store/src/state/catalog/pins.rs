@@ -100,7 +100,7 @@ impl Pins {
             let Err(error) = written else { continue };
             if error.kind() != io::ErrorKind::ReadOnlyFilesystem && !self.warned.swap(true, Ordering::Relaxed)
             {
-                tracing::warn!(%error, "other processes can't be told what is being read");
+                tracing::warn!(%error, "cannot publish pins to other processes");
             }
         }
     }

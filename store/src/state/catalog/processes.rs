@@ -67,10 +67,7 @@ impl Registration {
         let registration = Self { disk: disk.clone(), layout: layout.clone(), entry: OnceLock::new() };
         match registration.enter() {
             Err(fault) if fault.kind() == ErrorKind::NoSpace => {
-                tracing::warn!(
-                    error = error_chain(&fault),
-                    "other processes can't be told what is being read"
-                );
+                tracing::warn!(error = error_chain(&fault), "cannot publish pins to other processes");
             }
             other => other?,
         }
@@ -140,7 +137,7 @@ impl Others {
                 // It has ended in peace.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) if is_no_file(&error) => {
-                    tracing::warn!(path = %path.display(), "this is no process's file, and is passed over");
+                    tracing::warn!(path = %path.display(), "ignoring an entry that is not a process file");
                 }
                 Err(error) => return Err(fault(&path, error)),
             }
@@ -162,7 +159,7 @@ impl Others {
                 Ok(found) => pins.extend(found),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
-                    tracing::warn!(process = name, %error, "what a process needs can't be read: nothing is removed");
+                    tracing::warn!(process = name, %error, "cannot read a process's pins; no packs will be removed");
                     return OthersPins::Everything;
                 }
             }

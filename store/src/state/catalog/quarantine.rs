@@ -45,7 +45,7 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
         let mut changes = Changes::default();
         changes.remove.packs.insert(id, bytes);
         commit.apply(&changes, Vec::new())?;
-        tracing::warn!(pack = %id, reason, "a pack is damaged, and counts as not here");
+        tracing::warn!(pack = %id, reason, "quarantined a damaged pack");
     }
     commit.settle_aside();
     Ok(known.is_some() || is_lacking(&catalog.seen()))
@@ -56,7 +56,7 @@ pub(crate) fn set_aside_found(catalog: &Catalog, fault: &Fault) {
     let Fault::Damaged { path, .. } = fault else { return };
     let Some(id) = Layout::pack_of(path) else { return };
     if let Err(error) = set_aside_if_damaged(catalog, id) {
-        tracing::warn!(pack = %id, error = error_chain(&error), "a damaged pack can't be set aside");
+        tracing::warn!(pack = %id, error = error_chain(&error), "cannot quarantine a damaged pack");
     }
 }
 

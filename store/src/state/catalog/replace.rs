@@ -107,7 +107,9 @@ fn remove_files(
                 removed.bytes += snapshot.encoded.len() as u64;
                 forgotten.gone.insert(snapshot.id, ());
             }
-            Err(error) => tracing::warn!(path = %path.display(), %error, "a dropped manifest stays for now"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "cannot remove a dropped manifest yet")
+            }
         }
     }
     for pack in freed {
@@ -120,7 +122,7 @@ fn remove_files(
                 removed.packs_held += 1;
                 removed.bytes_held += pack.bytes;
             }
-            Err(error) => tracing::warn!(pack = %pack.id, %error, "a dropped pack stays for now"),
+            Err(error) => tracing::warn!(pack = %pack.id, %error, "cannot remove a dropped pack yet"),
         }
     }
     let dangling = dangling_aliases(&catalog.state());
@@ -130,7 +132,7 @@ fn remove_files(
         let changes = Changes { remove: forgotten, ..Changes::default() };
         let applied = commit.apply(&changes, Vec::new());
         if let Err(error) = applied {
-            tracing::warn!(%error, "the database still lists dropped snapshots");
+            tracing::warn!(%error, "the journal still lists dropped snapshots");
         }
     }
     removed

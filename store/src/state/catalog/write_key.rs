@@ -58,7 +58,7 @@ pub(crate) fn refuse_other_key(
         None => Ok(()),
         Some(snapshot) => {
             let key = snapshot.manifest.key;
-            let reason = format!("key {key}, which snapshots are sealed under, is not in it");
+            let reason = format!("it lacks key {key}, under which snapshots are encrypted");
             Err(Fault::damaged(&catalog.layout.service_key(service), reason))
         }
     }

@@ -38,16 +38,16 @@ pub(super) fn load(disk: &dyn Disk, path: &Path) -> Result<Loaded, Fault> {
         Err(error) if is_no_file(&error) => return Err(Fault::reading(path, error)),
         Err(error) => return Err(error).during("open", path),
     };
-    let bytes = file.bytes().during("look at", path)?;
+    let bytes = file.bytes().during("stat", path)?;
     if bytes > limits::DATABASE_BYTES_MAX {
-        return Ok(Loaded::Damaged(format!("a database can't have {bytes} bytes")));
+        return Ok(Loaded::Damaged(format!("{bytes} bytes is not a valid size for a journal")));
     }
     let all = match read(file.as_ref(), path, 0..bytes) {
         Err(Fault::Disk { source, .. }) if source.kind() == io::ErrorKind::UnexpectedEof => {
-            return Ok(Loaded::Damaged("it is cut short".to_owned()));
+            return Ok(Loaded::Damaged("it is truncated".to_owned()));
         }
         Err(Fault::Disk { source, .. }) if source.kind() == io::ErrorKind::IsADirectory => {
-            return Err(Fault::damaged(path, "this is a folder"));
+            return Err(Fault::damaged(path, "it is a directory"));
         }
         other => other?,
     };
@@ -66,7 +66,7 @@ fn scan(bytes: &[u8]) -> Result<(Salt, Contents, (u64, u64)), String> {
         at += length;
         first.get_or_insert(at as u64);
     }
-    let first = first.ok_or("its beginning is damaged")?;
+    let first = first.ok_or("its first frame is damaged")?;
     if frames::follows::<Changes>(salt, at as u64, &bytes[at..]) {
         return Err("its checksums do not match".to_owned());
     }

@@ -68,7 +68,7 @@ impl Journal {
         salt: Salt,
         (first, end): (u64, u64),
     ) -> Result<Self, Fault> {
-        let number = file.number().during("look at", path)?;
+        let number = file.number().during("stat", path)?;
         let renew_at = first * limits::DATABASE_GROWTH + limits::DATABASE_BYTES_MIN;
         Ok(Self { file, writer: None, number, salt, end, renew_at })
     }
@@ -153,7 +153,7 @@ impl Database {
                 (self.journal, self.renew) = (None, true);
                 return Ok(());
             }
-            Err(error) => return Err(error).during("look at", &self.path),
+            Err(error) => return Err(error).during("stat", &self.path),
         };
         match &self.journal {
             Some(journal) if journal.number == stamp.number => self.read_on(stamp.bytes),
@@ -203,7 +203,7 @@ impl Database {
             }
             Loaded::Missing => (self.journal, self.renew) = (None, true),
             Loaded::Damaged(reason) => {
-                tracing::warn!(path = %self.path.display(), reason, "the database is damaged, and is made anew");
+                tracing::warn!(path = %self.path.display(), reason, "the journal is damaged and will be rewritten");
                 (self.journal, self.renew) = (None, true);
             }
         }
@@ -237,7 +237,7 @@ impl Database {
         self.contents.gone.extend(new.map(|id| (*id, ())));
         // Others are not to see it, either. If this fails too, the next change does it.
         if let Err((again, _)) = self.write_anew() {
-            tracing::debug!(%again, "the database could not be made anew");
+            tracing::debug!(%again, "cannot rewrite the journal");
         }
         Err(fault)
     }
@@ -257,7 +257,7 @@ impl Database {
         };
         match outcome {
             Err(fault) if fault.kind() == ErrorKind::NoSpace => {
-                tracing::warn!(path = %self.path.display(), "the disk is full: the database can't be put right now");
+                tracing::warn!(path = %self.path.display(), "cannot repair the journal because the disk is full");
                 Ok(())
             }
             other => other,
@@ -269,7 +269,7 @@ impl Database {
         let missing = || Fault::damaged(path, "the file is missing");
         let journal = self.journal.as_mut().ok_or_else(missing)?;
         let frame = frames::frame(journal.salt, journal.end, changes);
-        let frame = frame.ok_or_else(|| Fault::damaged(path, "a change is too large for it"))?;
+        let frame = frame.ok_or_else(|| Fault::damaged(path, "a change is too large for a journal frame"))?;
         let to = journal.end + frame.len() as u64;
         let mut write = || {
             let writer = match &mut journal.writer {
@@ -301,7 +301,7 @@ impl Database {
             return;
         }
         if let Err((error, replaced)) = self.write_anew() {
-            tracing::warn!(%error, "the database could not be tidied");
+            tracing::warn!(%error, "cannot compact the journal");
             match &mut self.journal {
                 // It is as good as before.
                 Some(journal) if !replaced => journal.renew_at = journal.end * 2,

@@ -69,7 +69,7 @@ pub(crate) fn read_keys(
         Err(Fault::Damaged { path, reason })
             if matches!(source, KeySource::Given(_) | KeySource::Cluster(_)) && reason != OTHER_VERSION =>
         {
-            tracing::warn!(path = %path.display(), reason, "a damaged note of whose key the store has is made anew");
+            tracing::warn!(path = %path.display(), reason, "the key note is damaged and will be rewritten");
             None
         }
         noted => noted?,
@@ -137,11 +137,11 @@ pub(crate) fn read_text(disk: &dyn Disk, path: &std::path::Path) -> Result<Optio
     };
     let bytes = file.bytes().during("read", path)?;
     if bytes > limits::KEY_FILE_BYTES_MAX {
-        return Err(Fault::damaged(path, "it is too large for a key"));
+        return Err(Fault::damaged(path, "it is too large for a key file"));
     }
     let mut text = vec![0; usize::try_from(bytes).unwrap_or(0)];
     file.read_at(0, &mut text).map_err(|error| Fault::reading(path, error))?;
-    String::from_utf8(text).map(Some).map_err(|_| Fault::damaged(path, "it is no text"))
+    String::from_utf8(text).map(Some).map_err(|_| Fault::damaged(path, "it is not UTF-8 text"))
 }
 
 /// Writes a file of text in place of what has its name. The caller syncs the folder.
@@ -155,7 +155,7 @@ pub(crate) fn write_text(
     temporary.rename(path)
 }
 
-const OTHER_VERSION: &str = "it is no key of a version that this build reads";
+const OTHER_VERSION: &str = "this build cannot read this version of the key file";
 
 fn format(id: KeyId) -> String {
     let body = format!("{TITLE}\ngiven {id}\n");
@@ -171,9 +171,9 @@ pub(crate) fn parse(text: &str) -> Result<KeyId, &'static str> {
         return Err(OTHER_VERSION);
     }
     if title != TITLE {
-        return Err("it does not begin as a key does");
+        return Err("it does not start with a key file header");
     }
-    let line = lines.next().ok_or("it is cut short")?;
+    let line = lines.next().ok_or("it is truncated")?;
     let id = line.strip_prefix("given ").and_then(|digits| digits.parse().ok()).ok_or("it names no key")?;
     if text == format(id) { Ok(id) } else { Err("its checksum does not match") }
 }
@@ -202,7 +202,7 @@ mod tests {
             assert!(parse(&String::from_utf8(bytes).unwrap()).is_err(), "byte {position}");
         }
         for end in 0..text.len() {
-            assert!(parse(&text[..end]).is_err(), "cut at {end}");
+            assert!(parse(&text[..end]).is_err(), "truncated at {end}");
         }
     }
 }

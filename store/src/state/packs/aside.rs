@@ -46,7 +46,7 @@ pub(crate) fn move_aside(pack_store: &PackStore, id: &PackId, reason: &str) -> R
     pack_store.disk.rename(&path, &aside).during("rename to", &aside)?;
     // A full disk must not keep a damaged pack where it counts as good.
     if let Err(error) = write_reason(pack_store, id, reason) {
-        tracing::debug!(%error, "why a pack was set aside is not noted");
+        tracing::debug!(%error, "cannot record why a pack was quarantined");
     }
     pack_store.disk.sync_folder(&folder).during("sync", &folder)?;
     let from = pack_store.layout.pack_folder(id);
@@ -96,7 +96,7 @@ pub(crate) fn remove(disk: &dyn Disk, layout: &Layout, id: &PackId) {
     for path in [layout.aside_reason(id), layout.aside_pack(id)] {
         match disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(path = %path.display(), %error, "what was set aside stays for now");
+                tracing::debug!(path = %path.display(), %error, "cannot remove a quarantined file yet");
             }
             _ => {}
         }

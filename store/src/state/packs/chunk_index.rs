@@ -73,7 +73,7 @@ impl Catalogue {
             _ if !is_visible(&pack.id) => None,
             Ok(directory) => Some((*pack, directory)),
             Err(error) => {
-                tracing::warn!(pack = %pack.id, %error, "a pack is not used for what it should hold");
+                tracing::warn!(pack = %pack.id, %error, "cannot read a pack; its chunks will be stored again");
                 None
             }
         };

@@ -73,7 +73,7 @@ impl PackFile {
         if PackId::from_bytes(*hasher.finalize().as_bytes()) == id {
             return Ok(());
         }
-        Err(Fault::damaged(&self.path, "its hash is not its name").into())
+        Err(Fault::damaged(&self.path, "its hash does not match its name").into())
     }
 
     /// Reads, opens and checks the directory.
@@ -92,7 +92,7 @@ impl PackFile {
         stored.resize(stored_bytes as usize, 0);
         self.read_at(u64::from(offset), stored)?;
         let opened = directory.open_block(block, stored);
-        opened.map_err(|reason| Fault::damaged(&self.path, format!("a block can't be opened: {reason}")))
+        opened.map_err(|reason| Fault::damaged(&self.path, format!("cannot decrypt a block: {reason}")))
     }
 
     /// Reads an index and checks that it is the one with this root.
@@ -112,7 +112,7 @@ impl PackFile {
         if IndexRoot::of(&plain) == *root {
             Ok(plain)
         } else {
-            Err(damaged("an index is not what its root says"))
+            Err(damaged("an index does not match its root hash"))
         }
     }
 }
@@ -132,7 +132,7 @@ pub(crate) fn read_ends(path: &Path, file: &dyn DiskFile) -> Result<Trailer, Fau
     let damaged = |reason: String| Fault::damaged(path, reason);
     let bytes = file.bytes().map_err(reading)?;
     if bytes < (HEADER_BYTES + TRAILER_BYTES) as u64 || bytes > PACK_BYTES_MAX {
-        return Err(damaged(format!("a pack can't have {bytes} bytes")));
+        return Err(damaged(format!("{bytes} bytes is not a valid size for a pack")));
     }
     let mut header = [0; HEADER_BYTES];
     file.read_at(0, &mut header).map_err(reading)?;

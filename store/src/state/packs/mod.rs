@@ -63,7 +63,7 @@ impl PackStore {
         }
         let file = self.open(&pack.id)?;
         if file.bytes()? != pack.bytes {
-            return Err(Fault::damaged(file.path(), "it has another size than its manifest says"));
+            return Err(Fault::damaged(file.path(), "its size does not match the manifest"));
         }
         let directory = Arc::new(file.directory(&self.keys)?);
         self.directories.put(pack.id, directory.clone());
