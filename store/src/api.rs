@@ -51,7 +51,7 @@ use crate::write::push::{self, Push};
 use crate::write::request::PushRequest;
 use crate::{fragments, limits, receive, verify};
 
-/// An open store. Cheap to clone; all clones are one store, which closes when the last one is dropped.
+/// An open store. Clones are cheap and share one state. The store closes when the last one is dropped.
 #[derive(Clone)]
 pub struct Store {
     parts: Arc<Parts>,
@@ -65,30 +65,31 @@ impl fmt::Debug for Store {
 
 /// Opening.
 impl Store {
-    /// Opens a store, beside other processes that have it open. What dead ones left is removed; a database that is
-    /// lost or damaged is made anew from packs and manifests, which [`Store::opened`] then says. On a read-only file
-    /// system both happen in memory only, and what would change the store fails.
+    /// Opens a store, which other processes may also have open.
+    ///
+    /// Removes the leftovers of dead processes, and rebuilds a lost or damaged journal from packs and manifests;
+    /// [`Store::opened`] reports both. On a read-only file system these repairs happen in memory only, and operations
+    /// that would change the store fail.
     ///
     /// # Errors
-    /// If there is none, if the key is not its key, if another process does not come to the end of a commit, or if
-    /// the disk fails.
+    /// If there is no store, the key is wrong, another process holds the commit lock for too long, or the disk fails.
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self, OpenError> {
         Ok(Self { parts: Arc::new(open::open(dir, options)?) })
     }
 
-    /// Its folder.
+    /// The store's directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.parts.catalog.layout.root()
     }
 
-    /// The disk that it is on, for what is to be kept beside it.
+    /// The disk that the store is on, for files that are kept alongside it.
     #[must_use]
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.parts.catalog.disk
     }
 
-    /// What opening found.
+    /// The findings from opening the store.
     #[must_use]
     pub fn opened(&self) -> &OpenReport {
         &self.parts.report
@@ -97,11 +98,11 @@ impl Store {
 
 /// Writing snapshots.
 impl Store {
-    /// Begins a push: reads the parent's index and what the generation has stored. One push of a service at a
-    /// time, and none in the moment in which a rebase is committed.
+    /// Starts a push, loading the parent's index and the generation's chunk index. A service can have one push at a
+    /// time, and none while a rebase is being committed.
     ///
     /// # Errors
-    /// Busy, or if what the push continues can't be read.
+    /// If the service is busy, or the parent cannot be read.
     pub fn begin_push(&self, request: PushRequest) -> Result<Push, PushError> {
         push::begin_push(&self.parts.writer, request)
     }
@@ -109,7 +110,7 @@ impl Store {
 
 /// Queries.
 impl Store {
-    /// The services that have snapshots here.
+    /// Lists the services that have snapshots.
     ///
     /// # Errors
     /// None at present.
@@ -117,7 +118,7 @@ impl Store {
         Ok(self.parts.catalog.state().services().into_iter().collect())
     }
 
-    /// The snapshots that are whole here, oldest first, of one service or of all, one after the other.
+    /// Lists the complete snapshots of one service, or of each service in turn, oldest first.
     ///
     /// # Errors
     /// None at present.
@@ -125,92 +126,90 @@ impl Store {
         query::snapshots(&self.parts.catalog, service)
     }
 
-    /// All snapshots of a service that are known here, oldest first, and whether each can be read whole: files that it
-    /// needs may be missing or damaged. [`Store::bad_packs`] says which packs these are.
+    /// Lists all snapshots of a service, oldest first, each with whether it is complete. An incomplete snapshot needs
+    /// missing or damaged files; [`Store::bad_packs`] lists the packs concerned.
     #[must_use]
     pub fn snapshots_known(&self, service: &ServiceName) -> Vec<(SnapshotInfo, bool)> {
         query::snapshots_known(&self.parts.catalog, service)
     }
 
-    /// A snapshot's manifest, decoded and as the bytes that its id names.
+    /// Returns a snapshot's manifest, both decoded and encoded.
     ///
     /// # Errors
-    /// If it is not here.
+    /// If the snapshot is absent.
     pub fn manifest(&self, id: SnapshotId) -> Result<(Manifest, Vec<u8>), ReadError> {
         query::manifest(&self.parts.catalog, id)
     }
 
-    /// The encoded manifests that a snapshot needs: its base's, then its own; or its own if it is a base.
+    /// Returns the encoded manifests that a snapshot needs: its base's, if it is a delta, and then its own.
     ///
     /// # Errors
-    /// If one is not here.
+    /// If one of them is absent.
     pub fn manifests_for(&self, id: SnapshotId) -> Result<Vec<Vec<u8>>, ReadError> {
         query::manifests_for(&self.parts.catalog, id)
     }
 
-    /// The packs that a snapshot needs: its base's, then its own.
+    /// Lists the packs that a snapshot needs, starting with its base's.
     ///
     /// # Errors
-    /// If its manifest or its base's is not here.
+    /// If the snapshot or its base is absent.
     pub fn packs_needed(&self, id: SnapshotId) -> Result<Vec<PackRef>, ReadError> {
         query::packs_needed(&self.parts.catalog, id)
     }
 
-    /// Whether a snapshot is known here by this id, whole or not.
+    /// Whether the store has a snapshot with this id, complete or not.
     #[must_use]
     pub fn has_snapshot(&self, id: &SnapshotId) -> bool {
         self.parts.catalog.state().snapshots.contains_key(id)
     }
 
-    /// The packs that snapshots list and that are here.
+    /// The packs that snapshots list and that are present.
     #[must_use]
     pub fn packs_listed(&self) -> BTreeSet<PackId> {
         query::packs_listed(&self.parts.catalog)
     }
 
-    /// Whether a pack is here.
+    /// Whether a pack is present.
     #[must_use]
     pub fn has_pack(&self, id: &PackId) -> bool {
         self.parts.catalog.state().packs.contains_key(id)
     }
 
-    /// Bytes of a pack, if it is here.
+    /// A pack's size in bytes, if it is present.
     #[must_use]
     pub fn pack_bytes(&self, id: &PackId) -> Option<u64> {
         self.parts.catalog.state().packs.get(id).copied()
     }
 
-    /// Opens a pack to send it somewhere.
+    /// Opens a pack for sending.
     ///
     /// # Errors
-    /// If it is not here.
+    /// If the pack is absent.
     pub fn read_pack(&self, id: PackId) -> Result<PackReader, ReadError> {
         query::read_pack(&self.parts.catalog, id)
     }
 
-    /// Opens a pack, or what is left of one that was set aside as damaged: for single parts of it, each of which is
-    /// checked by whoever uses it.
+    /// Opens a pack or its quarantined remains. The consumer must verify each part that it uses.
     ///
     /// # Errors
-    /// If there is nothing of it here.
+    /// If neither exists.
     pub fn read_remains(&self, id: PackId) -> Result<PackReader, ReadError> {
         query::read_remains(&self.parts.catalog, id)
     }
 
-    /// Notes that enough other nodes have a snapshot to survive so many losses.
+    /// Records that enough other nodes hold a snapshot for it to survive `level` node losses.
     ///
     /// # Errors
-    /// If it is not here, or the database fails.
+    /// If the snapshot is absent, or the journal cannot be written.
     pub fn mark_durable(&self, id: SnapshotId, level: u32) -> Result<(), ReadError> {
         query::mark_durable(&self.parts.catalog, id, level)
     }
 
-    /// The snapshot that a text names: a whole id, the beginning of one (at least 4 digits),
-    /// `SERVICE@latest`, or `SERVICE@-1` for the one before, and so on. An id from before a rebase names
-    /// the snapshot that holds its contents now.
+    /// Resolves a selector: a full id, an id prefix of at least 4 digits, `SERVICE@latest`, or `SERVICE@-1` for the
+    /// previous snapshot and so on. An id from before a rebase resolves to the snapshot that now has its contents.
     ///
     /// # Errors
-    /// If the text names none, or several, or one whose manifest is missing or damaged.
+    /// If the selector matches no snapshot, several, or one whose manifest is missing or damaged.
     pub fn resolve(&self, selector: &str) -> Result<SnapshotId, ReadError> {
         selector::resolve(&self.parts.catalog, selector)
     }
@@ -218,20 +217,20 @@ impl Store {
 
 /// Reading snapshots.
 impl Store {
-    /// Opens a snapshot for reading single chunks. Its index is read and checked here.
+    /// Opens a snapshot for reading individual chunks, after loading and checking its index.
     ///
     /// # Errors
-    /// If the snapshot is not here, or its index is damaged.
+    /// If the snapshot is absent, or its index is damaged.
     pub fn open_snapshot(&self, id: SnapshotId) -> Result<SnapshotReader, ReadError> {
         SnapshotReader::open(&self.parts.catalog, id)
     }
 
-    /// Writes a snapshot's regions. Every chunk is compared with its id before it is written, and the
-    /// index with the manifest's hash of the contents.
+    /// Writes a snapshot's regions to a target. The index is verified against the manifest's content hash, and every
+    /// chunk against its id before it is written.
     ///
     /// # Errors
-    /// If the snapshot is not here, is damaged, or the target can't be written. A target that can do so
-    /// has then removed what was written. A pack that is found to be damaged is set aside.
+    /// If the snapshot is absent or damaged, or the target cannot be written. The target then removes what was
+    /// written, if it can. A pack that is found damaged is quarantined.
     pub fn restore(
         &self,
         id: SnapshotId,
@@ -244,15 +243,15 @@ impl Store {
 
 /// Receiving from other nodes.
 impl Store {
-    /// Begins to receive a pack of so many bytes. Several may receive the same one at a time.
+    /// Starts to receive a pack of the given size. The same pack can have several receivers at once.
     ///
     /// # Errors
-    /// If it is larger than packs may be, or the disk fails.
+    /// If the size exceeds the limit for packs, or the disk fails.
     pub fn receive_pack(&self, id: PackId, bytes: u64) -> Result<PackReceiver, ImportError> {
         receive::pack::receive_pack(&self.parts.catalog, id, bytes)
     }
 
-    /// Removes packs that were received and that no snapshot lists. Others stay.
+    /// Removes those of these packs that were received and that no snapshot lists.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -260,11 +259,11 @@ impl Store {
         receive::pack::discard_received(&self.parts.catalog, packs)
     }
 
-    /// Begins to receive a pack whose groups are known, or goes on where somebody has stopped, be it an earlier
-    /// process. Who receives it at the same time gets the same receiver. None if the pack is here already.
+    /// Starts or resumes receiving a pack, including a transfer that an earlier process began. Concurrent callers get
+    /// the same receiver. Returns `None` if the pack is already stored.
     ///
     /// # Errors
-    /// If it is larger than packs may be, the list is another piece's, or the disk fails.
+    /// If the size exceeds the limit for packs, the group list does not match, or the disk fails.
     pub fn receive_groups(
         &self,
         pack: PackRef,
@@ -273,52 +272,53 @@ impl Store {
         groups::receive_groups(&self.parts.incoming, pack, list)
     }
 
-    /// Gives packs their names, of which all groups are here: checks the directories of those whose keys are here, and
-    /// syncs. They are kept until a manifest that lists them is imported, or until too many others came after them.
+    /// Stores fully received packs durably, after validating the directories of those whose keys are available. Until
+    /// a manifest that lists them is imported, they can be evicted by too many later packs.
     ///
     /// # Errors
-    /// If a pack is not whole or its directory is damaged, or the disk is full or fails. One that could not be synced
-    /// is discarded, and has to come again.
+    /// If a pack is incomplete or has a damaged directory, or the disk is full or fails. A pack that cannot be synced
+    /// is discarded and must be received again.
     pub fn keep_received(&self, receivers: &[Arc<GroupReceiver>]) -> Result<(), ImportError> {
         groups::keep_received(&self.parts.catalog, receivers)
     }
 
-    /// The values of a pack's groups, computed from its bytes. They are not checked: whoever gets them does.
+    /// Computes the hashes of a pack's groups from its bytes. They are not verified here; the recipient does that.
     ///
     /// # Errors
-    /// If it is not here, or can't be read.
+    /// If the pack is absent or cannot be read.
     pub fn pack_groups(&self, id: PackId) -> Result<Vec<GroupValue>, ReadError> {
         groups::pack_groups(&self.parts.catalog, id)
     }
 
-    /// Removes what came of packs that nobody receives any more, unless another process receives some. What can't be
-    /// removed now is another time.
+    /// Removes partly received packs that have no active receiver, unless another process is receiving packs. Files
+    /// that cannot be removed are left for a later call.
     pub fn remove_incoming(&self) {
         incoming::remove_incoming(&self.parts.incoming)
     }
 
-    /// Which packs are still to be received before these manifests can be imported, bases' first.
+    /// Lists the packs that must be received before these manifests can be imported, those of bases first.
     ///
     /// # Errors
-    /// If they don't decode, or a delta's base is neither among them nor here.
+    /// If a manifest is invalid, or a delta's base is neither supplied nor in the store.
     pub fn packs_lacking(&self, manifests: &[Vec<u8>]) -> Result<Vec<PackId>, ImportError> {
         import::packs_lacking(&self.parts.catalog, manifests)
     }
 
-    /// Makes snapshots of manifests whose packs are all here. If their keys are here too, checks that the packs hold
-    /// what the manifests say; then all become visible at once, or none. May be repeated.
+    /// Imports manifests whose packs are all present. If the key is available, the packs are checked against the
+    /// manifests. All snapshots become visible atomically, and the call is idempotent.
     ///
     /// # Errors
-    /// If they don't decode, a base or a pack is missing, or the packs hold something else.
+    /// If a manifest is invalid, a base or a pack is missing, or the packs do not match.
     pub fn import(&self, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, ImportError> {
         import::import(&self.parts.catalog, manifests)
     }
 
-    /// Opens the last snapshot of these manifests, as they came from elsewhere, without importing it. For each of its
-    /// packs that is not here, its directory is given.
+    /// Opens the last snapshot of these received manifests without importing it. `directories` must contain the
+    /// directory of each absent pack.
     ///
     /// # Errors
-    /// If the manifests don't decode, a directory is missing, or the directories and what is here contradict them.
+    /// If a manifest is invalid, a directory is missing, or the directories or local packs do not match the
+    /// manifests.
     pub fn open_partial(
         &self,
         manifests: &[Vec<u8>],
@@ -328,19 +328,19 @@ impl Store {
         partial::open_partial(&self.parts.catalog, manifests, directories, later)
     }
 
-    /// Takes the last bytes of a pack, and opens the directory in them.
+    /// Decrypts a pack's directory from the last bytes of the pack.
     ///
     /// # Errors
-    /// If they are too few, hold no directory of such a pack, or are sealed under a key that is not here.
+    /// If `tail` is too short, holds no valid directory for this pack, or is encrypted under a missing key.
     pub fn open_directory(&self, pack: PackRef, tail: &[u8]) -> Result<ForeignDirectory, ForeignError> {
         foreign::open_directory(&self.parts.catalog.keys, pack, tail)
     }
 
-    /// The plain bytes of the chunk that a run is for, and then of others in it, from its stored bytes. Each is
-    /// compared with its id; one that is something else ends the run.
+    /// Decodes the stored bytes of a run, and returns the wanted chunk followed by its neighbours. Each chunk is
+    /// verified against its id, and the first mismatch ends the run.
     ///
     /// # Errors
-    /// If the chunk is not what its id says: the bytes or the directory are false.
+    /// If the wanted chunk does not match its id, which means that the bytes or the directory are wrong.
     pub fn open_records(
         &self,
         run: &RecordRun,
@@ -349,14 +349,15 @@ impl Store {
         foreign::open_records(run, stored)
     }
 
-    /// Where a service's terms branched off, instead of what was given before. The store knows of those whose snapshots
-    /// are here; without the others it may take an ancestor for a head, which stays.
+    /// Tells the store where a service's terms branched off, replacing what it was told before. The store itself
+    /// knows only the terms of its own snapshots; without the others, it may mistake an ancestor for a head and keep
+    /// it.
     pub fn know_lineage(&self, service: &ServiceName, lineage: Lineage) {
         self.parts.catalog.know_lineage(service, lineage);
     }
 
-    /// Counts on these snapshots of a service, and on these packs, instead of those that were given before: retiring
-    /// leaves the snapshots, and received packs are not dropped for being too many.
+    /// Declares the snapshots and packs of a service that the caller relies on, replacing the previous declaration.
+    /// The snapshots are not retired, and the packs are not evicted when there are too many received packs.
     pub fn expect(&self, service: &ServiceName, snapshots: BTreeSet<SnapshotId>, packs: BTreeSet<PackId>) {
         self.parts.catalog.expected.set(service, snapshots, packs);
     }
@@ -364,14 +365,15 @@ impl Store {
 
 /// Garbage collection.
 impl Store {
-    /// Makes a snapshot, by default the newest one, the base of a new generation. Its ancestors are
-    /// dropped, but for pinned ones; the others are described anew and keep their contents. Ids
-    /// from before lead to the new ones. Promoting a base changes nothing but dropping its ancestors.
-    /// A push that goes on at the end of it is waited for, but not for long.
+    /// Makes a snapshot, by default the newest, the base of a new generation.
+    ///
+    /// Its ancestors are dropped unless they are pinned. The other snapshots are rewritten with the same contents,
+    /// and their former ids resolve to the new ones. Promoting a base only drops its ancestors. The commit waits
+    /// briefly for a running push.
     ///
     /// # Errors
-    /// If there is nothing to promote, if something that must be kept is damaged, or if the disk is full
-    /// or fails. Nothing is dropped then.
+    /// If there is nothing to promote, a snapshot to keep is damaged, or the disk is full or fails. Nothing is
+    /// dropped in those cases.
     pub fn rebase(
         &self,
         service: &ServiceName,
@@ -380,11 +382,11 @@ impl Store {
         self.prepare_rebase(service, promote, &NoProgress)?.commit(limits::REBASE_PATIENCE)
     }
 
-    /// Does all of a rebase that takes long: reads and checks what is to be kept, and writes the new base.
-    /// Pushes of the service may go on beside it.
+    /// Performs the slow part of a rebase: verifies the data to keep and writes the new base. Pushes of the service
+    /// can run concurrently.
     ///
     /// # Errors
-    /// As [`rebase`](Self::rebase), or if it was stopped.
+    /// As for [`rebase`](Self::rebase), or if the operation is cancelled.
     pub fn prepare_rebase(
         &self,
         service: &ServiceName,
@@ -394,10 +396,10 @@ impl Store {
         self.prepare_rebase_with(service, RebaseOptions { promote, ..RebaseOptions::default() }, progress)
     }
 
-    /// The same, with older snapshots kept by a retention.
+    /// Like [`prepare_rebase`](Self::prepare_rebase), with options such as retention rules for older snapshots.
     ///
     /// # Errors
-    /// As [`prepare_rebase`](Self::prepare_rebase).
+    /// As for [`prepare_rebase`](Self::prepare_rebase).
     pub fn prepare_rebase_with(
         &self,
         service: &ServiceName,
@@ -407,16 +409,17 @@ impl Store {
         rebase::prepare_rebase_with(&self.parts.catalog, service, options, progress)
     }
 
-    /// How far the generation of a service's newest snapshot has grown. What is needed of it is what would stay if its
-    /// newest durable snapshot became a base now, or the newest one if none is durable.
+    /// Measures the generation of a service's newest snapshot. Live data is what would remain if the newest durable
+    /// snapshot, or the newest snapshot if none is durable, became the base now.
     ///
     /// # Errors
-    /// If there is no snapshot of the service, or a pin can't be read.
+    /// If the service has no snapshot, or a pin cannot be read.
     pub fn growth(&self, service: &ServiceName, options: &RebaseOptions) -> Result<Growth, ReadError> {
         growth::growth(&self.parts.catalog, service, options)
     }
 
-    /// The snapshots of a service's newest generation that don't follow its base: those that a rebase has kept.
+    /// Lists the snapshots of a service's newest generation that do not descend from its base, which a rebase has
+    /// kept.
     ///
     /// # Errors
     /// None at present.
@@ -424,13 +427,14 @@ impl Store {
         growth::held(&self.parts.catalog, service)
     }
 
-    /// Prepares the collection of a service: decides what goes, and does what takes long if that needs a new
-    /// generation. Its base is the newest durable snapshot, or the newest one if none is durable. Where the disk has no
-    /// room for a new generation, it lets go of what the present one can do without.
+    /// Prepares a service's garbage collection: decides what to drop and, if that needs a new generation, writes it.
+    ///
+    /// The new base is the newest durable snapshot, or the newest snapshot if none is durable. If there is no space
+    /// for a new generation, the collection drops what the current generation does not need.
     ///
     /// # Errors
-    /// If there is no snapshot, if something that stays is damaged, if the disk is full or fails, or if it was stopped.
-    /// Nothing is dropped then.
+    /// If there is no snapshot, a snapshot to keep is damaged, the disk is full or fails, or the operation is
+    /// cancelled. Nothing is dropped in those cases.
     pub fn prepare_gc(
         &self,
         service: &ServiceName,
@@ -440,8 +444,9 @@ impl Store {
         collect::prepare_gc(&self.parts.catalog, service, options, progress)
     }
 
-    /// Packs that no snapshot lists: what interrupted work left, and what was received for snapshots that never came.
-    /// Removes them, unless it is only to say which. With a manifest that can't be read none is known to be unneeded.
+    /// Removes the packs that no snapshot lists: leftovers of interrupted operations, and packs received for
+    /// snapshots that never arrived. With `dry_run`, only counts them. Nothing is removed while a manifest is
+    /// unreadable, because it may list any pack.
     ///
     /// # Errors
     /// If the disk fails.
@@ -449,23 +454,25 @@ impl Store {
         collect::remove_unlisted(&self.parts.catalog, &self.parts.incoming, dry_run)
     }
 
-    /// A follower's half of a rebase: older generations than the given base's go. What the base's server has kept is
-    /// waited for, and goes when it is here in its new form. What only this node has a reason to keep (a head, a pin)
-    /// is described by the new base here. Nothing durable goes before what supersedes it is durable too. May be
-    /// repeated, and is to be, when more of the generation has come or has become durable.
+    /// Performs a replica's half of a rebase, dropping the generations older than the given base's.
+    ///
+    /// A snapshot that the primary kept is dropped only once its new form has arrived. A snapshot that only this node
+    /// keeps, such as a head or a pinned one, is rewritten against the new base. A durable snapshot is dropped only
+    /// once its successor is durable too. The call is idempotent, and should be repeated whenever more of the
+    /// generation arrives or becomes durable.
     ///
     /// # Errors
-    /// If the base is not whole here or is no base, if a push or rebase is going on, or if the disk fails.
+    /// If `base` is incomplete or not a base, a push or a rebase is in progress, or the disk fails.
     pub fn retire_superseded(&self, base: SnapshotId) -> Result<RetireReport, RebaseError> {
         retire::retire_superseded(&self.parts.catalog, base)
     }
 
-    /// Lets go of those of a service's snapshots that somebody else was said to hold, with the packs that only they
-    /// list. What is pinned stays, what this node pushed and nobody else was said to have, and bases that something
-    /// that stays needs.
+    /// Prunes snapshots of a service that other nodes hold, along with the packs that only they list. Keeps pinned
+    /// snapshots, snapshots that the node `own` pushed and that are not yet durable, and the bases of all kept
+    /// snapshots.
     ///
     /// # Errors
-    /// If a push or rebase of the service is going on, or the disk is full or fails.
+    /// If a push or a rebase of the service is in progress, or the disk is full or fails.
     pub fn let_go(
         &self,
         service: &ServiceName,
@@ -475,9 +482,10 @@ impl Store {
         prune::let_go(&self.parts.catalog, service, snapshots, own)
     }
 
-    /// Lets go, for good, of the snapshots whose manifests are missing or can't be read, and of what can't be read
-    /// without them: the deltas of such a base. Their packs go at the next opening, or when what no snapshot lists is
-    /// collected if the journal was made anew. Which these are; with `dry_run` that is all.
+    /// Permanently drops the snapshots whose manifests are missing or unreadable, and the deltas of such bases.
+    /// Returns their ids; with `dry_run`, does nothing else.
+    ///
+    /// Their packs are removed at the next open or, if the journal was rebuilt, when unlisted packs are collected.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -485,26 +493,26 @@ impl Store {
         prune::forget_lost(&self.parts.catalog, dry_run)
     }
 
-    /// Keeps a snapshot, under this name, until it is unpinned. Doing it again changes nothing.
+    /// Pins a snapshot under a name, so that it is kept until it is unpinned. The call is idempotent.
     ///
     /// # Errors
-    /// If the snapshot is not here, another one has a pin of this name, or the disk is full or fails.
+    /// If the snapshot is absent, another snapshot has a pin with this name, or the disk is full or fails.
     pub fn pin(&self, snapshot: SnapshotId, name: &PinName) -> Result<NamedPin, PinError> {
         named_pins::pin(&self.parts.catalog, snapshot, name)
     }
 
-    /// Takes a pin away. What only it kept goes at the next rebase.
+    /// Removes a pin. Snapshots that only it kept are dropped by the next rebase.
     ///
     /// # Errors
-    /// If there is none of this name, or the disk fails.
+    /// If there is no such pin, or the disk fails.
     pub fn unpin(&self, name: &PinName) -> Result<(), PinError> {
         named_pins::unpin(&self.parts.catalog, name)
     }
 
-    /// The pins that people have set, by name.
+    /// Lists the named pins, ordered by name.
     ///
     /// # Errors
-    /// If one can't be read.
+    /// If a pin cannot be read.
     pub fn pins(&self) -> Result<Vec<NamedPin>, PinError> {
         named_pins::pins(&self.parts.catalog)
     }
@@ -512,37 +520,37 @@ impl Store {
 
 /// Keys.
 impl Store {
-    /// Has a service's next rebase seal everything that stays of it under a new key, whose id is returned. The old one
-    /// opens what it sealed until then, and goes by itself when nothing is left of that. If a change is waiting for
-    /// its rebase already, nothing is done.
+    /// Generates a new key for a service and returns its id. The next rebase re-encrypts everything that it keeps
+    /// under the new key, and the old key is removed once nothing needs it. Does nothing if a key change is already
+    /// waiting for its rebase.
     ///
     /// # Errors
-    /// If the keys are a cluster's, if nothing of the service is here, if its key is lost, or if the disk fails.
+    /// If a cluster manages the keys, the service is unknown, its key is lost, or the disk fails.
     pub fn change_key(&self, service: &ServiceName) -> Result<KeyId, ChangeKeyError> {
         key_rotation::change_key(&self.parts.catalog, service)
     }
 
-    /// The secrets of a service, to be kept in a safe place; none if the store has none of its own.
+    /// Returns a service's secrets for backup, or `None` if the store has no key file for it.
     ///
     /// # Errors
-    /// If the file can't be read.
+    /// If the key file cannot be read.
     pub fn secrets(&self, service: &ServiceName) -> Result<Option<Secrets>, Fault> {
         key_files::read(self.parts.catalog.disk.as_ref(), &self.parts.catalog.layout, service)
     }
 
-    /// The key that the newest snapshot of a service here is sealed under, if it is not here.
+    /// Returns the key of the service's newest snapshot if that key is missing.
     #[must_use]
     pub fn lacks_key(&self, service: &ServiceName) -> Option<KeyId> {
         key_rotation::lacks_key(&self.parts.catalog, service)
     }
 
-    /// The keys of all services that are known here.
+    /// Lists the keys of all known services.
     #[must_use]
     pub fn all_keys(&self) -> Vec<ServiceKeys> {
         key_rotation::all_keys(&self.parts.catalog)
     }
 
-    /// The keys of a service: those that snapshots here name, and those that are here.
+    /// Lists a service's keys: those that are available and those that its snapshots name.
     #[must_use]
     pub fn keys(&self, service: &ServiceName) -> ServiceKeys {
         key_rotation::keys(&self.parts.catalog, service)
@@ -551,17 +559,17 @@ impl Store {
 
 /// Fragments.
 impl Store {
-    /// The fragments of this store, which this process keeps from now on, until the last handle is dropped. What an
-    /// interruption has left half written is removed.
+    /// Opens the store's fragments for writing, and removes partly written records. This process owns the fragments
+    /// until the last handle is dropped.
     ///
     /// # Errors
-    /// [`FragmentError::Busy`] if another process keeps them; else if the disk fails.
+    /// [`FragmentError::Busy`] if another process owns them, or if the disk fails.
     pub fn fragments(&self) -> Result<Fragments, FragmentError> {
         fragments::open::fragments(&self.parts.fragments)
     }
 
-    /// The fragments of this store as they are now, only to be looked at: another process may keep them. What it drops
-    /// later is found to be gone when it is read. None if there never were any.
+    /// Opens a read-only view of the store's current fragments, or returns `None` if it has never had any. Another
+    /// process may own them; a fragment that it drops later is reported as not found when read.
     ///
     /// # Errors
     /// If the disk fails.
@@ -569,8 +577,8 @@ impl Store {
         fragments::open::look_at_fragments(&self.parts.fragments)
     }
 
-    /// Drops fragments that no kept manifest and no snapshot lists, or says which would go. None if there are none, or
-    /// another process keeps them, which does it by itself.
+    /// Drops the fragments that no kept manifest and no snapshot lists; with `dry_run`, only counts them. Returns
+    /// `None` if the store has no fragments, or if another process owns them and sweeps them itself.
     ///
     /// # Errors
     /// If the disk fails.
@@ -578,11 +586,11 @@ impl Store {
         fragments::sweep::sweep_fragments(&self.parts.fragments, dry_run)
     }
 
-    /// Cuts a pack that is here: gives those fragments that are wanted to the sink, and returns the sheet that names
-    /// all. The pack is compared with its id on the way.
+    /// Encodes a local pack, passes the wanted fragments to the sink, and returns the fragment manifest that lists
+    /// all fragments. The pack is verified against its id along the way.
     ///
     /// # Errors
-    /// If the pack is not here, is damaged (which sets it aside), or the sink fails.
+    /// If the pack is absent or damaged, or the sink fails. A damaged pack is quarantined.
     pub fn cut_pack(
         &self,
         service: &ServiceName,
@@ -604,11 +612,11 @@ impl Store {
         )
     }
 
-    /// Makes some fragments of a pack that is here, whose sheet is known, and gives their bytes to the sink. They are
-    /// compared with the sheet when all have come.
+    /// Encodes some fragments of a local pack and passes them to the sink. They are verified against the fragment
+    /// manifest after the last byte.
     ///
     /// # Errors
-    /// If the pack is not here, what is made is not what the sheet names, or the sink fails.
+    /// If the pack is absent, the result does not match the fragment manifest, or the sink fails.
     pub fn make_fragments(
         &self,
         sheet: &Sheet,
@@ -626,10 +634,10 @@ impl Store {
         )
     }
 
-    /// Opens a fragment of a pack that is here.
+    /// Opens a fragment of a local pack for encoding on demand.
     ///
     /// # Errors
-    /// If the pack is not here, or the cut has no such fragment.
+    /// If the pack is absent, or `index` is out of range.
     pub fn open_cut(&self, pack: PackId, cut: Cut, index: u8) -> Result<CutReader, FragmentError> {
         cut_reader::open_cut(&self.parts.catalog, &self.parts.fragments.codes, pack, cut, index)
     }
@@ -637,19 +645,19 @@ impl Store {
 
 /// Verification.
 impl Store {
-    /// Reads everything, and changes nothing: [`Store::verify_with`] as it is unless told otherwise.
+    /// Verifies the entire store without modifying it. This is [`Store::verify_with`] with the default options.
     ///
     /// # Errors
-    /// Only if it was stopped, or the disk fails.
+    /// If it is cancelled, or the disk fails.
     pub fn verify(&self, progress: &dyn Progress) -> Result<VerifyReport, VerifyError> {
         self.verify_with(&VerifyOptions::default(), progress)
     }
 
-    /// Reads what the options say, and names what is damaged. Of what is sealed under a key that is not here, the
-    /// hashes of packs and manifests are checked. Work goes on beside it.
+    /// Verifies what the options select, and reports any damage. If a key is missing, only the hashes of its packs
+    /// and manifests are checked. Other operations can run concurrently.
     ///
     /// # Errors
-    /// If it was stopped, the scope names nothing, or the disk fails.
+    /// If it is cancelled, the scope matches nothing, or the disk fails.
     pub fn verify_with(
         &self,
         options: &VerifyOptions,
@@ -658,29 +666,30 @@ impl Store {
         verify::verify_with(&self.parts.catalog, &self.parts.fragments, options, progress)
     }
 
-    /// When the store was last scrubbed.
+    /// Reports when the store was last scrubbed.
     #[must_use]
     pub fn scrubbed(&self) -> Scrubbed {
         scrub_log::scrubbed(&self.parts.catalog)
     }
 
-    /// Bytes of all packs that are here.
+    /// The total size of all packs, in bytes.
     #[must_use]
     pub fn packs_bytes(&self) -> u64 {
         self.parts.catalog.state().packs.values().sum()
     }
 
-    /// Reads a pack, and sets it aside if its file is missing or damaged: what needs it is then not whole here until
-    /// it is received again. Whether the pack is lacking now: not here, though a snapshot lists it or it has been here
-    /// up to now.
+    /// Reads a pack and quarantines it if its file is missing or damaged. Snapshots that need it are then incomplete
+    /// until it is received again.
+    ///
+    /// Returns whether the pack is now absent although a snapshot lists it or it was present before the call.
     ///
     /// # Errors
-    /// If the disk fails in a way that says nothing about the pack.
+    /// If the disk fails in a way that does not indicate damage to the pack.
     pub fn set_aside_if_damaged(&self, id: PackId) -> Result<bool, Fault> {
         quarantine::set_aside_if_damaged(&self.parts.catalog, id)
     }
 
-    /// The packs that snapshots list and that are missing or damaged here, as far as it was noticed.
+    /// Returns the packs that snapshots list and that are known to be missing or damaged.
     #[must_use]
     pub fn bad_packs(&self) -> Vec<BadPack> {
         quarantine::bad_packs(&self.parts.catalog)

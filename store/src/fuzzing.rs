@@ -1,4 +1,4 @@
-//! The parsers of what is stored, as fuzzing calls them: bytes in, nothing out, no panic. No interface for others.
+//! Entry points for fuzzing the parsers of stored data. None may panic on any input. This is not a stable interface.
 
 use std::io;
 use std::path::Path;
@@ -25,9 +25,9 @@ use crate::state::packs::file::{read_directory, read_ends};
 use crate::sys::disk::DiskFile;
 use crate::verify::scrub_log::{self, Checked};
 
-/// What the key is derived from that the packs of the corpus are sealed under, those of [`SERVICE`].
+/// The secret from which the key of [`SERVICE`] is derived. The corpus's packs are encrypted under that key.
 pub const SECRET: [u8; 32] = [7; 32];
-/// Whose packs the corpus has.
+/// The service that the corpus's packs belong to.
 pub const SERVICE: &str = "mail";
 
 fn secrets() -> Option<(ServiceName, Secrets)> {
@@ -76,7 +76,7 @@ impl DiskFile for InMemory<'_> {
     }
 }
 
-/// A pack's file: its ends, its directory, every block.
+/// Parses a pack file: its header, trailer, directory and every block.
 pub fn pack(bytes: &[u8]) {
     let mut ring = Ring::default();
     if let Some((service, secrets)) = secrets() {
@@ -89,10 +89,10 @@ pub fn pack(bytes: &[u8]) {
     walk(&directory, bytes);
 }
 
-/// A directory as it is before it is sealed: what whoever has the key may have written.
+/// Parses the plaintext of a directory, which any holder of the key could have written.
 pub fn directory(plain: &[u8]) {
     let Some(key) = key() else { return };
-    // The blocks are as long as the entries say that they are, which only the directory knows.
+    // Only the directory knows the total size of the blocks, so the input supplies it first.
     let Some((length, plain)) = plain.split_first_chunk::<4>() else { return };
     let offset = HEADER_BYTES as u64 + u64::from(u32::from_le_bytes(*length) % (1 << 27));
     let (nonce, mut sealed) = ([0; NONCE_BYTES], plain.to_vec());
@@ -107,7 +107,7 @@ pub fn directory(plain: &[u8]) {
     }
 }
 
-/// Inputs of [`directory`] and [`block`] that a pack of [`SECRET`] holds.
+/// Extracts inputs for [`directory`] and [`block`] from a pack encrypted under [`SECRET`].
 #[must_use]
 pub fn opened(pack: &[u8]) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
     let key = key()?;
@@ -136,7 +136,7 @@ pub fn opened(pack: &[u8]) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
     Some(([length.to_le_bytes().to_vec(), plain].concat(), blocks))
 }
 
-/// Everything that is asked of a directory when a pack is read.
+/// Performs every query that reading a pack makes of its directory.
 fn walk(directory: &PackDirectory, file: &[u8]) {
     let Ok(mut decoder) = Decoder::new() else { return };
     for id in directory.chunk_ids() {
@@ -168,7 +168,7 @@ fn walk(directory: &PackDirectory, file: &[u8]) {
     }
 }
 
-/// A block's bytes once they were opened: which encoding, how long it says that it is, which pages; then the bytes.
+/// Decodes a decrypted block. The input is the encoding, the claimed length, the page map and then the bytes.
 pub fn block(bytes: &[u8]) {
     let Some((head, rest)) = bytes.split_first_chunk::<10>() else { return };
     let encoding = [Encoding::Raw, Encoding::Zstd, Encoding::Delta][usize::from(head[0] % 3)];
@@ -184,12 +184,12 @@ pub fn block(bytes: &[u8]) {
     }
 }
 
-/// A pin's file.
+/// The contents of a pin file.
 pub fn pin(bytes: &[u8]) {
     named_pins::try_decode(bytes);
 }
 
-/// The list of checked packs. What it says is said again the same way.
+/// Parses the scrub log, and checks that it survives a round trip.
 pub fn checked(bytes: &[u8]) {
     let Ok(read) = decode::<Checked>(scrub_log::FORMAT, bytes) else { return };
     if let Ok(again) = encode(scrub_log::FORMAT, &read) {
@@ -197,7 +197,7 @@ pub fn checked(bytes: &[u8]) {
     }
 }
 
-/// A segment of fragments: every header, and every record that is whole. Also with a first header that has its check.
+/// Parses every header and complete record of a segment, and does so again with a corrected first checksum.
 pub fn segment(bytes: &[u8]) {
     read_segment(bytes);
     if let Some(bytes) = with_check(bytes) {
@@ -214,18 +214,18 @@ fn read_segment(bytes: &[u8]) {
     }
 }
 
-/// A segment with one fragment and a mark, as it is written with this salt. None if the sheet does not name it.
+/// Builds a segment with one fragment and a mark. Returns `None` if the fragment manifest does not list the fragment.
 #[must_use]
 pub fn segment_of(salt: [u8; 16], sheet: &StoredSheet, index: u8, fragment: &[u8]) -> Option<Vec<u8>> {
     example(salt, sheet, index, fragment).ok()
 }
 
-/// The database.
+/// Parses a journal.
 pub fn journal(bytes: &[u8]) {
     journal::load::try_read(bytes);
 }
 
-/// A file of secrets, and the note of whose secret a store was given.
+/// Parses a file as secrets and as a key note.
 pub fn key_file(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = Secrets::parse(text);

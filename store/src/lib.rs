@@ -1,10 +1,27 @@
-//! The local store: chunks, packs, base and delta manifests, restore, rebase, verify, and the local half
-//! of replication. Synchronous, no network.
+//! The local snapshot store: push, restore, rebase, verification, and the local half of replication. It is
+//! synchronous and does not use the network. Start at [`Store`].
 //!
 //! On disk: `DIR/{key, keys/SERVICE, journal, checked, packs/<2 hex>/<id>.pack, aside/<id>.pack, incoming/<id>.pack,
-//! manifests/<id>.manifest, pins/NAME, processes/, tmp/, reserve}`. Packs and manifests are the truth; the journal
-//! holds only what can be rebuilt from them, and the durable marks. Order of every change: write to `tmp/`, sync,
-//! rename, sync the folder; then one entry of the journal.
+//! manifests/<id>.manifest, fragments/SERVICE/, pins/NAME, processes/, tmp/, reserve}`. Packs and manifests are the
+//! source of truth. Apart from the durable marks, the journal holds only what can be rebuilt from them. Every change
+//! follows the same order: write to `tmp/`, sync, rename, sync the directory, and append one journal entry.
+//!
+//! Each module imports only those above it in this table:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `limits`, `error` | Constants and shared error types |
+//! | `sys` | Disk access, file layout, locks and threads |
+//! | `format` | Encodings of blocks, packs, frames, secrets and fragments |
+//! | `state` | The stateful components: keys, packs, the journal and the catalog |
+//! | `read` | Queries, chunk reads and restore |
+//! | `write` | Push |
+//! | `receive` | Receiving packs and importing snapshots |
+//! | `gc` | Retention, rebase, collection and key rotation |
+//! | `fragments` | Erasure-coded fragments |
+//! | `verify` | Verification and scrubbing |
+//! | `open` | Recovery, and assembly of the components |
+//! | `api` | The [`Store`] facade |
 
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]

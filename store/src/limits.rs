@@ -1,243 +1,241 @@
-//! Bounds of the local store. Those of formats are in `sustain_proto::limits`.
+//! Limits and tuning constants of the store. Limits of the formats are in `sustain_proto::limits`.
 
-/// Positions that a worker takes at a time when it reads, hashes or restores: 1 MiB of a region, enough
-/// that taking work costs nothing and little enough that all cores finish together.
+/// The chunk positions that a worker takes at a time: 1 MiB of a region. This is large enough to make scheduling
+/// cheap, and small enough that all cores finish together.
 pub const BATCH_POSITIONS: u64 = 16;
 
-/// Chunks that a worker restores at a time: some blocks, so that few of them are decoded by two workers.
+/// The chunks that a worker restores at a time. A batch spans several blocks, so few are decoded by two workers.
 pub const BATCH_JOBS: usize = 4 * BATCH_POSITIONS as usize;
 
-/// Batches that are restored, behind other work, before it is looked again what has come of the packs that others take:
-/// some hundredths of a second.
+/// The batches restored at low priority between checks for newly arrived packs: some tens of milliseconds of work.
 pub const BATCHES_AHEAD: usize = 4;
 
-/// Most worker threads of one operation. Each holds about 3 MiB of buffers, so memory stays bounded on
-/// machines with many cores.
+/// The maximum worker threads per operation. Each holds about 3 MiB of buffers, so this bounds memory on machines
+/// with many cores.
 pub const WORKERS_MAX: usize = 16;
 
-/// Folders that are synced at the same time: a journal of the file system's then has all of them, where one after the
-/// other takes one each.
+/// The maximum concurrent syncs. Concurrent syncs share one commit of the file system's journal, whereas sequential
+/// ones need one each.
 pub const AT_ONCE_MAX: usize = 16;
 
-/// Cores that work behind others' leaves to them: one, for the VM that is saved. A guess at its processors' number
-/// that is right on the small machines where it matters.
+/// The cores that background work leaves free for the VM. This guesses the VM's CPU count, and is right on the small
+/// machines where it matters.
 pub const CORES_LEFT_BEHIND: usize = 1;
 
-/// By how much nicer work behind others is than whoever asked for it. By 10 it gets a tenth of a core that they want
-/// too: enough to get done on a machine that is always busy.
+/// The niceness that background work adds to its caller's. At 10 it gets a tenth of a contended core, which is enough
+/// to finish on a machine that is always busy.
 pub const NICE_BEHIND: i32 = 10;
 
-/// Level of zstd for bases, and the shortest match that it looks for there, which at this level is 6 by default.
-/// Against level 2 this takes 1 % more of a guest's state, at 1.1 times the speed; 6 would take 1.8 % more
-/// (docs/benchmarks.md).
+/// The zstd level for bases. With [`ZSTD_MATCH_BYTES`], a guest's state is 1 % larger than at level 2 and compresses
+/// 1.1 times as fast. With this level's default minimum match of 6, it would be 1.8 % larger
+/// (docs/performance/benchmarks.md).
 pub const ZSTD_LEVEL: i32 = 1;
-/// See [`ZSTD_LEVEL`]; in bytes.
+/// The minimum match length in bytes; see [`ZSTD_LEVEL`].
 pub const ZSTD_MATCH_BYTES: u32 = 5;
-/// Slots of zstd's hash table there, as a power of 2: twice as many as by default. It saves 0.6 %, for 1 % of the speed
-/// (docs/benchmarks.md).
+/// The log2 of the size of zstd's hash table at [`ZSTD_LEVEL`]. Twice the default size saves 0.6 % of the space and
+/// costs 1 % of the speed (docs/performance/benchmarks.md).
 pub const ZSTD_HASH_LOG: u32 = 15;
 
-/// Level of zstd for blocks with a dictionary: level 3 saves 4 % of a mail guest's changes for a third more of the
-/// time, which is longer than a wire of 1 Gbit/s takes for them; level 1 takes a quarter more, in as much time
-/// (docs/benchmarks.md).
+/// The zstd level for blocks with a dictionary. On a mail guest's changes, level 3 saves 4 % but takes a third
+/// longer, which is slower than sending them at 1 Gbit/s. Level 1 is no faster and needs a quarter more space
+/// (docs/performance/benchmarks.md).
 pub const ZSTD_DELTA_LEVEL: i32 = 2;
 
-/// Most chunks of a block. More gain next to nothing (docs/benchmarks.md), and reading one chunk takes decoding the
-/// whole block and what all its chunks refer to.
+/// The maximum chunks per block. More gain almost nothing (docs/performance/benchmarks.md), and reading one chunk
+/// decodes the entire block and all its references.
 pub const BLOCK_CHUNKS_MAX: usize = 16;
 
-/// Most chunks of a block of a base, of which single chunks are read: by a guest whose disk is restored on demand, and
-/// for what refers to them. Against 4 it saves 2 % of a base, and a later push takes 5 % more of the processor
-/// (docs/benchmarks.md).
+/// The maximum chunks per block of a base, whose chunks are read individually: as references, and by a guest whose
+/// disk is restored on demand. Compared with 4, this saves 2 % of a base and costs a later push 5 % more CPU time
+/// (docs/performance/benchmarks.md).
 pub const BASE_BLOCK_CHUNKS: usize = 8;
 
-/// Decoded blocks that a reader of chunks keeps for itself: it reads the chunks of a block one after the other.
+/// The decoded blocks that a chunk reader caches privately. It reads a block's chunks consecutively.
 pub const BLOCKS_KEPT: usize = 4;
 
-/// Bytes of decoded blocks that a store keeps: of those that chunks refer to or share pages with. A guess: it spans 256
-/// MiB of memory of which a quarter changes all the time. What is referred to beyond that is decoded again and again.
+/// The size of a store's cache of decoded blocks that other chunks depend on. An estimate: it covers 256 MiB of
+/// memory of which a quarter changes constantly. Blocks beyond it are decoded repeatedly.
 pub const BLOCK_CACHE_BYTES: u64 = 64 << 20;
 
-/// The same, for each worker of the first push since a store was opened, which for a process that pushes once is the
-/// only one: memory that is taken for the first time costs as much as decoding what it would hold. With half of it a
-/// push of a mail guest's changes took 1.4 times the processor's time.
+/// The block cache per worker for the first push after opening, which is the only push of a short-lived process. It
+/// is small because faulting in new memory costs as much as decoding its contents. With half this size, pushing a
+/// mail guest's changes took 1.4 times the CPU time.
 pub const PUSH_CACHE_BYTES: u64 = 8 << 20;
 
-/// Blocks of these that its table is laid out for.
+/// The expected number of blocks in [`PUSH_CACHE_BYTES`].
 pub const PUSH_CACHE_ITEMS: usize = 16;
 
-/// Blocks that its table is laid out for.
+/// The expected number of blocks in [`BLOCK_CACHE_BYTES`].
 pub const BLOCK_CACHE_ITEMS: usize = 512;
 
-/// Chunks of deltas of whose pages a store keeps the marks, each some 300 bytes: those of a memory of 4 GiB that
-/// changes throughout. Those beyond are read again when they change.
+/// The delta chunks whose page marks are cached, at about 300 bytes each. This covers 4 GiB of memory that changes
+/// throughout. Other chunks are read again when they change.
 pub const MARKED_CHUNKS_MAX: usize = 1 << 16;
 
-/// Services of which a store keeps what the last push has read. A guess: nodes run few at once.
+/// The services for which the last push's state is cached. An estimate: a node runs few at once.
 pub const RECENT_SERVICES_MAX: usize = 4;
 
-/// Packs that a reader of chunks keeps open. A guess.
+/// The packs that a chunk reader keeps open. An estimate.
 pub const PACKS_KEPT_OPEN: usize = 8;
 
-/// Chunks of packs that are not here which a reader keeps: as many as some blocks refer to. A guess.
+/// The supplied chunks of absent packs that a reader caches. An estimate: the references of a few blocks.
 pub const SUPPLIED_CHUNKS_MAX: usize = 64;
 
-/// How long a rebase that is ready waits for a push that is going on. A guess: most take less than a second, and
-/// one that takes longer leaves no pause to wait for.
+/// How long a prepared rebase waits for a running push. An estimate: most pushes take under a second, and longer ones
+/// leave no gap worth waiting for.
 pub const REBASE_PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Bytes gathered before a pack's file is written to.
+/// The size of the write buffer for a pack file.
 pub const PACK_BUFFER_BYTES: usize = 1 << 20;
 
-/// Packs that are synced while the next one is written; past it the disk is waited for. A guess: it evens out what the
-/// disk does in bursts, and bounds what a sync at the end may take.
+/// The packs that may be syncing while the next one is written; beyond this, the writer waits. An estimate: it
+/// smooths bursts of disk activity and bounds the final sync.
 pub const SYNCS_BEHIND_MAX: usize = 3;
 
-/// How often files that are being restored are synced before they are complete. A guess: some tens of MiB at a time.
+/// The interval between syncs of files that are being restored. An estimate: some tens of MiB per sync.
 pub const WRITE_BACK_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// Most records whose directory entries are kept in memory between operations: about 64 MiB. A guess:
-/// the directories of a 32 GiB memory of which half is in use.
+/// The maximum records in cached pack directories: about 64 MiB. An estimate: the directories of a half-used 32 GiB
+/// memory.
 pub const DIRECTORY_CACHE_RECORDS_MAX: usize = 1 << 20;
 
-/// Files of packs that come group by group from which on those that nobody receives are removed.
+/// The number of partly received packs at which those without a receiver are removed.
 pub const INCOMING_FILES_MAX: usize = 256;
 
-/// Most packs that were received but that no imported manifest lists yet. Past it the oldest are
-/// dropped and would be fetched again. A base's and a delta's longest lists fit.
+/// The maximum received packs that no imported manifest lists. Beyond it the oldest are dropped and must be fetched
+/// again. The longest pack lists of a base and a delta fit together.
 pub const RECEIVED_PACKS_MAX: usize = 2 * sustain_proto::limits::MANIFEST_PACKS_MAX;
 
-/// Deltas after which a generation ends, unless said otherwise: at a snapshot a second it lasts a minute. It bounds
-/// what a manifest lists: a pack or two a snapshot, far under the limit.
+/// The default number of deltas that triggers a rebase: one minute at one snapshot per second. At one or two packs
+/// per snapshot, this keeps manifests far below their limit.
 pub const REBASE_DELTAS: u32 = 60;
 
-/// What a generation's deltas may take, in percent of its base, unless said otherwise. A rebase writes about as much
-/// as the base has at most, so at this share it at most doubles what is written, and the store at most doubles too. A
-/// smaller share writes more, a greater one stores more.
+/// The default size of a generation's deltas that triggers a rebase, in percent of the base. A rebase writes at most
+/// about the size of the base, so this at most doubles both the bytes written and the bytes stored. A lower value
+/// writes more, and a higher one stores more.
 pub const REBASE_DELTA_PERCENT: u32 = 100;
 
-/// What may be dead in a store, in percent of what is alive, unless said otherwise. A rebase copies a pack at half
-/// its size at most then, so each dead byte costs the writing of one that is alive.
+/// The default amount of dead data that triggers a rebase, in percent of the live data. A rebase then copies a pack
+/// only if at most half of it is live, so each dead byte costs at most one live byte written.
 pub const REBASE_DEAD_PERCENT: u32 = 100;
 
-/// Bytes below which no share ends a generation: those of four packs. Less is not worth a rebase, and small
-/// services would do nothing else. A guess.
+/// The size below which no percentage triggers a rebase: four packs. An estimate: less is not worth a rebase, and
+/// small services would rebase constantly.
 pub const REBASE_BYTES_MIN: u64 = 4 << 20;
 
-/// Most former ids by which a snapshot is still found. Each rebase adds one. Which ones are given up is left to chance,
-/// but never the last.
+/// The maximum former ids that still resolve to a snapshot. Each rebase adds one. The ids given up are arbitrary, but
+/// never include the latest.
 pub const FORMER_IDS_MAX: usize = 64;
 
-/// Most pins that people set: each keeps what its snapshot takes.
+/// The maximum number of named pins. Each retains its snapshot's space.
 pub const NAMED_PINS_MAX: usize = 1_024;
 
-/// Most bytes of a pin's file; a usual one has 200.
+/// The maximum size of a pin file. A typical one has 200 bytes.
 pub const PIN_BYTES_MAX: usize = 1_024;
 
-/// Most bytes of the text that says why a pack was set aside.
+/// The maximum size of a quarantine reason.
 pub const ASIDE_REASON_BYTES_MAX: usize = 1_024;
 
-/// How often it is noted what was checked: a run that is killed loses as much. A guess.
+/// The interval between writes of the scrub log, which is the work that a killed run loses. An estimate.
 pub const CHECKED_WRITE_EVERY: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// Most packs whose last check is noted: 4 TiB of usual ones. The others count as never checked.
+/// The maximum packs in the scrub log: 4 TiB of typical packs. The others count as never checked.
 pub const CHECKED_PACKS_MAX: usize = 1 << 18;
 
-/// Most bytes of those notes: an entry has at most 42.
+/// The maximum size of the scrub log. An entry takes at most 42 bytes.
 pub const CHECKED_BYTES_MAX: usize = 12 << 20;
 
-/// How long verifying sleeps at most, when it keeps to a rate, before it looks whether it is to stop.
+/// The longest that rate-limited verification sleeps between checks for cancellation.
 pub const VERIFY_NAP: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// Fewest hexadecimal digits of a snapshot id's prefix.
+/// The minimum number of hexadecimal digits in a snapshot id prefix.
 pub const PREFIX_DIGITS_MIN: usize = 4;
 
-/// Most aliases that a chain may have: each rebase adds one link.
+/// The maximum length of a chain of aliases. Each rebase adds one link.
 pub const ALIAS_STEPS_MAX: usize = 1_024;
 
-/// Most secrets of a service, or of a cluster: the newest, and those that open what a rebase has not sealed anew yet. A
-/// guess: usually there is one, and two from a change to the next rebase.
+/// The maximum secrets of a service or a cluster: the newest, plus those for data that no rebase has re-encrypted
+/// yet. An estimate: normally there is one, and two between a key change and the next rebase.
 pub const SECRETS_MAX: usize = 16;
 
-/// Most bytes of a file of keys; one with the most secrets has some 1,300.
+/// The maximum size of a key file. One with the maximum number of secrets has about 1,300 bytes.
 pub const KEY_FILE_BYTES_MAX: u64 = 4_096;
 
-/// Most services whose derived keys are kept at hand. Of those beyond it what comes is kept, and read after the next
-/// opening. A guess: far more than a node runs.
+/// The maximum services whose derived keys are cached. Data of further services is stored, and becomes readable after
+/// the next open. An estimate: far more than a node runs.
 pub const SERVICES_KNOWN_MAX: usize = 4_096;
 
-/// Most bytes of a file that is copied into memory because the file system is read-only. The database is such a file: a
-/// million snapshots fit.
+/// The maximum size of a file that is copied into memory because the file system is read-only. The journal is such a
+/// file, and a million snapshots fit.
 pub const READ_ONLY_COPY_BYTES_MAX: u64 = 256 << 20;
 
-/// Most bytes of the database: a row has under 50, and a snapshot or pack one each, so ten millions of them fit.
+/// The maximum size of the journal. Each snapshot or pack takes under 50 bytes, so ten million fit.
 pub const DATABASE_BYTES_MAX: u64 = 1 << 30;
 
-/// The database is written anew when it has grown to so many times what it says, and
+/// The journal is compacted when it reaches this multiple of its compacted size plus [`DATABASE_BYTES_MIN`].
 pub const DATABASE_GROWTH: u64 = 2;
 
-/// so many bytes more: after hundreds of commits at least, so that what this takes is shared by all of them.
+/// The minimum growth before the journal is compacted. It spreads the cost over hundreds of commits.
 pub const DATABASE_BYTES_MIN: u64 = 128 << 10;
 
-/// How often a journal is read on whose end is being cut off. A guess: once is rare.
+/// The retries of a journal read that races with a truncation. An estimate: even one is rare.
 pub const FOLLOW_TRIES: usize = 3;
 
-/// How often opening reads a store that others change meanwhile, before it keeps them from it. A guess.
+/// The attempts to read a store that other processes are changing, before opening takes the commit lock. An estimate.
 pub const JOIN_TRIES: usize = 3;
 
-/// How long the commit lock is waited for. Who holds it syncs a few files; only one that was stopped, or whose disk
-/// hangs, takes so long.
+/// The timeout for the commit lock. Its holder only syncs a few files, so only a stopped process or a hung disk takes
+/// this long.
 pub const COMMIT_LOCK_PATIENCE: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// As long, for removing packs that nobody reads any more: else the next opening does it.
+/// The timeout for the commit lock when removing packs after their last reader. If it expires, the next open removes
+/// them.
 pub const TIDYING_PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// The longest pause between two looks at a lock; the first are far shorter. A guess: a tenth of a slow disk's sync.
+/// The longest pause between attempts to take a lock; the first pauses are much shorter. An estimate: a tenth of a
+/// slow disk's sync.
 pub const LOCK_POLL_MAX: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// How long a rebase that waits for another process's push sleeps between two looks. A guess.
+/// The polling interval of a rebase that waits for another process's push. An estimate.
 pub const PUSH_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// Bytes of a process's file that are there from the beginning, so that pins can be written on a full disk: 512 pins.
+/// The preallocated size of a process file, so that 512 pins can be written on a full disk.
 pub const PROCESS_FILE_BYTES: usize = 16 << 10;
 
-/// Bytes that are kept for a full disk: for the file of a process, and for what its commits append to the database. A
-/// guess.
+/// The space reserved for a full disk: enough for a process file and its journal entries. An estimate.
 pub const RESERVE_BYTES: usize = 64 << 10;
 
-/// Most bytes of a process's file: a million pins. Whoever finds a longer one removes nothing.
+/// The maximum size of a process file: a million pins. A process that finds a larger one removes no packs.
 pub const PROCESS_FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// How often a rebase looks again at what others have pushed or pinned while it was about to be committed. A guess:
-/// each time there is less to do.
+/// The attempts of a rebase to commit while other processes keep pushing or pinning. An estimate: each attempt has
+/// less to do.
 pub const REBASE_LOOKS_MAX: usize = 32;
 
-/// Decoders with an open pack that a snapshot's reader keeps for the next read: a guess at how many
-/// threads read at once.
+/// The idle chunk readers that a snapshot reader keeps. An estimate of the number of concurrent reading threads.
 pub const READERS_IDLE_MAX: usize = 16;
 
-/// Codes whose matrices are kept: one for each pair of numbers of fragments. A cluster has one, and another one when it
-/// grows.
+/// The cached erasure codes, one per pair of fragment counts. A cluster uses one, and another after it grows.
 pub const CODES_KEPT: usize = 8;
 
-/// Most bytes of a sheet with what its maker's signature takes.
+/// The maximum size of a fragment manifest including its signature.
 pub const STORED_SHEET_BYTES_MAX: usize = sustain_proto::limits::SHEET_BYTES_MAX + 1_024;
 
-/// Bytes of a segment of fragments past which the next one begins. A guess: what is dropped together fills some, and a
-/// hundred thousand fragments are in thousands of files at most.
+/// The size at which a new fragment segment is started. An estimate: fragments that are dropped together fill a few
+/// segments, and 100,000 fragments need at most thousands of files.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Most fragments and sheets of a store: each takes some 300 bytes of memory.
+/// The maximum fragments and fragment manifests in a store. Each takes about 300 bytes of memory.
 pub const FRAGMENTS_MAX: usize = 1 << 20;
 
-/// Fragments on their way in past which those that nobody receives are given up.
+/// The number of partly received fragments above which those without a receiver are removed.
 pub const FRAGMENT_PARTS_MAX: usize = 1_024;
 
-/// Bytes of a pack that are coded at a time, where an extent is not larger: with 24 fragments of which 6 are needed,
-/// five times as much is in memory.
+/// The bytes of a pack that are encoded at a time, unless an extent is larger. With a 6-of-24 code, five times as
+/// much is in memory.
 pub const CODED_BYTES: u64 = 2 << 20;
 
-/// Fragments that one worker makes at a time: their sums are in the processor's registers.
+/// The fragments that one worker encodes at a time, so that their sums stay in CPU registers.
 pub const CODED_TOGETHER: usize = 4;
 
 /// Bytes of a block device that a restore zeroes between two checks for cancellation: 0.1 s on a slow disk.

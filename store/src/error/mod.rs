@@ -1,4 +1,4 @@
-//! What every operation's error has in common: its kind, and faults of files and of the database.
+//! Error categories, low-level faults, and the errors that several layers share.
 
 mod open;
 mod read;
@@ -14,81 +14,81 @@ use serde::Serialize;
 use sustain_proto::{KeyId, ServiceName};
 use sustain_seal::TooLong;
 
-/// What a caller can do about an error. The command line's exit codes follow from it.
+/// The category of an error, which tells a caller how to react. It determines the command line's exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorKind {
     /// There is no such store, snapshot or pack.
     NotFound,
-    /// Somebody else is at it; try again later.
+    /// Another operation is in progress; retry later.
     Busy,
-    /// Stored or received data is damaged or can't be verified.
+    /// Stored or received data is damaged or cannot be verified.
     Corrupt,
     /// The disk is full.
     NoSpace,
-    /// The key is missing, or it is not the one that things are sealed under.
+    /// The key is missing, or the data is encrypted under another key.
     Key,
-    /// The file system is read-only: what reads works, what changes does not.
+    /// The file system is read-only, so only reads work.
     ReadOnly,
-    /// The request can't be granted as it is.
+    /// The request is invalid.
     Refused,
-    /// Anything else, mostly failing disks.
+    /// Any other error, usually a disk failure.
     Failed,
 }
 
-/// Trouble below an operation: with a file or with the database.
+/// A low-level failure that any operation can encounter.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A call to the operating system failed.
+    /// A system call failed.
     #[error("could not {doing} {}", path.display())]
     Disk {
-        /// What was being done.
+        /// The attempted action.
         doing: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process is in the middle of a commit, and does not get on with it.
+    /// Another process has held the commit lock for too long.
     #[error("timed out waiting for the store at {}, which is locked by {}", path.display(), named(*process))]
     Busy {
         /// The store.
         path: PathBuf,
-        /// The other process, if it is known.
+        /// The other process, if known.
         process: Option<u32>,
     },
-    /// The file system has no locks, without which processes could not tell who lives.
+    /// The file system does not support locks, which processes need to detect each other.
     #[error("the file system of {} has no locks (flock), which a store requires", path.display())]
     NoLocks {
-        /// What was to be locked.
+        /// The path that could not be locked.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file of the store does not hold what it should.
+    /// A store file is missing or has invalid contents.
     #[error("{} is damaged: {reason}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason.
         reason: String,
     },
-    /// What is wanted is here, but not the key that it is sealed under.
+    /// The data is present, but its key is not.
     #[error("key {key} is missing, so the data encrypted under it cannot be read")]
     KeyMissing {
         /// Its id.
         key: KeyId,
     },
-    /// Nothing of the service can be sealed.
+    /// The service has no key to encrypt with.
     #[error("the key of {service} is missing, so its snapshots cannot be stored")]
     ServiceKeyMissing {
         /// The service.
         service: ServiceName,
     },
-    /// The system's source of randomness failed.
+    /// The system's random source failed.
     #[error("could not get random bytes: {reason}")]
     Random {
-        /// What it says.
+        /// The underlying error.
         reason: String,
     },
 }
@@ -98,7 +98,7 @@ fn named(process: Option<u32>) -> String {
 }
 
 impl From<TooLong> for Fault {
-    /// Blocks and directories are bounded far below what the cipher takes.
+    /// Unreachable in practice: blocks and directories are far smaller than the cipher's limit.
     fn from(_: TooLong) -> Self {
         let source = io::Error::from(io::ErrorKind::FileTooLarge);
         Self::Disk { doing: "seal", path: PathBuf::from("a block"), source }
@@ -106,7 +106,7 @@ impl From<TooLong> for Fault {
 }
 
 impl Fault {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -118,7 +118,7 @@ impl Fault {
         }
     }
 
-    /// Whether a file can't be read as it is: it does not hold what it should, or the disk has lost a part of it.
+    /// Whether the file itself is bad: its contents are invalid, or the disk reports an I/O error for it.
     pub(crate) fn is_unreadable(&self) -> bool {
         match self {
             Self::Damaged { .. } => true,
@@ -131,7 +131,7 @@ impl Fault {
         Self::Damaged { path: path.to_owned(), reason: reason.to_string() }
     }
 
-    /// For listing a folder of the store: something else in its place is damage.
+    /// Converts an error from listing a store directory. Finding something other than a directory is damage.
     pub(crate) fn listing(path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
@@ -142,7 +142,7 @@ impl Fault {
         }
     }
 
-    /// For reading what the store itself has put there: if it is gone or shorter, that is damage.
+    /// Converts an error from reading a file that the store wrote. A missing or truncated file is damage.
     pub(crate) fn reading(path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotFound => Self::damaged(path, "the file is missing"),
@@ -156,13 +156,13 @@ impl Fault {
 
 const NO_FILE: &str = "it is not a regular file but a pipe, a socket, a device or a symbolic link loop";
 
-/// Whether a name leads to what is neither a file nor a folder, or to nothing that could ever be one.
+/// Whether the error means that a path is a special file or a symbolic link loop.
 pub(crate) fn is_no_file(source: &io::Error) -> bool {
     use rustix::io::Errno;
     [Errno::LOOP, Errno::NXIO].iter().any(|errno| source.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// The kind of an input or output error.
+/// The category of an I/O error.
 pub(crate) fn io_kind(source: &io::Error) -> ErrorKind {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
@@ -173,7 +173,7 @@ pub(crate) fn io_kind(source: &io::Error) -> ErrorKind {
     }
 }
 
-/// Names what was being done when a call to the disk failed.
+/// Adds the action and the path to an I/O error.
 pub(crate) trait DiskContext<T> {
     fn during(self, doing: &'static str, path: &Path) -> Result<T, Fault>;
 }
@@ -184,14 +184,14 @@ impl<T> DiskContext<T> for io::Result<T> {
     }
 }
 
-/// An error and its causes in one line, for logs and for people.
+/// Formats an error and its causes on one line.
 #[must_use]
 pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let next = error.to_string();
-        // Transparent errors, and some libraries' errors, repeat their cause.
+        // Transparent errors, and those of some libraries, repeat their cause.
         if !text.ends_with(&next) {
             text.push_str(": ");
             text.push_str(&next);
@@ -201,16 +201,16 @@ pub fn error_chain(error: &dyn Error) -> String {
     text
 }
 
-/// A file that does not hold what it should.
+/// A missing or damaged file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct BadFile {
-    /// Where it is: in the folder `aside` if it was set aside.
+    /// Its path, which is in the directory `aside` if it was quarantined.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// The reason.
     pub reason: String,
 }
 
-/// For a compressor that can't be made.
+/// The fault for a compression context that cannot be allocated.
 pub(crate) fn no_memory(source: io::Error) -> Fault {
     Fault::Disk { doing: "allocate memory for", path: PathBuf::from("compression"), source }
 }

@@ -4,47 +4,47 @@ use std::path::PathBuf;
 
 use super::{ErrorKind, Fault};
 
-/// Why a store can't be opened.
+/// An error from opening a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// There is none.
+    /// There is no store at the path.
     #[error("there is no store at {}", path.display())]
     NotFound {
-        /// Where it was looked for.
+        /// The path.
         path: PathBuf,
     },
-    /// A node has it.
+    /// Another node has the store open.
     #[error("the store at {} is in use by another running node", path.display())]
     Node {
-        /// Where it is.
+        /// The store's path.
         path: PathBuf,
     },
-    /// The folder holds things that are no store's.
+    /// The directory contains files that do not belong to a store.
     #[error("{} is not a store and is not empty", path.display())]
     Foreign {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
-    /// The key is not the one that the store was made with.
+    /// The store was created with a different key.
     #[error("the store at {} was created with another key", path.display())]
     WrongKey {
-        /// Where it is.
+        /// The store's path.
         path: PathBuf,
     },
-    /// The store holds no key of its own: it belongs to a cluster.
+    /// The store belongs to a cluster and has no keys of its own.
     #[error("the store at {} belongs to a cluster, which manages its key", path.display())]
     ClusterKey {
-        /// Where it is.
+        /// The store's path.
         path: PathBuf,
     },
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl OpenError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

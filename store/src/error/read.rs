@@ -6,14 +6,14 @@ use sustain_proto::{ChunkId, PackId, PackRef, SnapshotId};
 
 use super::{ErrorKind, Fault};
 
-/// Why something can't be read.
+/// An error from looking up or reading a snapshot or a pack.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// No such snapshot.
     #[error("there is no snapshot {selector} in this store")]
     NotFound {
-        /// What was asked for.
+        /// The requested selector.
         selector: String,
     },
     /// No such pack.
@@ -22,7 +22,7 @@ pub enum ReadError {
         /// Its id.
         id: PackId,
     },
-    /// A chunk's pack is not here. Somebody else has it.
+    /// A chunk's pack is absent and must be fetched from another node.
     #[error("chunk {} is in pack {}, which is not in this store", chunk.short(), pack.id.short())]
     Elsewhere {
         /// The pack.
@@ -30,39 +30,39 @@ pub enum ReadError {
         /// The chunk.
         chunk: ChunkId,
     },
-    /// A prefix of several ids.
+    /// The prefix matches several ids.
     #[error("{selector} is a prefix of {count} snapshot ids")]
     Ambiguous {
-        /// What was asked for.
+        /// The requested selector.
         selector: String,
-        /// How many it fits.
+        /// The number of matches.
         count: usize,
     },
-    /// Neither an id nor `SERVICE@latest` nor `SERVICE@-1`.
+    /// The selector is not an id, `SERVICE@latest` or `SERVICE@-N`.
     #[error("invalid snapshot selector {selector:?}: {reason}")]
     Selector {
-        /// What was asked for.
+        /// The requested selector.
         selector: String,
-        /// What is wrong with it.
+        /// The reason.
         reason: &'static str,
     },
-    /// The packs hold something else than the manifest says.
+    /// The packs do not match the manifest.
     #[error("cannot assemble snapshot {id} from {}: {reason}", path.display())]
     Inconsistent {
         /// The snapshot.
         id: SnapshotId,
         /// Its manifest.
         path: PathBuf,
-        /// What is wrong.
+        /// The reason.
         reason: String,
     },
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl ReadError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

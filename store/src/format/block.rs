@@ -1,8 +1,8 @@
-//! Blocks: what is compressed and sealed as one, the stored bytes of some chunks or an index. Bytes in, bytes out.
+//! Blocks: the unit of compression and encryption. A block holds the stored pages of several chunks, or an index.
 //!
-//! The pages of several chunks that are stored go back to back into one block, and where the chunks refer to others,
-//! these' pages are the dictionary. Neighbours resemble each other, so the larger window pays: of a mail server's
-//! states, such blocks took 20 to 60 % less than chunks each by themselves (docs/benchmarks.md).
+//! The pages are concatenated. If the chunks refer to other chunks, the referenced pages form the compression
+//! dictionary. Neighbouring chunks are similar, so the larger window helps: for a mail server's snapshots, blocks
+//! were 20 to 60 % smaller than individually compressed chunks (docs/performance/benchmarks.md).
 
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, IndexRoot};
@@ -16,16 +16,16 @@ use super::service_key::ServiceKey;
 use crate::limits;
 use crate::limits::BLOCK_CHUNKS_MAX;
 
-/// Most plain bytes of a block of chunks.
+/// The maximum plaintext size of a block of chunks.
 pub(crate) const BLOCK_BYTES_MAX: usize = BLOCK_CHUNKS_MAX * CHUNK_BYTES;
 
-/// The window spans a whole block and its dictionary.
+/// The zstd window covers a full block and its dictionary.
 const WINDOW_LOG: u32 = (2 * BLOCK_BYTES_MAX).ilog2();
 
 /// How a block's bytes are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// As they are.
+    /// Uncompressed.
     Raw,
     /// A zstd frame.
     Zstd,
@@ -33,43 +33,43 @@ pub(crate) enum Encoding {
     Delta,
 }
 
-/// A chunk as its block has it.
+/// A chunk's metadata within its block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredChunk {
     pub(crate) id: ChunkId,
     pub(crate) plain_bytes: u32,
     pub(crate) pages: PageMap,
     pub(crate) reference: Option<ChunkId>,
-    /// Its pages that are stored with other chunks, in order.
+    /// The pages that are stored with other chunks, in order.
     pub(crate) shared: Vec<SharedPage>,
 }
 
 impl StoredChunk {
-    /// Bytes that it has in its block.
+    /// The number of bytes that the chunk contributes to its block.
     pub(crate) fn data_bytes(&self) -> usize {
         self.pages.data_bytes(self.plain_bytes as usize)
     }
 }
 
-/// What a block holds.
+/// The contents of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockContent<'a> {
-    /// So many chunks, at most [`BLOCK_CHUNKS_MAX`].
+    /// At most [`BLOCK_CHUNKS_MAX`] chunks.
     Chunks(&'a [StoredChunk]),
-    /// An encoded index of so many bytes, at most [`INDEX_BYTES_MAX`](sustain_proto::limits::INDEX_BYTES_MAX).
+    /// An encoded index and its size, at most [`INDEX_BYTES_MAX`](sustain_proto::limits::INDEX_BYTES_MAX) bytes.
     Index(IndexRoot, u32),
 }
 
-/// A block on its way into a pack.
+/// A block that is ready to be appended to a pack.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NewBlock<'a> {
     pub(crate) content: BlockContent<'a>,
     pub(crate) encoding: Encoding,
-    /// Sealed.
+    /// The encrypted bytes.
     pub(crate) stored: &'a [u8],
 }
 
-/// Encodes and seals blocks. One a thread; its memory is reused.
+/// Compresses and encrypts blocks. Each thread has one and reuses its buffers.
 pub(crate) struct Encoder {
     key: ServiceKey,
     zstd: Compressor<'static>,
@@ -82,7 +82,7 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
-    /// Whole chunks and indexes are compressed at the one level, what has a dictionary at the other.
+    /// `delta_level` applies to blocks with a dictionary, and `level` to all other blocks.
     pub(crate) fn new(key: &ServiceKey, level: i32, delta_level: i32) -> std::io::Result<Self> {
         let mut zstd = Compressor::new(level)?;
         if level == limits::ZSTD_LEVEL {
@@ -101,8 +101,8 @@ impl Encoder {
         })
     }
 
-    /// Adds a chunk to the block, with what it refers to, and what tells where pages are stored already
-    /// ([`PageMap::compare`]).
+    /// Adds a chunk and its optional reference to the block. `stored` locates pages that are already stored; see
+    /// [`PageMap::compare`].
     pub(crate) fn add(
         &mut self,
         id: ChunkId,
@@ -122,12 +122,12 @@ impl Encoder {
         self.chunks.push(StoredChunk { id, plain_bytes: plain.len() as u32, pages, reference, shared });
     }
 
-    /// How many chunks were added.
+    /// The number of chunks in the current block.
     pub(crate) fn chunk_count(&self) -> usize {
         self.chunks.len()
     }
 
-    /// The block of the chunks that were added, if there were any. [`Encoder::clear`] begins the next.
+    /// Encodes the current block, unless it is empty. Call [`Encoder::clear`] to start the next one.
     pub(crate) fn finish(&mut self) -> Result<Option<NewBlock<'_>>, TooLong> {
         if self.chunks.is_empty() {
             return Ok(None);
@@ -138,14 +138,14 @@ impl Encoder {
         Ok(Some(NewBlock { content, encoding, stored: &self.stored }))
     }
 
-    /// Forgets the block's chunks.
+    /// Starts a new block.
     pub(crate) fn clear(&mut self) {
         self.chunks.clear();
         self.data.clear();
         self.prefix.clear();
     }
 
-    /// The block of an index.
+    /// Encodes an index as a block.
     pub(crate) fn index(&mut self, root: IndexRoot, encoded: &[u8]) -> Result<NewBlock<'_>, TooLong> {
         make_room(&mut self.stored, encoded.len());
         let content = BlockContent::Index(root, encoded.len() as u32);
@@ -155,7 +155,7 @@ impl Encoder {
         Ok(NewBlock { content, encoding, stored: &self.stored })
     }
 
-    /// Compresses the data into `stored`, unless that does not make them fewer.
+    /// Compresses the data into `stored`, or copies it there if compression does not make it smaller.
     fn compress(&mut self) -> Encoding {
         make_room(&mut self.stored, self.data.len());
         let (encoding, compressed) = if self.prefix.is_empty() {
@@ -166,13 +166,13 @@ impl Encoder {
         keep_smaller(compressed, encoding, &self.data, &mut self.stored)
     }
 
-    /// Compresses with a dictionary for this once.
+    /// Compresses with a single-use dictionary.
     fn compress_delta(&mut self) -> Option<usize> {
         let Self { data, prefix, delta_level, stored, .. } = self;
         if is_plain(prefix) {
             return self.delta.compress_using_dict(stored, data, prefix, *delta_level).ok();
         }
-        // A context of its own, as it may not outlive what it refers to.
+        // This needs its own context, which must not outlive the prefix.
         let mut context = CCtx::try_create()?;
         context.set_parameter(CParameter::CompressionLevel(*delta_level)).ok()?;
         context.set_parameter(CParameter::WindowLog(WINDOW_LOG)).ok()?;
@@ -181,19 +181,19 @@ impl Encoder {
     }
 }
 
-/// Whether zstd takes these bytes for a dictionary of nothing but contents, even if it is not told so. What begins like
-/// a file of its own kind of dictionary it takes for one.
+/// Whether zstd treats these bytes as a raw-content dictionary by default. It parses anything that starts with its
+/// dictionary magic number as a structured dictionary.
 fn is_plain(dictionary: &[u8]) -> bool {
     !dictionary.starts_with(&MAGIC_DICTIONARY.to_le_bytes())
 }
 
-/// Empties it, with room for the bytes that it may get, sealed. They are not filled with zeros first.
+/// Clears the buffer and reserves space for the ciphertext without zeroing it.
 fn make_room(stored: &mut Vec<u8>, bytes: usize) {
     stored.clear();
     stored.reserve(bytes + TAG_BYTES);
 }
 
-/// Leaves in `stored` what is to be stored: so many bytes that are in it, if they are fewer than the plain ones.
+/// Keeps the compressed bytes in `stored` if they are smaller than `plain`, and otherwise replaces them with it.
 fn keep_smaller(
     compressed: Option<usize>,
     encoding: Encoding,
@@ -213,7 +213,7 @@ fn keep_smaller(
     }
 }
 
-/// Seals a block's bytes as the ones of this content: they can't be opened as another block's.
+/// Encrypts a block with its content description as associated data, so that it cannot pass for another block.
 fn seal(
     key: &ServiceKey,
     content: BlockContent<'_>,
@@ -225,7 +225,7 @@ fn seal(
     key.seal(key.nonce(&context), &context, stored)
 }
 
-/// Decodes blocks. One a thread; its memory is reused.
+/// Decompresses blocks. Each thread has one and reuses its buffers.
 pub(crate) struct Decoder {
     zstd: Decompressor<'static>,
     delta: DCtx<'static>,
@@ -237,7 +237,7 @@ impl Decoder {
         Ok(Self { zstd: Decompressor::new()?, delta })
     }
 
-    /// Leaves in `plain` the block's bytes, which must be exactly so many, from what was opened of it. `prefix` is the
+    /// Decompresses a decrypted block into `plain`, which must come to exactly `plain_bytes`. `prefix` is the
     /// dictionary.
     pub(crate) fn decode(
         &mut self,
@@ -247,7 +247,7 @@ impl Decoder {
         plain_bytes: usize,
         plain: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
-        // The buffer bounds what hostile bytes can expand to. It is not filled with zeros first.
+        // The buffer's capacity limits how far malicious input can expand. It is not zeroed first.
         plain.clear();
         plain.reserve_exact(plain_bytes);
         let bytes = match encoding {
@@ -270,7 +270,7 @@ impl Decoder {
     }
 }
 
-/// With a context of its own, as it may not outlive what it refers to.
+/// Uses its own context, which must not outlive the prefix.
 fn decompress_delta(stored: &[u8], prefix: &[u8], plain: &mut Vec<u8>) -> Option<usize> {
     let mut context = DCtx::try_create()?;
     context.ref_prefix(prefix).ok()?;
@@ -333,7 +333,7 @@ mod tests {
         }
     }
 
-    /// zstd would take such a page for a dictionary of its own kind, and find it damaged, unless it is told what it is.
+    /// Unless told otherwise, zstd would parse such a page as a structured dictionary and reject it.
     #[test]
     fn a_page_that_begins_like_a_dictionary_of_zstd_is_one_of_contents() {
         let mut old = noise(1, CHUNK_BYTES);
@@ -351,7 +351,7 @@ mod tests {
         assert!(data == new[..4_096]);
     }
 
-    /// What is compressed with a context that is used again is what the format says: a frame with a prefix.
+    /// A reused compression context must still produce what the format specifies: a frame with a prefix.
     #[test]
     fn a_dictionary_is_a_prefix_to_whoever_reads_it() {
         let old = noise(1, CHUNK_BYTES);
@@ -369,7 +369,7 @@ mod tests {
         }
     }
 
-    /// A page with 100 new bytes among noise costs little more than these.
+    /// A random page with 100 changed bytes costs little more than those bytes.
     #[test]
     fn a_dictionary_of_what_was_there_before_pays() {
         let old = noise(1, CHUNK_BYTES);

@@ -1,4 +1,5 @@
-//! The entries of a pack's directory, byte by byte (directory.rs has the layout), and what blocks are sealed as. Pure.
+//! The encoding of pack directory entries and of a block's associated data. See [`directory`](super::directory) for
+//! the layout.
 
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, IndexRoot};
@@ -7,27 +8,27 @@ use super::block::{BlockContent, Encoding, StoredChunk};
 use super::pack_ends::Reader;
 use super::pages::{PAGES_MAX, Page, PageMap, SharedPage};
 
-/// A block's entry, without those of its chunks.
+/// The size of a block entry, excluding its chunk entries.
 pub(crate) const BLOCK_BYTES: usize = 6;
-/// A chunk's entry at its shortest, and at its longest.
+/// The minimum and maximum size of a chunk entry.
 const CHUNK_BYTES_MIN: usize = 33;
 const CHUNK_ENTRY_BYTES_MAX: usize = 73 + 1 + PAGES_MAX * 34;
-/// What follows in an index's.
+/// The size of the fields that follow the block entry of an index.
 pub(crate) const INDEX_ENTRY_BYTES: usize = 36;
 const FLAG_FULL: u8 = 1;
 const FLAG_ALL_DATA: u8 = 2;
 const FLAG_REFERS: u8 = 4;
 const FLAG_SHARES: u8 = 8;
 const FLAGS: u8 = FLAG_FULL | FLAG_ALL_DATA | FLAG_REFERS | FLAG_SHARES;
-/// Of a block that is an index.
+/// The kind bit of an index block.
 pub(crate) const KIND_INDEX: u8 = 0x10;
 
-/// Most bytes of so many blocks' and chunks' entries.
+/// The maximum encoded size of the entries for this many blocks and chunks.
 pub(crate) const fn encoded_bytes_max(blocks: u32, chunks: u32) -> u64 {
     blocks as u64 * (BLOCK_BYTES + INDEX_ENTRY_BYTES) as u64 + chunks as u64 * CHUNK_ENTRY_BYTES_MAX as u64
 }
 
-/// What a block is sealed as.
+/// The associated data of a block.
 pub(crate) fn block_context(content: BlockContent<'_>, encoding: Encoding) -> Vec<u8> {
     let mut context = b"block".to_vec();
     match content {
@@ -72,7 +73,7 @@ fn flags(chunk: &StoredChunk) -> u8 {
     flags
 }
 
-/// The chunks that shared pages are stored with, each once.
+/// The distinct chunks that store these shared pages.
 fn owners(shared: &[SharedPage]) -> Vec<ChunkId> {
     let mut owners: Vec<ChunkId> = Vec::new();
     for page in shared {
@@ -111,7 +112,7 @@ pub(crate) fn encode_chunk(chunk: &StoredChunk, bytes: &mut Vec<u8>) {
     }
     if flags & FLAG_SHARES != 0 {
         let owners = owners(&chunk.shared);
-        // At most as many as a chunk has pages.
+        // There are at most as many owners as a chunk has pages.
         bytes.push(owners.len() as u8);
         owners.iter().for_each(|owner| bytes.extend_from_slice(owner.as_bytes()));
         for page in &chunk.shared {

@@ -1,28 +1,28 @@
-//! Logic: frames, of which files are made that are appended to, such as the journal. Each is one change, with a
-//! checksum over its place too.
+//! Logic: frames, the records of append-only files such as the journal. A frame holds one change, and its checksum
+//! also covers its offset.
 //!
-//! A frame that was not written to its end is no frame, and ends the file: it was never acknowledged. One after which
-//! another follows was, so that its loss is damage.
+//! An incomplete frame was never acknowledged and ends the file. A frame that is followed by another one was
+//! acknowledged, so losing it is damage.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Bytes before a journal's first frame: magic number, version, two that are zero, salt.
+/// The size of the journal header: magic number, version, two zero bytes and the salt.
 pub(crate) const HEADER_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"SUSj";
 const VERSION: u16 = 1;
 
-/// Before the body of each frame: magic number, the body's length, checksum.
+/// The size of a frame header: magic number, body length and checksum.
 const FRAME_HEADER_BYTES: usize = 24;
 const FRAME_MAGIC: [u8; 4] = *b"SUSf";
-/// Frames begin at multiples of this, so that they are found behind a damaged one.
+/// Frames start at multiples of this, so that they can be found after a damaged frame.
 const ALIGNMENT: usize = 8;
 
-/// What is in no other file: a frame counts only in the one that it was written for.
+/// Random bytes unique to a file, so that a frame is valid only in the file it was written for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Salt(pub [u8; 16]);
 
-/// The first bytes of a journal.
+/// Encodes a journal header.
 pub(crate) fn header(salt: Salt) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend_from_slice(&VERSION.to_le_bytes());
@@ -31,7 +31,7 @@ pub(crate) fn header(salt: Salt) -> Vec<u8> {
     bytes
 }
 
-/// Reads the header.
+/// Parses a journal header.
 pub(crate) fn read_header(bytes: &[u8]) -> Result<Salt, String> {
     let header = bytes.get(..HEADER_BYTES).ok_or("it is truncated")?;
     if header[..4] != MAGIC {
@@ -46,7 +46,7 @@ pub(crate) fn read_header(bytes: &[u8]) -> Result<Salt, String> {
     Ok(Salt(salt))
 }
 
-/// A frame for this place; none if its body is too large for one.
+/// Encodes a frame for the offset `place`. Returns `None` if the body is too large.
 #[must_use]
 pub fn frame(salt: Salt, place: u64, value: &impl Serialize) -> Option<Vec<u8>> {
     let body = postcard::to_extend(value, Vec::new()).ok()?;
@@ -58,7 +58,7 @@ pub fn frame(salt: Salt, place: u64, value: &impl Serialize) -> Option<Vec<u8>> 
     Some(bytes)
 }
 
-/// The frame at a place, and how many bytes it takes; none if there is no whole one.
+/// Decodes the frame at the offset `place`, and returns it with its size. Returns `None` if there is no valid frame.
 #[must_use]
 pub fn read_frame<T: DeserializeOwned>(salt: Salt, place: u64, bytes: &[u8]) -> Option<(T, usize)> {
     let (header, rest) = bytes.split_at_checked(FRAME_HEADER_BYTES)?;
@@ -75,7 +75,7 @@ pub fn read_frame<T: DeserializeOwned>(salt: Salt, place: u64, bytes: &[u8]) -> 
     (unused.is_empty() && whole <= bytes.len()).then_some((value, whole))
 }
 
-/// Whether a whole frame follows somewhere behind a place at which there is none.
+/// Whether a valid frame follows anywhere after an offset that has none.
 pub fn follows<T: DeserializeOwned>(salt: Salt, place: u64, bytes: &[u8]) -> bool {
     let places = (ALIGNMENT..bytes.len()).step_by(ALIGNMENT);
     places.into_iter().any(|at| read_frame::<T>(salt, place + at as u64, &bytes[at..]).is_some())
@@ -125,7 +125,7 @@ mod tests {
         for end in second..bytes.len() {
             assert!(read_frame::<String>(SALT, second as u64, &bytes[second..end]).is_none(), "{end}");
         }
-        // Padding is not checked: it says nothing.
+        // Padding carries no information and is not checked.
         for at in second..second + FRAME_HEADER_BYTES + 4 {
             let mut changed = bytes.clone();
             changed[at] ^= 0x20;

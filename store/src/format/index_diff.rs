@@ -1,16 +1,16 @@
-//! Indexes as sets of differences: pure functions between whole indexes and deltas.
+//! Pure functions that convert between complete indexes and deltas.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use sustain_proto::{ChunkId, Region, RegionIndex, SnapshotIndex, chunk_count};
 
-/// A base's index, without what lies outside its regions and without implied zeros.
+/// A base's complete index, without zeros and without positions outside its regions.
 pub(crate) fn whole_of_base(index: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
     overlay(index, &SnapshotIndex::default(), regions)
 }
 
-/// The whole index of a delta: its base's, with the delta's differences on top, cut to the regions.
+/// A delta's complete index: the base's index overlaid with the delta's and truncated to the regions.
 pub(crate) fn overlay(base: &SnapshotIndex, delta: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
     let none = RegionIndex::new();
     let whole = regions.iter().map(|region| {
@@ -23,7 +23,8 @@ pub(crate) fn overlay(base: &SnapshotIndex, delta: &SnapshotIndex, regions: &[Re
     SnapshotIndex { regions: whole.collect() }
 }
 
-/// Where two lists of positions and chunks differ, in ascending order as they are: what the second has there.
+/// Compares two lists of positions and chunks in ascending order, and yields the second list's value wherever they
+/// differ.
 pub(crate) fn differing(
     old: impl Iterator<Item = (u64, ChunkId)>,
     new: impl Iterator<Item = (u64, ChunkId)>,
@@ -51,8 +52,7 @@ pub(crate) fn differing(
     })
 }
 
-/// What to note against a base so that [`overlay`] yields the whole index again: given the regions, and the base's
-/// chunks of each.
+/// Computes the delta from which [`overlay`] reproduces the complete index, given the base's chunks of each region.
 pub(crate) fn difference<'a>(
     base: impl Iterator<Item = (&'a Region, impl Iterator<Item = (u64, ChunkId)>)>,
     whole: &SnapshotIndex,

@@ -1,17 +1,16 @@
-//! An index in parts. Pure.
+//! Splits a snapshot index into parts that consecutive snapshots share.
 //!
-//! A delta's index says what differs from the base, which after some hundred snapshots is much; what changed
-//! since the snapshot before is little. So an index is in parts that snapshots share: a new one adds a part with
-//! what changed, and takes in those before it that are less than twice as large. Each entry is thus written again
-//! only when its part doubles, and there are as many parts as an index has doublings, as in a log-structured merge
-//! tree (O'Neil et al., 1996).
+//! A delta's index lists everything that differs from the base, which is a lot after a few hundred snapshots, whereas
+//! little changes from one snapshot to the next. Each snapshot therefore adds one part with its changes, and merges
+//! into it the preceding parts that are less than twice as large. As in a log-structured merge tree (O'Neil et al.,
+//! 1996), an entry is rewritten only when its part doubles, and the number of parts is logarithmic.
 
 use std::sync::Arc;
 
 use sustain_proto::limits::INDEX_PARTS_MAX;
 use sustain_proto::{IndexRoot, RegionIndex, SnapshotIndex};
 
-/// A part that is stored.
+/// A stored part of an index.
 #[derive(Debug, Clone)]
 pub(crate) struct IndexPart {
     pub(crate) root: IndexRoot,
@@ -22,7 +21,7 @@ fn entries(index: &SnapshotIndex) -> usize {
     index.regions.values().map(RegionIndex::len).sum()
 }
 
-/// Adds what an older part says of positions of which this one says nothing.
+/// Adds an older part's entries for the positions that the newer part does not mention.
 fn take_in(newer: &mut SnapshotIndex, older: &SnapshotIndex) {
     for (name, chunks) in &older.regions {
         let newer = newer.regions.entry(name.clone()).or_default();
@@ -30,15 +29,15 @@ fn take_in(newer: &mut SnapshotIndex, older: &SnapshotIndex) {
     }
 }
 
-/// What parts say together, oldest first.
+/// Merges parts, which are given oldest first.
 pub(crate) fn merged<'a>(parts: impl DoubleEndedIterator<Item = &'a SnapshotIndex>) -> SnapshotIndex {
     let mut all = SnapshotIndex::default();
     parts.rev().for_each(|part| take_in(&mut all, part));
     all
 }
 
-/// What is to be stored for a change that follows these parts: those of them that stay, and the new one, if there is
-/// anything to say.
+/// Appends a change to these parts. Returns the parts that remain, and the new part to store unless the change is
+/// empty.
 pub(crate) fn extend(
     mut parts: Vec<IndexPart>,
     change: SnapshotIndex,
@@ -99,7 +98,7 @@ mod tests {
                 let sizes: Vec<usize> = parts.iter().map(|part| entries(&part.index)).collect();
                 prop_assert!(sizes.windows(2).all(|pair| pair[0] >= 2 * pair[1]), "{:?}", sizes);
             }
-            // 200 positions double less than eight times.
+            // An index of 200 positions doubles fewer than eight times.
             prop_assert!(written <= 9 * changed);
         }
     }

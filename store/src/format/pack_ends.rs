@@ -1,5 +1,5 @@
-//! A pack's two ends: the header, which says what it is, and the trailer, which says where its directory is and which
-//! key opens it. They are all that is not sealed. Pure.
+//! A pack's header, which identifies the format, and its trailer, which locates the directory and names its key.
+//! These are the only unencrypted parts of a pack.
 
 use sustain_proto::KeyId;
 use sustain_proto::limits::PACK_BYTES_MAX;
@@ -12,19 +12,19 @@ pub(crate) const TRAILER_BYTES: usize = 36;
 const VERSION: u16 = 1;
 const MAGIC: [u8; 4] = *b"SPCK";
 const TRAILER_MAGIC: [u8; 4] = *b"KCPS";
-/// Where the trailer's checksum is, over what comes before. It tells damage from another key.
+/// The offset of the trailer's checksum, which covers the preceding bytes and distinguishes damage from a wrong key.
 const CHECK_AT: usize = TRAILER_BYTES - 8;
 
-/// What a trailer says.
+/// A decoded trailer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Trailer {
-    /// Where the directory begins, and the blocks end.
+    /// The offset of the directory, where the blocks end.
     pub(crate) offset: u64,
-    /// Its bytes as they are sealed.
+    /// The directory's encrypted size.
     pub(crate) directory_bytes: usize,
-    /// What all of the pack is sealed under.
+    /// The key that encrypts the entire pack.
     pub(crate) key: KeyId,
-    /// The directory's.
+    /// The directory's nonce.
     pub(crate) nonce: [u8; NONCE_BYTES],
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn check_header(bytes: &[u8; HEADER_BYTES]) -> Result<(), String> {
     if bytes[6..] == [0, 0] { Ok(()) } else { Err("its header is damaged".to_owned()) }
 }
 
-/// What is left to be read.
+/// A cursor over the bytes that remain to be parsed.
 pub(crate) struct Reader<'a> {
     pub(crate) bytes: &'a [u8],
 }
@@ -64,7 +64,7 @@ impl Reader<'_> {
 }
 
 impl Trailer {
-    /// Reads the trailer of a pack with so many bytes, and checks it against that.
+    /// Parses a trailer and checks it against the pack's size.
     pub(crate) fn decode(bytes: &[u8; TRAILER_BYTES], pack_bytes: u64) -> Result<Self, String> {
         let mut reader = Reader { bytes };
         let offset = u64::from_le_bytes(reader.take()?);
@@ -80,14 +80,14 @@ impl Trailer {
                     && offset >= HEADER_BYTES as u64
                     && bytes <= directory::SEALED_BYTES_MAX =>
             {
-                // At most the limit on packs.
+                // The size is within the limit for packs, so it fits.
                 Ok(Self { offset, directory_bytes: bytes as usize, key, nonce })
             }
             _ => Err("its trailer does not match its size".to_owned()),
         }
     }
 
-    /// The bytes that follow the directory.
+    /// Encodes the trailer.
     pub(crate) fn encode(&self) -> [u8; TRAILER_BYTES] {
         let mut bytes = [0; TRAILER_BYTES];
         bytes[..8].copy_from_slice(&self.offset.to_le_bytes());

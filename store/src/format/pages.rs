@@ -1,42 +1,42 @@
-//! Pages: which parts of a chunk are stored, are zero, are as in the chunk that it refers to, or are stored with
-//! another chunk. Pure.
+//! Page maps, which record for each page of a chunk whether it is stored, zero, equal to the reference, or stored
+//! with another chunk.
 //!
-//! Guests write pages of 4 KiB, so a chunk that differs from the base's differs in few of its sixteen pages, and one
-//! that changes again differs in fewer still.
+//! Guests write 4 KiB pages, so a chunk usually differs from the base in few of its sixteen pages, and from its
+//! previous version in fewer still.
 
 use std::ops::Range;
 
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, is_zero};
 
-/// Bytes of a page: what processors, and file systems by default, work in.
+/// The page size, which is the default of processors and file systems.
 pub(crate) const PAGE_BYTES: usize = 4_096;
 
-/// Most pages of a chunk.
+/// The maximum pages per chunk.
 pub(crate) const PAGES_MAX: usize = CHUNK_BYTES / PAGE_BYTES;
 
-/// What a chunk has at a page.
+/// How a page of a chunk is represented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Page {
     /// Zeros.
     Zero,
-    /// Bytes that are stored.
+    /// Stored bytes.
     Data,
-    /// What the reference has there.
+    /// The same bytes as in the reference.
     Same,
     /// A page that is stored with another chunk.
     Shared,
 }
 
-/// A page that is stored with a chunk.
+/// The location of a page that is stored with another chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SharedPage {
     pub(crate) chunk: ChunkId,
-    /// Its number there.
+    /// The page's number within that chunk.
     pub(crate) page: u8,
 }
 
-/// The pages of a chunk, two bits each, the first one lowest: 0 zero, 1 data, 2 same, 3 shared.
+/// The pages of a chunk at two bits each, first page lowest: 0 zero, 1 data, 2 same, 3 shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PageMap(u32);
 
@@ -44,18 +44,18 @@ fn page_count(chunk_bytes: usize) -> usize {
     chunk_bytes.div_ceil(PAGE_BYTES)
 }
 
-/// A page's bytes, if the chunk has all of them.
+/// A page's bytes, if the chunk is long enough.
 fn page(chunk: &[u8], start: usize, bytes: usize) -> Option<&[u8]> {
     chunk.get(start..start + bytes)
 }
 
-/// A chunk's page, which is shorter at its end.
+/// A page of a chunk. The last page may be short.
 pub(crate) fn page_at(chunk: &[u8], number: usize) -> &[u8] {
     let start = (number * PAGE_BYTES).min(chunk.len());
     &chunk[start..chunk.len().min(start + PAGE_BYTES)]
 }
 
-/// Where the pages of a chunk begin, and how many bytes each has.
+/// The number, offset and size of each page of a chunk.
 fn spans(chunk_bytes: usize) -> impl Iterator<Item = (usize, usize, usize)> {
     (0..page_count(chunk_bytes)).map(move |number| {
         let start = number * PAGE_BYTES;
@@ -64,12 +64,12 @@ fn spans(chunk_bytes: usize) -> impl Iterator<Item = (usize, usize, usize)> {
 }
 
 impl PageMap {
-    /// Everything is stored.
+    /// A map in which every page is stored.
     pub(crate) fn all_data(chunk_bytes: usize) -> Self {
         Self((0..page_count(chunk_bytes)).fold(0, |map, number| map | 1 << (2 * number)))
     }
 
-    /// As it was stored. [`PageMap::check`] tells whether it makes sense.
+    /// Wraps stored bits. Validate them with [`PageMap::check`].
     pub(crate) fn from_bits(bits: u32) -> Self {
         Self(bits)
     }
@@ -78,8 +78,8 @@ impl PageMap {
         self.0
     }
 
-    /// What is to be stored of a chunk, given what it refers to, if there is anything. Of each other page but zeros
-    /// `stored` is asked where it is stored already, by its number and bytes; that is added to `shared`.
+    /// Classifies the pages of a chunk against its optional reference. For each changed, non-zero page, `stored` is
+    /// asked whether it is already stored elsewhere; such locations are appended to `shared`.
     pub(crate) fn compare(
         plain: &[u8],
         reference: Option<&[u8]>,
@@ -105,7 +105,7 @@ impl PageMap {
         Self(bits)
     }
 
-    /// What is at a page.
+    /// The kind of a page.
     pub(crate) fn get(self, number: usize) -> Page {
         match self.0 >> (2 * number) & 3 {
             0 => Page::Zero,
@@ -115,12 +115,12 @@ impl PageMap {
         }
     }
 
-    /// How many pages are of a kind.
+    /// The number of pages of a kind.
     pub(crate) fn count(self, kind: Page) -> usize {
         (0..PAGES_MAX).filter(|number| self.get(*number) == kind).count()
     }
 
-    /// Whether a chunk of this size can have this map.
+    /// Checks that the map is valid for a chunk of this size.
     pub(crate) fn check(self, chunk_bytes: usize, refers: bool) -> Result<(), &'static str> {
         let pages = page_count(chunk_bytes);
         if pages < PAGES_MAX && self.0 >> (2 * pages) != 0 {
@@ -133,13 +133,13 @@ impl PageMap {
         }
     }
 
-    /// Bytes that are stored.
+    /// Stored bytes.
     pub(crate) fn data_bytes(self, chunk_bytes: usize) -> usize {
         let data = spans(chunk_bytes).filter(|(number, ..)| self.get(*number) == Page::Data);
         data.map(|(_, _, bytes)| bytes).sum()
     }
 
-    /// Adds the bytes to be stored.
+    /// Appends the pages that must be stored.
     pub(crate) fn append_data(self, plain: &[u8], data: &mut Vec<u8>) {
         for (number, start, bytes) in spans(plain.len()) {
             if self.get(number) == Page::Data {
@@ -148,7 +148,7 @@ impl PageMap {
         }
     }
 
-    /// Adds what the reference has where bytes are stored: they are likely to resemble it.
+    /// Appends the reference's counterparts of the stored pages, which are likely to be similar.
     pub(crate) fn append_prefix(self, chunk_bytes: usize, reference: &[u8], prefix: &mut Vec<u8>) {
         for (number, start, bytes) in spans(chunk_bytes) {
             if self.get(number) == Page::Data {
@@ -157,7 +157,7 @@ impl PageMap {
         }
     }
 
-    /// Where a stored page is among the chunk's stored bytes; none if it is not stored.
+    /// A page's range within the chunk's stored bytes; `None` if the page is not stored.
     pub(crate) fn data_range(self, chunk_bytes: usize, page: usize) -> Option<Range<usize>> {
         let (_, _, bytes) = spans(chunk_bytes).nth(page).filter(|_| self.get(page) == Page::Data)?;
         let before = spans(chunk_bytes).take(page).filter(|(number, ..)| self.get(*number) == Page::Data);
@@ -165,8 +165,7 @@ impl PageMap {
         Some(start..start + bytes)
     }
 
-    /// Puts a chunk together from its stored bytes, what it refers to, and the pages that are stored with others,
-    /// back to back.
+    /// Assembles a chunk from its stored bytes, its reference, and its concatenated shared pages.
     pub(crate) fn assemble(
         self,
         data: &[u8],
@@ -226,7 +225,7 @@ mod tests {
         SharedPage { chunk: ChunkId::from_bytes([9; 32]), page: u8::try_from(page).unwrap() }
     }
 
-    /// Finds what a chunk had before, of which these pages are stored.
+    /// Locates pages in the previous version of a chunk, which stores the given pages.
     fn stored_of<'a>(
         before: &'a [u8],
         pages: &'a [usize],
@@ -294,7 +293,7 @@ mod tests {
         assert_eq!(PageMap::all_data(5_000).data_bytes(5_000), 5_000);
     }
 
-    /// A page that changed once was stored again each time that another page of its chunk changed.
+    /// Regression test: a page that changed once was stored again whenever another page of its chunk changed.
     #[test]
     fn what_the_position_had_before_is_not_stored_again() {
         let (base, before) = (chunk(&[1, 2, 3, 4], CHUNK_BYTES), chunk(&[1, 7, 3, 4], CHUNK_BYTES));

@@ -1,7 +1,7 @@
-//! Secrets: 32 random bytes each, and the file that keeps some of them for one purpose.
+//! Secrets of 32 random bytes, and the file format for a set of them.
 //!
-//! The file is text: a title with the version, a line `secret` with hexadecimal digits for each, the oldest first, and
-//! a checksum over the lines before, so that a damaged secret is not taken for another one.
+//! The file is text: a title with the version, one `secret` line in hexadecimal per secret, oldest first, and a
+//! checksum of the preceding lines. The checksum keeps a damaged secret from being mistaken for a different one.
 
 use std::fmt::{self, Write as _};
 
@@ -12,31 +12,31 @@ use crate::error::Fault;
 use crate::limits;
 
 const TITLE: &str = "sustain secrets, version 1";
-/// Of what a service's secret is derived from, and its name.
+/// The context for deriving a service's secret from a root secret and the service's name.
 const SERVICE_CONTEXT: &str = "sustain 2026 service secret v1";
 
-/// 32 secret bytes. They never appear in a log.
+/// A 32-byte secret. It never appears in logs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// A new one, from the system's random source.
+    /// Generates a secret from the system's random source.
     ///
     /// # Errors
-    /// If the system has no random bytes.
+    /// If the random source fails.
     pub fn generate() -> Result<Self, Fault> {
         let mut bytes = [0; 32];
         getrandom::fill(&mut bytes).map_err(|error| Fault::Random { reason: error.to_string() })?;
         Ok(Self(bytes))
     }
 
-    /// The secret that these bytes are.
+    /// Wraps existing bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The secret of a service, derived from this one. Who has it can't tell this one from it, nor another service's.
+    /// Derives a service's secret. The result reveals neither this secret nor that of any other service.
     #[must_use]
     pub fn of_service(&self, service: &ServiceName) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(SERVICE_CONTEXT);
@@ -45,13 +45,13 @@ impl Secret {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// The key of a service whose secret this is.
+    /// Derives the service key from this secret.
     #[must_use]
     pub fn key(&self) -> ServiceKey {
         ServiceKey::derive(&self.0)
     }
 
-    /// Tells it from others, and reveals nothing of it.
+    /// The public id, which reveals nothing about the secret.
     #[must_use]
     pub fn id(&self) -> KeyId {
         self.key().id()
@@ -64,40 +64,40 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// One or more secrets for one purpose: the newest seals, and the others only open.
+/// One or more secrets for one purpose. The newest encrypts, and the others only decrypt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Secrets {
     older: Vec<Secret>,
     newest: Secret,
 }
 
-/// A file would have more secrets than it may.
+/// The maximum number of secrets would be exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the maximum of {} secrets has been reached", limits::SECRETS_MAX)]
 pub struct TooManySecrets;
 
 impl Secrets {
-    /// This one alone.
+    /// Creates a set with one secret.
     #[must_use]
     pub const fn one(secret: Secret) -> Self {
         Self { older: Vec::new(), newest: secret }
     }
 
-    /// The one that seals.
+    /// The secret that encrypts.
     #[must_use]
     pub const fn newest(&self) -> &Secret {
         &self.newest
     }
 
-    /// All of them, the oldest first.
+    /// All secrets, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &Secret> {
         self.older.iter().chain(std::iter::once(&self.newest))
     }
 
-    /// Has this one seal from now on, and the others only open.
+    /// Adds a secret that encrypts from now on.
     ///
     /// # Errors
-    /// If there are too many; they are then as they were.
+    /// If there are too many secrets. The set is then unchanged.
     pub fn add(&mut self, newest: Secret) -> Result<(), TooManySecrets> {
         if self.older.len() + 1 >= limits::SECRETS_MAX {
             return Err(TooManySecrets);
@@ -106,34 +106,34 @@ impl Secrets {
         Ok(())
     }
 
-    /// Takes those away that only open, and that this says so of.
+    /// Removes the older secrets for which the predicate is true.
     pub fn remove_older(&mut self, mut goes: impl FnMut(&Secret) -> bool) {
         self.older.retain(|secret| !goes(secret));
     }
 
-    /// A service's secrets, derived from these.
+    /// Derives a service's secrets from these.
     #[must_use]
     pub fn of_service(&self, service: &ServiceName) -> Self {
         let older = self.older.iter().map(|secret| secret.of_service(service)).collect();
         Self { older, newest: self.newest.of_service(service) }
     }
 
-    /// The text of their file. It is secret, too.
+    /// The text of the secrets file, which is itself secret.
     #[must_use]
     pub fn format(&self) -> String {
         let mut body = format!("{TITLE}\n");
         for secret in self.iter() {
-            // Writing to a text can't fail.
+            // Writing to a string cannot fail.
             let _ = writeln!(body, "secret {}", blake3::Hash::from_bytes(secret.0).to_hex());
         }
         let check = check(&body);
         format!("{body}check {check}\n")
     }
 
-    /// Reads the text of a file.
+    /// Parses the text of a secrets file.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of what is invalid.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         if text.lines().next() != Some(TITLE) {
             return Err("it is not a secrets file of a version that this build reads");

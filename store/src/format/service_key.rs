@@ -1,4 +1,5 @@
-//! A service's key: what names its chunks and seals its packs. Made of 32 secret bytes, which it never shows.
+//! A service's key, which hashes its chunks and encrypts its packs. It is derived from a secret that it never
+//! reveals.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use sustain_proto::{ChunkId, ChunkKey, KeyId};
 use sustain_seal::SealKey;
 
-/// A key, derived from a secret. Cheap to clone. Its `Debug` shows the public id only.
+/// A key derived from a secret. Clones are cheap, and `Debug` shows only the public id.
 #[derive(Clone)]
 pub struct ServiceKey(Arc<Derived>);
 
@@ -17,20 +18,20 @@ struct Derived {
 }
 
 impl ServiceKey {
-    /// The key of these secret bytes.
+    /// Derives the key from secret bytes.
     #[must_use]
     pub fn derive(secret: &[u8; 32]) -> Self {
         let chunks = ChunkKey::derive(secret);
         Self(Arc::new(Derived { id: chunks.id(), chunks, seal: SealKey::derive(secret) }))
     }
 
-    /// Its public id.
+    /// The public id.
     #[must_use]
     pub fn id(&self) -> KeyId {
         self.0.id
     }
 
-    /// What a chunk with these bytes is called under it.
+    /// Computes a chunk's id under this key.
     #[must_use]
     pub fn chunk_id(&self, plain: &[u8]) -> ChunkId {
         self.0.chunks.chunk_id(plain)

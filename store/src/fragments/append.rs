@@ -1,4 +1,4 @@
-//! Appending: a record is written to the end of a segment. It counts when it was synced.
+//! Appends records to segments. A record counts only after it has been synced.
 
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{FragmentId, GroupHasher, GroupList, ServiceName};
@@ -12,7 +12,7 @@ use crate::error::{DiskContext, Fault};
 use crate::limits;
 use crate::sys::temporary::TemporaryFile;
 
-/// A fragment, or a sheet, that was appended. Give it to [`Fragments::sync`]; until then it does not count.
+/// An appended fragment or fragment manifest. It does not count until it is passed to [`Fragments::sync`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Appended {
@@ -22,7 +22,7 @@ pub struct Appended {
 }
 
 impl Appended {
-    /// The fragment; of a sheet alone, one that there is not.
+    /// The fragment's id; all zeros for a fragment manifest alone.
     #[must_use]
     pub fn fragment(&self) -> FragmentId {
         self.fragment
@@ -32,24 +32,24 @@ impl Appended {
 /// Fills a buffer from an offset of a fragment.
 pub(super) type ReadAt<'a> = dyn Fn(u64, &mut [u8]) -> Result<(), Fault> + 'a;
 
-/// What is appended.
+/// A record to append.
 pub(super) struct Record<'a> {
     pub(super) sheet: &'a StoredSheet,
     pub(super) index: Option<u8>,
     pub(super) list: Option<&'a GroupList>,
-    /// Gives the fragment's bytes.
+    /// Reads the fragment's bytes.
     pub(super) read: &'a ReadAt<'a>,
     pub(super) from_part: bool,
 }
 
-/// Fragment bytes that are read and written at a time.
+/// The number of fragment bytes copied at a time.
 const COPY_BYTES: usize = 1 << 20;
 
 impl Fragments {
-    /// Appends a fragment that is in memory.
+    /// Appends a fragment from memory.
     ///
     /// # Errors
-    /// If the sheet does not name it, or the disk is full or fails.
+    /// If the bytes do not match the fragment manifest, or the disk is full or fails.
     pub fn put(&self, sheet: &StoredSheet, index: u8, bytes: &[u8]) -> Result<Appended, FragmentError> {
         let id = named(sheet, index)?;
         let mut hasher = GroupHasher::default();
@@ -68,10 +68,10 @@ impl Fragments {
         self.0.append(&Record { sheet, index, list, read: &read, from_part: false })
     }
 
-    /// Appends a pack's sheet alone, for whoever has the pack itself.
+    /// Appends a fragment manifest alone, for a node that holds the pack itself.
     ///
     /// # Errors
-    /// If it contradicts itself, or the disk is full or fails.
+    /// If the manifest is inconsistent, or the disk is full or fails.
     pub fn put_sheet(&self, sheet: &StoredSheet) -> Result<Appended, FragmentError> {
         check_sheet(sheet)?;
         let read = |_: u64, _: &mut [u8]| Ok(());
@@ -87,7 +87,7 @@ pub(super) fn check_sheet(sheet: &StoredSheet) -> Result<(), FragmentError> {
     Ok(())
 }
 
-/// The id of a fragment, from its sheet.
+/// Looks up a fragment's id in its fragment manifest.
 pub(super) fn named(sheet: &StoredSheet, index: u8) -> Result<FragmentId, FragmentError> {
     check_sheet(sheet)?;
     let found = sheet.sheet.fragments.get(usize::from(index));
@@ -95,7 +95,7 @@ pub(super) fn named(sheet: &StoredSheet, index: u8) -> Result<FragmentId, Fragme
 }
 
 impl Inner {
-    /// Appends a record, unless it is here.
+    /// Appends a record, unless it is already stored.
     pub(super) fn append(&self, record: &Record<'_>) -> Result<Appended, FragmentError> {
         self.must_keep()?;
         let sheet = &record.sheet.sheet;
@@ -120,7 +120,7 @@ impl Inner {
         Ok(appended)
     }
 
-    /// Makes a service's folder, which stays.
+    /// Creates a service's directory durably.
     pub(super) fn make_shelf(&self, service: &ServiceName) -> Result<(), Fault> {
         let (disk, folder) = (self.catalog.disk.as_ref(), self.catalog.layout.fragments_of(service));
         disk.create_folder(&folder).during("create", &folder)?;
@@ -128,7 +128,7 @@ impl Inner {
         disk.sync_folder(&parent).during("sync", &parent)
     }
 
-    /// Begins a segment, unless there is one that has room.
+    /// Starts a new segment, unless the current one has space.
     fn make_room(&self, service: &ServiceName, shelf: &mut Shelf) -> Result<(), Fault> {
         if shelf.current.as_ref().is_some_and(|current| current.end < limits::SEGMENT_BYTES) {
             return Ok(());
@@ -137,7 +137,7 @@ impl Inner {
         getrandom::fill(&mut salt).map_err(|error| Fault::Random { reason: error.to_string() })?;
         let salt = Salt(salt);
 
-        // Whole before it has its name: a segment without a header could not be read.
+        // The header is written before the rename, because a segment without one would be unreadable.
         let header = segment_header(salt);
         let temporary = TemporaryFile::write(&self.catalog.disk, &self.catalog.layout, "segment", &header)?;
         let number = shelf.next_number();
@@ -167,7 +167,7 @@ impl Inner {
             file.write_at(at, bytes).during("write", &path)
         });
         if let Err(error) = outcome {
-            // What was written of it is written over. If it can't be, the segment is left alone.
+            // Discard the partial record. If that fails, stop appending to this segment.
             if current.file.set_bytes(at).is_err() {
                 shelf.current = None;
             }
@@ -179,13 +179,13 @@ impl Inner {
         Ok(Place::of(number, &found))
     }
 
-    /// The bytes of a segment's end as they are written when nothing is in doubt.
+    /// Appends a mark, which states that everything before it is synced. Does nothing if that is not yet true.
     pub(super) fn mark(&self, service: &ServiceName, current: &mut Current) {
         if current.marked || current.synced < current.end {
             return;
         }
         let mark = Header::mark(current.end, 0).encode(current.salt, current.end);
-        // Without it the next opening reads the last records whole.
+        // Without the mark, the next open verifies the last records in full.
         if let Err(error) = current.file.write_at(current.end, &mark) {
             let path = self.catalog.layout.segment(service, current.number);
             tracing::debug!(path = %path.display(), %error, "cannot mark the end of a segment");
@@ -196,10 +196,10 @@ impl Inner {
     }
 }
 
-/// Takes bytes for a place of a segment.
+/// Writes bytes at an offset of a segment.
 type WriteAt<'a> = dyn FnMut(u64, &[u8]) -> Result<(), Fault> + 'a;
 
-/// Writes a record's bytes, part by part, each with its place.
+/// Writes a record in pieces.
 fn write_record(
     salt: Salt,
     found: &Found,
@@ -230,7 +230,7 @@ fn write_record(
     }
 }
 
-/// A segment with a fragment and a mark, in memory.
+/// Builds a segment with one fragment and a mark in memory.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn example(
     salt: [u8; 16],

@@ -1,5 +1,5 @@
-//! Building packs, and fragments that are not held, of any `needed` others. Each extent is decoded as soon as enough of
-//! it has come, so that little is left to do after the last byte.
+//! Builds a pack, or a missing fragment, from any `needed` fragments. Each extent is decoded as soon as enough of it
+//! has arrived, so little work remains after the last byte.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -19,14 +19,14 @@ use crate::receive::pack::{PackReceiver, SyncedPack, receive_pack};
 use crate::sys::parallel::all_at_once;
 use crate::sys::temporary::{TemporaryFile, new_name};
 
-/// A pack that is made of its fragments. What came of these is kept when it is dropped before its end.
+/// Builds a pack from its fragments. Dropping it early keeps the fragment data received so far.
 pub struct PackBuilder {
     gather: Gather,
-    /// None after its end.
+    /// The receiver is `None` once the pack is finished.
     done: Mutex<Done<Option<PackReceiver>>>,
 }
 
-/// A fragment that is made of others. What came of these is kept when it is dropped before its end.
+/// Builds a fragment from other fragments. Dropping it early keeps the fragment data received so far.
 pub struct FragmentBuilder {
     gather: Gather,
     stored: StoredSheet,
@@ -35,14 +35,14 @@ pub struct FragmentBuilder {
     done: Mutex<Done<(TemporaryFile, GroupHasher)>>,
 }
 
-/// How far decoding is: the next extent, and what was made.
+/// Decoding progress: the next extent and the output so far.
 struct Done<T> {
     extent: u64,
     scratch: Scratch,
     out: T,
 }
 
-/// Takes a group of a fragment, and decodes what can be decoded now.
+/// Writes a group of a fragment, and decodes whatever has become decodable.
 fn take<T>(
     gather: &Gather,
     done: &Mutex<Done<T>>,
@@ -51,7 +51,7 @@ fn take<T>(
 ) -> Result<Received, FragmentError> {
     let outcome = gather.write(index, group, bytes)?;
     if outcome == Received::New {
-        // If another thread is decoding, it does this, too, or whoever comes next.
+        // If another thread is decoding, that thread or the next caller picks this group up.
         if let Some(mut done) = done.try_lock() {
             decode(&mut done)?;
         }
@@ -72,10 +72,10 @@ impl fmt::Debug for FragmentBuilder {
 }
 
 impl Fragments {
-    /// Begins to build a pack, of fragments that are added then. Fragments of it that are held are among them already.
+    /// Starts to build a pack. Locally held fragments are used automatically, and the caller adds the rest.
     ///
     /// # Errors
-    /// If the sheet contradicts itself, or the disk fails.
+    /// If the fragment manifest is inconsistent, or the disk fails.
     pub fn build_pack(&self, sheet: &Sheet) -> Result<PackBuilder, FragmentError> {
         let gather = Gather::new(&self.0, sheet)?;
         self.add_held(&gather);
@@ -84,10 +84,10 @@ impl Fragments {
         Ok(PackBuilder { gather, done: Mutex::new(done) })
     }
 
-    /// Begins to build a fragment, of others that are added then. Those that are held are among them already.
+    /// Starts to build a fragment. Locally held fragments are used automatically, and the caller adds the rest.
     ///
     /// # Errors
-    /// If the sheet does not name it, or the disk fails.
+    /// If the fragment manifest does not list the fragment, or the disk fails.
     pub fn build_fragment(&self, sheet: StoredSheet, index: u8) -> Result<FragmentBuilder, FragmentError> {
         let id = super::append::named(&sheet, index)?;
         let gather = Gather::new(&self.0, &sheet.sheet)?;
@@ -103,7 +103,7 @@ impl Fragments {
         let Sheet { service, pack, cut, .. } = &gather.sheet;
         for held in self.of_pack(service, &pack.id).iter().filter(|held| held.cut == *cut) {
             if let Some(index) = held.index {
-                // One that can't be read is not among them.
+                // An unreadable fragment is skipped.
                 let _ = gather.add_held(index);
             }
         }
@@ -111,11 +111,12 @@ impl Fragments {
 }
 
 impl PackBuilder {
-    /// Adds a fragment whose groups are going to be given. Whether each came before: to an earlier builder, maybe of an
-    /// earlier process.
+    /// Adds a fragment whose groups will be written. Returns, for each group, whether an earlier builder or process
+    /// has already received it.
     ///
     /// # Errors
-    /// If the sheet does not name it, the list is another piece's, it is being received already, or the disk fails.
+    /// If the fragment manifest does not list the fragment, the group list does not match it, it is already being
+    /// received, or the disk fails.
     pub fn add(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
         if self.has_ended() {
             return Ok(vec![true; list.count()]);
@@ -123,21 +124,21 @@ impl PackBuilder {
         self.gather.add_coming(index, list)
     }
 
-    /// Whether it came to its end: nothing more is needed then.
+    /// Whether the pack is finished, so that no more input is needed.
     fn has_ended(&self) -> bool {
         self.done.lock().out.is_none()
     }
 
-    /// Adds a fragment that is being received by itself. Its groups count as far as they have come.
+    /// Adds a fragment that is being received separately. Its groups are used as they arrive.
     ///
     /// # Errors
-    /// If the sheet names another one.
+    /// If the fragment manifest lists a different fragment.
     pub fn add_received(&self, receiver: &FragmentReceiver) -> Result<(), FragmentError> {
         self.gather.add_received(receiver)
     }
 
-    /// Takes a group of a fragment that was added, if its bytes are the right ones, and decodes what can be decoded.
-    /// From several threads, in any order. What comes after the end is known.
+    /// Verifies and writes a group of an added fragment, and decodes whatever has become decodable. Groups may come
+    /// from several threads in any order. Once the pack is finished, every group is reported as known.
     ///
     /// # Errors
     /// If the fragment was not added, or the disk is full or fails.
@@ -148,13 +149,13 @@ impl PackBuilder {
         }
     }
 
-    /// Bytes of the pack that were decoded, from its beginning; 0 after its end.
+    /// The number of leading bytes of the pack that have been decoded; 0 once it is finished.
     #[must_use]
     pub fn decoded(&self) -> u64 {
         self.done.lock().out.as_ref().map_or(0, PackReceiver::written)
     }
 
-    /// Whether enough has come for all of the pack. Decodes what can be decoded.
+    /// Decodes whatever is decodable, and returns whether the pack is complete.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -178,23 +179,23 @@ impl PackBuilder {
         Ok(())
     }
 
-    /// Ends as [`PackReceiver::finish`] does: the pack is compared with its id, synced, and here. To be called once.
+    /// Verifies, syncs and stores the pack, like [`PackReceiver::finish`]. Call it only once.
     ///
     /// # Errors
-    /// If not enough has come, the fragments make another pack than the sheet says, or the disk is full or fails.
+    /// If data is missing, the result does not match the fragment manifest, or the disk is full or fails.
     pub fn finish(&self) -> Result<PackRef, FragmentError> {
         let outcome = Self::finish_all(&[self])?.pop();
         outcome.unwrap_or(Err(FragmentError::Incomplete { groups: 0 }))
     }
 
-    /// The same for packs of one store, which are synced together. What became of each.
+    /// Finishes several packs of one store and syncs them together. Returns the outcome for each.
     ///
     /// # Errors
-    /// If the disk is full or fails, so that none of them can be kept.
+    /// If the disk is full or fails, so that none of them can be stored.
     pub fn finish_all(builders: &[&Self]) -> Result<Vec<Result<PackRef, FragmentError>>, FragmentError> {
         let slots: Vec<_> = builders.iter().map(|builder| (*builder, OnceLock::new())).collect();
         let Ok(()) = all_at_once(&slots, |(builder, slot)| {
-            // Nobody else sets it.
+            // Each slot is set only here.
             let _ = slot.set(builder.sync());
             Ok::<_, Infallible>(())
         });
@@ -213,7 +214,7 @@ impl PackBuilder {
         Ok(outcomes)
     }
 
-    /// Compares the pack with its id, and syncs it.
+    /// Verifies the pack against its id and syncs it.
     fn sync(&self) -> Result<SyncedPack, FragmentError> {
         if !self.is_whole()? {
             let extents = self.gather.extents() - self.done.lock().extent;
@@ -224,7 +225,7 @@ impl PackBuilder {
         };
         let outcome = receiver.sync();
         if outcome.as_ref().is_err_and(|error| error.kind() == crate::error::ErrorKind::Corrupt) {
-            // It is not what its sheet says: they would make it again.
+            // The fragments do not decode to this pack, and a retry with them would fail again.
             self.gather.remove_parts();
         }
         Ok(outcome?)
@@ -232,34 +233,34 @@ impl PackBuilder {
 }
 
 impl FragmentBuilder {
-    /// As [`PackBuilder::add`].
+    /// See [`PackBuilder::add`].
     ///
     /// # Errors
-    /// As there.
+    /// As for that method.
     pub fn add(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
         self.gather.add_coming(index, list)
     }
 
-    /// As [`PackBuilder::add_received`].
+    /// See [`PackBuilder::add_received`].
     ///
     /// # Errors
-    /// As there.
+    /// As for that method.
     pub fn add_received(&self, receiver: &FragmentReceiver) -> Result<(), FragmentError> {
         self.gather.add_received(receiver)
     }
 
-    /// As [`PackBuilder::write`].
+    /// See [`PackBuilder::write`].
     ///
     /// # Errors
-    /// As there.
+    /// As for that method.
     pub fn write(&self, index: u8, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
         take(&self.gather, &self.done, (index, group, bytes), |done| self.decode(done))
     }
 
-    /// As [`PackBuilder::is_whole`].
+    /// See [`PackBuilder::is_whole`].
     ///
     /// # Errors
-    /// As there.
+    /// As for that method.
     pub fn is_whole(&self) -> Result<bool, FragmentError> {
         let mut done = self.done.lock();
         self.decode(&mut done)?;
@@ -281,10 +282,10 @@ impl FragmentBuilder {
         Ok(())
     }
 
-    /// Appends the fragment to a segment. It is held when that was synced.
+    /// Appends the fragment to a segment. It is held once it has been synced.
     ///
     /// # Errors
-    /// If not enough has come, what was made is not what the sheet names, or the disk is full or fails.
+    /// If data is missing, the result does not match the fragment manifest, or the disk is full or fails.
     pub fn finish(self) -> Result<Appended, FragmentError> {
         if !self.is_whole()? {
             let extents = self.gather.extents() - self.done.lock().extent;

@@ -1,4 +1,4 @@
-//! Fragments that are made when they are read, of a pack that is here: who has the pack need not store them.
+//! Encodes a fragment on demand from a local pack, so that a node with the pack need not store its fragments.
 
 use std::fmt;
 
@@ -10,8 +10,8 @@ use crate::limits;
 use crate::read::query::{PackReader, read_pack};
 use crate::state::catalog::Catalog;
 
-/// A fragment of a pack that is here, made as it is read. What it gives is as good as the pack's file, which is not
-/// compared with its id here: whoever receives it compares each group.
+/// Reads a fragment by encoding it from a local pack. The pack is not verified here; the receiver verifies each
+/// group.
 pub struct CutReader {
     reader: PackReader,
     cut: Cut,
@@ -40,16 +40,16 @@ pub(crate) fn open_cut(
 }
 
 impl CutReader {
-    /// Bytes of the fragment.
+    /// The fragment's size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.cut.fragment_bytes(self.reader.len())
     }
 
-    /// Fills the buffer from this offset. Costs the reading of `needed` times as much.
+    /// Fills the buffer from this offset. This reads `needed` times as many bytes of the pack.
     ///
     /// # Errors
-    /// If it ends before, or the disk fails.
+    /// If the range is beyond the fragment's end, or the disk fails.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), FragmentError> {
         let extent_bytes = u64::from(self.cut.extent_bytes);
         let full_shard = self.cut.shard_bytes(extent_bytes);
@@ -69,7 +69,7 @@ impl CutReader {
             shards.resize(part * needed, 0);
             for (number, input) in shards.chunks_exact_mut(part).enumerate() {
                 let first = number as u64 * shard + inside;
-                // What is behind the extent's end counts as zeros.
+                // Bytes beyond the extent's end count as zeros.
                 let there = bytes.saturating_sub(first).min(part as u64) as usize;
                 self.reader.read_at(start + first.min(bytes), &mut input[..there])?;
             }
@@ -80,7 +80,7 @@ impl CutReader {
         Ok(())
     }
 
-    /// The list of its groups, for which all of the fragment is made.
+    /// Computes the group list, which encodes the entire fragment.
     ///
     /// # Errors
     /// If the disk fails.

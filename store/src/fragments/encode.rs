@@ -1,5 +1,5 @@
-//! Cutting: fragments are made of a pack that is here, window by window, on all cores. Never is more of the pack in
-//! memory than a window and what is made of it.
+//! Encodes a local pack as fragments, one window at a time, on all cores. Only one window of the pack and its output
+//! are in memory.
 
 use parking_lot::Mutex;
 use sustain_proto::{Cut, FragmentId, GroupHasher, PackId, PackRef, ServiceName, Sheet};
@@ -13,22 +13,22 @@ use crate::state::catalog::Catalog;
 use crate::state::catalog::quarantine::set_aside_if_damaged;
 use crate::sys::parallel::{Pace, for_each_batch};
 
-/// Takes the bytes of fragments as they are made: of each fragment, given by its number, the next ones.
+/// Receives the next bytes of the fragment with the given number as they are encoded.
 pub type FragmentSink<'a> = dyn FnMut(u8, &[u8]) -> Result<(), FragmentError> + 'a;
 
-/// A part of the fragments of a pack that a worker makes, which nobody else touches.
+/// The subset of a pack's fragments that one worker encodes.
 struct Lane {
     recipe: Recipe,
     numbers: Vec<u8>,
     hashers: Vec<GroupHasher>,
-    /// What was made of the window, for each number.
+    /// The current window's output for each fragment.
     made: Vec<Vec<u8>>,
 }
 
-/// The extents of a pack that are coded at a time, each padded to shards of equal size.
+/// The extents that are encoded together, each padded to shards of equal size.
 struct Window {
     bytes: Vec<u8>,
-    /// Of each extent: its place in `bytes`, its bytes, and those of a shard.
+    /// For each extent: its offset in `bytes`, its size, and its shard size.
     extents: Vec<(usize, usize, usize)>,
 }
 
@@ -79,12 +79,12 @@ pub(crate) fn make_fragments(
     if wanted.iter().zip(&roots).all(is_named) {
         return Ok(());
     }
-    // One of the two is wrong.
+    // Either the pack or the fragment manifest is wrong.
     set_aside_if_damaged(catalog, sheet.pack.id)?;
     Err(contradiction)
 }
 
-/// Makes these fragments, of which some are given to the sink, and returns their hashes.
+/// Encodes the fragments `numbers`, passes those in `wanted` to the sink, and returns the hashes of all.
 fn make(
     codes: &Codes,
     reader: &PackReader,
@@ -110,7 +110,7 @@ fn make(
     while at < reader.len() {
         at = window.read(reader, cut, at)?;
         let hasher = hasher.as_deref_mut().map(Mutex::new);
-        // The pack's own hash is the first of what there is to do.
+        // Job 0 hashes the pack itself.
         let jobs = lanes.len() as u64 + 1;
         for_each_batch(
             pace,
@@ -147,7 +147,7 @@ fn make(
 }
 
 impl Window {
-    /// Reads the next extents, and says where the ones after them begin.
+    /// Reads the next extents, and returns the offset that follows them.
     fn read(&mut self, reader: &PackReader, cut: &Cut, mut at: u64) -> Result<u64, FragmentError> {
         let extent_bytes = u64::from(cut.extent_bytes);
         let extents = (limits::CODED_BYTES / extent_bytes).max(1);
@@ -187,7 +187,7 @@ impl Lane {
             let mut outputs: Vec<&mut [u8]> =
                 self.made.iter_mut().map(|made| &mut made[at..at + shard]).collect();
             self.recipe.apply(&inputs, &mut outputs)?;
-            // While they are in the processor's cache.
+            // Hash the output while it is in the CPU cache.
             for (hasher, made) in self.hashers.iter_mut().zip(&self.made) {
                 hasher.update(&made[at..at + shard]);
             }
@@ -198,10 +198,10 @@ impl Lane {
 }
 
 impl StoredSheet {
-    /// Of a sheet that nobody has signed.
+    /// Wraps an unsigned fragment manifest.
     ///
     /// # Errors
-    /// If it contradicts itself.
+    /// If the manifest is inconsistent.
     pub fn unsigned(sheet: Sheet) -> Result<Self, FragmentError> {
         sheet.check()?;
         let bytes = sheet.encode().map_err(|_| FragmentError::SheetTooLarge { bytes: usize::MAX })?;

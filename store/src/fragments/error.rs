@@ -1,4 +1,4 @@
-//! Why fragments can't be kept, found or made.
+//! Errors from storing, reading and building fragments.
 
 use std::path::PathBuf;
 
@@ -8,91 +8,91 @@ use crate::error::{ErrorKind, Fault, ReadError};
 use crate::format::coding::CodingError;
 use crate::receive::import::ImportError;
 
-/// Why something with fragments was not done.
+/// An error from an operation on fragments.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FragmentError {
-    /// It is not here.
+    /// The fragment is not held.
     #[error("fragment {id} is not stored on this node")]
     NotFound {
         /// Its id.
         id: FragmentId,
     },
-    /// Another process keeps the fragments of this store.
+    /// Another process owns the fragments of this store.
     #[error("the fragments at {} are in use by another process", path.display())]
     Busy {
-        /// Their folder.
+        /// Their directory.
         path: PathBuf,
     },
-    /// Somebody here receives it already.
+    /// This process is already receiving the fragment.
     #[error("fragment {id} is already being received")]
     Receiving {
         /// Its id.
         id: FragmentId,
     },
-    /// These fragments can only be looked at: another process keeps them, or may.
+    /// The fragments were opened read-only, because another process may own them.
     #[error("the fragments were opened read-only")]
     ReadOnly,
-    /// A sheet that names something impossible.
+    /// The fragment manifest is invalid.
     #[error(transparent)]
     Sheet(#[from] CutError),
-    /// A sheet, as it is to be stored, is too large.
+    /// The encoded fragment manifest is too large.
     #[error("a fragment manifest has {bytes} bytes, at most {max} are allowed", max = crate::limits::STORED_SHEET_BYTES_MAX)]
     SheetTooLarge {
-        /// Its bytes.
+        /// Its size.
         bytes: usize,
     },
-    /// A fragment that the sheet does not name.
+    /// The fragment manifest does not list this fragment.
     #[error("there is no fragment {index} of {total}")]
     NoIndex {
-        /// The number asked for.
+        /// The requested number.
         index: u8,
-        /// Fragments in all.
+        /// The total number of fragments.
         total: u8,
     },
-    /// The bytes, or the list of their groups, are another fragment's.
+    /// The bytes or the group list do not match the fragment.
     #[error("the supplied data is not fragment {id}")]
     Wrong {
-        /// The fragment that it should be.
+        /// The expected fragment.
         id: FragmentId,
     },
-    /// What is here of it is damaged. It was set aside, and counts as not here.
+    /// The stored fragment is damaged. It has been quarantined and counts as absent.
     #[error("fragment {id} is damaged")]
     Damaged {
         /// Its id.
         id: FragmentId,
     },
-    /// The sheet that is here is damaged.
+    /// The stored fragment manifest is damaged.
     #[error("the fragment manifest of pack {pack} is damaged")]
     SheetDamaged {
         /// The pack.
         pack: PackId,
     },
-    /// Parts of it have not come.
+    /// Some groups have not been received.
     #[error("{groups} groups have not been received")]
     Incomplete {
-        /// How many groups are lacking.
+        /// The number of missing groups.
         groups: usize,
     },
-    /// What a sheet names is not what its pack is cut into, or the other way round.
+    /// The fragment manifest and the pack do not match.
     #[error("the fragment manifest of pack {pack} does not match the pack")]
     Contradiction {
         /// The pack.
         pack: PackId,
     },
-    /// It was written, but nobody knows whether it is on the disk.
+    /// The fragment was written, but a failed sync may have lost it.
     #[error("fragment {id} was lost because a sync failed")]
     NotDurable {
         /// Its id.
         id: FragmentId,
     },
-    /// There are as many as a store holds.
+    /// The store holds the maximum number of fragments.
     #[error("the store already holds the maximum of {max} fragments", max = crate::limits::FRAGMENTS_MAX)]
     TooMany,
-    /// The bytes are no manifest.
+    /// The bytes are not a valid manifest.
     #[error("invalid manifest")]
     Manifest(#[from] ManifestError),
-    /// A base whose deltas are kept.
+    /// The base still has kept deltas.
     #[error("base {base} is still needed by {delta}")]
     BaseNeeded {
         /// The base.
@@ -100,22 +100,22 @@ pub enum FragmentError {
         /// A delta against it.
         delta: SnapshotId,
     },
-    /// Not the fragments that it takes.
+    /// The input fragments are unsuitable.
     #[error(transparent)]
     Coding(#[from] CodingError),
-    /// The pack that fragments are to be made of.
+    /// The pack to encode cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The pack that was made of fragments.
+    /// The decoded pack cannot be stored.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// A file.
+    /// A file error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl FragmentError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -1,4 +1,4 @@
-//! What is held, and what becomes of what is found to be damaged.
+//! Queries about held fragments, and quarantining of damaged ones.
 
 use std::collections::BTreeMap;
 
@@ -13,31 +13,31 @@ use super::table::{Place, Shelf};
 use super::{Fragments, Inner};
 use crate::error::{BadFile, Fault};
 
-/// A fragment that is held, or a sheet alone.
+/// A held fragment, or a standalone fragment manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldFragment {
     /// The pack.
     pub pack: PackRef,
-    /// How it is cut.
+    /// The pack's erasure coding parameters.
     pub cut: Cut,
-    /// Which of its fragments this is; none of a sheet alone.
+    /// The fragment's number; `None` for a standalone fragment manifest.
     pub index: Option<u8>,
-    /// The fragment; zeros of a sheet alone.
+    /// The fragment's id; all zeros for a standalone fragment manifest.
     pub fragment: FragmentId,
-    /// Bytes of the fragment.
+    /// The fragment's size in bytes.
     pub bytes: u64,
-    /// The first half of the BLAKE3 of the stored sheet.
+    /// The first half of the BLAKE3 hash of the stored fragment manifest.
     pub sheet_check: [u8; 16],
 }
 
-/// What the fragments of a service take.
+/// The space used by a service's fragments.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct FragmentUsage {
-    /// How many fragments are held.
+    /// The number of held fragments.
     pub fragments: usize,
-    /// Bytes of these, as they are stored with their sheets, and of sheets alone.
+    /// The stored size of the fragments and all fragment manifests, in bytes.
     pub bytes: u64,
-    /// How many are damaged, and were set aside.
+    /// The number of quarantined fragments.
     pub aside: usize,
 }
 
@@ -54,21 +54,21 @@ fn of_pack<'a>(shelf: &'a Shelf, pack: &PackId) -> impl Iterator<Item = (&'a Key
 }
 
 impl Fragments {
-    /// What is held of a service, by pack.
+    /// Lists the held fragments of a service, ordered by pack.
     #[must_use]
     pub fn held(&self, service: &ServiceName) -> Vec<HeldFragment> {
         let shelves = self.0.shelves();
         shelves.get(service).into_iter().flat_map(|shelf| shelf.records.iter()).map(describe).collect()
     }
 
-    /// What is held of a pack.
+    /// Lists the held fragments of a pack.
     #[must_use]
     pub fn of_pack(&self, service: &ServiceName, pack: &PackId) -> Vec<HeldFragment> {
         let shelves = self.0.shelves();
         shelves.get(service).into_iter().flat_map(|shelf| of_pack(shelf, pack)).map(describe).collect()
     }
 
-    /// What is held of each service.
+    /// Reports the space used by each service.
     #[must_use]
     pub fn usage(&self) -> BTreeMap<ServiceName, FragmentUsage> {
         let bytes = |(key, place): (&Key, &Place)| place.header(key).record_bytes();
@@ -80,16 +80,16 @@ impl Fragments {
         self.0.shelves().iter().map(|(service, shelf)| (service.clone(), usage(shelf))).collect()
     }
 
-    /// What opening found to be damaged.
+    /// The damaged files found when the fragments were opened.
     #[must_use]
     pub fn bad(&self) -> &[BadFile] {
         &self.0.bad
     }
 
-    /// Opens a fragment that is held, by its id.
+    /// Opens a held fragment by id.
     ///
     /// # Errors
-    /// If it is not here, or damaged, or the disk fails.
+    /// If the fragment is absent or damaged, or the disk fails.
     pub fn open(&self, id: &FragmentId) -> Result<FragmentReader, FragmentError> {
         let found = self.0.shelves().iter().find_map(|(service, shelf)| {
             let key = shelf.names.get(id)?;
@@ -99,10 +99,10 @@ impl Fragments {
         FragmentReader::open(&self.0, &service, (key, place))
     }
 
-    /// The sheet of a pack as it was given with one of its fragments, or alone. None if none is here.
+    /// Returns a pack's encoded fragment manifest, or `None` if none is stored.
     ///
     /// # Errors
-    /// If all that are here are damaged, or the disk fails.
+    /// If every stored copy is damaged, or the disk fails.
     pub fn sheet(&self, service: &ServiceName, pack: &PackId) -> Result<Option<Vec<u8>>, FragmentError> {
         let places: Vec<(Key, Place)> = {
             let shelves = self.0.shelves();
@@ -133,7 +133,8 @@ impl Inner {
         sheet.map_err(|fault| self.doubt(service, record, fault))
     }
 
-    /// A record could not be read. If it was dropped meanwhile, it is not here. If it is damaged, it is set aside.
+    /// Classifies a failed read of a record. A record that was dropped concurrently is reported as not found, and a
+    /// damaged one is quarantined.
     pub(crate) fn doubt(
         &self,
         service: &ServiceName,
@@ -141,7 +142,7 @@ impl Inner {
         fault: Fault,
     ) -> FragmentError {
         let id = place.fragment;
-        // What went wrong on the way from the disk is no damage.
+        // A transient read error is not damage.
         if !fault.is_unreadable() || self.check(service, &key, &place).is_ok() {
             return fault.into();
         }
@@ -162,7 +163,7 @@ impl Inner {
         drop(shelves);
         tracing::warn!(fragment = %id, pack = %place.pack.id, %fault, "quarantined a damaged fragment");
         let path = self.catalog.layout.segment(service, place.segment);
-        // What can't be noted is found again.
+        // If the mark cannot be written, the damage is detected again later.
         let noted = self.catalog.disk.open(&path, true).map_err(|error| Fault::reading(&path, error));
         let noted = noted.and_then(|file| write_state(&path, file.as_ref(), place.at, State::Aside));
         if let Err(error) = noted {
@@ -171,20 +172,20 @@ impl Inner {
         FragmentError::Damaged { id }
     }
 
-    /// Reads all of a record.
+    /// Reads and verifies an entire record.
     fn check(&self, service: &ServiceName, key: &Key, place: &Place) -> Result<(), Fault> {
         let path = self.catalog.layout.segment(service, place.segment);
         let file = self.catalog.disk.open(&path, false).map_err(|error| Fault::reading(&path, error))?;
         check_all(&path, file.as_ref(), &place.header(key), place.at, |_| Ok(()))
     }
 
-    /// Whether a record that was found to be damaged was not dropped meanwhile.
+    /// Whether a record that appeared damaged is still held, as opposed to having been dropped concurrently.
     pub(crate) fn is_held(&self, service: &ServiceName, (key, place): &(Key, Place)) -> bool {
         let known = self.shelves().get(service).is_some_and(|shelf| shelf.records.get(key) == Some(place));
         known && (self.lock.is_some() || !self.is_dropped(service, place))
     }
 
-    /// Whether its keeper has dropped a record that this process only looks at.
+    /// Whether the owning process has dropped a record that this process has open read-only.
     fn is_dropped(&self, service: &ServiceName, place: &Place) -> bool {
         let path = self.catalog.layout.segment(service, place.segment);
         let Ok(file) = self.catalog.disk.open(&path, false) else { return true };

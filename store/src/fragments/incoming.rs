@@ -1,5 +1,5 @@
-//! Fragments on their way in, group by group, in any order and from any number of peers at once. What came survives the
-//! process: each group is compared with the list before it counts, also what an earlier process wrote.
+//! Receives fragments group by group, in any order and from several peers at once. An interrupted transfer resumes,
+//! even in a later process.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::error::DiskContext;
 use crate::limits;
 use crate::receive::group_file::{GroupFile, Received, open_or_create};
 
-/// A file with the groups of a fragment that have come. Dropping it keeps the file.
+/// A claimed file with the received groups of a fragment. Dropping it releases the claim and keeps the file.
 pub(super) struct Part {
     inner: Arc<Inner>,
     service: ServiceName,
@@ -31,7 +31,7 @@ impl Drop for Part {
 }
 
 impl Part {
-    /// Opens the file of a fragment, with what has come of it.
+    /// Claims a fragment and opens its file, with any groups received earlier.
     pub(super) fn open(
         inner: &Arc<Inner>,
         service: &ServiceName,
@@ -59,7 +59,7 @@ impl Part {
 
     /// Removes the file.
     pub(super) fn remove(&self) {
-        // What stays is removed by a sweep.
+        // After a failure, a later sweep removes the file.
         if self.inner.catalog.disk.remove(self.groups.path()).is_ok() {
             if let Some(shelf) = self.inner.shelves().get_mut(&self.service) {
                 shelf.parts.remove(&self.id);
@@ -68,7 +68,7 @@ impl Part {
     }
 }
 
-/// A fragment on its way in. Dropping it keeps what came: who receives it again goes on from there.
+/// Receives a fragment. Dropping it keeps the received groups, so that a later receiver can resume.
 pub struct FragmentReceiver {
     pub(super) part: Arc<Part>,
     sheet: StoredSheet,
@@ -82,11 +82,11 @@ impl fmt::Debug for FragmentReceiver {
 }
 
 impl Fragments {
-    /// Begins to receive a fragment whose groups are known, or goes on where somebody has stopped, be it an earlier
-    /// process.
+    /// Starts or resumes receiving a fragment, including a transfer that an earlier process began.
     ///
     /// # Errors
-    /// If the sheet does not name it, the list is another piece's, it is being received already, or the disk fails.
+    /// If the fragment manifest does not list the fragment, the group list does not match it, it is already being
+    /// received, or the disk fails.
     pub fn receive(
         &self,
         sheet: StoredSheet,
@@ -103,20 +103,20 @@ impl Fragments {
         Ok(FragmentReceiver { part: Arc::new(part), sheet, index })
     }
 
-    /// Removes what came of fragments that nobody receives at present.
+    /// Removes partly received fragments that have no active receiver.
     pub fn remove_incoming(&self) {
         self.0.remove_parts();
     }
 }
 
 impl FragmentReceiver {
-    /// Whether each group is here.
+    /// For each group, whether it has been received.
     #[must_use]
     pub fn here(&self) -> Vec<bool> {
         self.part.groups.present()
     }
 
-    /// Takes a group, if its bytes are the right ones. From several threads, in any order.
+    /// Verifies and writes a group. Groups may come from several threads in any order.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -124,25 +124,25 @@ impl FragmentReceiver {
         Ok(self.part.groups.write(group, bytes)?)
     }
 
-    /// The list of its groups.
+    /// The group list.
     #[must_use]
     pub fn list(&self) -> &GroupList {
         self.part.groups.list()
     }
 
-    /// Its number among the fragments of its pack.
+    /// The fragment's number within its pack.
     #[must_use]
     pub fn index(&self) -> u8 {
         self.index
     }
 
-    /// Whether all of it is here.
+    /// Whether all groups have been received.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.part.groups.missing() == 0
     }
 
-    /// Fills the buffer from this offset, if all groups that it touches are here. Whether they are.
+    /// Fills the buffer from this offset if that range has been received, and returns whether it has.
     ///
     /// # Errors
     /// If the disk fails.
@@ -150,15 +150,15 @@ impl FragmentReceiver {
         Ok(self.part.groups.read_if_present(offset, buf)?)
     }
 
-    /// Removes what came: nobody wants it any more.
+    /// Removes the received data.
     pub fn discard(&self) {
         self.part.remove();
     }
 
-    /// Appends it to a segment. It is held when that was synced. May be repeated.
+    /// Appends the fragment to a segment. It is held once it has been synced. The call is idempotent.
     ///
     /// # Errors
-    /// If groups are lacking, or the disk is full or fails.
+    /// If groups are missing, or the disk is full or fails.
     pub fn finish(&self) -> Result<Appended, FragmentError> {
         let groups = self.part.groups.missing();
         if groups > 0 {
@@ -176,7 +176,7 @@ impl FragmentReceiver {
 }
 
 impl Inner {
-    /// Makes this the only one to receive a fragment here.
+    /// Claims the exclusive right to receive a fragment.
     fn claim(&self, service: &ServiceName, id: FragmentId) -> Result<(), FragmentError> {
         let mut shelves = self.shelves();
         if !shelves.contains_key(service) {
@@ -198,7 +198,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes what came of fragments that nobody receives.
+    /// Removes partly received fragments that are neither claimed nor waiting for a sync.
     pub(super) fn remove_parts(&self) {
         for (service, shelf) in self.shelves().iter_mut() {
             let pending: BTreeSet<FragmentId> =

@@ -1,5 +1,5 @@
-//! Manifests that are kept whether their packs are here or not: so that every node knows of every snapshot, and which
-//! fragments are needed.
+//! Manifests that are kept even without their packs, so that every node knows every snapshot and which fragments are
+//! needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,11 +19,11 @@ use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
 impl Fragments {
-    /// Keeps manifests, on the disk when it returns, all of them or none that was not kept before. A delta's base comes
-    /// with it, before it or after it; until then nothing of the service is dropped.
+    /// Stores manifests durably: either all of them or no new ones. A delta's base may be supplied earlier, in the
+    /// same call or later; until it is, nothing of the service is dropped.
     ///
     /// # Errors
-    /// If they don't decode, or the disk is full or fails.
+    /// If a manifest is invalid, or the disk is full or fails.
     pub fn keep_manifests(&self, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
@@ -61,20 +61,20 @@ impl Fragments {
         Ok(ids)
     }
 
-    /// The manifests that are kept of a service.
+    /// The kept manifests of a service.
     #[must_use]
     pub fn manifests(&self, service: &ServiceName) -> Vec<Arc<KeptManifest>> {
         let shelves = self.0.shelves();
         shelves.get(service).into_iter().flat_map(|shelf| shelf.manifests.values()).cloned().collect()
     }
 
-    /// Services of which something is kept.
+    /// The services that have fragments or kept manifests.
     #[must_use]
     pub fn services(&self) -> Vec<ServiceName> {
         self.0.shelves().keys().cloned().collect()
     }
 
-    /// Packs that kept manifests list and of which there is neither a fragment here nor the pack itself.
+    /// The packs that kept manifests list and that are present neither in full nor as a fragment.
     #[must_use]
     pub fn packs_without(&self, service: &ServiceName) -> Vec<PackRef> {
         let here: BTreeSet<_> = self.0.catalog.state().packs.keys().copied().collect();
@@ -88,10 +88,10 @@ impl Fragments {
         lacking.into_iter().map(|(id, bytes)| PackRef { id, bytes }).collect()
     }
 
-    /// Stops keeping manifests, and drops what only they list. Their snapshots, if they are here, stay.
+    /// Releases kept manifests, and drops the fragments that only they list. Snapshots in the store are unaffected.
     ///
     /// # Errors
-    /// [`FragmentError::BaseNeeded`] if a delta that stays needs one; else if the disk fails.
+    /// [`FragmentError::BaseNeeded`] if a remaining delta needs one of them, or if the disk fails.
     pub fn release(&self, ids: &BTreeSet<SnapshotId>) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
@@ -113,7 +113,7 @@ impl Fragments {
     }
 }
 
-/// Which manifests of each service are to go: deltas, then bases and those that can't be read.
+/// Groups the manifests to remove by service: first the deltas, then bases and unreadable manifests.
 fn going(
     shelves: &BTreeMap<ServiceName, Shelf>,
     ids: &BTreeSet<SnapshotId>,
@@ -144,14 +144,14 @@ impl Inner {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         let folder = layout.kept_manifests(service);
         disk.create_folder(&folder).during("create", &folder)?;
-        // It may be there without having lasted.
+        // The directory may exist without being durable.
         let above = layout.fragments_of(service);
         disk.sync_folder(&above).during("sync", &above)?;
         self.shelves().entry(service.clone()).or_default().has_manifests = true;
         Ok(())
     }
 
-    /// Removes files of manifests in this order, so that no delta is ever without its base.
+    /// Removes manifest files in the given order, so that no delta is ever left without its base.
     fn remove_manifests(&self, service: &ServiceName, going: &[Vec<SnapshotId>; 2]) -> Result<(), Fault> {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         let folder = layout.kept_manifests(service);
@@ -173,7 +173,7 @@ impl Inner {
     }
 }
 
-/// Reads what is kept of a service. Who keeps it makes sure that it lasts.
+/// Reads a service's kept manifests. The owning process also makes them durable.
 pub(super) fn read(
     catalog: &Catalog,
     service: &ServiceName,
@@ -190,7 +190,7 @@ pub(super) fn read(
         let Some(id) = Layout::parse_manifest(&entry.name) else { continue };
         let path = folder.join(&entry.name);
         let read = || read_manifest(catalog.disk.as_ref(), &path, id);
-        // What goes wrong on the way from the disk once must not make its packs uncertain.
+        // Retry once, so that a transient read error does not make the manifest's packs uncertain.
         match read().or_else(|fault| if fault.is_unreadable() { read() } else { Err(fault) }) {
             Ok((manifest, encoded)) if manifest.service == *service => {
                 shelf.manifests.insert(id, Arc::new(KeptManifest { id, manifest, encoded }));

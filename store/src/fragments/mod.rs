@@ -1,4 +1,4 @@
-//! Fragments of packs: kept in segments that are appended to, made of packs, and made into packs.
+//! Erasure-coded fragments of packs: encoding, storage in append-only segments, and decoding.
 //!
 //! ```text
 //!  receive ─▶ fragments/SERVICE/incoming/ID.fragment ─┐
@@ -8,9 +8,9 @@
 //!  pack ─▶ cut_pack ─▶ sheet, fragments                         FragmentBuilder ─▶ fragment
 //! ```
 //!
-//! One process at a time keeps the fragments of a store, and holds their folder locked; others may look at them. What
-//! was appended counts once it was synced, any number of fragments by one sync. A fragment is dropped when no kept
-//! manifest and no snapshot lists its pack any more, and not before.
+//! One process at a time owns a store's fragments and holds the lock on their directory. Other processes may open
+//! them read-only. An appended fragment counts only after a sync, and one sync covers any number of fragments. A
+//! fragment is dropped only when no kept manifest and no snapshot lists its pack.
 
 pub(crate) mod append;
 pub(crate) mod build;
@@ -44,17 +44,17 @@ use crate::sys::disk::DiskLock;
 use error::FragmentError;
 use table::Shelf;
 
-/// A sheet as it is kept: what it says, and the bytes in which its maker has signed it. Whoever gives it has checked
-/// the signature, and that the bytes say the same; the store looks at neither.
+/// A fragment manifest together with its signed encoding. The caller must have verified the signature and that the
+/// two agree; the store checks neither.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSheet {
-    /// What it says.
+    /// The underlying error.
     pub sheet: Sheet,
-    /// The bytes that are kept and given back.
+    /// The bytes that are stored and returned.
     pub bytes: Vec<u8>,
 }
 
-/// The fragments of a store. Cheap to clone; all clones are one.
+/// The fragments of a store. Clones are cheap and share one state.
 #[derive(Clone)]
 pub struct Fragments(pub(crate) Arc<Inner>);
 
@@ -64,15 +64,15 @@ impl fmt::Debug for Fragments {
     }
 }
 
-/// What all clones share. `syncing` is taken before `shelves`, which is never held over a sync.
+/// The state behind [`Fragments`]. `sync_lock` is taken before `tables`, which is never held during a sync.
 pub(crate) struct Inner {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) codes: Arc<Codes>,
     pub(crate) shelves: Mutex<BTreeMap<ServiceName, Shelf>>,
     pub(crate) syncing: Mutex<()>,
-    /// What opening found to be damaged.
+    /// The damaged files found when the fragments were opened.
     pub(crate) bad: Vec<BadFile>,
-    /// None if this process only looks.
+    /// The directory lock; `None` if the fragments are open read-only.
     pub(crate) lock: Option<Box<dyn DiskLock>>,
 }
 
@@ -81,7 +81,7 @@ impl Inner {
         self.shelves.lock()
     }
 
-    /// Refuses what changes something if this process only looks.
+    /// Fails if the fragments are open read-only.
     pub(crate) fn must_keep(&self) -> Result<(), FragmentError> {
         if self.lock.is_some() { Ok(()) } else { Err(FragmentError::ReadOnly) }
     }

@@ -1,4 +1,4 @@
-//! Opening the fragments of a store.
+//! Opens the fragments of a store and recovers from interrupted writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -70,7 +70,7 @@ pub(crate) fn look_at_fragments(opener: &FragmentOpener) -> Result<Option<Fragme
     Ok(Some(Fragments(Arc::new(open(opener, None)?))))
 }
 
-/// A file that can't be read.
+/// Describes an unreadable file.
 pub(crate) fn bad_file(path: PathBuf, fault: &Fault) -> BadFile {
     let reason = match fault {
         Fault::Damaged { reason, .. } => reason.clone(),
@@ -79,7 +79,7 @@ pub(crate) fn bad_file(path: PathBuf, fault: &Fault) -> BadFile {
     BadFile { path, reason }
 }
 
-/// What is in a folder; none if there is no such folder.
+/// Lists a directory, or returns `None` if it does not exist.
 pub(crate) fn list(disk: &dyn Disk, folder: &std::path::Path) -> Result<Option<Vec<DiskEntry>>, Fault> {
     match disk.list(folder) {
         Ok(entries) => Ok(Some(entries)),
@@ -134,10 +134,10 @@ fn open_shelf(
     let mut doubles = Vec::new();
     for number in &numbers {
         let path = layout.segment(service, *number);
-        // What goes wrong on the way from the disk once must not cost a segment.
+        // Retry once, so that a transient read error does not cost a segment.
         let open = |bad: &mut Vec<BadFile>| open_segment(catalog, service, *number, keeps, bad);
         match open(bad).or_else(|fault| if fault.is_unreadable() { open(bad) } else { Err(fault) }) {
-            // Nothing of it counts. It is gone for good, or what an earlier sync has lost might be found again.
+            // The segment has no valid records. Remove it, or records lost by an earlier failed sync could reappear.
             Ok((records, Some(_))) if records.is_empty() => {
                 disk.remove(&path).during("remove", &path)?;
                 shelf.current = None;
@@ -149,9 +149,9 @@ fn open_shelf(
                 }
                 shelf.current = current;
             }
-            // Whoever keeps them has removed it in this moment.
+            // The owning process has just removed it.
             Err(fault) if fault.is_unreadable() && !keeps && disk.stamp(&path).is_err() => {}
-            // It stays: what can't be read now may be readable again.
+            // Keep the file, because it may become readable again.
             Err(fault) if fault.is_unreadable() => {
                 bad.push(bad_file(path, &fault));
                 shelf.segments.insert(*number, usize::MAX);
@@ -161,7 +161,7 @@ fn open_shelf(
         }
     }
     if keeps {
-        // Names may be there that have not lasted.
+        // Directory entries may exist without being durable.
         disk.sync_folder(&folder).during("sync", &folder)?;
         drop_doubles(catalog, service, &mut shelf, doubles)?;
         find_parts(catalog, service, &mut shelf)?;
@@ -169,7 +169,7 @@ fn open_shelf(
     Ok(shelf)
 }
 
-/// Reads a segment, and puts right what is at its end. It can be appended to if it is whole.
+/// Scans a segment and recovers its tail. Only an undamaged segment can be appended to.
 fn open_segment(
     catalog: &Catalog,
     service: &ServiceName,
@@ -212,7 +212,7 @@ fn take(shelf: &mut Shelf, number: u32, record: &Found, doubles: &mut Vec<Place>
     }
 }
 
-/// Finds what came of fragments that were being received, and removes what is of use no more.
+/// Finds partly received fragments, and removes those that are no longer needed.
 fn find_parts(catalog: &Catalog, service: &ServiceName, shelf: &mut Shelf) -> Result<(), Fault> {
     let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
     for entry in list(disk, &layout.fragment_parts(service))?.unwrap_or_default() {

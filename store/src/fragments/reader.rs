@@ -1,4 +1,4 @@
-//! Reading fragments that are held. Nothing is given out that was not compared with the fragment's id.
+//! Reads held fragments. Every byte returned has been verified against the fragment's id.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -52,28 +52,28 @@ impl FragmentReader {
         }
     }
 
-    /// Bytes of the fragment.
+    /// The fragment's size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.place.fragment_bytes
     }
 
-    /// The list of its groups, which was compared with its id.
+    /// The group list, which has been verified against the fragment's id.
     #[must_use]
     pub fn groups(&self) -> &GroupList {
         &self.list
     }
 
-    /// Its number among the fragments of its pack.
+    /// The fragment's number within its pack.
     #[must_use]
     pub fn index(&self) -> u8 {
         self.key.index.unwrap_or_default()
     }
 
-    /// Fills the buffer from this offset, after comparing the groups that are touched with the list.
+    /// Fills the buffer from this offset, verifying every group that it overlaps.
     ///
     /// # Errors
-    /// If it is damaged, which sets it aside, was dropped meanwhile, or ends before.
+    /// If the range is beyond the end, or the fragment was dropped or is damaged. A damaged fragment is quarantined.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), FragmentError> {
         let ends = offset.checked_add(buf.len() as u64);
         if ends.is_none_or(|end| end > self.bytes()) {
@@ -95,7 +95,7 @@ impl FragmentReader {
             let wanted = at..end.min(range.end);
             let place = (wanted.start - offset) as usize..(wanted.end - offset) as usize;
             if wanted == range {
-                // All of it is wanted: it is checked where it goes.
+                // The entire group is wanted, so verify it in place.
                 read_group(&self.path, self.file.as_ref(), start, &self.list, group, &mut buf[place])?;
             } else {
                 scratch.resize((range.end - range.start) as usize, 0);
@@ -125,7 +125,7 @@ fn read_group(
     }
 }
 
-/// Reads the list of groups of a record, and compares it with the fragment's id.
+/// Reads a record's group list and verifies it against the fragment's id.
 fn read_list(path: &Path, file: &dyn DiskFile, header: &Header, place: u64) -> Result<GroupList, Fault> {
     let mut bytes = vec![0; header.groups_bytes() as usize];
     file.read_at(header.groups_at(place), &mut bytes).map_err(|error| Fault::reading(path, error))?;
@@ -137,7 +137,7 @@ fn read_list(path: &Path, file: &dyn DiskFile, header: &Header, place: u64) -> R
     list.map_err(|error| Fault::damaged(path, error))
 }
 
-/// Reads the sheet of a record.
+/// Reads a record's fragment manifest.
 pub(super) fn read_sheet(
     path: &Path,
     file: &dyn DiskFile,
@@ -154,7 +154,7 @@ pub(super) fn read_sheet(
     }
 }
 
-/// Reads all of a record. `done` is told of each part, and may stop it.
+/// Reads and verifies an entire record. `done` is called with the size of each piece and can abort by failing.
 pub(crate) fn check_all<E: From<Fault>>(
     path: &Path,
     file: &dyn DiskFile,
@@ -177,7 +177,7 @@ pub(crate) fn check_all<E: From<Fault>>(
     Ok(())
 }
 
-/// Reads all of a record that was found.
+/// Reads and verifies a record that a scan found.
 pub(crate) fn check_record(path: &Path, file: &dyn DiskFile, record: &Found) -> Result<(), Fault> {
     check_all(path, file, &record.header, record.place, |_| Ok(()))
 }

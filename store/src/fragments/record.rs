@@ -1,29 +1,29 @@
-//! Logic: the bytes of a segment's header and of its records' headers. docs/format.md has them in a table.
+//! Logic: the encoding of segment and record headers, as specified in docs/reference/format.md.
 
 use sustain_proto::{Cut, FragmentId, PackId, PackRef, Sheet, group_count};
 
 use crate::limits;
 
 const SEGMENT_MAGIC: [u8; 4] = *b"SUSg";
-/// How each record begins.
+/// The magic number that starts each record.
 pub(crate) const RECORD_MAGIC: [u8; 4] = *b"SUSr";
 const VERSION: u16 = 1;
 
-/// Bytes of a segment's header.
+/// The size of a segment header.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 24;
-/// Bytes of a record's header.
+/// The size of a record header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 144;
-/// Where in the header of a record its state is, which changes; all before it never does.
+/// The offset of the state byte in a record header. Everything before it is immutable.
 pub(crate) const STATE_AT: usize = 136;
 const CHECK_AT: usize = 120;
-/// Records begin at multiples of this.
+/// Records start at multiples of this.
 pub(crate) const ALIGNMENT: u64 = 8;
 
-/// Bytes that no other segment has, so that nothing in a fragment passes for a record of this one.
+/// Random bytes unique to a segment, so that a fragment's data cannot pass for one of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Salt(pub(crate) [u8; 16]);
 
-/// A segment's header.
+/// Encodes a segment header.
 pub(crate) fn segment_header(salt: Salt) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut header = [0; SEGMENT_HEADER_BYTES];
     header[..4].copy_from_slice(&SEGMENT_MAGIC);
@@ -32,7 +32,7 @@ pub(crate) fn segment_header(salt: Salt) -> [u8; SEGMENT_HEADER_BYTES] {
     header
 }
 
-/// Reads it.
+/// Parses a segment header.
 pub(crate) fn read_segment_header(header: &[u8; SEGMENT_HEADER_BYTES]) -> Result<Salt, String> {
     if header[..4] != SEGMENT_MAGIC {
         return Err("not a fragment segment: wrong magic number".to_owned());
@@ -46,35 +46,35 @@ pub(crate) fn read_segment_header(header: &[u8; SEGMENT_HEADER_BYTES]) -> Result
     Ok(Salt(salt))
 }
 
-/// Most bytes without meaning behind a mark: a segment has fewer.
+/// The maximum padding after a mark, which exceeds the size of any segment.
 const MARK_BYTES_MAX: u64 = 1 << 40;
 
-/// What a record is.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// A fragment and its pack's sheet.
+    /// A fragment and its pack's fragment manifest.
     Fragment,
-    /// A sheet alone.
+    /// A fragment manifest alone.
     Sheet,
-    /// Nothing but what was on the disk when it was written, and bytes without meaning, if any.
+    /// A record of how much of the segment was synced, with optional padding.
     Mark,
 }
 
-/// What became of a record.
+/// The state of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
     /// Nothing.
     Here,
-    /// It is damaged.
+    /// It is damaged and quarantined.
     Aside,
     /// It was dropped.
     Dropped,
-    /// It was dropped, and its bytes are free.
+    /// It was dropped and its space was freed.
     Free,
 }
 
 impl State {
-    /// As it is stored.
+    /// The stored value.
     pub(crate) const fn byte(self) -> u8 {
         match self {
             Self::Here => 0,
@@ -84,7 +84,7 @@ impl State {
         }
     }
 
-    /// Any other byte is damage, and nothing is lost for it.
+    /// An unknown value is damage. It reads as present, so that no data is lost.
     const fn of(byte: u8) -> Self {
         match byte {
             1 => Self::Aside,
@@ -95,7 +95,7 @@ impl State {
     }
 }
 
-/// Which fragment of which pack, under which cut; none is the sheet itself.
+/// Identifies a record by pack, coding parameters and fragment number. Without a number, it is the fragment manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) pack: PackId,
@@ -103,7 +103,7 @@ pub(crate) struct Key {
     pub(crate) index: Option<u8>,
 }
 
-/// A record's header, but for its state.
+/// A record header, excluding the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) kind: Kind,
@@ -113,13 +113,13 @@ pub(crate) struct Header {
     pub(crate) fragment: FragmentId,
     pub(crate) sheet_bytes: u32,
     pub(crate) fragment_bytes: u64,
-    /// The first half of the sheet's BLAKE3.
+    /// The first half of the fragment manifest's BLAKE3 hash.
     pub(crate) sheet_check: [u8; 16],
-    /// The segment's bytes before this place were on the disk when the record was written.
+    /// The segment was synced up to this offset when the record was written.
     pub(crate) synced: u64,
 }
 
-/// The first half of the BLAKE3.
+/// The first half of the BLAKE3 hash.
 pub(crate) fn half_hash(bytes: &[u8]) -> [u8; 16] {
     let mut half = [0; 16];
     half.copy_from_slice(&blake3::hash(bytes).as_bytes()[..16]);
@@ -127,7 +127,8 @@ pub(crate) fn half_hash(bytes: &[u8]) -> [u8; 16] {
 }
 
 impl Header {
-    /// Of a fragment, or of a sheet alone if no number is given, which the sheet must have.
+    /// Builds the header for a fragment that the fragment manifest lists or, without an index, for the manifest
+    /// alone.
     pub(crate) fn of(sheet: &Sheet, index: Option<u8>, stored_sheet: &[u8], synced: u64) -> Self {
         let fragment = index.and_then(|index| sheet.fragments.get(usize::from(index))).copied();
         Self {
@@ -143,7 +144,7 @@ impl Header {
         }
     }
 
-    /// A mark, with so many bytes without meaning behind it.
+    /// Builds a mark that is followed by `bytes` of padding.
     pub(crate) fn mark(synced: u64, bytes: u64) -> Self {
         Self {
             kind: Kind::Mark,
@@ -163,28 +164,28 @@ impl Header {
         Key { pack: self.pack.id, cut: self.cut, index }
     }
 
-    /// Bytes of the list of groups, which a fragment of one group has none of.
+    /// The size of the group list. A fragment with a single group has none.
     pub(crate) fn groups_bytes(&self) -> u64 {
         let groups = group_count(self.fragment_bytes) as u64;
         if groups > 1 && self.kind == Kind::Fragment { groups * 32 } else { 0 }
     }
 
-    /// Where the list of groups begins, behind the sheet, in a record that begins here.
+    /// The offset of the group list, which follows the fragment manifest, in a record that starts at `place`.
     pub(crate) fn groups_at(&self, place: u64) -> u64 {
         place + RECORD_HEADER_BYTES as u64 + u64::from(self.sheet_bytes)
     }
 
-    /// Where the fragment begins.
+    /// The offset of the fragment's data.
     pub(crate) fn fragment_at(&self, place: u64) -> u64 {
         self.groups_at(place) + self.groups_bytes()
     }
 
-    /// Bytes of the whole record, and what fills it up.
+    /// The size of the entire record, including padding.
     pub(crate) fn record_bytes(&self) -> u64 {
         (self.fragment_at(0) + self.fragment_bytes).next_multiple_of(ALIGNMENT)
     }
 
-    /// The bytes of a header at this place.
+    /// Encodes the header for a record at this offset.
     pub(crate) fn encode(&self, salt: Salt, place: u64) -> [u8; RECORD_HEADER_BYTES] {
         let mut bytes = Vec::with_capacity(RECORD_HEADER_BYTES);
         bytes.extend_from_slice(&RECORD_MAGIC);
@@ -203,7 +204,7 @@ impl Header {
         header
     }
 
-    /// Reads a header and the state behind it. None if there is none at this place of this segment.
+    /// Parses a header and its state. Returns `None` unless it was written for this offset of this segment.
     pub(crate) fn decode(salt: Salt, place: u64, bytes: &[u8; RECORD_HEADER_BYTES]) -> Option<(Self, State)> {
         if bytes[..4] != RECORD_MAGIC || bytes[CHECK_AT..STATE_AT] != check(salt, place, &bytes[..CHECK_AT]) {
             return None;
@@ -230,7 +231,7 @@ impl Header {
         header.is_sound().then_some((header, State::of(bytes[STATE_AT])))
     }
 
-    /// Whoever wrote it keeps to this; one that does not would only waste memory.
+    /// Checks the invariants that every writer maintains, so that a forged header cannot waste memory.
     fn is_sound(&self) -> bool {
         if self.kind == Kind::Mark {
             return self.sheet_bytes == 0 && self.fragment_bytes <= MARK_BYTES_MAX;
@@ -246,14 +247,14 @@ impl Header {
     }
 }
 
-/// The bytes of a header at this offset, which it has.
+/// Extracts a fixed-size field of a header.
 fn part<const N: usize>(header: &[u8; RECORD_HEADER_BYTES], at: usize) -> [u8; N] {
     let mut part = [0; N];
     part.copy_from_slice(&header[at..at + N]);
     part
 }
 
-/// Makes the check of the first record that of its header, whatever that says.
+/// Recomputes the checksum of the first record header, so that fuzzing gets past it.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn with_check(segment: &[u8]) -> Option<Vec<u8>> {
     let (head, record) = segment.split_first_chunk::<SEGMENT_HEADER_BYTES>()?;

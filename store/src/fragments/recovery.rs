@@ -1,4 +1,4 @@
-//! What is done with the end of a segment of which nobody knows whether it is on the disk, when its keeper is gone.
+//! Recovers the tail of a segment that its previous owner may not have synced.
 
 use std::path::Path;
 
@@ -12,14 +12,14 @@ use crate::error::{DiskContext, Fault};
 use crate::state::catalog::Catalog;
 use crate::sys::disk::DiskFile;
 
-/// Cuts off what was not written whole. What was is written once more: it may be in the system's memory only, and a
-/// sync that has failed before would not fail again.
+/// Truncates incomplete records and rewrites complete ones. The rewrite is needed because they may exist only in the
+/// page cache, and a sync that failed earlier would not fail again.
 pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) -> Result<(), Fault> {
     let is_known = |record: &Found| record.place < scanned.synced;
     let known = scanned.records.iter().take_while(|record| is_known(record)).count();
     let mut doubtful = scanned.records.split_off(known);
     for record in doubtful.iter_mut().filter(|record| record.state < State::Dropped) {
-        // What goes wrong on the way from the disk once must not cost a record.
+        // Retry once, so that a transient read error does not cost a record.
         match check_record(path, file, record).or_else(|_| check_record(path, file, record)) {
             Ok(()) => rewrite(path, file, record)?,
             Err(fault) if fault.is_unreadable() => record.state = State::Aside,
@@ -31,7 +31,7 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
     if doubtful.is_empty() && scanned.bytes == scanned.end {
         return Ok(());
     }
-    // Of a power cut in the middle of writing, the last ones are damaged.
+    // A power cut during a write damages the last records.
     let whole = doubtful.iter().rposition(|record| record.state != State::Aside).map_or(0, |last| last + 1);
     doubtful.truncate(whole);
     if !(doubtful.is_empty() && scanned.marked) {
@@ -42,7 +42,7 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
         write_state(path, file, record.place, State::Aside)?;
     }
     for gap in gaps.iter().filter(|gap| gap.end <= scanned.end) {
-        // Something was to be here, and is not: the next one to read this is not to look for it.
+        // Cover the gap with a mark, so that later scans do not report it as damage.
         let bytes = (gap.end - gap.start).saturating_sub(RECORD_HEADER_BYTES as u64);
         let mark = Header::mark(scanned.synced, bytes).encode(scanned.salt, gap.start);
         file.write_at(gap.start, &mark).during("write", path)?;
@@ -56,7 +56,7 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
     Ok(())
 }
 
-/// Bytes that are copied at a time.
+/// The number of bytes copied at a time.
 const COPY_BYTES: u64 = 1 << 20;
 
 fn rewrite(path: &Path, file: &dyn DiskFile, record: &Found) -> Result<(), Fault> {
@@ -72,12 +72,12 @@ fn rewrite(path: &Path, file: &dyn DiskFile, record: &Found) -> Result<(), Fault
     Ok(())
 }
 
-/// Writes what became of a record into its header. The caller syncs.
+/// Writes a record's state into its header. The caller syncs.
 pub(super) fn write_state(path: &Path, file: &dyn DiskFile, place: u64, state: State) -> Result<(), Fault> {
     file.write_at(place + STATE_AT as u64, &[state.byte()]).during("write", path)
 }
 
-/// Drops records of what is here twice, as after a failed sync.
+/// Drops duplicate records, which a failed sync can leave.
 pub(super) fn drop_doubles(
     catalog: &Catalog,
     service: &ServiceName,
@@ -88,7 +88,7 @@ pub(super) fn drop_doubles(
         let path = catalog.layout.segment(service, place.segment);
         let file = catalog.disk.open(&path, true).during("open", &path)?;
         write_state(&path, file.as_ref(), place.at, State::Dropped)?;
-        // Or it would be found again when the other one was dropped.
+        // Without the sync, the duplicate could reappear after the other copy is dropped.
         file.sync().during("sync", &path)?;
         shelf.release(place.segment);
     }

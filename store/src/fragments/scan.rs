@@ -1,4 +1,4 @@
-//! Reading a segment: which records it has, where it ends, and what in it is damaged. Changes nothing.
+//! Scans a segment for its records, its end and any damage, without modifying it.
 
 use std::io;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use super::record::{
 use crate::error::Fault;
 use crate::sys::disk::DiskFile;
 
-/// A record that was found.
+/// A record found by a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) place: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Found {
 }
 
 impl Scanned {
-    /// Gaps in what was on the disk once: it is damaged. Other gaps were never acknowledged.
+    /// The gaps in the synced part of the segment, which are damage. Other gaps were never acknowledged.
     pub(crate) fn damaged(&self) -> impl Iterator<Item = &Range<u64>> {
         self.gaps.iter().filter(|gap| gap.start < self.synced)
     }
@@ -32,28 +32,28 @@ impl Found {
     }
 }
 
-/// What a segment holds.
+/// The result of scanning a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Scanned {
     pub(crate) salt: Salt,
-    /// Fragments and sheets, in the order of their places.
+    /// Fragments and fragment manifests, in file order.
     pub(crate) records: Vec<Found>,
-    /// All bytes before this place were on the disk once.
+    /// The segment is known to have been synced up to this offset.
     pub(crate) synced: u64,
-    /// Where the last record ends: what is behind it was not whole.
+    /// The end of the last complete record.
     pub(crate) end: u64,
-    /// Whether a mark says of all of it that it was on the disk.
+    /// Whether the segment ends with a mark.
     pub(crate) marked: bool,
-    /// Bytes of the file.
+    /// The file size.
     pub(crate) bytes: u64,
-    /// Places where something was and can't be read, though what is behind them can.
+    /// Unreadable ranges that are followed by a readable record.
     pub(crate) gaps: Vec<Range<u64>>,
 }
 
-/// What is read at a time when a record is looked for.
+/// The number of bytes read at a time when searching for a record.
 const SEARCH_BYTES: usize = 1 << 20;
 
-/// Reads the headers of a segment.
+/// Reads all headers of a segment.
 pub(crate) fn scan(path: &Path, file: &dyn DiskFile) -> Result<Scanned, Fault> {
     let reading = |error| Fault::reading(path, error);
     let bytes = file.bytes().map_err(reading)?;
@@ -93,7 +93,7 @@ pub(crate) fn scan(path: &Path, file: &dyn DiskFile) -> Result<Scanned, Fault> {
     Ok(scanned)
 }
 
-/// The record at a place, if there is one and the file has all of it.
+/// Reads the record at an offset, if there is one and it is complete.
 fn read_record(file: &dyn DiskFile, salt: Salt, place: u64, bytes: u64) -> io::Result<Option<Found>> {
     if bytes - place < RECORD_HEADER_BYTES as u64 {
         return Ok(None);
@@ -104,7 +104,7 @@ fn read_record(file: &dyn DiskFile, salt: Salt, place: u64, bytes: u64) -> io::R
     Ok(found.map(|(header, state)| Found { place, header, state }).filter(|found| found.end() <= bytes))
 }
 
-/// The next record behind a place where there is none.
+/// Finds the next record after an offset that has none.
 fn search(file: &dyn DiskFile, salt: Salt, from: u64, bytes: u64) -> io::Result<Option<Found>> {
     let mut buffer = Vec::new();
     let mut at = from + ALIGNMENT;
@@ -114,7 +114,7 @@ fn search(file: &dyn DiskFile, salt: Salt, from: u64, bytes: u64) -> io::Result<
         file.read_at(at, &mut buffer)?;
         let last = length - RECORD_HEADER_BYTES;
         for start in (0..=last).step_by(ALIGNMENT as usize) {
-            // Most places are no record's by their first bytes.
+            // The magic number rules out most offsets.
             if !buffer[start..].starts_with(&RECORD_MAGIC) {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! What packs and other fragments are made of: fragments of one pack that are held, and ranges of others as they come.
+//! The inputs for decoding: fragments of one pack that are held locally or are still arriving.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::receive::group_file::Received;
 enum Source {
     Held(FragmentReader),
     Coming(Part),
-    /// Somebody receives it by itself.
+    /// Being received by a separate [`FragmentReceiver`].
     Received(Arc<Part>),
 }
 
@@ -39,7 +39,7 @@ impl Source {
     }
 }
 
-/// The sources, by the numbers of their fragments.
+/// The input fragments, by number.
 pub(super) struct Gather {
     pub(super) inner: Arc<Inner>,
     pub(super) sheet: Sheet,
@@ -47,12 +47,12 @@ pub(super) struct Gather {
     sources: Mutex<BTreeMap<u8, Arc<Source>>>,
 }
 
-/// What decoding keeps from one extent to the next.
+/// Buffers that are reused from one extent to the next.
 #[derive(Default)]
 pub(super) struct Scratch {
     recipe: Option<Recipe>,
     inputs: Vec<u8>,
-    /// What was made, one wanted fragment's part after the other.
+    /// The output for each wanted fragment, concatenated.
     pub(super) made: Vec<u8>,
 }
 
@@ -78,7 +78,7 @@ impl Gather {
         Ok(())
     }
 
-    /// Adds a fragment whose groups come one by one. Whether each has come before.
+    /// Adds a fragment that arrives group by group. Returns, for each group, whether it is already present.
     pub(super) fn add_coming(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
         let total = self.sheet.cut.total;
         let id =
@@ -89,7 +89,7 @@ impl Gather {
             return Err(FragmentError::Wrong { id });
         }
         if let Some(Source::Coming(part)) = self.sources().get(&index).map(Arc::as_ref) {
-            // Another peer goes on with it.
+            // The transfer continues from another peer.
             return Ok(part.groups.present());
         }
         let part = Part::open(&self.inner, &self.sheet.service, id, list)?;
@@ -98,7 +98,7 @@ impl Gather {
         Ok(here)
     }
 
-    /// Adds a fragment that somebody receives by itself, as far as it has come.
+    /// Adds a fragment that is being received separately.
     pub(super) fn add_received(&self, receiver: &FragmentReceiver) -> Result<(), FragmentError> {
         let index = receiver.index();
         if self.sheet.fragments.get(usize::from(index)) != Some(&receiver.part.id()) {
@@ -118,18 +118,18 @@ impl Gather {
         }
     }
 
-    /// How many extents the pack has.
+    /// The number of extents in the pack.
     pub(super) fn extents(&self) -> u64 {
         self.sheet.pack.bytes.div_ceil(u64::from(self.sheet.cut.extent_bytes))
     }
 
-    /// The bytes of the pack in an extent.
+    /// The number of pack bytes in an extent.
     pub(super) fn extent_bytes(&self, extent: u64) -> u64 {
         let full = u64::from(self.sheet.cut.extent_bytes);
         self.sheet.pack.bytes.saturating_sub(extent * full).min(full)
     }
 
-    /// Makes the parts of an extent's fragments that are wanted, if enough others have come. Whether they have.
+    /// Decodes one extent of the wanted fragments. Returns `false` if too few inputs have arrived.
     pub(super) fn make(
         &self,
         extent: u64,
@@ -144,7 +144,7 @@ impl Gather {
         let ready: Vec<(u8, Arc<Source>)> = {
             let sources = self.sources();
             let ready = sources.iter().filter(|(_, source)| source.has(&range));
-            // The first ones are the pack itself, which need not be decoded.
+            // Prefer the lowest numbers: they are the pack's own shards and need no decoding.
             ready.take(needed).map(|(index, source)| (*index, source.clone())).collect()
         };
         if ready.len() < needed {
@@ -159,7 +159,7 @@ impl Gather {
         scratch.inputs.resize(shard * needed, 0);
         for ((index, source), input) in ready.iter().zip(scratch.inputs.chunks_exact_mut(shard)) {
             if let Err(error) = source.read_at(start, input) {
-                // Another one may make up for it.
+                // Another fragment may be able to replace it.
                 self.sources().remove(index);
                 tracing::debug!(%error, index, "skipping an unreadable fragment");
                 return self.make(extent, wanted, scratch);
@@ -172,7 +172,7 @@ impl Gather {
         Ok(true)
     }
 
-    /// Removes the files of what came: it is of use no more.
+    /// Removes the files of the received inputs, which are no longer needed.
     pub(super) fn remove_parts(&self) {
         let sources = std::mem::take(&mut *self.sources());
         for source in sources.into_values() {

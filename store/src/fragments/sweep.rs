@@ -1,5 +1,5 @@
-//! Dropping: what no kept manifest and no snapshot lists goes. First it is said in the records, and synced; then the
-//! room is freed. So a power cut leaves each record whole or dropped.
+//! Drops the fragments that no kept manifest and no snapshot lists. Records are marked as dropped and synced before
+//! their space is freed, so a power cut leaves each one either intact or dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,25 +14,25 @@ use super::table::{Place, Shelf};
 use super::{Fragments, Inner};
 use crate::error::{DiskContext, Fault};
 
-/// What was dropped.
+/// A summary of what was dropped.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct FragmentsFreed {
-    /// Fragments, and sheets alone.
+    /// The number of fragments and standalone fragment manifests.
     pub fragments: usize,
-    /// Bytes of them.
+    /// Their size in bytes.
     pub bytes: u64,
-    /// Services of which a manifest can't be read, or a base is not known: of these nothing is taken for unneeded.
+    /// Services with an unreadable manifest or an unknown base. None of their fragments is considered unneeded.
     pub uncertain: BTreeSet<ServiceName>,
 }
 
-/// What is to be dropped of a service, by segment.
+/// The records of a service to drop, by segment.
 type Going = BTreeMap<u32, Vec<(Key, Place)>>;
 
 impl Fragments {
-    /// Drops what no manifest lists any more that is kept here, and no snapshot of the store.
+    /// Drops the fragments that no kept manifest and no snapshot lists.
     ///
     /// # Errors
-    /// If the disk fails. What was not dropped is by the next sweep.
+    /// If the disk fails. The next sweep drops the rest.
     pub fn sweep(&self) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
@@ -40,8 +40,8 @@ impl Fragments {
         inner.sweep()
     }
 
-    /// Drops fragments of packs of a service, whether something lists them or not: this node is to hold other ones.
-    /// Each is named by its pack and its number there.
+    /// Drops specific fragments of a service even if they are listed, because this node is to hold different ones.
+    /// Each is identified by its pack and its number.
     ///
     /// # Errors
     /// If the disk fails.
@@ -63,7 +63,7 @@ impl Fragments {
         Ok(freed)
     }
 
-    /// What a sweep would drop.
+    /// Reports what a sweep would drop.
     #[must_use]
     pub fn unlisted(&self) -> FragmentsFreed {
         let inner = &self.0;
@@ -83,7 +83,7 @@ impl Fragments {
         freed
     }
 
-    /// Packs that kept manifests or snapshots of a service list. None if that is uncertain.
+    /// The packs that a service's kept manifests or snapshots list, or `None` if that is uncertain.
     #[must_use]
     pub fn listed(&self, service: &ServiceName) -> Option<BTreeSet<PackId>> {
         self.0.listed(service)
@@ -107,7 +107,7 @@ pub(crate) fn sweep_fragments(
 }
 
 impl Inner {
-    /// The caller has `syncing`.
+    /// The caller holds `sync_lock`.
     pub(super) fn sweep(&self) -> Result<FragmentsFreed, FragmentError> {
         self.sync_all()?;
         let mut freed = FragmentsFreed::default();
@@ -142,7 +142,7 @@ impl Inner {
         Some(listed)
     }
 
-    /// The caller has `syncing`.
+    /// The caller holds `sync_lock`.
     fn drop_those(
         &self,
         service: &ServiceName,
@@ -161,7 +161,7 @@ impl Inner {
                 self.drop_from(service, *number, records)
             };
             if let Err(fault) = outcome {
-                // Files with records on their way to the disk may be among those whose sync has failed.
+                // The failed sync may have covered a file with pending records.
                 self.abandon(service, Vec::new());
                 return Err(fault.into());
             }
@@ -175,7 +175,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes what goes out of sight: nobody begins to read it from now on. And which segments have nothing else.
+    /// Hides the records to drop, so that no new read starts. Also returns the segments that hold nothing else.
     fn hide(&self, service: &ServiceName, goes: &dyn Fn(&Key) -> bool) -> (Going, BTreeSet<u32>) {
         let (mut going, mut whole) = (Going::new(), BTreeSet::new());
         let mut shelves = self.shelves();
@@ -184,7 +184,7 @@ impl Inner {
         let gone = gone.into_iter().filter_map(|key| shelf.hide(&key).map(|place| (key, place)));
         let mut gone: Vec<(Key, Place)> = gone.collect();
         let Shelf { aside, records, .. } = shelf;
-        // What is damaged goes also when it is here again.
+        // A quarantined record is also dropped once it has been replaced.
         aside.retain(|(key, place)| {
             let stays = !goes(key) && !records.contains_key(key);
             if !stays {
@@ -218,7 +218,7 @@ impl Inner {
             let body = place.at + RECORD_HEADER_BYTES as u64;
             let bytes = place.header(key).record_bytes() - RECORD_HEADER_BYTES as u64;
             file.punch(body, bytes).during("free space in", &path)?;
-            // It says only that there is nothing left to be freed.
+            // This only records that nothing is left to free, so it needs no sync.
             write_state(&path, file.as_ref(), place.at, State::Free)?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Group commit: what was appended by anybody is synced together, and counts then.
+//! Group commit: one sync makes every caller's appended records durable and visible.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::error::{DiskContext, Fault};
 use crate::sys::disk::DiskFile;
 use crate::sys::parallel::all_at_once;
 
-/// A segment that was appended to, and where it ended when it was taken to be synced.
+/// A segment with new records, and its end when the batch was taken.
 struct Written {
     service: ServiceName,
     number: u32,
@@ -24,7 +24,7 @@ struct Written {
     end: u64,
 }
 
-/// What one sync is about.
+/// The work of one sync.
 #[derive(Default)]
 struct Batch {
     files: Vec<Written>,
@@ -34,11 +34,11 @@ struct Batch {
 }
 
 impl Fragments {
-    /// Makes what was appended survive a power cut, whoever appended it, and counts it as held. When it returns, these
-    /// are. Many fragments cost hardly more than one.
+    /// Makes all appended records durable and visible, including other callers'. On success, those in `appended` are
+    /// held. Syncing many fragments costs little more than syncing one.
     ///
     /// # Errors
-    /// If the disk fails, or has failed under another caller who has synced these.
+    /// If the disk fails, or failed while another caller was syncing these records.
     pub fn sync(&self, appended: &[Appended]) -> Result<(), FragmentError> {
         let inner = &self.0;
         inner.must_keep()?;
@@ -57,7 +57,7 @@ impl Fragments {
 }
 
 impl Inner {
-    /// The caller has `syncing`.
+    /// The caller holds `sync_lock`.
     pub(super) fn sync_all(&self) -> Result<(), Fault> {
         let batch = self.take_batch();
         let disk = self.catalog.disk.as_ref();
@@ -95,7 +95,7 @@ impl Inner {
                     });
                 }
             }
-            // One that is made from now on is the next sync's.
+            // A segment created after this point belongs to the next sync.
             if std::mem::take(&mut shelf.new_names) {
                 batch.folders.push(self.catalog.layout.fragments_of(service));
             }
@@ -134,12 +134,12 @@ impl Inner {
         }
         drop(shelves);
         for path in parts {
-            // What stays is removed by the next opening.
+            // After a failure, the next open removes the file.
             let _ = self.catalog.disk.remove(&path);
         }
     }
 
-    /// What was taken to be synced does not count.
+    /// Discards a batch whose sync failed.
     fn give_up(&self, batch: &Batch) {
         for service in &batch.services {
             let lost = batch.pending.get(service).into_iter().flat_map(BTreeMap::values);
@@ -147,9 +147,9 @@ impl Inner {
         }
     }
 
-    /// A sync has failed. Nobody knows what is on the disk, and a later sync of the same file would not tell: what was
-    /// appended does not count, and nothing more is appended to these files. `lost` has the segments of what did not
-    /// count before.
+    /// Handles a failed sync. The files' contents are unknown, and another sync would not reveal them, so pending
+    /// records are discarded and nothing more is appended to these files. `lost` holds the segment of each record
+    /// that was already taken out of `pending`.
     pub(super) fn abandon(&self, service: &ServiceName, lost: Vec<u32>) {
         let mut shelves = self.shelves();
         let Some(shelf) = shelves.get_mut(service) else { return };
@@ -160,12 +160,12 @@ impl Inner {
             shelf.release(segment);
         });
         for left in std::mem::take(&mut shelf.full).into_iter().chain(shelf.current.take()) {
-            // As far as it goes: what stays is found by the next opening, which looks at all of it.
+            // Best effort: the next open verifies whatever remains.
             let _ = left.file.set_bytes(left.synced);
         }
     }
 
-    /// What was synced is marked, so that the next opening need not look at it.
+    /// Marks the synced segments, so that the next open need not verify their records.
     pub(super) fn close(&self) {
         let _one = self.syncing.lock();
         for (service, shelf) in self.shelves().iter_mut() {

@@ -1,4 +1,4 @@
-//! What is known of the fragments of a service: where each is, and what is on its way to the disk.
+//! The in-memory table of a service's fragments: their locations, and the records waiting for a sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::record::{Header, Key, Kind, Salt};
 use super::scan::Found;
 use crate::sys::disk::DiskFile;
 
-/// Where a record is, and what one has to know of it without reading it.
+/// A record's location and the metadata needed without reading it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) segment: u32,
@@ -27,7 +27,7 @@ impl Place {
         Self { segment, at: found.place, pack, fragment, sheet_bytes, fragment_bytes, sheet_check }
     }
 
-    /// The header that it was read from, as far as it matters here.
+    /// Reconstructs the record's header, except for the sync offset.
     pub(crate) fn header(&self, key: &Key) -> Header {
         Header {
             kind: if key.index.is_some() { Kind::Fragment } else { Kind::Sheet },
@@ -43,7 +43,7 @@ impl Place {
     }
 }
 
-/// The segment that is appended to.
+/// A segment that is open for appending.
 #[derive(Debug)]
 pub(crate) struct Current {
     pub(crate) number: u32,
@@ -51,54 +51,54 @@ pub(crate) struct Current {
     pub(crate) salt: Salt,
     pub(crate) end: u64,
     pub(crate) synced: u64,
-    /// Its last record is a mark.
+    /// Whether its last record is a mark.
     pub(crate) marked: bool,
 }
 
-/// A record that was written and is not known to be on the disk.
+/// A record that has been written but not synced.
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) place: Place,
-    /// It was received into a file of its own, which goes then.
+    /// Whether it was received into a separate file, which is removed after the sync.
     pub(crate) from_part: bool,
 }
 
-/// A manifest that is kept, whether its packs are here or not.
+/// A manifest that is kept whether or not its packs are present.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptManifest {
-    /// Its snapshot's id.
+    /// The snapshot's id.
     pub id: SnapshotId,
-    /// What it says.
+    /// The underlying error.
     pub manifest: Manifest,
-    /// The bytes that its id names.
+    /// The encoded manifest, whose hash is the id.
     pub encoded: Vec<u8>,
 }
 
-/// The fragments, sheets and manifests of a service.
+/// The fragments, fragment manifests and kept manifests of a service.
 #[derive(Debug, Default)]
 pub(crate) struct Shelf {
-    /// Each segment, and how many of its records are needed.
+    /// The number of live records in each segment.
     pub(crate) segments: BTreeMap<u32, usize>,
     pub(crate) records: BTreeMap<Key, Place>,
     pub(crate) names: BTreeMap<FragmentId, Key>,
-    /// Records that are damaged, until they are dropped.
+    /// Quarantined records that have not been dropped yet.
     pub(crate) aside: Vec<(Key, Place)>,
     pub(crate) manifests: BTreeMap<SnapshotId, Arc<KeptManifest>>,
-    /// Manifests that can't be read, and may list any pack.
+    /// Unreadable manifests, which may list any pack.
     pub(crate) unreadable: BTreeSet<SnapshotId>,
-    /// The greatest number that a segment was given.
+    /// The highest segment number ever assigned.
     pub(crate) last_number: u32,
-    /// The folder of manifests is there, and lasts.
+    /// Whether the manifest directory is known to exist durably.
     pub(crate) has_manifests: bool,
     pub(crate) current: Option<Current>,
-    /// Segments that were full before they were synced.
+    /// Segments that filled up before they were synced.
     pub(crate) full: Vec<Current>,
     pub(crate) pending: BTreeMap<Key, Pending>,
-    /// The folder has new names since it was synced.
+    /// Whether the directory has new entries since its last sync.
     pub(crate) new_names: bool,
-    /// Fragments that are being received here.
+    /// Fragments that this process is receiving.
     pub(crate) receiving: BTreeSet<FragmentId>,
-    /// Files of fragments in the making.
+    /// Fragments that have a partly received file.
     pub(crate) parts: BTreeSet<FragmentId>,
 }
 
@@ -111,7 +111,7 @@ impl Shelf {
         self.records.insert(key, place);
     }
 
-    /// Takes a record out of sight.
+    /// Makes a record invisible.
     pub(crate) fn hide(&mut self, key: &Key) -> Option<Place> {
         let place = self.records.remove(key)?;
         if self.names.get(&place.fragment) == Some(key) {
@@ -120,19 +120,20 @@ impl Shelf {
         Some(place)
     }
 
-    /// Whether it is here, or on its way to the disk.
+    /// Whether a record is held or pending.
     pub(crate) fn has(&self, key: &Key) -> bool {
         self.records.contains_key(key) || self.pending.contains_key(key)
     }
 
-    /// A record of a segment is not needed any more. Whether none of its records is.
+    /// Releases one record of a segment, and returns whether the segment has no live records left.
     pub(crate) fn release(&mut self, segment: u32) -> bool {
         let Some(needed) = self.segments.get_mut(&segment) else { return false };
         *needed = needed.saturating_sub(1);
         *needed == 0
     }
 
-    /// A number for the next segment, which none had: the file of one that was dropped may be about to be removed.
+    /// Assigns an unused segment number. Numbers are not reused, because a dropped segment's file may be awaiting
+    /// removal.
     pub(crate) fn next_number(&mut self) -> u32 {
         let known = self.segments.last_key_value().map_or(0, |(last, _)| *last);
         self.last_number = self.last_number.max(known).saturating_add(1);

@@ -1,5 +1,5 @@
-//! Collecting: what no rule and nobody keeps goes, with the packs that only it needed. It is a rebase where that is
-//! due, and otherwise only lets go.
+//! Garbage collection of one service. It drops the snapshots that nothing keeps and the packs that only they need,
+//! and rebases if a rebase is due.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -30,58 +30,58 @@ use crate::sys::progress::Progress;
 pub struct Collected {
     /// Its id.
     pub id: SnapshotId,
-    /// Its number.
+    /// Its sequence number.
     pub seq: u64,
     /// When it was taken, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Why it stays; empty if it goes.
+    /// The reasons to keep it; empty if it is dropped.
     pub why: BTreeSet<Reason>,
 }
 
-/// What a collection does, or would do.
+/// The result or the preview of a garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GcReport {
-    /// Whose snapshots they are.
+    /// The owner of the snapshots.
     pub service: ServiceName,
-    /// Why a new generation begins, if one does.
+    /// The reason for starting a new generation, if one is started.
     pub new_generation: Option<NewGeneration>,
-    /// The base that what stays is described by.
+    /// The base of the remaining snapshots.
     pub base: SnapshotId,
-    /// What goes, oldest first.
+    /// The dropped snapshots, oldest first.
     pub goes: Vec<Collected>,
-    /// What stays, oldest first, by the ids from before.
+    /// The remaining snapshots under their previous ids, oldest first.
     pub stays: Vec<Collected>,
-    /// Packs that are removed.
+    /// The number of packs removed.
     pub packs_freed: usize,
-    /// Bytes of files that are removed.
+    /// The size of the removed files, in bytes.
     pub bytes_freed: u64,
-    /// Packs that somebody reads, and that go when he is done. A preview does not look for readers: it counts all packs
-    /// that go as removed.
+    /// The number of packs that are removed once their readers finish. A preview ignores readers and counts these
+    /// packs as freed.
     pub packs_held: usize,
-    /// Bytes of those.
+    /// The size of those packs, in bytes.
     pub bytes_held: u64,
-    /// Packs that other nodes count on, and that go when these have what replaces them. A preview counts them as
-    /// removed.
+    /// The number of packs that other nodes rely on, which are removed once those nodes have the replacements. A
+    /// preview counts them as freed.
     pub packs_later: usize,
-    /// Bytes of those.
+    /// The size of those packs, in bytes.
     pub bytes_later: u64,
-    /// Bytes of packs that are written.
+    /// The size of the packs written, in bytes.
     pub bytes_rewritten: u64,
 }
 
-/// Why a collection begins a new generation.
+/// The reason why a collection starts a new generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NewGeneration {
-    /// Nothing keeps the base but its deltas.
+    /// Only its deltas keep the base.
     BaseUnneeded,
-    /// Something goes, and other nodes let go of it with its generation only.
+    /// A snapshot is dropped, and replicas prune only entire generations.
     Followed,
-    /// The generation has grown as far as its policy allows, or its key was changed.
+    /// The generation has reached a limit of the rebase policy, or its key was changed.
     Due(Trigger),
 }
 
-/// A collection that is ready, as a prepared rebase is: dropping it leaves nothing behind.
+/// A collection that is ready to commit. Dropping it leaves nothing behind.
 #[derive(Debug)]
 pub struct PreparedGc {
     rebase: PreparedRebase,
@@ -95,7 +95,7 @@ pub(crate) fn prepare_gc(
     options: RebaseOptions,
     progress: &dyn Progress,
 ) -> Result<PreparedGc, RebaseError> {
-    // An older snapshot must not be taken for the newest: see there.
+    // A lost manifest may be the newest snapshot, and an older one must not be promoted in its place.
     refuse_doubt(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = &catalog.state().lineage(service).clone();
@@ -110,7 +110,7 @@ pub(crate) fn prepare_gc(
         Ok((promoted, goal))
     };
     match prepare(catalog, service, options, choose, progress) {
-        // A new generation would take less in the end, but has to be written first.
+        // A new generation would be smaller in the end, but needs space to be written first.
         Err(error) if error.kind() == ErrorKind::NoSpace && why.take().is_some() => {
             let choose = |state: &State| choose(state).map(|(promoted, _)| (promoted, Goal::ItsGeneration));
             let rebase = prepare(catalog, service, options, choose, progress)?;
@@ -120,7 +120,7 @@ pub(crate) fn prepare_gc(
     }
 }
 
-/// Whether what stays is to be described by a new base.
+/// Decides whether the remaining snapshots need a new base.
 fn new_generation(
     catalog: &Catalog,
     state: &State,
@@ -156,13 +156,13 @@ pub(crate) fn remove_unlisted(
     if !dry_run {
         remove_incoming(incoming);
     }
-    // Whoever gives a pack its name holds it until a snapshot lists the pack.
+    // A writer holds the commit lock from renaming a pack until a snapshot lists it.
     let mut commit = catalog.begin_commit()?;
     let listed = catalog.state().listed_packs();
     let mut unlisted = list_packs(catalog.disk.as_ref(), &catalog.layout)?;
     unlisted.retain(|id, _| !listed.contains(id));
     if !commit.is_alone() {
-        // Another process may be receiving packs for a snapshot that is still to come.
+        // Another process may be receiving packs for a snapshot that it has not imported yet.
         let received = catalog.state().received.clone();
         unlisted.retain(|id, _| !received.contains_key(id));
     }
@@ -192,33 +192,33 @@ pub(crate) fn remove_unlisted(
 /// Packs that no snapshot lists.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct UnlistedReport {
-    /// How many.
+    /// The number of packs.
     pub packs: usize,
-    /// Their bytes.
+    /// Their size in bytes.
     pub bytes: u64,
-    /// More of them that somebody reads, and that go when he is done. A dry run does not look for readers.
+    /// The number of further packs that are removed once their readers finish. A dry run ignores readers.
     pub packs_held: usize,
-    /// Bytes of those.
+    /// The size of those packs, in bytes.
     pub bytes_held: u64,
-    /// Files of the store are missing or damaged, so nothing is taken for unneeded.
+    /// Set if store files are missing or damaged, in which case no pack is considered unneeded.
     pub uncertain: bool,
 }
 
 impl PreparedGc {
-    /// What [`commit`](Self::commit) does, if nothing changes before.
+    /// Reports what [`commit`](Self::commit) would do if nothing changes in between.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`commit`](Self::commit).
     pub fn preview(&self) -> Result<GcReport, RebaseError> {
         let (state, _, fate) = self.rebase.look()?;
         let report = self.rebase.preview()?;
         Ok(describe(&state, &fate, report, self))
     }
 
-    /// Makes it so.
+    /// Commits the collection.
     ///
     /// # Errors
-    /// As [`PreparedRebase::commit`].
+    /// As for [`PreparedRebase::commit`].
     pub fn commit(self, patience: Duration) -> Result<GcReport, RebaseError> {
         let (state, _, fate) = self.rebase.look()?;
         let described = describe(&state, &fate, self.rebase.preview()?, &self);

@@ -1,4 +1,4 @@
-//! Logic: what becomes of each snapshot of a service when a generation ends, or is tidied.
+//! Logic: decides which of a service's snapshots a rebase or a collection drops, keeps or rewrites.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,30 +10,30 @@ use super::holds::{Family, Reason, Wishes, holds};
 use super::named_pins::Identity;
 use crate::state::catalog::view::{Snapshot, State};
 
-/// Where snapshots go that stay.
+/// The generation that the remaining snapshots end up in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// To a new generation, whose base the promoted snapshot becomes.
+    /// A new generation, whose base is the promoted snapshot.
     NewGeneration,
-    /// To the generation that the promoted snapshot is of. Those that are in it stay as they are.
+    /// The promoted snapshot's current generation. Snapshots already in it are unchanged.
     ItsGeneration,
 }
 
-/// Which snapshots of a service go, and which stay, some of them under new ids.
+/// The snapshots to drop and the snapshots to rewrite under new ids.
 #[derive(Debug)]
 pub(crate) struct Fate {
     pub(crate) dropped: Vec<Arc<Snapshot>>,
-    /// Oldest first, the promoted one not among them.
+    /// Oldest first, excluding the promoted snapshot.
     pub(crate) rewritten: Vec<Arc<Snapshot>>,
-    /// Those that were dropped since another one is the same, and that one.
+    /// Snapshots dropped as duplicates, each with the copy that remains.
     pub(crate) doubles: Vec<(SnapshotId, SnapshotId)>,
-    /// Why what stays does.
+    /// The reasons to keep each remaining snapshot.
     pub(crate) reasons: BTreeMap<SnapshotId, BTreeSet<Reason>>,
 }
 
 impl Fate {
-    /// Ancestors of the promoted snapshot go, and whatever else there is no reason for. Everything that is newer
-    /// stays, and so do heads that no lineage shows to be ancestors (P13).
+    /// Drops the promoted snapshot's ancestors and anything else that has no reason to stay. Newer snapshots are
+    /// kept, as are heads that no lineage shows to be ancestors.
     pub(crate) fn decide(state: &State, promoted: &Snapshot, goal: Goal, wishes: Wishes<'_>) -> Self {
         let all = state.of_service(&promoted.manifest.service);
         let mut reasons = holds(&all, promoted, wishes);
@@ -47,13 +47,13 @@ impl Fate {
         let is_elsewhere = |snapshot: &Arc<Snapshot>| target.is_none_or(|to| snapshot.generation() != to);
         fate.rewritten = kept.into_iter().filter(is_elsewhere).collect();
         fate.dropped = unheld;
-        // What is rewritten needs its old base no more.
+        // A rewritten snapshot no longer needs its old base.
         fate.keep_bases(state, &all, promoted, target);
         fate.drop_broken(state, promoted, target);
         fate
     }
 
-    /// A base stays as long as a delta needs it that is neither dropped nor rewritten.
+    /// Keeps every base that has a delta which is neither dropped nor rewritten.
     fn keep_bases(
         &mut self,
         state: &State,
@@ -65,7 +65,7 @@ impl Fate {
         let rewritten: BTreeSet<SnapshotId> = self.rewritten.iter().map(|snapshot| snapshot.id).collect();
         let dropped: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
         let stays = |s: &Snapshot| {
-            // Those of which a file is missing may be made whole again.
+            // A snapshot with missing files may still be repaired.
             let is_broken = !state.is_whole(s);
             let goes_broken = is_broken && goes_broken(&family, s, promoted, target);
             !rewritten.contains(&s.id) && !dropped.contains(&s.id) && !goes_broken && s.id != promoted.id
@@ -79,7 +79,7 @@ impl Fate {
         }
     }
 
-    /// What has lost packs can't be described anew, and does not outlive its base.
+    /// Drops snapshots with missing packs: they cannot be rewritten and do not outlive their base.
     fn drop_broken(&mut self, state: &State, promoted: &Snapshot, target: Option<SnapshotId>) {
         let all = state.all_of_service(&promoted.manifest.service);
         let family = Family::of(&all, state.lineage(&promoted.manifest.service));
@@ -87,7 +87,7 @@ impl Fate {
         self.dropped.extend(all.iter().filter(goes).cloned());
     }
 
-    /// The new ids of what is kept besides what follows the base.
+    /// The new ids of the kept snapshots that do not descend from the base.
     pub(crate) fn held_as(&self, kept: &[(SnapshotId, SnapshotId)]) -> Vec<SnapshotId> {
         let held = self.rewritten.iter().rev().filter(|snapshot| !self.follows(snapshot));
         held.filter_map(|s| kept.iter().find(|(old, _)| *old == s.id)).map(|(_, new)| *new).collect()
@@ -97,20 +97,20 @@ impl Fate {
         self.reasons.get(&snapshot.id).is_some_and(|why| why.contains(&Reason::Newer))
     }
 
-    /// What the new base's manifest says that its rebase kept besides what follows the base, the newest first.
+    /// The kept snapshots that do not descend from the base, newest first, as the new base's manifest records them.
     pub(crate) fn held(&self) -> Vec<Held> {
         let held = self.rewritten.iter().rev().filter(|snapshot| !self.follows(snapshot));
         held.map(|s| Held { term: s.manifest.term, seq: s.manifest.seq }).take(HELD_MAX).collect()
     }
 }
 
-/// Whether a snapshot that can't be read goes: with its generation, or as an ancestor.
+/// Whether an unreadable snapshot is dropped, either with its generation or as an ancestor.
 fn goes_broken(family: &Family, s: &Snapshot, promoted: &Snapshot, target: Option<SnapshotId>) -> bool {
     let ends_with_it = target.is_none() && s.generation() == promoted.generation();
     ends_with_it || family.precedes(s, promoted)
 }
 
-/// Snapshots that are the same as another one, by another id, and that one: the promoted one, or the newest form.
+/// Pairs each duplicate snapshot with the copy to keep, which is the promoted snapshot or else the newest form.
 fn doubles(all: &[Arc<Snapshot>], promoted: &Snapshot, goal: Goal) -> Vec<(SnapshotId, SnapshotId)> {
     let mut kept = BTreeMap::from([(Identity::of(promoted), promoted.id)]);
     let is_home = |s: &&Arc<Snapshot>| s.generation() == promoted.generation();
@@ -118,7 +118,7 @@ fn doubles(all: &[Arc<Snapshot>], promoted: &Snapshot, goal: Goal) -> Vec<(Snaps
     let mut doubles = Vec::new();
     for snapshot in home.into_iter().chain(others) {
         let first = *kept.entry(Identity::of(snapshot)).or_insert(snapshot.id);
-        // A base that is its own generation's stays with it.
+        // The base of the target generation is never a duplicate.
         let is_target = goal == Goal::ItsGeneration && snapshot.id == promoted.generation();
         if first != snapshot.id && !is_target {
             doubles.push((snapshot.id, first));

@@ -1,4 +1,4 @@
-//! A generation in the making: its base, and what is described against it.
+//! The draft of a generation: its base, and the snapshots rewritten against it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -20,40 +20,40 @@ use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::writer::FinishedPack;
 use crate::sys::progress::Progress;
 
-/// A new snapshot, ready to be made visible, with the packs written for it.
+/// A rewritten snapshot that is ready to be published, with its former id.
 pub(crate) struct Planned {
     pub(crate) old: SnapshotId,
     pub(crate) new: Arc<Snapshot>,
 }
 
-/// A whole new generation.
+/// The snapshots and packs of a finished draft.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) snapshots: Vec<Planned>,
     pub(crate) packs: Vec<FinishedPack>,
 }
 
-/// A generation in the making: its base, and what was described against it so far. Nothing is visible yet.
+/// A generation under construction: its base and the snapshots rewritten so far. None of it is visible yet.
 #[derive(Debug)]
 pub(crate) struct Draft {
-    /// The snapshot whose chunks are the base's: the promoted one as it was, or the base itself if that is there.
+    /// The snapshot that has the base's chunks: the promoted snapshot, or the base itself if it already exists.
     pub(crate) whole: Whole,
-    /// What its chunks are called under the generation's key.
+    /// The ids of chunks under the generation's key.
     pub(crate) names: NewNames,
     pub(crate) base: Arc<Snapshot>,
     pub(crate) in_base: HashSet<ChunkId>,
-    /// Old ids and what they became, the base among them if it is new.
+    /// The rewritten snapshots by former id, including the base if it is new.
     pub(crate) described: BTreeMap<SnapshotId, Arc<Snapshot>>,
-    /// What was written for the generation's deltas, and where.
+    /// The chunks written for the generation's deltas, with their packs.
     pub(crate) written: HashMap<ChunkId, PackRef>,
     pub(crate) indexes: BTreeMap<IndexRoot, PackRef>,
     pub(crate) packs: Vec<FinishedPack>,
-    /// How many of the packs are synced.
+    /// The number of packs that have been synced.
     synced: usize,
 }
 
 impl Draft {
-    /// Writes the packs of the new base, which takes long, and describes it. All of it is sealed under this key.
+    /// Writes the packs of a new base, which is slow, and builds its manifest. Everything is encrypted under `key`.
     pub(crate) fn begin(
         catalog: &Catalog,
         state: &State,
@@ -73,7 +73,7 @@ impl Draft {
         Ok(Self { described, packs, ..Self::against(whole, names, base) })
     }
 
-    /// For adding to the generation of a base that is here.
+    /// Starts a draft that adds to the generation of an existing base.
     pub(crate) fn onto(catalog: &Catalog, base: &Arc<Snapshot>) -> Result<Self, RebaseError> {
         let names = NewNames::under(catalog.keys.find(base.manifest.key)?);
         Ok(Self::against(Whole::load(&catalog.pack_store, base, base)?, names, base.clone()))
@@ -93,7 +93,7 @@ impl Draft {
         }
     }
 
-    /// Describes snapshots that were not yet, oldest first, against the base.
+    /// Rewrites snapshots against the base, oldest first, skipping those already rewritten.
     pub(crate) fn extend(
         &mut self,
         catalog: &Catalog,
@@ -112,15 +112,15 @@ impl Draft {
         Ok(())
     }
 
-    /// Syncs the packs that were written since the last time.
+    /// Syncs the packs written since the last call.
     pub(crate) fn sync(&mut self) -> Result<(), Fault> {
         sync_packs(&self.packs[self.synced..])?;
         self.synced = self.packs.len();
         Ok(())
     }
 
-    /// The new base, if it is new, and these snapshots, which were all described. Packs for others, which are gone
-    /// meanwhile, are left out.
+    /// Returns the base, if it is new, and these snapshots, which must all have been rewritten. Packs written for
+    /// snapshots that have since been dropped are discarded.
     pub(crate) fn finish(mut self, snapshots: &[Arc<Snapshot>]) -> Plan {
         let planned = self.planned(snapshots);
         let listed: BTreeSet<PackId> =
@@ -129,7 +129,7 @@ impl Draft {
         Plan { snapshots: planned, packs: self.packs }
     }
 
-    /// What [`finish`](Self::finish) yields.
+    /// The snapshots that [`finish`](Self::finish) would return.
     pub(crate) fn planned(&self, snapshots: &[Arc<Snapshot>]) -> Vec<Planned> {
         let promoted = self.whole.snapshot.id;
         let kept = std::iter::once(promoted).chain(snapshots.iter().map(|snapshot| snapshot.id));

@@ -1,4 +1,4 @@
-//! How far a service's generation has grown, from its manifests alone.
+//! Measures a generation's growth from its manifests alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub(crate) fn held(
     Ok(held.filter(|s| !family.precedes(base, s)).map(|s| s.id).collect())
 }
 
-/// The newest durable snapshot of the newest one's line, or that one if none is durable.
+/// The newest durable snapshot on the newest snapshot's branch, or the newest snapshot if none is durable.
 pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Snapshot>> {
     let all = state.of_service(service);
     let newest = all.last()?;
@@ -56,7 +56,7 @@ pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Sna
     durable.max_by_key(|s| s.manifest.seq).or(Some(newest)).cloned()
 }
 
-/// Measures the generation of a snapshot that might become the base.
+/// Measures the generation of a snapshot that may become the base.
 pub(crate) fn measure(state: &State, promoted: &Snapshot, wishes: Wishes<'_>) -> Growth {
     let all = state.of_service(&promoted.manifest.service);
     let reasons = holds(&all, promoted, wishes);
@@ -72,7 +72,7 @@ pub(crate) fn measure(state: &State, promoted: &Snapshot, wishes: Wishes<'_>) ->
     };
     let base_packs = packs(&mut std::iter::once(base));
     let mut beside: BTreeSet<PackId> = base_packs.keys().copied().collect();
-    // What is kept of older ones says nothing about how far the generation has grown.
+    // Older snapshots that were kept do not count as growth.
     beside.extend(packs(&mut held.into_iter()).into_keys());
     let deltas = packs(&mut following.iter().copied());
     let live = packs(&mut of_generation.iter().filter(|s| s.id == base.id || is_live(&reasons, s)));

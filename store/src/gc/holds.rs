@@ -1,4 +1,4 @@
-//! Logic: which snapshots of a service stay, and why.
+//! Logic: which of a service's snapshots are kept, and why.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,61 +10,61 @@ use super::named_pins::NamedPins;
 use super::retention::{Dated, Retention, Rule};
 use crate::state::catalog::view::Snapshot;
 
-/// Why a snapshot stays.
+/// A reason to keep a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "why")]
 pub enum Reason {
-    /// It is what the rebase is for: its contents are the base's.
+    /// It is the base, or the rebase promotes it to the base.
     Base,
-    /// It came after the base, or after what becomes the base.
+    /// It descends from the base, or from the snapshot that becomes the base.
     Newer,
-    /// Nothing continues it (P13).
+    /// No snapshot continues it.
     Head,
-    /// It is the newest durable one of a line whose head is not durable.
+    /// It is the newest durable snapshot of a branch whose head is not durable.
     NewestDurable,
-    /// A rule of the retention keeps it.
+    /// A retention rule keeps it.
     Retained {
-        /// Which one.
+        /// The rule.
         rule: Rule,
     },
-    /// Somebody has pinned it.
+    /// It is pinned.
     Pinned {
-        /// Under which name.
+        /// The pin's name.
         name: PinName,
     },
-    /// Other snapshots that stay refer to it.
+    /// Other kept snapshots depend on it.
     Needed,
 }
 
-/// What is asked for besides what always stays.
+/// The rules for keeping snapshots beyond those that are always kept.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wishes<'a> {
     pub(crate) retention: Retention,
     pub(crate) now_ms: u64,
     pub(crate) pins: &'a NamedPins,
-    /// What is known of where terms branched off besides what the snapshots say that are here.
+    /// Where terms branched off, in addition to what the local snapshots record.
     pub(crate) lineage: &'a Lineage,
 }
 
-/// A snapshot's place in the lineage, which a rebase keeps.
+/// A snapshot's position in the lineage, which a rebase preserves.
 type At = (Term, u64);
 
 fn at(snapshot: &Snapshot) -> At {
     (snapshot.manifest.term, snapshot.manifest.seq)
 }
 
-/// What descends from what among a service's snapshots.
+/// The ancestry of a service's snapshots.
 #[derive(Debug)]
 pub(crate) struct Family {
     lineage: Lineage,
-    /// Of each term the newest snapshot.
+    /// The newest snapshot of each term.
     tips: Vec<At>,
-    /// Snapshots that were merged into durable ones: their second parents.
+    /// Snapshots that were merged into durable snapshots as second parents.
     merged: BTreeSet<At>,
 }
 
 impl Family {
-    /// Those in between may be gone: `known` tells of their terms.
+    /// Intermediate snapshots may have been dropped; `known` supplies their terms.
     pub(crate) fn of(all: &[Arc<Snapshot>], known: &Lineage) -> Self {
         let mut lineage = known.clone();
         let mut tips: BTreeMap<Term, u64> = BTreeMap::new();
@@ -91,13 +91,12 @@ impl Family {
         older != newer && self.lineage.contains(&newer.0, newer.1, &older.0, older.1)
     }
 
-    /// Whether a snapshot is an ancestor of another one, and not the same.
+    /// Whether one snapshot is a proper ancestor of another.
     pub(crate) fn precedes(&self, older: &Snapshot, newer: &Snapshot) -> bool {
         self.is_before(at(older), at(newer))
     }
 
-    /// Snapshots that nothing continues. What continues one is known by the newest of its term, or by what it was
-    /// merged into.
+    /// The snapshots that nothing continues, judging by each term's newest snapshot and by merges.
     fn heads(&self) -> Vec<At> {
         let is_merged =
             |tip: At| self.merged.iter().any(|merged| tip == *merged || self.is_before(tip, *merged));
@@ -106,7 +105,8 @@ impl Family {
         self.tips.iter().copied().filter(is_head).collect()
     }
 
-    /// Heads, and of each line the newest durable snapshot: nothing durable goes for something that is not.
+    /// The heads, and the newest durable snapshot of each branch. A durable snapshot is never dropped in favour of
+    /// one that is not durable.
     fn ends(&self, all: &[Arc<Snapshot>]) -> BTreeMap<At, BTreeSet<Reason>> {
         let mut ends: BTreeMap<At, BTreeSet<Reason>> = BTreeMap::new();
         for head in self.heads() {
@@ -121,8 +121,8 @@ impl Family {
     }
 }
 
-/// Which of a service's snapshots stay when one of them is the base or becomes it, each with all reasons. `all` are
-/// those that can be restored.
+/// Returns the snapshots to keep, each with all its reasons, when `promoted` is or becomes the base. `all` holds the
+/// service's restorable snapshots.
 pub(crate) fn holds(
     all: &[Arc<Snapshot>],
     promoted: &Snapshot,

@@ -1,10 +1,11 @@
-//! Changing a service's key: a new secret seals from the next rebase on, and older ones go when nothing needs them.
+//! Key rotation. A new secret is used from the next rebase on, and old secrets are removed once nothing needs them.
 //!
 //! ```text
 //! change_key ─▶ a file with both, synced ─▶ rebase: everything that stays is sealed anew, synced, one transaction
 //!            ─▶ the old manifests and packs are removed, synced ─▶ a file without the old secret
 //! ```
-//! At each step the file has every secret that a manifest names, so a crash anywhere loses nothing.
+//!
+//! At every step the key file holds every secret that a manifest names, so a crash loses nothing.
 
 use std::collections::BTreeSet;
 
@@ -18,34 +19,34 @@ use crate::state::catalog::write_key::refuse_other_key;
 use crate::state::keys::key_files;
 use crate::sys::layout::Layout;
 
-/// Why a key is not changed.
+/// An error from changing a key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeKeyError {
-    /// The keys are a cluster's.
+    /// The keys are managed by a cluster.
     #[error("the store's keys are managed by its cluster and must be changed there")]
     Given,
-    /// Nothing of the service is here.
+    /// The store has neither a key nor snapshots for the service.
     #[error("the store has no key and no snapshots for {service}")]
     NoService {
         /// The service.
         service: ServiceName,
     },
-    /// It was changed too often without a rebase.
+    /// The key was changed too often without a rebase.
     #[error("cannot change the key of {service}")]
     TooMany {
         /// The service.
         service: ServiceName,
-        /// How many there are.
+        /// The limit that was reached.
         source: TooManySecrets,
     },
-    /// A file, or a key that is lost.
+    /// A file error, or a lost key.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl ChangeKeyError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -61,25 +62,25 @@ impl ChangeKeyError {
 pub struct KeyInfo {
     /// Its id.
     pub id: KeyId,
-    /// Whether it is here. What is sealed under one that is not can't be read.
+    /// Whether the key is available. Data encrypted under a missing key cannot be read.
     pub here: bool,
-    /// Whether the service's next base is sealed under it.
+    /// Whether the service's next base will be encrypted under this key.
     pub seals: bool,
-    /// Snapshots here that are sealed under it.
+    /// The number of local snapshots that are encrypted under this key.
     pub snapshots: usize,
 }
 
-/// The keys of a service, the oldest first.
+/// The keys of a service, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceKeys {
     /// The service.
     pub service: ServiceName,
-    /// Its keys, those that snapshots name and that are not here first.
+    /// The keys. Missing keys that snapshots name come first.
     pub keys: Vec<KeyInfo>,
 }
 
 impl ServiceKeys {
-    /// Whether the service can be run here: its next base can be sealed, and its newest snapshots can be read.
+    /// Whether the service can run on this node: its next base can be encrypted and its newest snapshots can be read.
     #[must_use]
     pub fn can_seal(&self) -> bool {
         self.keys.iter().any(|key| key.seals)
@@ -141,15 +142,15 @@ pub(crate) fn keys(catalog: &Catalog, service: &ServiceName) -> ServiceKeys {
     ServiceKeys { service: service.clone(), keys: missing.chain(&known).map(info).collect() }
 }
 
-/// Takes those of the store's own secrets away that nothing here is sealed under any more. What can't be done now
-/// is done at another time. The caller holds no commit lock.
+/// Removes old secrets from the store's key file once no snapshot is encrypted under them. A failure is logged, and a
+/// later call retries. The caller must not hold the commit lock.
 pub(crate) fn forget_unused_keys(catalog: &Catalog, service: &ServiceName) {
     if let Err(error) = forget(catalog, service) {
         tracing::warn!(%service, %error, "cannot remove an old key yet");
     }
 }
 
-/// The same, for all services that have several.
+/// Removes unused secrets of every service that has more than one.
 pub(crate) fn forget_all_unused_keys(catalog: &Catalog) {
     let services = catalog.keys.with(crate::state::keys::Ring::with_several_own);
     services.iter().for_each(|service| forget_unused_keys(catalog, service));
@@ -163,7 +164,7 @@ fn used_keys(catalog: &Catalog, service: &ServiceName) -> BTreeSet<KeyId> {
 fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
     let _commit = catalog.begin_commit()?;
     let is_single = catalog.keys.with(|ring| !ring.with_several_own().contains(service));
-    // A manifest that can't be read may name any key.
+    // An unreadable manifest may name any key.
     if !catalog.keys.makes_keys()
         || is_single
         || !catalog.lost.bad_files.is_empty()
@@ -174,10 +175,10 @@ fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
     let Some(mut secrets) = key_files::read(catalog.disk.as_ref(), &catalog.layout, service)? else {
         return Ok(());
     };
-    // Of any service: a file may have been put in another's place for a while.
+    // Consider all services: a key file may have been copied over another one temporarily.
     let used: BTreeSet<KeyId> = catalog.seen().snapshots.values().map(|s| s.manifest.key).collect();
     let Some(oldest) = secrets.iter().map(Secret::id).find(|id| used.contains(id)) else { return Ok(()) };
-    // Newer ones than one that is in use may be on their way to being used.
+    // A secret newer than one in use may be about to be used.
     let mut is_passed = false;
     let before = secrets.iter().count();
     secrets.remove_older(|secret| {
@@ -192,7 +193,7 @@ fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Whether a manifest's file is there that was to be removed: if the database were lost, it would count again.
+/// Whether the file of a dropped manifest remains. It would become visible again if the journal were lost.
 fn has_unknown_manifests(catalog: &Catalog) -> Result<bool, Fault> {
     let folder = catalog.layout.manifests();
     let entries = catalog.disk.list(&folder).during("list", &folder)?;

@@ -1,8 +1,8 @@
-//! Pins that people set by name: a snapshot that stays, whatever rebases do.
+//! Named pins, with which users keep a snapshot across rebases.
 //!
-//! Each is a small file, not a row of the database: that can be made anew from packs and manifests, and a pin can't.
-//! It names its snapshot by what no rebase changes, so that no rebase has to touch it, and so that it holds on every
-//! node that has a copy of it.
+//! Each pin is a small file rather than a journal entry, because the journal can be rebuilt from packs and manifests
+//! and a pin cannot. A pin identifies its snapshot by properties that no rebase changes, so rebases need not update
+//! it and it is valid on every node that has a copy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use crate::sys::temporary::TemporaryFile;
 
 const FORMAT: Format = Format { name: "pin", magic: *b"SUSn", version: 1, bytes_max: limits::PIN_BYTES_MAX };
 
-/// What a rebase does not change of a snapshot.
+/// The properties of a snapshot that a rebase preserves.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Identity {
     service: ServiceName,
@@ -39,25 +39,25 @@ impl Identity {
     }
 }
 
-/// A pin's file.
+/// The contents of a pin file.
 #[derive(Debug, Serialize, Deserialize)]
 struct PinFile {
     identity: Identity,
-    /// Its id when it was pinned, for people.
+    /// The snapshot's id when it was pinned, for display.
     pinned_as: SnapshotId,
 }
 
-/// All pins of a store: which names hold a snapshot.
+/// All pins of a store, by snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NamedPins(BTreeMap<Identity, Vec<PinName>>);
 
 impl NamedPins {
-    /// The names that hold a snapshot.
+    /// The names of a snapshot's pins.
     pub(crate) fn of(&self, snapshot: &Snapshot) -> &[PinName] {
         self.0.get(&Identity::of(snapshot)).map_or(&[], Vec::as_slice)
     }
 
-    /// Reads them all. One that can't be read is an error: nobody knows what it is to keep.
+    /// Reads all pins. An unreadable pin is an error, because it may protect any snapshot.
     pub(crate) fn read(disk: &dyn Disk, layout: &Layout) -> Result<Self, Fault> {
         let mut pins: BTreeMap<Identity, Vec<PinName>> = BTreeMap::new();
         for (name, file) in read_files(disk, layout)? {
@@ -76,7 +76,7 @@ fn read_files(disk: &dyn Disk, layout: &Layout) -> Result<Vec<(PinName, PinFile)
     };
     let mut files = Vec::new();
     for entry in entries {
-        // What people put there besides is not ours.
+        // Ignore files that do not belong to the store.
         let Ok(name) = PinName::new(entry.name) else { continue };
         if entry.folder {
             return Err(Fault::damaged(&layout.pin(&name), "it is a directory"));
@@ -100,7 +100,7 @@ fn read_file(disk: &dyn Disk, layout: &Layout, name: &PinName) -> Result<PinFile
     PinFile::decode(&encoded).map_err(|reason| Fault::damaged(&path, reason))
 }
 
-/// Bytes of the check at a pin's end: a flipped bit must not make it the pin of another snapshot, or of none.
+/// The size of the checksum at the end of a pin. A flipped bit must not redirect or disable the pin.
 const CHECK_BYTES: usize = 16;
 
 fn check(encoded: &[u8]) -> [u8; CHECK_BYTES] {
@@ -124,33 +124,33 @@ impl PinFile {
     }
 }
 
-/// Reads a pin's bytes as fuzzing has them, whatever their check says.
+/// Parses a pin with and without its checksum, for fuzzing.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn try_decode(bytes: &[u8]) {
     let _ = PinFile::decode(bytes);
     let _ = decode::<PinFile>(FORMAT, bytes);
 }
 
-/// A pin as people see it.
+/// A named pin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NamedPin {
     /// Its name.
     pub name: PinName,
-    /// Whose snapshot it holds.
+    /// The service of the pinned snapshot.
     pub service: ServiceName,
-    /// The snapshot's number.
+    /// The snapshot's sequence number.
     pub seq: u64,
-    /// The snapshot's id; none if it is not here.
+    /// The snapshot's current id; `None` if it is not in this store.
     pub snapshot: Option<SnapshotId>,
-    /// The id that it had when it was pinned.
+    /// The snapshot's id when it was pinned.
     pub pinned_as: SnapshotId,
 }
 
-/// Why a pin is not set or taken away.
+/// An error from setting or removing a pin.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PinError {
-    /// Another snapshot has a pin of this name.
+    /// Another snapshot has a pin with this name.
     #[error("pin {name} already exists for another snapshot")]
     Exists {
         /// The name.
@@ -162,25 +162,25 @@ pub enum PinError {
         /// The name.
         name: PinName,
     },
-    /// There are as many pins as there may be.
+    /// The store has the maximum number of pins.
     #[error("the store already has the maximum of {max} pins")]
     TooMany {
         /// The limit.
         max: usize,
     },
-    /// The pin can't be put into words.
+    /// The pin cannot be encoded.
     #[error("could not encode the pin")]
     Encode(#[from] sustain_proto::CodecError),
-    /// The snapshot is not here.
+    /// The snapshot is not in this store.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl PinError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -194,7 +194,7 @@ impl PinError {
 
 /// Implements [`Store::pin`](crate::Store::pin).
 pub(crate) fn pin(catalog: &Catalog, snapshot: SnapshotId, name: &PinName) -> Result<NamedPin, PinError> {
-    // Held until the pin is there: a rebase looks at the pins under it once more.
+    // Hold the lock until the pin exists: a rebase reads the pins again under the same lock.
     let _commit = catalog.begin_commit()?;
     let snapshot = {
         let state = catalog.state();
@@ -248,7 +248,7 @@ pub(crate) fn pins(catalog: &Catalog) -> Result<Vec<NamedPin>, PinError> {
 
 fn describe(state: &State, name: PinName, file: &PinFile) -> NamedPin {
     let same = state.all_of_service(&file.identity.service);
-    // The newest form of it.
+    // Use the snapshot's newest form.
     let snapshot = same.iter().rev().find(|snapshot| Identity::of(snapshot) == file.identity);
     NamedPin {
         name,

@@ -1,18 +1,18 @@
-//! Logic: when a generation has grown so much that it is to end (P10).
+//! Logic: decides when a generation has grown enough to need a rebase.
 
 use serde::Serialize;
 
 use crate::limits;
 
-/// When a generation ends. Whichever comes first ends it.
+/// The thresholds for a rebase. Reaching any one of them triggers it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RebasePolicy {
-    /// Once it has so many deltas.
+    /// The number of deltas.
     pub deltas: u32,
-    /// Once the deltas since the base take more than this share of the base's bytes, in percent.
+    /// The size of the deltas, in percent of the base's size.
     pub delta_percent: u32,
-    /// Once more than this share of what is needed is not needed, in percent. A rebase keeps a pack of the base as it
-    /// is as long as no more of it is dead.
+    /// The size of dead data, in percent of live data. A rebase also keeps a pack of the base unchanged while its
+    /// dead share is within this limit.
     pub dead_percent: u32,
 }
 
@@ -26,39 +26,39 @@ impl Default for RebasePolicy {
     }
 }
 
-/// How far a generation has grown. Bytes are those of pack files.
+/// The growth of a generation. Sizes are those of pack files, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Growth {
-    /// Deltas that continue the base.
+    /// The number of deltas that descend from the base.
     pub deltas: u32,
-    /// What the base lists.
+    /// The size of the base's packs.
     pub base_bytes: u64,
-    /// What the deltas that continue the base list besides.
+    /// The size of the additional packs of those deltas.
     pub delta_bytes: u64,
-    /// What those snapshots list that are to stay.
+    /// The size of the packs that kept snapshots list.
     pub live_bytes: u64,
-    /// What only other ones list.
+    /// The size of the packs that only other snapshots list.
     pub dead_bytes: u64,
-    /// The service's key is another one than the generation's.
+    /// Whether the service's key differs from the generation's.
     pub changes_key: bool,
 }
 
-/// Why a generation is to end.
+/// The reason why a rebase is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Trigger {
-    /// The number of its deltas.
+    /// There are too many deltas.
     Deltas,
-    /// What its deltas take.
+    /// The deltas are too large.
     DeltaBytes,
-    /// What nobody needs of it.
+    /// There is too much dead data.
     DeadBytes,
-    /// Its key, which was changed.
+    /// The key was changed.
     Key,
 }
 
 impl Trigger {
-    /// In a few words.
+    /// A short description.
     #[must_use]
     pub const fn words(self) -> &'static str {
         match self {
@@ -71,7 +71,7 @@ impl Trigger {
 }
 
 impl RebasePolicy {
-    /// Whether a generation is to end, and why.
+    /// Returns the reason why a rebase is due, if it is.
     #[must_use]
     pub fn due(&self, growth: &Growth) -> Option<Trigger> {
         if growth.changes_key {
@@ -92,7 +92,7 @@ impl RebasePolicy {
         exceeds(growth.dead_bytes, self.dead_percent, growth.live_bytes).then_some(Trigger::DeadBytes)
     }
 
-    /// Whether a pack of which so many bytes are needed is worth keeping as it is.
+    /// Whether a pack with this many live bytes is worth keeping unchanged.
     pub(crate) fn keeps(&self, live_bytes: u64, pack_bytes: u64) -> bool {
         live_bytes > 0 && !is_over(pack_bytes.saturating_sub(live_bytes), self.dead_percent, live_bytes)
     }

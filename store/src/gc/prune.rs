@@ -1,4 +1,4 @@
-//! Letting go of snapshots that others hold: a node that held whole packs is to hold something else from now on.
+//! Drops snapshots on request: replicas that other nodes now hold, and snapshots whose manifests are lost.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,12 +18,12 @@ use crate::state::catalog::view::{Snapshot, State};
 use crate::state::journal::contents::Changes;
 use crate::sys::layout::Layout;
 
-/// What was let go.
+/// The result of pruning snapshots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LetGo {
-    /// Snapshots that are gone.
+    /// The dropped snapshots.
     pub dropped: BTreeSet<SnapshotId>,
-    /// Bytes of files that were removed.
+    /// The size of the removed files, in bytes.
     pub bytes_freed: u64,
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn let_go(
     Ok(LetGo { dropped: going.iter().map(|snapshot| snapshot.id).collect(), bytes_freed: freed.bytes })
 }
 
-/// What may go, but for bases of what stays.
+/// The snapshots that may be dropped, except for the bases of those that remain.
 fn going(state: &State, service: &ServiceName, may_go: impl Fn(&Snapshot) -> bool) -> Vec<Arc<Snapshot>> {
     let all = state.all_of_service(service);
     let (mut going, stays): (Vec<_>, Vec<_>) = all.into_iter().partition(|snapshot| may_go(snapshot));

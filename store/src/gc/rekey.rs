@@ -1,4 +1,4 @@
-//! What chunks are called under another key. A chunk's id is keyed, so whatever is sealed anew is named anew too.
+//! Maps chunk ids to their ids under another key. Ids are keyed hashes, so re-encrypting a chunk also changes its id.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,7 +15,7 @@ use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::Place;
 use crate::sys::progress::Progress;
 
-/// The names of chunks under one key, by those that they have under others.
+/// The ids of chunks under one key, indexed by their ids under other keys.
 #[derive(Debug)]
 pub(crate) struct NewNames {
     key: ServiceKey,
@@ -31,7 +31,7 @@ impl NewNames {
         &self.key
     }
 
-    /// Whether what this manifest describes is sealed under another key.
+    /// Whether this manifest's snapshot is encrypted under a different key.
     pub(crate) fn differ_from(&self, manifest: &Manifest) -> bool {
         manifest.key != self.key.id()
     }
@@ -40,23 +40,23 @@ impl NewNames {
         self.names.lock()
     }
 
-    /// The name of a chunk with these bytes, which its id from before was compared with.
+    /// Returns a chunk's new id. `plain` must have been verified against the former id.
     pub(crate) fn name(&self, former: ChunkId, plain: &[u8]) -> ChunkId {
         if let Some(name) = self.names().get(&former) {
             return *name;
         }
-        // Not under the lock: others look names up meanwhile.
+        // Hash outside the lock, so that other threads can look up ids.
         let name = self.key.chunk_id(plain);
         self.names().insert(former, name);
         name
     }
 
-    /// The name of a chunk that was named, or that is sealed under the key already.
+    /// The new id of a chunk that has been mapped or is already under the new key.
     pub(crate) fn now(&self, chunk: ChunkId) -> ChunkId {
         self.names().get(&chunk).copied().unwrap_or(chunk)
     }
 
-    /// A snapshot's index under the key. Chunks whose names are not known yet are read for it.
+    /// Returns a snapshot's index under the new key, reading any chunks that are not mapped yet.
     pub(crate) fn index(
         &self,
         pack_store: &PackStore,
@@ -80,7 +80,7 @@ impl NewNames {
         Ok(index)
     }
 
-    /// Reads chunks in the order in which they lie in the packs: those of a block then come together.
+    /// Reads the unmapped chunks in pack order, so that the chunks of a block are read together.
     fn read_unknown(
         &self,
         pack_store: &PackStore,
@@ -103,13 +103,13 @@ impl NewNames {
     }
 }
 
-/// For a chunk that loading the snapshot has found in its packs.
+/// The fault for a missing chunk, although loading the snapshot found it in the packs.
 pub(crate) fn absent(whole: &Whole, chunk: ChunkId) -> Fault {
     let reason = format!("no pack contains chunk {}", chunk.short());
     Fault::damaged(std::path::Path::new(&whole.snapshot.id.to_string()), reason)
 }
 
-/// Has a manifest say that its contents, which this is the index of, are sealed under this key.
+/// Updates a manifest to a new key. `index` is the snapshot's index under that key.
 pub(crate) fn change_key(manifest: &mut Manifest, key: KeyId, index: &SnapshotIndex) {
     if manifest.key == key {
         return;
@@ -117,6 +117,6 @@ pub(crate) fn change_key(manifest: &mut Manifest, key: KeyId, index: &SnapshotIn
     let identity = manifest.identity();
     manifest.key = key;
     manifest.content = index.content_hash(&manifest.regions);
-    // Under the very first key again it is what it was.
+    // Back under its original key, the content hash is the identity again.
     manifest.first_content = (manifest.content != identity).then_some(identity);
 }

@@ -1,4 +1,4 @@
-//! Logic: which older snapshots a service's retention keeps.
+//! Logic: the retention rules for a service's older snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,53 +8,53 @@ use sustain_proto::SnapshotId;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// How many older snapshots are kept. The rules add up; what none of them keeps goes at the next rebase.
+/// The number of older snapshots to keep. The rules are additive, and the next rebase drops what none of them keeps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// So many of the newest.
+    /// Keep this many of the newest snapshots.
     pub keep_last: u32,
-    /// The newest one of each of so many hours in which there are any, the latest ones.
+    /// Keep the newest snapshot of each of the last this many hours that have snapshots.
     pub keep_hourly: u32,
-    /// The same with days, in UTC.
+    /// Keep the newest snapshot of each of the last this many UTC days that have snapshots.
     pub keep_daily: u32,
 }
 
 impl Retention {
-    /// No rule says that anything may go.
+    /// Keeps every snapshot.
     pub const EVERYTHING: Self = Self { keep_last: u32::MAX, keep_hourly: 0, keep_daily: 0 };
 
-    /// Only what other reasons keep.
+    /// Keeps nothing beyond what is kept for other reasons.
     pub const NOTHING: Self = Self { keep_last: 0, keep_hourly: 0, keep_daily: 0 };
 }
 
-/// A rule of a retention.
+/// A retention rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
-    /// It is one of the newest.
+    /// It is one of the newest snapshots.
     KeepLast,
     /// It is the newest of its hour.
     KeepHourly,
     /// It is the newest of its day.
     KeepDaily,
-    /// Nothing may go.
+    /// All snapshots are kept.
     KeepAll,
 }
 
-/// A snapshot as retention sees it.
+/// The properties of a snapshot that retention depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dated {
     /// Its id.
     pub id: SnapshotId,
-    /// Its number: of one line, greater is newer, whatever the clocks said.
+    /// Its sequence number. Within a branch, higher is newer regardless of the clocks.
     pub seq: u64,
     /// When it was taken, in milliseconds since 1970.
     pub time_ms: u64,
 }
 
 impl Retention {
-    /// Which snapshots of one line are kept, and by which rules, at this time. A snapshot from a clock that was ahead
-    /// counts as one of `now_ms`: it must not take the place of later hours' and days'.
+    /// Returns the snapshots of one branch to keep, with the rules that keep each. A timestamp in the future counts
+    /// as `now_ms`, so that it does not displace later hours and days.
     #[must_use]
     pub fn keeps(&self, line: &[Dated], now_ms: u64) -> BTreeMap<SnapshotId, BTreeSet<Rule>> {
         let mut newest_first = line.to_vec();
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(seqs(Retention::EVERYTHING, &line, now_ms).len(), line.len());
     }
 
-    /// Hours in which nothing was taken do not count: a service that stood still for a week keeps its last hours.
+    /// Hours without snapshots do not count, so a service that was stopped for a week keeps its last hours.
     #[test]
     fn hours_without_snapshots_use_up_nothing() {
         let line = [dated(1, HOUR_MS), dated(2, 2 * HOUR_MS), dated(3, 500 * HOUR_MS)];
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(seqs(retention, &line, 900 * HOUR_MS), [1, 2, 3]);
     }
 
-    /// A server's clock was a year ahead for a while.
+    /// A primary's clock was a year ahead for a while.
     #[test]
     fn a_clock_that_was_ahead_crowds_nobody_out() {
         let line: Vec<_> = (0..50)

@@ -1,4 +1,4 @@
-//! Retiring: a follower arrives at the generation of the base that it received, as its server did (P10).
+//! Retires old generations on a replica once it has received the base that the primary's rebase created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,25 +22,25 @@ use crate::state::catalog::view::{Snapshot, State};
 use crate::sys::parallel::behind;
 use crate::sys::progress::NoProgress;
 
-/// What was dropped.
+/// A summary of what was dropped.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RetireReport {
-    /// Snapshots that are gone.
+    /// The dropped snapshots.
     pub dropped: Vec<SnapshotId>,
-    /// Snapshots that only this node has a reason to keep, and that are described by the new base now: old and new ids.
+    /// The former and new ids of snapshots that only this node keeps, which were rewritten against the new base.
     pub kept: Vec<(SnapshotId, SnapshotId)>,
-    /// Bytes of files that were removed.
+    /// The size of the removed files, in bytes.
     pub bytes_freed: u64,
 }
 
-/// What becomes of older generations once a base is here.
+/// The decision for the snapshots of older generations.
 #[derive(Debug, Default)]
 struct Outcome {
-    /// They go, and nothing replaces them.
+    /// Dropped without replacement.
     dropped: Vec<Arc<Snapshot>>,
-    /// They go, since the same is here in the base's generation, in another form.
+    /// Dropped because the base's generation has the same snapshot in another form.
     doubles: Vec<(Arc<Snapshot>, Arc<Snapshot>)>,
-    /// The base's server may not have them: they are to be described by the base.
+    /// To be rewritten against the base, because the primary may not have them.
     own: Vec<Arc<Snapshot>>,
 }
 
@@ -49,7 +49,7 @@ impl Outcome {
         self.dropped.is_empty() && self.doubles.is_empty() && self.own.is_empty()
     }
 
-    /// Leaves snapshots that somebody counts on.
+    /// Exempts the snapshots that the caller relies on.
     fn keep(&mut self, expected: &BTreeSet<SnapshotId>) {
         let Self { dropped, doubles, own } = self;
         dropped.retain(|s| !expected.contains(&s.id));
@@ -57,7 +57,7 @@ impl Outcome {
         own.retain(|s| !expected.contains(&s.id));
     }
 
-    /// Leaves bases of older generations that what stays of these needs, when so many are described by the new base.
+    /// Exempts old bases that remaining snapshots need. `described` tells which snapshots are rewritten.
     fn keep_bases(&mut self, state: &State, base: &Snapshot, described: impl Fn(&SnapshotId) -> bool) {
         let mut going: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
         going.extend(self.doubles.iter().map(|(double, _)| double.id));
@@ -94,7 +94,7 @@ pub(crate) fn retire_superseded(
     let ((state, base, outcome), pin) = catalog.pinned(choose)?;
     let draft = describe_own(catalog, &state, &base, &outcome.own);
     let _change = catalog.gates.take(Work::Change, &service).ok_or_else(busy)?;
-    // More may have come, or have gone; from here on it can't.
+    // Decide again under the commit lock, because snapshots may have arrived or been dropped.
     let mut lock = catalog.begin_commit()?;
     let state = catalog.state().clone();
     let (base, outcome) = look(catalog, &state, base.id)?;
@@ -102,8 +102,7 @@ pub(crate) fn retire_superseded(
     commit(catalog, &mut lock, &state, &base, (outcome, draft))
 }
 
-/// Describes snapshots by a base. Those that can't be, since they are damaged here or the key is elsewhere, stay as
-/// they are, with the base that they have.
+/// Rewrites snapshots against a base. Those that are damaged or whose key is missing keep their old base.
 fn describe_own(
     catalog: &Catalog,
     state: &State,
@@ -155,7 +154,7 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
     let wishes = Wishes { retention: Retention::NOTHING, now_ms: 0, pins, lineage };
     let reasons = holds(&all, base, wishes);
     let expected: BTreeSet<Held> = base.held().iter().copied().collect();
-    // Two nodes may each have described a snapshot by this base, in ways of their own: the least id stays everywhere.
+    // Two nodes may have rewritten a snapshot against this base differently. Every node keeps the lowest id.
     let mut of_base: Vec<_> = all.iter().filter(|s| s.generation() == base.id).collect();
     of_base.sort_by_key(|s| (s.id != base.id, s.id));
     let mut here: BTreeMap<Identity, &Arc<Snapshot>> = BTreeMap::new();
@@ -175,21 +174,21 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
         let is = |reason| why.is_some_and(|why| why.contains(&reason));
         let has_pin = !pins.of(snapshot).is_empty();
         if expected.contains(&Held { term, seq }) || (is(Reason::Newer) && is(Reason::Head)) {
-            // Its server sends it, or what comes after it.
+            // The primary will send this snapshot or its successor.
         } else if has_pin || (is(Reason::Head) && !is(Reason::Newer)) {
             outcome.own.push(snapshot.clone());
         } else if !is(Reason::NewestDurable) {
             outcome.dropped.push(snapshot.clone());
         }
     }
-    // What has lost packs can't be described anew, and goes with what it continued.
+    // A snapshot with missing packs cannot be rewritten, and is dropped if it is an ancestor of the base.
     let all_known = state.all_of_service(&base.manifest.service);
     let broken = all_known.iter().filter(|s| !state.is_whole(s) && state.is_older(s, base));
     outcome.dropped.extend(broken.filter(|s| family.precedes(s, base)).cloned());
     outcome
 }
 
-/// Makes it so. The caller holds the service's gates.
+/// Commits the outcome. The caller holds the service's gates.
 fn commit(
     catalog: &Catalog,
     lock: &mut Commit<'_>,
@@ -223,7 +222,7 @@ fn commit(
     Ok(RetireReport { dropped, kept, bytes_freed: freed.bytes })
 }
 
-/// The same contents are as durable by their new ids as by their old ones.
+/// Carries durable marks over from dropped duplicates to the copies that remain.
 fn marked(state: &State, doubles: &[(Arc<Snapshot>, Arc<Snapshot>)]) -> Vec<Arc<Snapshot>> {
     let mut marked: Vec<Arc<Snapshot>> = Vec::new();
     for (old, same) in doubles {

@@ -1,5 +1,5 @@
-//! Writing a new generation: which of the base's packs stay, what is written anew, and how the snapshots that live on
-//! are described by it.
+//! Writes a new generation: chooses the packs to keep, copies the other chunks, and rewrites the kept snapshots
+//! against the new base.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -31,34 +31,33 @@ use crate::sys::parallel::{Pace, for_each_batch};
 use crate::sys::progress::Progress;
 use crate::write::listing::append_index;
 
-/// How a new base is written: how much of the machine that takes, and who may stop it.
+/// The policy, priority and progress reporting for writing a new base.
 pub(crate) struct Effort<'a> {
     pub(crate) policy: &'a RebasePolicy,
     pub(crate) pace: Pace,
     pub(crate) progress: &'a dyn Progress,
 }
 
-/// What becomes of a chunk of a snapshot that becomes a base.
+/// A chunk of the snapshot that becomes the base.
 #[derive(Debug, Clone, Copy)]
 struct Job {
     place: Place,
-    /// Whether it is written anew. Else its pack stays.
+    /// Whether the chunk is copied. Otherwise its pack is kept.
     moves: bool,
 }
 
-/// What a new base is made of.
+/// The packs and index of a new base.
 pub(crate) struct BasePacks {
-    /// Packs that stay as they are.
+    /// The packs that are kept unchanged.
     pub(crate) listed: Vec<PackRef>,
-    /// Those that were written.
+    /// The newly written packs.
     pub(crate) packs: Vec<FinishedPack>,
-    /// The index, by the names that chunks have under its key.
+    /// The index, with chunk ids under the base's key.
     pub(crate) index: SnapshotIndex,
 }
 
-/// The packs that are alive enough to be kept, if any may be, and each chunk once, in the order of the positions: what
-/// they refer to, and the chunks of their blocks, are then needed at about the same time, so that each block is decoded
-/// about once.
+/// Chooses the packs with enough live data to keep, if `may_keep`, and lists each chunk once in position order. In
+/// that order each block is decoded about once.
 fn sort(whole: &Whole, policy: &RebasePolicy, may_keep: bool) -> (Vec<PackRef>, Vec<Job>) {
     let catalogue = &whole.catalogue;
     let mut seen = HashSet::new();
@@ -73,20 +72,21 @@ fn sort(whole: &Whole, policy: &RebasePolicy, may_keep: bool) -> (Vec<PackRef>, 
         .zip(&alive)
         .zip(0..)
         .map(|(((pack, directory), alive), number)| {
-            // A dead chunk that refers to another is not kept either: that one goes, and it would be found by its id.
+            // Even a dead chunk with a reference rules a pack out: it could be found by id after its reference is
+            // gone.
             let mut chunks = (0..directory.chunk_count() as u32).map(|chunk| Place { pack: number, chunk });
             may_keep && policy.keeps(*alive, pack.bytes) && chunks.all(|place| catalogue.is_alone(place))
         })
         .collect();
-    // A base's chunks are read by themselves: those that are not are written anew in any case.
+    // A base's chunks must be self-contained, so any others are always copied.
     let moves = |place: &Place| !keeps[place.pack as usize] || !catalogue.is_alone(*place);
     let jobs = places.iter().map(|place| Job { place: *place, moves: moves(place) }).collect();
     let packs = catalogue.packs().iter().zip(&keeps);
     (packs.filter(|(_, keeps)| **keeps).map(|((pack, _), _)| *pack).collect(), jobs)
 }
 
-/// Keeps the packs that are alive enough, and copies what lives in the others. None is kept under another key. Every
-/// chunk is read once, so that all of the new base has been checked when the old one goes.
+/// Keeps the packs with enough live data and copies the live chunks of the others. No pack is kept across a key
+/// change. Every chunk is read once, so the entire new base is verified before the old one is dropped.
 pub(crate) fn write_base_packs(
     pack_store: &PackStore,
     whole: &Whole,
@@ -99,13 +99,13 @@ pub(crate) fn write_base_packs(
     effort.progress.total(jobs.iter().map(|job| u64::from(catalogue.plain_bytes(job.place))).sum());
     let key = names.key().clone();
     let mut sink = pack_store.sink(key);
-    // What is on the disk counts, and not what somebody has read from it before.
+    // Use an empty cache, so that the data on disk is verified rather than an earlier read.
     let cache = BlockCache::default();
     let from = Chunks { cache: &cache, ..Chunks::new(pack_store, catalogue) };
     check_and_move(from, &jobs, &mut sink, (!may_keep).then_some(names), effort)?;
     let index = names.index(pack_store, whole, effort.progress)?;
     let (root, encoded) = index.encode().map_err(RebaseError::Index)?;
-    // If a kept pack holds this very index already, listing that pack is enough.
+    // If a kept pack already holds this index, listing that pack is enough.
     let stored = catalogue.index(&root).map(|place| catalogue.pack(place.pack));
     if !stored.is_some_and(|pack| listed.contains(&pack)) {
         append_index(&mut sink, root, &encoded, pack_store.zstd_level)?;
@@ -113,15 +113,15 @@ pub(crate) fn write_base_packs(
     Ok(BasePacks { listed, packs: sink.finish()?, index })
 }
 
-/// Stored bytes of a chunk: of its block's, as many as it has of the block's plain ones.
+/// A chunk's share of its block's stored size, in proportion to its plaintext.
 fn share_of_block(catalogue: &Catalogue, place: Place) -> u64 {
     let block = catalogue.block(catalogue.block_of(place));
     let (data, all) = (catalogue.entry(place).data_bytes() as u64, u64::from(block.plain_bytes).max(1));
     u64::from(block.stored_bytes) * data / all
 }
 
-/// Reads chunks, which compares them with their ids, and writes those that move as a base has them, in blocks that need
-/// no others, by their new names if they have any.
+/// Verifies every chunk against its id, and copies those that move into self-contained blocks, under their new ids if
+/// the key changes.
 fn check_and_move(
     from: Chunks<'_>,
     jobs: &[Job],
@@ -172,8 +172,8 @@ fn append(encoder: &mut Encoder, sink: &mut PackSink) -> Result<(), Fault> {
 }
 
 impl Draft {
-    /// Describes a snapshot against the new base: same contents, another index, and chunks that refer to the new
-    /// base's. The old base's are gone, and what refers to them could not be read any more.
+    /// Rewrites a snapshot against the new base. It keeps its contents but gets a new index, and its chunks refer to
+    /// the new base's, because the old base's are about to be removed.
     pub(crate) fn rewrite(
         &mut self,
         pack_store: &PackStore,
@@ -208,7 +208,7 @@ impl Draft {
         Ok(Arc::new(Snapshot { id, manifest, encoded, level: old.snapshot.level }))
     }
 
-    /// Writes what no earlier snapshot of the new generation has: chunks, and the index.
+    /// Writes the chunks and the index, unless an earlier snapshot of the new generation has them.
     fn write(
         &mut self,
         pack_store: &PackStore,
@@ -266,12 +266,12 @@ impl Draft {
     }
 }
 
-/// Where the chunk at a position is, whatever it is called there.
+/// The location of the chunk at a position, regardless of its id.
 fn place_at(whole: &Whole, name: &RegionName, position: u64) -> Option<Place> {
     Some(whole.catalogue.place(whole.located.region(name)?.get(position)?))
 }
 
-/// All chunks that a snapshot is made of, by these names.
+/// The new ids of all chunks of a snapshot.
 pub(crate) fn chunks_of(whole: &Whole, names: &NewNames) -> HashSet<ChunkId> {
     whole.located.places(&whole.catalogue).map(|place| names.now(whole.catalogue.id_at(place))).collect()
 }

@@ -1,5 +1,5 @@
-//! Opening a store that other processes have open: what they see is read, and nothing is put right. Where something is
-//! not as it should be, nothing is taken from here.
+//! The fast path for opening a store that other processes have open. It reads their state and repairs nothing. On any
+//! inconsistency, the caller falls back to recovery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use crate::state::journal::{Database, News};
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 
-/// What the database and the manifests say; none if that is not whole, or others change it too fast. No lock is held.
+/// Builds the visible state from the journal and the manifests without holding a lock. Returns `None` if the state is
+/// incomplete or changes too quickly.
 pub(crate) fn join(
     disk: &dyn Disk,
     layout: &Layout,
@@ -40,7 +41,7 @@ pub(crate) fn join(
     Ok(None)
 }
 
-/// Reads those that are not known. Whether all that are there can be read.
+/// Reads the manifests that are not yet known, and returns whether all were readable.
 fn read_manifests(
     disk: &dyn Disk,
     layout: &Layout,
@@ -56,7 +57,7 @@ fn read_manifests(
             Ok((manifest, encoded)) => {
                 known.insert(id, Arc::new(Snapshot { id, manifest, encoded, level: None }));
             }
-            // One that was dropped in this moment makes news.
+            // If it was just dropped, the journal has an update and the caller retries.
             Err(Fault::Damaged { .. }) => all_well = false,
             Err(fault) => return Err(fault),
         }

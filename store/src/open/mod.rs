@@ -1,4 +1,4 @@
-//! Opening a store: options, what was found, and what is refused.
+//! Opens a store: validates its directory and keys, recovers from interrupted work, and assembles its components.
 
 pub(crate) mod join;
 pub(crate) mod recovery;
@@ -29,18 +29,18 @@ use crate::write::Writer;
 use join::join;
 use recovery::{reconcile, sweep_temporaries};
 
-/// How to open a store.
+/// Options for opening a store.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// Where the keys come from that services are sealed under.
+    /// The source of the services' encryption keys.
     pub key: KeySource,
-    /// Make the folder if it does not exist.
+    /// Whether to create the store if it does not exist.
     pub create: bool,
-    /// What to read and write through.
+    /// The disk to read and write through.
     pub disk: Arc<dyn Disk>,
-    /// Level of zstd.
+    /// The zstd compression level.
     pub zstd_level: i32,
-    /// Whether this is a cluster's node, whose store counts as a copy: two can't have the same.
+    /// Whether the caller is a cluster node. A node's store counts as one replica, so two nodes cannot share it.
     pub node: bool,
 }
 
@@ -56,16 +56,16 @@ impl Default for StoreOptions {
     }
 }
 
-/// What opening found.
+/// The findings from opening the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenReport {
-    /// Why the database was made anew from packs and manifests, if it was.
+    /// Why the journal was rebuilt from packs and manifests, if it was.
     pub rebuilt: Option<String>,
-    /// Files that are missing or damaged. What needs them can't be restored; everything else works.
+    /// Missing or damaged files. Snapshots that need them cannot be restored; everything else works.
     pub bad: Vec<BadFile>,
-    /// Leftovers of interrupted work that were removed.
+    /// The number of leftover files from interrupted work that were removed.
     pub swept: usize,
-    /// Complete snapshots that the database did not know and knows now.
+    /// The number of complete snapshots that were missing from the journal and were added to it.
     pub adopted: usize,
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
         return Err(OpenError::Node { path: dir.to_owned() });
     }
     let registration = Registration::new(&disk, &layout)?;
-    // Two nodes that don't see each other would count as two copies.
+    // A node must be registered: two nodes that could not see each other would count as two replicas.
     if node {
         registration.enter()?;
     }
@@ -123,8 +123,8 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
     })
 }
 
-/// Reads the database and what it speaks of. Who is alone, or finds that somebody died, puts right what was left, which
-/// takes the commit lock: who holds it is in the middle of nothing, so nothing is taken from the living.
+/// Loads the journal and the visible state. A process that is alone, or finds a dead process, runs recovery under the
+/// commit lock. No commit is in progress then, so recovery cannot remove a live process's files.
 fn settle(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
@@ -146,11 +146,11 @@ fn settle(
     let pins = others.pins(disk.as_ref(), layout);
     let state = reconcile(disk, layout, &mut database, (trust, &pins), report)?;
     report.swept += sweep_incoming(disk.as_ref(), layout, &state);
-    // Last: until then the next opening does it all again.
+    // Remove these last, so that an interrupted recovery is repeated by the next open.
     for dead in &others.dead {
         let path = layout.process_file(dead);
         match disk.remove(&path) {
-            // It ended in peace, between the look at its file and at its lock.
+            // The process exited cleanly between the listing and the lock attempt.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             outcome => outcome.during("remove", &path)?,
         }
@@ -159,14 +159,14 @@ fn settle(
     Ok((database, state))
 }
 
-/// Names of which a store's folder has at least one.
+/// A store's directory contains at least one of these names.
 const MARKS: [&str; 5] = ["packs", "manifests", "journal", "tmp", "processes"];
-/// What a folder may hold in which a store is made: file systems put the one at their root, and the other is what
-/// somebody has kept of an earlier store.
+/// Entries allowed in the directory of a new store. File systems create the first at their root, and the second is
+/// what a user keeps of an earlier store.
 const HARMLESS: [&str; 2] = ["lost+found", "keys"];
 
-/// Has a folder's name last, also of one that was here: whoever made it may have failed to do that. Somebody who may
-/// not look into the folder above has not made it.
+/// Makes a directory's own entry durable, even if it already existed, because its creator may not have done so. A
+/// user who cannot read the parent did not create it.
 fn sync_name(disk: &dyn Disk, folder: &Path) -> Result<(), Fault> {
     let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) else { return Ok(()) };
     match disk.sync_folder(parent) {
@@ -175,7 +175,7 @@ fn sync_name(disk: &dyn Disk, folder: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Makes sure that there is a store, locks it, and makes its folders.
+/// Checks that the directory is or may become a store, locks it, and creates its subdirectories.
 fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dyn DiskLock>, OpenError> {
     let root = layout.root();
     let not_found = || OpenError::NotFound { path: root.to_owned() };
@@ -212,7 +212,7 @@ fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dy
             damage => damage,
         })?;
     }
-    // Before anything else is in it: by these the next opening knows it for a store.
+    // Sync before writing anything else: the next open recognises a store by these subdirectories.
     disk.sync_folder(root).during("sync", root)?;
     Ok(lock)
 }

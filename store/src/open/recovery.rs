@@ -1,8 +1,8 @@
-//! What opening does to make folder, database and memory agree again, whatever interrupted the last user.
+//! Recovery, which makes the files, the journal and the in-memory state agree again after any interruption.
 //!
-//! A manifest that could be restored is never removed unless the database says that its snapshot was
-//! dropped, or that it belongs to a rebase or an import that did not happen and whose old snapshots, if any, are all
-//! still here, or that another one was acknowledged in its place: a database that has lost rows must not cost data.
+//! A journal that has lost entries must not cost data. A restorable manifest is therefore removed only if the journal
+//! says one of the following: its snapshot was dropped; it belongs to an uncommitted rebase or import whose old
+//! snapshots, if any, all still exist; or another snapshot was acknowledged in its place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,7 +23,7 @@ use crate::state::packs::file::list_packs;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 
-/// Removes the temporary files of processes that are dead.
+/// Removes the temporary files of dead processes.
 pub(crate) fn sweep_temporaries(disk: &dyn Disk, layout: &Layout, others: &Others) -> Result<usize, Fault> {
     let root = layout.all_temporaries();
     let mut swept = 0;
@@ -39,10 +39,10 @@ pub(crate) fn sweep_temporaries(disk: &dyn Disk, layout: &Layout, others: &Other
     Ok(swept)
 }
 
-/// How deep folders may lie in each other that are swept: the store makes none, so these are somebody's mistake.
+/// The maximum depth of nested temporary directories to remove. The store creates none, so they come from elsewhere.
 const FOLDERS_DEEP_MAX: u32 = 16;
 
-/// Removes a folder and what is in it. One that lies too deep stays, with those around it.
+/// Removes a directory recursively. A directory that is nested too deeply remains, along with its parents.
 fn sweep_folder(disk: &dyn Disk, folder: &Path, deep: u32) -> Result<usize, Fault> {
     let mut swept = 0;
     for entry in disk.list(folder).during("list", folder)? {
@@ -63,7 +63,7 @@ fn sweep_folder(disk: &dyn Disk, folder: &Path, deep: u32) -> Result<usize, Faul
     }
 }
 
-/// Reads all manifests, lists all packs, compares with the database, and settles what differs.
+/// Reads all manifests, lists all packs, and resolves their differences from the journal.
 pub(crate) fn reconcile(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
@@ -76,7 +76,7 @@ pub(crate) fn reconcile(
     let mut manifests = read_manifests(disk.as_ref(), layout, report)?;
     let trusted = match trust {
         Trust::Whole => true,
-        // A new store, unless there is something that it should know.
+        // Without a journal, the store is new only if it contains nothing.
         Trust::Fresh
             if manifests.is_empty() && report.bad.is_empty() && has_no_packs(disk.as_ref(), layout)? =>
         {
@@ -119,15 +119,17 @@ pub(crate) fn reconcile(
     Ok(state)
 }
 
-/// A new store has none. In one that has lost its journal, and its manifests, these may come back.
+/// Whether the store has no packs. If it has lost its journal and manifests but has packs, the manifests may come
+/// back.
 fn has_no_packs(disk: &dyn Disk, layout: &Layout) -> Result<bool, Fault> {
     Ok(list_packs(disk, layout)?.is_empty() && aside::list(disk, layout).is_ok_and(|aside| aside.is_empty()))
 }
 
-/// Snapshots whose manifests are missing or can't be read, and that the database does not know: it is to name them from
-/// now on, as long as they may come back. Until then nothing goes that they may list, and nothing takes their places.
-/// Bases are known by their deltas. Of others there are the files, which mean something only when the database is made
-/// anew: else it would know them if they were of a snapshot.
+/// Finds snapshots whose manifests are missing or unreadable and that the journal does not know. The journal lists
+/// them from now on, so that their packs and positions are preserved until they come back.
+///
+/// A lost base is known from its deltas. An unreadable file counts only when the journal is being rebuilt, because an
+/// intact journal would already know a real snapshot.
 fn lost(
     contents: &Contents,
     trusted: bool,
@@ -153,7 +155,7 @@ pub(crate) fn read_manifests(
         };
         let path = folder.join(&entry.name);
         let read = || read_manifest(disk, &path, id);
-        // What went wrong on the way from the disk must not cost what only this manifest lists.
+        // Retry once, so that a transient read error does not cost the packs that only this manifest lists.
         let again = |fault| if matches!(fault, Fault::Damaged { .. }) { read() } else { Err(fault) };
         match read().or_else(again) {
             Ok((manifest, encoded)) => {
@@ -166,8 +168,8 @@ pub(crate) fn read_manifests(
     Ok(manifests)
 }
 
-/// Removes manifests of snapshots that were dropped, and of a rebase or an import that did not happen. A delta
-/// without its base is kept: somebody may be putting both back.
+/// Removes the manifests of dropped snapshots and of uncommitted rebases and imports. A delta without its base is
+/// kept, because an operator may be restoring both.
 fn remove_dropped(
     disk: &dyn Disk,
     layout: &Layout,
@@ -198,14 +200,14 @@ fn remove_dropped(
         manifests.remove(&id);
         report.bad.retain(|bad| bad.path != path);
     }
-    // Before the database forgets that they are to go, and so that what somebody has removed whose push had failed does
-    // not come back with a power cut.
+    // Sync before the journal forgets these removals. This also keeps a power cut from bringing back a manifest that
+    // a failed push removed.
     let folder = layout.manifests();
     disk.sync_folder(&folder).during("sync", &folder)
 }
 
-/// Manifests of pushes whose commit failed, and which were pushed again with other contents and acknowledged: of two
-/// snapshots of one place in a lineage, the one that was acknowledged counts.
+/// Finds manifests of failed pushes that were repeated with different contents and acknowledged. Of two snapshots at
+/// the same position in a lineage, the acknowledged one wins.
 fn superseded<'a>(
     contents: &'a Contents,
     manifests: &'a BTreeMap<SnapshotId, Snapshot>,
@@ -223,7 +225,7 @@ fn superseded<'a>(
     unknown.filter(is_superseded).map(|snapshot| snapshot.id)
 }
 
-/// Lists the packs, compares them with what the manifests say, and removes what nobody needs.
+/// Compares the packs on disk with the manifests, and removes those that nothing needs.
 fn settle_packs(
     disk: &dyn Disk,
     layout: &Layout,
@@ -232,7 +234,7 @@ fn settle_packs(
     changes: &mut Changes,
     report: &mut OpenReport,
 ) -> Result<(), Fault> {
-    // A manifest that can't be read may list any pack: then none is known to be unneeded.
+    // An unreadable manifest may list any pack, so none is known to be unneeded.
     let may_sweep = trusted && report.bad.is_empty();
     let received = &contents.received;
     let snapshots = state.snapshots.values();
@@ -249,14 +251,14 @@ fn settle_packs(
                 path: layout.pack(&id),
                 reason: format!("it has {bytes} bytes instead of {expected}"),
             }),
-            // What a lost manifest lists was not received: it is known no longer than that may come back. Without the
-            // journal nobody knows how many are lost, so it stays until somebody collects it.
+            // A pack that only a lost manifest may list is kept in doubt, for as long as that may come back. Without
+            // the journal, the number of lost manifests is unknown, so the pack stays until it is collected.
             None if received.get(&id).is_some_and(|order| *order < IN_DOUBT) || !may_sweep => {
                 let turn = if trusted { IN_DOUBT } else { 0 };
                 state.packs.insert(id, bytes);
                 state.received.insert(id, received.get(&id).copied().unwrap_or(turn));
             }
-            // It was dropped, and goes when whoever reads it is done.
+            // The pack was dropped, and its last reader will remove it.
             None if pins.has(id.as_bytes()) => {}
             None => {
                 let path = layout.pack(&id);
@@ -284,7 +286,7 @@ fn settle_packs(
     Ok(())
 }
 
-/// Removes what is left of damaged packs and nobody needs.
+/// Removes quarantined packs that nothing needs.
 fn settle_aside(
     disk: &dyn Disk,
     layout: &Layout,

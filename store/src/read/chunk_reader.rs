@@ -1,13 +1,14 @@
-//! Reading chunks: each is put together from its block, what it refers to and what it shares, and checked against
-//! its id.
+//! Reads chunks. A chunk is assembled from its block, its reference and its shared pages, and is verified against its
+//! id.
 //!
 //! ```text
 //! chunk ─┬─ its block ── with a dictionary: what its chunks refer to ── chunks that stand alone
 //!        ├─ pages that are as in the chunk referred to ──────────────── a chunk that stands alone
 //!        └─ pages that are stored with other chunks ── their blocks
 //! ```
-//! What is referred to stands alone, and a page that is shared is stored where it is said to be: so this has an end,
-//! whatever a pack says.
+//!
+//! A referenced chunk must be self-contained, and a shared page must be stored in the chunk that is named. The
+//! recursion therefore ends even for a malicious pack.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
@@ -30,18 +31,18 @@ use crate::state::packs::file::PackFile;
 
 const FORGED: &str = "a chunk does not match its id";
 
-/// Where chunks are read from. A reader is for one of these.
+/// The source of chunks. A [`ChunkReader`] must be used with only one source.
 #[derive(Clone, Copy)]
 pub(crate) struct Chunks<'a> {
     pub(crate) pack_store: &'a PackStore,
     pub(crate) catalogue: &'a Catalogue,
-    /// What came of packs that are not here.
+    /// Data received for absent packs.
     pub(crate) supplied: Option<&'a Supplied>,
-    /// Blocks that other chunks need. Who wants to know what is on the disk brings an empty one.
+    /// Caches the blocks that other chunks depend on. Pass an empty cache to verify what is on disk.
     pub(crate) cache: &'a BlockCache,
 }
 
-/// What became of packs that were not here: chunks that came one by one, the last few, and packs that came whole.
+/// Tracks absent packs: the last few chunks that were supplied individually, and the packs that have since arrived.
 #[derive(Debug)]
 pub(crate) struct Supplied {
     catalog: Arc<Catalog>,
@@ -67,24 +68,24 @@ impl Supplied {
     }
 }
 
-/// Reads chunks. One a thread; its memory is reused, and what was read lately is kept.
+/// Reads chunks. Each thread has one, which reuses its buffers and caches recent reads.
 pub(crate) struct ChunkReader {
     decoder: Decoder,
-    /// Packs that are open, those used last at the end.
+    /// Open packs, most recently used last.
     files: VecDeque<(u32, PackFile)>,
-    /// Decoded blocks, likewise.
+    /// Decoded blocks, most recently used last.
     blocks: VecDeque<(BlockPlace, Arc<Vec<u8>>)>,
-    /// Chunks that were referred to, likewise.
+    /// Referenced chunks, most recently used last.
     references: VecDeque<(Place, Part)>,
     stored: Vec<u8>,
     shared: Vec<u8>,
     prefix: Vec<u8>,
-    /// The chunk that was read last: a part of its block, or put together.
+    /// The last chunk read, unless it was assembled in `plain`.
     part: Option<Part>,
     plain: Vec<u8>,
 }
 
-/// A part of a block, or of bytes that were put together.
+/// A slice of a decoded block or of an assembled chunk.
 #[derive(Clone)]
 pub(crate) struct Part {
     bytes: Arc<Vec<u8>>,
@@ -111,7 +112,7 @@ impl<'a> Chunks<'a> {
         Fault::damaged(&self.pack_store.layout.pack(&self.catalogue.pack(pack).id), reason)
     }
 
-    /// Where a chunk is that another one needs.
+    /// Locates a chunk that another chunk depends on.
     fn needed(&self, by: u32, chunk: &ChunkId) -> Result<Place, Fault> {
         let place = self.catalogue.chunk(chunk);
         place.ok_or_else(|| {
@@ -119,8 +120,8 @@ impl<'a> Chunks<'a> {
         })
     }
 
-    /// Whether a pack is here that was not. One that came since is used if its own directory is the one that was given:
-    /// that may have been false.
+    /// Whether an absent pack has arrived. It is used only if its directory equals the supplied one, which is
+    /// untrusted.
     pub(crate) fn has_arrived(&self, number: u32) -> Result<bool, Fault> {
         let Some(supplied) = self.supplied else { return Ok(false) };
         if supplied.arrived.lock().contains(&number) {
@@ -144,7 +145,7 @@ impl<'a> Chunks<'a> {
     }
 }
 
-/// What is kept under a key, which then counts as used last.
+/// Looks up a key and marks it as most recently used.
 fn kept<K: PartialEq, V>(cache: &mut VecDeque<(K, V)>, key: &K) -> Option<usize> {
     let found = cache.iter().position(|(other, _)| other == key)?;
     if let Some(used) = cache.remove(found) {
@@ -175,14 +176,14 @@ impl ChunkReader {
         })
     }
 
-    /// A chunk's bytes as they are stored: what another chunk shares with this one, it has in common with these.
+    /// Reads a chunk without verifying it. These are the bytes that a chunk sharing its pages would get.
     pub(crate) fn as_stored(&mut self, from: Chunks<'_>, place: Place) -> Result<&[u8], ReadError> {
         self.part = None;
         self.read(from, place, &from.catalogue.entry(place))?;
         Ok(self.last())
     }
 
-    /// A chunk's bytes, checked against its id.
+    /// Reads a chunk and verifies it against its id.
     pub(crate) fn chunk(&mut self, from: Chunks<'_>, place: Place) -> Result<&[u8], ReadError> {
         let entry = from.catalogue.entry(place);
         self.part = None;
@@ -200,7 +201,7 @@ impl ChunkReader {
         self.part.as_ref().map_or(&self.plain, Part::get)
     }
 
-    /// Reads a chunk into `part`, or puts it together in `plain`.
+    /// Reads a chunk into `part`, or assembles it in `plain`.
     fn read(&mut self, from: Chunks<'_>, place: Place, entry: &StoredChunk) -> Result<(), ReadError> {
         let reference = match &entry.reference {
             Some(reference) => Some(self.reference(from, place.pack, reference)?),
@@ -233,7 +234,7 @@ impl ChunkReader {
         Ok(assembled.map_err(|reason| from.damaged(place.pack, reason))?)
     }
 
-    /// Reads a chunk that refers to nothing and shares nothing, because another one needs it or for itself.
+    /// Reads a self-contained chunk. `needed` is set if another chunk depends on it.
     fn alone(
         &mut self,
         from: Chunks<'_>,
@@ -262,7 +263,7 @@ impl ChunkReader {
         Ok(Part::whole(plain))
     }
 
-    /// The bytes that a block expands to, which are as many as its chunks have. One that others need is worth keeping.
+    /// Returns a decompressed block. If `needed`, other chunks depend on it, and it goes into the shared cache.
     fn block(
         &mut self,
         from: Chunks<'_>,
@@ -299,7 +300,7 @@ impl ChunkReader {
         Ok(data)
     }
 
-    /// A chunk that is referred to.
+    /// Reads the chunk that another one refers to.
     fn reference(&mut self, from: Chunks<'_>, by: u32, id: &ChunkId) -> Result<Part, ReadError> {
         let place = from.needed(by, id)?;
         if !from.catalogue.is_alone(place) {
@@ -308,7 +309,7 @@ impl ChunkReader {
         self.referred(from, place)
     }
 
-    /// A chunk that stands alone and is referred to, or may soon be, as it is stored: not compared with its id.
+    /// Reads a self-contained chunk for use as a reference, without verifying it against its id.
     pub(crate) fn referred(&mut self, from: Chunks<'_>, place: Place) -> Result<Part, ReadError> {
         if let Some(found) = kept(&mut self.references, &place) {
             return Ok(self.references[found].1.clone());
@@ -318,7 +319,7 @@ impl ChunkReader {
         Ok(plain)
     }
 
-    /// Reads a block and expands it.
+    /// Reads, decrypts and decompresses a block.
     fn decode(
         &mut self,
         from: Chunks<'_>,
@@ -343,7 +344,7 @@ impl ChunkReader {
         Ok(decoded.map_err(|reason| from.damaged(place.pack, reason))?)
     }
 
-    /// Whose fault it is that a chunk can't be read, if it is that of a chunk which it needs.
+    /// Finds the damaged dependency, if any, that makes a chunk unreadable.
     fn blame(&mut self, from: Chunks<'_>, place: Place) -> Option<Fault> {
         let mut blocks = vec![from.catalogue.block_of(place)];
         let owners = from.catalogue.entry(place).shared;
@@ -362,7 +363,7 @@ impl ChunkReader {
                 }
             }
         }
-        // The chunk's own block comes first, and is blamed by default.
+        // The chunk's own block comes first and is blamed by default.
         let others = blocks.iter().skip(1).filter(|block| **block != blocks[0]);
         others.copied().find_map(|block| match self.block(from, block, true) {
             Err(ReadError::Fault(fault)) => Some(fault),

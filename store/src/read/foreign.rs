@@ -1,7 +1,7 @@
-//! Records of packs that are not here: by a directory that somebody else gave, and checked one by one.
+//! Reads single records of absent packs, using a directory that another node supplied.
 //!
-//! Only a whole pack can be compared with its id. So a directory alone may be false: it is taken as a hint where to
-//! look, and what is found there counts only if it is what its id says.
+//! Only a complete pack can be verified against its id, so the directory is untrusted. It serves as a hint, and each
+//! chunk is verified against its own id.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,37 +14,37 @@ use crate::format::directory::{Block, PackDirectory};
 use crate::format::pack_ends::{TRAILER_BYTES, Trailer};
 use crate::state::keys::Keys;
 
-/// Why what came of a pack is not taken.
+/// An error from using data received for an absent pack.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ForeignError {
-    /// The directory is longer than what was given.
+    /// The supplied bytes do not contain the entire directory.
     #[error("the pack directory occupies the last {bytes} bytes of the pack")]
     Short {
-        /// Bytes at the pack's end that hold it.
+        /// The number of bytes needed from the end of the pack.
         bytes: u64,
     },
-    /// The bytes are not the pack's.
+    /// The bytes do not belong to the pack.
     #[error("the received data does not belong to pack {}: {reason}", id.short())]
     Wrong {
         /// The pack.
         id: PackId,
-        /// What is wrong.
+        /// The reason.
         reason: String,
     },
-    /// This store has no key to check it by, or no memory is left.
+    /// The key is missing, or memory is exhausted.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
-/// A pack's directory as somebody gave it. It contradicts neither itself nor the pack's size.
+/// A pack directory supplied by another node. It is consistent with itself and with the pack's size.
 #[derive(Debug, Clone)]
 pub struct ForeignDirectory {
     pack: PackRef,
     directory: Arc<PackDirectory>,
 }
 
-/// A chunk in a pack, and what lies back to back with it: blocks that can each be read by itself.
+/// A run of adjacent self-contained blocks that starts with the block of a wanted chunk.
 #[derive(Debug, Clone)]
 pub struct RecordRun {
     of: ForeignDirectory,
@@ -79,7 +79,7 @@ impl ForeignDirectory {
         self.pack
     }
 
-    /// How many records it lists: what it costs to keep.
+    /// The number of records, a measure of the directory's memory use.
     #[must_use]
     pub fn records(&self) -> usize {
         self.directory.records()
@@ -89,8 +89,8 @@ impl ForeignDirectory {
         &self.directory
     }
 
-    /// The block of a chunk and those that follow it, of at most so many stored bytes unless the first has more. None
-    /// if the chunk is not there, or can't be read without others.
+    /// Returns the run that starts at a chunk's block. It has at most `bytes_max` stored bytes, unless the first
+    /// block alone is larger. Returns `None` if the chunk is not in the pack or is not self-contained.
     #[must_use]
     pub fn run(&self, chunk: &ChunkId, bytes_max: u64) -> Option<RecordRun> {
         let directory = &self.directory;
@@ -112,13 +112,13 @@ impl RecordRun {
         &self.of.directory.blocks()[self.blocks.start as usize..self.blocks.end as usize]
     }
 
-    /// Where it begins in the pack.
+    /// The run's offset in the pack.
     #[must_use]
     pub fn offset(&self) -> u64 {
         self.blocks().first().map_or(0, |block| u64::from(block.offset))
     }
 
-    /// How many bytes it has there.
+    /// The run's stored size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.blocks().iter().map(|block| u64::from(block.stored_bytes)).sum()
@@ -143,7 +143,7 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
             Err(_) if !chunks.is_empty() => break,
             Err(reason) => return Err(wrong(reason)),
         };
-        // The first block has it; it comes before its neighbours.
+        // The wanted chunk is in the first block, and is returned first.
         opened.sort_by_key(|(id, _)| *id != run.wanted);
         let sound = opened.iter().take_while(|(id, plain)| directory.key().chunk_id(plain) == *id).count();
         if chunks.is_empty() && sound == 0 {
@@ -159,7 +159,7 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
     Ok(chunks)
 }
 
-/// Opens and expands a block that can be read by itself into its chunks, which are not compared with their ids.
+/// Decrypts and decompresses a self-contained block into its chunks, without verifying their ids.
 fn open_block(
     decoder: &mut Decoder,
     directory: &PackDirectory,
@@ -174,7 +174,7 @@ fn open_block(
     let mut rest = data.as_slice();
     let mut chunks = Vec::new();
     for chunk in directory.chunks_of(number).map(|chunk| directory.chunk(chunk)) {
-        // The block's bytes are as many as its chunks have.
+        // The block's size is the sum of its chunks' stored sizes.
         let (now, later) = rest.split_at_checked(chunk.data_bytes()).ok_or("a block is too short")?;
         rest = later;
         let mut plain = vec![0; chunk.plain_bytes as usize];

@@ -1,4 +1,4 @@
-//! Reading a snapshot's index together with its base's: what is where, checked against the manifest.
+//! Loads a snapshot's index together with its base's, and checks the result against the manifest.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,21 +17,21 @@ use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::{BlockPlace, Catalogue};
 
-/// A snapshot with its whole index and the catalogue of all packs that it needs.
+/// A snapshot with its complete index and the chunk index of all packs it needs.
 #[derive(Debug)]
 pub(crate) struct Whole {
     pub(crate) snapshot: Arc<Snapshot>,
-    /// What its base's restore would yield; for a base, its own.
+    /// The chunks of its base, or its own if it is a base.
     pub(crate) base: Arc<Located>,
-    /// What its restore yields.
+    /// The chunks of the snapshot.
     pub(crate) located: Arc<Located>,
-    /// A delta's index as it is stored.
+    /// A delta's index parts, as stored.
     pub(crate) parts: Vec<IndexPart>,
-    /// The base's packs come first, so that a chunk found in both is the base's.
+    /// The base's packs come first, so that a chunk present in both resolves to the base's copy.
     pub(crate) catalogue: Catalogue,
 }
 
-/// The base and the delta, or the base twice. A base that is not here is damage: no delta is without one.
+/// Returns a snapshot's base and the snapshot; for a base, both are the same. A missing base is damage.
 pub(crate) fn with_base(
     lost: &Lost,
     state: &State,
@@ -57,7 +57,7 @@ impl Whole {
         Self::load_with(pack_store, base, snapshot, catalogue)
     }
 
-    /// The same, with a catalogue of its packs. Those that hold its indexes must be here.
+    /// Loads a snapshot using an existing chunk index. The packs that hold its indexes must be present.
     pub(crate) fn load_with(
         pack_store: &PackStore,
         base: &Arc<Snapshot>,
@@ -88,7 +88,7 @@ impl Whole {
         Ok(Self { snapshot: snapshot.clone(), base, located, parts, catalogue })
     }
 
-    /// The whole index.
+    /// The complete index.
     pub(crate) fn index(&self) -> SnapshotIndex {
         self.located.index(&self.catalogue)
     }
@@ -98,7 +98,7 @@ fn absent(region: &RegionName, chunk: &ChunkId) -> String {
     format!("no listed pack holds chunk {} of region {region}", chunk.short())
 }
 
-/// Why an index can't be read.
+/// The reason why an index cannot be read.
 #[derive(Debug)]
 pub(crate) enum IndexFault {
     Absent(IndexRoot),
@@ -125,7 +125,7 @@ impl IndexFault {
     }
 }
 
-/// Reads a snapshot's index.
+/// Reads the parts of a snapshot's index.
 pub(crate) fn read_parts(
     pack_store: &PackStore,
     catalogue: &Catalogue,
@@ -143,12 +143,12 @@ pub(crate) fn read_parts(
     manifest.indexes.iter().map(read).collect()
 }
 
-/// What the parts of an index say together.
+/// Merges the parts of an index.
 pub(crate) fn together(parts: &[IndexPart]) -> SnapshotIndex {
     merged(parts.iter().map(|part| part.index.as_ref()))
 }
 
-/// Reads a part of an index from the pack that holds it.
+/// Reads one index part from its pack.
 fn read_index(
     pack_store: &PackStore,
     catalogue: &Catalogue,
@@ -164,8 +164,8 @@ fn read_index(
     SnapshotIndex::decode(&bytes).map_err(IndexFault::Undecodable)
 }
 
-/// Checks that an index is the manifest's, and that every chunk is in a listed pack with the length that
-/// its position asks for. Where the chunks are.
+/// Locates every chunk of an index. Checks that the index matches the manifest, and that each chunk is in a listed
+/// pack and has the length that its position requires.
 pub(crate) fn check_whole(
     manifest: &Manifest,
     index: &SnapshotIndex,
@@ -183,7 +183,7 @@ pub(crate) fn check_whole(
         if catalogue.plain_bytes(place) as usize != expected {
             return Err(format!("chunk {position} of region {name} does not have {expected} bytes"));
         }
-        // What stands alone needs nothing.
+        // A self-contained chunk has no dependencies to check.
         if !catalogue.is_alone(place) {
             check_references(catalogue, catalogue.block_of(place), &mut blocks)?;
         }
@@ -191,8 +191,8 @@ pub(crate) fn check_whole(
     })
 }
 
-/// Checks that what a block's chunks refer to is in a listed pack and stands alone, and that what they share is
-/// stored in one, and that the blocks of that are likewise.
+/// Checks a block's dependencies transitively: references must be self-contained chunks in listed packs, and shared
+/// pages must be stored in listed packs.
 fn check_references(
     catalogue: &Catalogue,
     block: BlockPlace,
@@ -224,7 +224,7 @@ fn check_references(
     Ok(())
 }
 
-/// The visible snapshot with this id, or an error that says there is none.
+/// Looks up a visible snapshot.
 pub(crate) fn visible(state: &State, id: SnapshotId) -> Result<Arc<Snapshot>, ReadError> {
     state.snapshots.get(&id).cloned().ok_or_else(|| ReadError::NotFound { selector: id.to_string() })
 }

@@ -1,5 +1,5 @@
-//! Which chunks a snapshot is made of, by their numbers in a catalogue: ids are long, and each is in memory once, in
-//! its pack's directory.
+//! A snapshot's chunks, by their numbers in a chunk index. Ids are long, so each is kept in memory only once, in its
+//! pack's directory.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use sustain_proto::{ChunkId, RegionIndex, RegionName, SnapshotIndex};
 
 use crate::state::packs::chunk_index::{Catalogue, ChunkNumber, Place};
 
-/// The chunks of a region, by their positions.
+/// The chunks of a region, by position.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LocatedRegion {
     /// In ascending order. A region has fewer than 2^32 positions.
@@ -15,31 +15,31 @@ pub(crate) struct LocatedRegion {
 }
 
 impl LocatedRegion {
-    /// The chunk at a position; none if that is zero or past the end.
+    /// The chunk at a position; `None` if the position is zero or beyond the end.
     pub(crate) fn get(&self, position: u64) -> Option<ChunkNumber> {
         let position = u32::try_from(position).ok()?;
         let found = self.entries.binary_search_by_key(&position, |(position, _)| *position).ok()?;
         Some(self.entries[found].1)
     }
 
-    /// The positions from this one on that are not zero, in ascending order.
+    /// The non-zero positions from `first` on, in ascending order.
     pub(crate) fn chunks_from(&self, first: u64) -> impl Iterator<Item = (u64, ChunkNumber)> + '_ {
         let first = self.entries.partition_point(|(position, _)| u64::from(*position) < first);
         self.entries[first..].iter().map(|(position, chunk)| (u64::from(*position), *chunk))
     }
 }
 
-/// The chunks of a whole snapshot.
+/// The chunks of an entire snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Located {
     regions: BTreeMap<RegionName, LocatedRegion>,
 }
 
 impl Located {
-    /// Those of a whole index, given how a chunk is found.
+    /// Locates every chunk of a complete index with `find`.
     ///
     /// # Errors
-    /// As that says.
+    /// Any error from `find`.
     pub(crate) fn new<E>(
         index: &SnapshotIndex,
         mut find: impl FnMut(&RegionName, u64, &ChunkId) -> Result<ChunkNumber, E>,
@@ -59,7 +59,7 @@ impl Located {
         self.regions.get(name)
     }
 
-    /// A region's positions from this one on that are not zero, in ascending order.
+    /// A region's non-zero positions from `first` on, in ascending order.
     pub(crate) fn chunks_from<'a>(
         &'a self,
         name: &RegionName,
@@ -68,7 +68,7 @@ impl Located {
         self.regions.get(name).into_iter().flat_map(move |region| region.chunks_from(first))
     }
 
-    /// The same, with each chunk's id, from the first on.
+    /// All non-zero positions of a region, with their chunk ids.
     pub(crate) fn named<'a>(
         &'a self,
         name: &RegionName,
@@ -77,13 +77,13 @@ impl Located {
         self.chunks_from(name, 0).map(|(position, chunk)| (position, catalogue.id(chunk)))
     }
 
-    /// All places, of all regions.
+    /// The locations of the chunks of all regions.
     pub(crate) fn places<'a>(&'a self, catalogue: &'a Catalogue) -> impl Iterator<Item = Place> + 'a {
         let chunks = self.regions.values().flat_map(|region| region.chunks_from(0));
         chunks.map(|(_, chunk)| catalogue.place(chunk))
     }
 
-    /// The index that it was made of.
+    /// Reconstructs the index.
     pub(crate) fn index(&self, catalogue: &Catalogue) -> SnapshotIndex {
         let region = |name: &RegionName| -> RegionIndex {
             self.named(name, catalogue).map(|(position, chunk)| (position, Some(chunk))).collect()

@@ -1,4 +1,4 @@
-//! Looking: snapshots, services, selectors, manifests and packs.
+//! Queries about snapshots, manifests and packs, and the durable mark.
 
 use std::collections::BTreeSet;
 
@@ -13,39 +13,39 @@ use crate::state::catalog::view::Snapshot;
 use crate::state::journal::contents::{Changes, Contents};
 use crate::state::packs::file::PackFile;
 
-/// A snapshot that is known here.
+/// A description of a snapshot in this store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SnapshotInfo {
     /// Its id.
     pub id: SnapshotId,
-    /// Whose state it is.
+    /// The service that the snapshot belongs to.
     pub service: ServiceName,
-    /// Its base; none if it is one itself.
+    /// Its base; `None` if it is a base.
     pub base: Option<SnapshotId>,
     /// The snapshots that it continues.
     pub parents: Vec<SnapshotId>,
-    /// The reign in which it was taken.
+    /// The term in which it was taken.
     pub term: Term,
-    /// Where that reign branched off.
+    /// Where that term branched off.
     pub origin: Option<TermOrigin>,
-    /// Its number along the lineage.
+    /// Its sequence number in the lineage.
     pub seq: u64,
     /// Wall clock when it was taken, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Bytes of its regions.
+    /// The total size of its regions, in bytes.
     pub bytes: u64,
-    /// Bytes of the packs that it lists and no older snapshot of this store does.
+    /// The size of the packs that it lists and no older snapshot in this store does, in bytes.
     pub bytes_new: u64,
-    /// Whether enough other nodes have it.
+    /// Whether enough other nodes hold it.
     pub durable: bool,
-    /// How many losses it survives, if it is durable.
+    /// The number of node losses it survives, if it is durable.
     pub level: Option<u32>,
-    /// For a base: the snapshots that it was made of by a rebase.
+    /// For a base, the snapshots from which a rebase made it.
     pub came_from: Vec<SnapshotId>,
 }
 
 impl SnapshotInfo {
-    /// The snapshot as peers speak of it, which is whole here.
+    /// The summary that is sent to peers. It describes the snapshot as complete.
     #[must_use]
     pub fn summary(&self) -> SnapshotSummary {
         SnapshotSummary {
@@ -59,7 +59,7 @@ impl SnapshotInfo {
     }
 }
 
-/// A pack opened for reading, as raw bytes. It stays readable while it is held, whatever is dropped.
+/// Reads a pack's raw bytes. The pack remains readable while this exists, even if it is dropped from the store.
 #[derive(Debug)]
 pub struct PackReader {
     file: PackFile,
@@ -68,7 +68,7 @@ pub struct PackReader {
 
 #[allow(clippy::len_without_is_empty)]
 impl PackReader {
-    /// Bytes of the pack.
+    /// The pack's size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.bytes
@@ -77,7 +77,7 @@ impl PackReader {
     /// Fills the buffer from this offset.
     ///
     /// # Errors
-    /// If the pack ends before, or the disk fails.
+    /// If the range is beyond the pack's end, or the disk fails.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), ReadError> {
         Ok(self.file.read_at(offset, buf)?)
     }
@@ -156,7 +156,7 @@ pub(crate) fn read_pack(catalog: &Catalog, id: PackId) -> Result<PackReader, Rea
     let bytes = *catalog.state().packs.get(&id).ok_or_else(absent)?;
     match catalog.pack_store.open(&id) {
         Ok(file) => Ok(PackReader { file, bytes }),
-        // It may have been dropped in between.
+        // The pack may have been dropped concurrently.
         Err(_) if !catalog.state().packs.contains_key(&id) => Err(absent()),
         Err(fault) => Err(fault.into()),
     }
@@ -178,7 +178,7 @@ pub(crate) fn mark_durable(catalog: &Catalog, id: SnapshotId, level: u32) -> Res
     let mut commit = catalog.begin_commit()?;
     let snapshot = {
         let state = catalog.state();
-        // A rebase may have renamed it while it was on its way.
+        // A rebase may have changed its id during replication.
         state.follow(id).ok_or_else(|| ReadError::NotFound { selector: id.to_string() })?
     };
     if snapshot.level == Some(level) {

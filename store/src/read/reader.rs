@@ -1,4 +1,4 @@
-//! Reading single chunks of a snapshot, in any order: for what is restored on demand.
+//! Random access to a snapshot's chunks, for on-demand restore, comparison and repair.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,23 +16,22 @@ use crate::state::catalog::pins::Pin;
 use crate::state::catalog::view::State;
 use crate::state::packs::chunk_index::Place;
 
-/// What a position of the grid holds.
+/// The contents of a chunk position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkRead {
-    /// Zeros, which are not stored. The buffer is as it was.
+    /// All zeros, which are not stored. The buffer is unchanged.
     Zero,
-    /// What is now in the buffer.
+    /// Data, which is now in the buffer.
     Data,
 }
 
-/// A snapshot whose chunks can be read in any order, from several threads. While it lives, no rebase removes
-/// the packs that it reads.
+/// Reads a snapshot's chunks in any order and from several threads. While it exists, no rebase removes its packs.
 pub struct SnapshotReader {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) whole: Whole,
     _pin: Pin,
     supplied: Supplied,
-    /// Not in use at present. Their number is bounded by the threads that read at once.
+    /// Idle chunk readers, at most one per concurrently reading thread.
     idle: Mutex<Vec<ChunkReader>>,
 }
 
@@ -55,9 +54,9 @@ impl SnapshotReader {
         Ok(Self::new(catalog, whole, pin))
     }
 
-    /// The reader of what was loaded, whose packs are pinned.
+    /// Wraps a loaded snapshot whose packs are pinned.
     pub(crate) fn new(catalog: &Arc<Catalog>, mut whole: Whole, pin: Pin) -> Self {
-        // Only who pushes on needs it as it is stored.
+        // Only a push needs the stored index parts.
         whole.parts = Vec::new();
         Self {
             catalog: catalog.clone(),
@@ -74,17 +73,17 @@ impl SnapshotReader {
         &self.whole.snapshot.manifest.regions
     }
 
-    /// The positions of a region that are not zero, in ascending order.
+    /// The non-zero positions of a region, in ascending order.
     pub fn data_positions(&self, region: &RegionName) -> impl Iterator<Item = u64> + '_ {
         self.whole.located.chunks_from(region, 0).map(|(position, _)| position)
     }
 
-    /// Reads the chunk at a position into a buffer of [`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES) or,
-    /// at the end of the region, of what is left of it.
+    /// Reads the chunk at a position. The buffer must be [`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES) long or,
+    /// for the last chunk, as long as the rest of the region.
     ///
     /// # Errors
-    /// If the region has no such position, the buffer has another size, or the chunk can't be read or is
-    /// not what its id says; the buffer's contents are then of no worth.
+    /// If the position is out of range, the buffer has the wrong size, or the chunk is unreadable or does not match
+    /// its id. The buffer's contents are then unspecified.
     pub fn read_chunk(
         &self,
         region: &RegionName,
@@ -110,20 +109,20 @@ impl SnapshotReader {
         Ok(ChunkRead::Data)
     }
 
-    /// Hands over a chunk that [`ReadError::Elsewhere`] asked for, whose bytes
-    /// [`Store::open_records`](crate::Store::open_records) has checked. The last few are kept.
+    /// Supplies a chunk that [`ReadError::Elsewhere`] requested and
+    /// [`Store::open_records`](crate::Store::open_records) has verified. The last few are cached.
     pub fn supply(&self, chunk: ChunkId, plain: &[u8]) {
         self.supplied.put(chunk, plain.into());
     }
 
-    /// The packs that were not here when the snapshot was opened and still are not.
+    /// The packs that were absent when the snapshot was opened and still are.
     #[must_use]
     pub fn packs_elsewhere(&self) -> Vec<PackRef> {
         let state = self.catalog.state();
         self.whole.catalogue.foreign().filter(|pack| !state.packs.contains_key(&pack.id)).collect()
     }
 
-    /// Where its chunks are read from.
+    /// The source for reading the snapshot's chunks.
     pub(crate) fn chunks(&self) -> Chunks<'_> {
         let chunks = Chunks::new(&self.catalog.pack_store, &self.whole.catalogue);
         Chunks { supplied: Some(&self.supplied), ..chunks }
@@ -141,7 +140,7 @@ impl SnapshotReader {
         }
     }
 
-    /// The snapshot that is read.
+    /// The snapshot's id.
     #[must_use]
     pub fn snapshot(&self) -> SnapshotId {
         self.whole.snapshot.id
@@ -153,21 +152,21 @@ impl SnapshotReader {
         &self.whole.snapshot.manifest
     }
 
-    /// The chunk at a position; none where the region is zero, or has no such position or name. Equal chunks have equal
-    /// ids, in all snapshots of a store.
+    /// The id of the chunk at a position; `None` if it is zero or there is no such position or region. Equal chunks
+    /// under the same key have equal ids in all snapshots.
     #[must_use]
     pub fn chunk_id(&self, region: &RegionName, position: u64) -> Option<ChunkId> {
         let chunk = self.whole.located.region(region)?.get(position)?;
         Some(self.whole.catalogue.id(chunk))
     }
 
-    /// The positions from `first` on that are not zero, in ascending order, each with its chunk.
+    /// The non-zero positions from `first` on, in ascending order, with their chunk ids.
     pub fn chunks_from(&self, region: &RegionName, first: u64) -> impl Iterator<Item = (u64, ChunkId)> + '_ {
         let chunks = self.whole.located.chunks_from(region, first);
         chunks.map(|(position, chunk)| (position, self.whole.catalogue.id(chunk)))
     }
 
-    /// The chunk at a position and the pack that holds it, if it is not zero and can be had by itself.
+    /// The chunk at a position and its pack, if the chunk is non-zero and can be fetched on its own.
     #[must_use]
     pub fn chunk_of(&self, region: &RegionName, position: u64) -> Option<(PackRef, ChunkId)> {
         let (chunk, place) = self.place_of(region, position)?;
@@ -175,7 +174,7 @@ impl SnapshotReader {
         catalogue.is_alone(place).then(|| (catalogue.pack(place.pack), chunk))
     }
 
-    /// The packs that reading the chunk at a position takes, its own first. None if it is zero.
+    /// The packs needed to read the chunk at a position, starting with its own. Empty if the chunk is zero.
     #[must_use]
     pub fn packs_of(&self, region: &RegionName, position: u64) -> Vec<PackRef> {
         let catalogue = &self.whole.catalogue;
@@ -196,7 +195,7 @@ impl SnapshotReader {
         Some((self.whole.catalogue.id(chunk), self.whole.catalogue.place(chunk)))
     }
 
-    /// The packs that were here when the snapshot was opened.
+    /// The packs that were present when the snapshot was opened.
     #[must_use]
     pub fn packs_here(&self) -> Vec<PackRef> {
         let foreign: BTreeSet<PackId> = self.whole.catalogue.foreign().map(|pack| pack.id).collect();

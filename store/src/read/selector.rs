@@ -1,4 +1,4 @@
-//! Selectors: how people name a snapshot.
+//! Selectors, the syntax with which users name a snapshot.
 
 use sustain_proto::{ServiceName, SnapshotId};
 
@@ -21,8 +21,7 @@ pub(crate) fn resolve(catalog: &Catalog, selector: &str) -> Result<SnapshotId, R
     }
 }
 
-/// With a manifest that can't be read nobody knows which snapshot is the newest, and an older one must
-/// not be taken for it.
+/// Fails if a lost manifest may be the service's newest snapshot, so that an older one is not mistaken for it.
 pub(crate) fn refuse_doubt(
     catalog: &Catalog,
     state: &State,
@@ -50,8 +49,8 @@ fn by_age(state: &State, selector: &str, service: &str, which: &str) -> Result<S
         _ => return Err(malformed("@ must be followed by latest, -1, -2 and so on")),
     };
     let not_found = || ReadError::NotFound { selector: selector.to_owned() };
-    // Counted among all: an older snapshot must not be taken for one whose files are missing. Reading that one
-    // says what is wrong with it.
+    // Count damaged snapshots too, so that an older one is not selected in their place. Reading a damaged one reports
+    // the damage.
     state.all_of_service(&service).iter().rev().nth(back).map(|snapshot| snapshot.id).ok_or_else(not_found)
 }
 

@@ -16,14 +16,14 @@ use sustain_proto::limits::GROUP_BYTES;
 use crate::error::{DiskContext, Fault};
 use crate::sys::disk::{Disk, DiskFile};
 
-/// What became of a group that was written.
+/// The result of writing a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Received {
-    /// It is here now.
+    /// The group is new and was written.
     New,
-    /// It was here before.
+    /// The group was already present.
     Known,
-    /// It is not what the list says.
+    /// The bytes do not match the group list.
     Wrong,
 }
 

@@ -1,4 +1,4 @@
-//! Receiving packs group by group, in any order and from any number of peers at once.
+//! Receives packs group by group, in any order and from several peers at once.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::read::query::read_pack;
 use crate::state::catalog::Catalog;
 use crate::sys::parallel::all_at_once;
 
-/// A pack on its way in. Dropping it keeps what came: who receives the pack again goes on from there.
+/// Receives a pack group by group. Dropping it keeps the received groups, so that a later receiver can resume.
 pub struct GroupReceiver {
     pack: PackRef,
     groups: GroupFile,
@@ -50,7 +50,7 @@ pub(crate) fn receive_groups(
         return Ok(Some(receiver));
     }
     let Some(file) = IncomingFile::open(incoming, pack)? else { return Ok(None) };
-    // Somebody else may have been a moment earlier.
+    // Another thread may have claimed the pack a moment earlier.
     let is_late = matches!(file, IncomingFile::Temporary(_));
     if let Some(receiver) = is_late.then(known).flatten() {
         return Ok(Some(receiver));
@@ -107,20 +107,20 @@ impl GroupReceiver {
         self.pack
     }
 
-    /// Whether each group is here.
+    /// For each group, whether it has been received.
     #[must_use]
     pub fn here(&self) -> Vec<bool> {
         self.groups.present()
     }
 
-    /// Bytes of a group; 0 if there is none of this number.
+    /// The size of a group in bytes; 0 if there is no such group.
     #[must_use]
     pub fn group_bytes(&self, group: usize) -> usize {
         let range = self.groups.list().range(group);
         (range.end - range.start) as usize
     }
 
-    /// Takes a group, if its bytes are the right ones.
+    /// Verifies and writes a group.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -128,13 +128,13 @@ impl GroupReceiver {
         Ok(self.groups.write(group, bytes)?)
     }
 
-    /// The list of its groups.
+    /// The group list.
     #[must_use]
     pub fn list(&self) -> &GroupList {
         self.groups.list()
     }
 
-    /// Fills the buffer from this offset, if all groups that it touches are here. Whether they are.
+    /// Fills the buffer from this offset if that range has been received, and returns whether it has.
     ///
     /// # Errors
     /// If the disk fails.
@@ -142,7 +142,7 @@ impl GroupReceiver {
         self.groups.read_if_present(offset, buf)
     }
 
-    /// Removes what came: nobody wants it any more. Whoever receives the pack from now on begins anew.
+    /// Removes the received data. A later receiver of the pack starts from scratch.
     pub fn discard(&self) {
         let mut discarded = self.discarded.lock();
         if !std::mem::replace(&mut *discarded, true) {
@@ -150,7 +150,7 @@ impl GroupReceiver {
         }
     }
 
-    /// Whether all of it is here.
+    /// Whether all groups have been received.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.groups.missing() == 0
@@ -166,7 +166,7 @@ impl GroupReceiver {
             return Err(ImportError::PackDamaged { id, reason });
         }
         self.file.file().sync().during("sync", &self.file.path()).map_err(|fault| {
-            // The system may take what it lost for saved: another sync would say that all is well.
+            // The kernel may now consider the lost pages clean, so a second sync would wrongly succeed.
             self.discard();
             fault.into()
         })

@@ -1,4 +1,4 @@
-//! Importing: manifests whose packs were received become snapshots of this store.
+//! Imports manifests whose packs have been received, making them snapshots of this store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use crate::state::keys::Keys;
 use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::Catalogue;
 
-/// Why something that came from elsewhere is not taken.
+/// An error from receiving a pack or importing a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The bytes are no manifest.
+    /// The bytes are not a valid manifest.
     #[error("invalid manifest")]
     Manifest(#[from] ManifestError),
-    /// A delta came without its base, which is not here either.
+    /// A delta's base was not supplied and is not in the store.
     #[error("snapshot {snapshot} needs base {base}, which was not supplied and is not in the store")]
     BaseUnknown {
         /// The delta.
@@ -30,58 +30,58 @@ pub enum ImportError {
         /// Its base.
         base: SnapshotId,
     },
-    /// A delta refers to something that can't be its base.
+    /// A delta names a snapshot that cannot be its base.
     #[error("snapshot {snapshot} cannot be a delta against {base}: {reason}")]
     WrongBase {
         /// The delta.
         snapshot: SnapshotId,
-        /// What it calls its base.
+        /// The base that it names.
         base: SnapshotId,
-        /// Why not.
+        /// The reason.
         reason: &'static str,
     },
-    /// A pack that a manifest lists is not here.
+    /// A pack that a manifest lists is absent.
     #[error("pack {id} has not been received yet")]
     PackMissing {
         /// Its id.
         id: PackId,
     },
-    /// The packs do not hold what the manifest says.
+    /// The packs do not match the manifest.
     #[error("snapshot {snapshot} does not match its packs: {reason}")]
     Contradiction {
         /// The snapshot.
         snapshot: SnapshotId,
-        /// What is wrong.
+        /// The reason.
         reason: String,
     },
-    /// A pack that is larger than packs may be, or that has more bytes than announced.
+    /// A pack exceeds the maximum size or its announced size.
     #[error("pack {id} has {bytes} bytes, at most {bytes_max} are allowed")]
     PackTooLarge {
         /// Its id.
         id: PackId,
-        /// Bytes announced or received.
+        /// The announced or received size.
         bytes: u64,
         /// The limit.
         bytes_max: u64,
     },
-    /// The bytes received are not the pack's.
+    /// The received bytes do not match the pack's id.
     #[error("the received data is not pack {id}: {reason}")]
     PackDamaged {
         /// Its id.
         id: PackId,
-        /// What is wrong.
+        /// The reason.
         reason: String,
     },
-    /// What is here already can't be read.
+    /// Existing data cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl ImportError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -97,14 +97,14 @@ impl ImportError {
     }
 }
 
-/// Manifests that were given, decoded, each with its base.
+/// The decoded manifests of an import.
 pub(crate) struct Given {
     snapshots: BTreeMap<SnapshotId, Arc<Snapshot>>,
     order: Vec<SnapshotId>,
 }
 
 impl Given {
-    /// Decodes them. From then on the keys of their services are found.
+    /// Decodes manifests, and makes the keys of their services available.
     pub(crate) fn decode(keys: &Keys, manifests: &[Vec<u8>]) -> Result<Self, ImportError> {
         let mut given = Self { snapshots: BTreeMap::new(), order: Vec::new() };
         for encoded in manifests {
@@ -115,7 +115,7 @@ impl Given {
                 given.order.push(id);
             }
         }
-        // Bases first, as their deltas need them.
+        // Bases come first, because their deltas need them.
         given.order.sort_by_key(|id| given.snapshots[id].manifest.base().is_some());
         Ok(given)
     }
@@ -124,7 +124,7 @@ impl Given {
         self.order.iter().map(|id| &self.snapshots[id])
     }
 
-    /// The base of a snapshot, from those given or from the store.
+    /// Finds a snapshot's base among the supplied manifests or in the store.
     pub(crate) fn base(&self, state: &State, snapshot: &Arc<Snapshot>) -> Result<Arc<Snapshot>, ImportError> {
         let Some(base) = snapshot.manifest.base() else {
             return Ok(snapshot.clone());
@@ -152,7 +152,7 @@ pub(crate) fn packs_lacking(catalog: &Catalog, manifests: &[Vec<u8>]) -> Result<
     let mut lacking = Vec::new();
     let mut seen = BTreeSet::new();
     for snapshot in given.in_order() {
-        // A base that is known here may have lost packs, which are then to be had again.
+        // A local base may have lost packs, which must then be received again.
         let base = given.base(&state, snapshot)?;
         for pack in base.manifest.packs.iter().chain(&snapshot.manifest.packs) {
             if seen.insert(pack.id) && !state.packs.contains_key(&pack.id) {
@@ -177,13 +177,13 @@ pub(crate) fn import(catalog: &Arc<Catalog>, manifests: &[Vec<u8>]) -> Result<Ve
     for (base, snapshot) in &pairs {
         require_packs(&catalog.state(), base)?;
         require_packs(&catalog.state(), snapshot)?;
-        // Without the key, nobody can be told wrong contents here: who reads them has it, and checks them then.
+        // Skipping the check without the key is safe: any reader has the key and verifies the contents then.
         let can_read = catalog.keys.find(snapshot.manifest.key).is_ok();
         if can_read && !catalog.state().snapshots.contains_key(&snapshot.id) {
             check(&catalog.pack_store, base, snapshot)?;
         }
     }
-    // From now on the folder is to say which key it was given.
+    // From now on the key note must identify the cluster's secret.
     catalog.keys.note_given_key(&catalog.disk, &catalog.layout)?;
     publish_imported(catalog, &given)?;
     Ok(given.order)
@@ -193,7 +193,7 @@ fn publish_imported(catalog: &Catalog, given: &Given) -> Result<(), ImportError>
     let mut commit = catalog.begin_commit()?;
     let new: Vec<Arc<Snapshot>> = {
         let state = catalog.state();
-        // What was dropped since it was checked would leave a manifest without its packs or base.
+        // Check again under the lock: a pack or a base may have been dropped since the first check.
         for snapshot in given.in_order() {
             require_packs(&state, snapshot)?;
             given.base(&state, snapshot)?;
@@ -203,7 +203,7 @@ fn publish_imported(catalog: &Catalog, given: &Given) -> Result<(), ImportError>
     if new.is_empty() {
         return Ok(());
     }
-    // So that an interruption leaves no delta whose base is not here.
+    // The intents ensure that a crash leaves no delta without its base.
     let with_new_base = |s: &&Arc<Snapshot>| {
         s.manifest.base().is_some_and(|base| new.iter().any(|snapshot| snapshot.id == base))
     };
@@ -228,7 +228,7 @@ fn require_packs(state: &State, snapshot: &Snapshot) -> Result<(), ImportError> 
     Ok(())
 }
 
-/// Checks that the listed packs hold the index, and every chunk that it names.
+/// Checks that the listed packs contain the index and every chunk that it names.
 fn check(pack_store: &PackStore, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<(), ImportError> {
     let contradiction = |reason| ImportError::Contradiction { snapshot: snapshot.id, reason };
     let mut catalogue = Catalogue::default();

@@ -1,8 +1,8 @@
-//! The folder of packs that are on their way in, group by group. What came survives the process that received it: each
-//! group is checked against the pack's list before it counts, also what an earlier process wrote.
+//! The `incoming/` directory, which holds partly received packs so that transfers can resume after a restart.
 //!
-//! One process at a time uses the folder, and keeps it locked; files of others are temporary ones. A file goes when its
-//! pack is here, when somebody has all that he wanted, when there are too many, and with unlisted packs.
+//! One process at a time locks and uses the directory; other processes receive into temporary files. A file is
+//! removed when its pack is stored, when the receiver discards it, when there are too many files, and when unlisted
+//! packs are collected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,33 +21,35 @@ use crate::sys::disk::{Disk, DiskFile, DiskLock};
 use crate::sys::layout::Layout;
 use crate::sys::temporary::{TemporaryFile, new_name};
 
-/// What this process does in the folder.
+/// This process's use of the `incoming/` directory.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     used: Mutex<Used>,
-    /// Told when a file was opened, or could not be.
+    /// Notified when a claimed file has been opened or has failed to open.
     opened: Condvar,
     pub(super) catalog: Arc<Catalog>,
 }
 
 #[derive(Debug, Default)]
 struct Used {
-    /// Held from the first pack on, as long as the store is open.
+    /// The directory lock, held from the first pack until the store is closed.
     lock: Option<Box<dyn DiskLock>>,
-    /// Packs that are being received, and by what.
+    /// The packs that are being received.
     claimed: BTreeMap<PackId, Claim>,
     claims_ever: u64,
-    /// Files in the folder.
+    /// The files in the directory.
     files: BTreeSet<PackId>,
 }
 
-/// Who receives a pack. One whose receiver is gone may be taken over: nobody writes to its file any more.
+/// A claim on a pack's file. A claim whose receiver has been dropped can be taken over, because nothing writes to the
+/// file any more.
 #[derive(Debug)]
 struct Claim {
     number: u64,
-    /// None while its file is being opened.
+    /// `None` while the file is being opened.
     receiver: Option<Weak<GroupReceiver>>,
-    /// Its file has the pack's name. The claim stays until the pack is noted: who looks for it meanwhile finds it here.
+    /// Set once the file has been renamed. The claim remains until the pack is committed, so that lookups in between
+    /// find it.
     named: bool,
 }
 
@@ -62,8 +64,8 @@ impl Incoming {
         Self { used: Mutex::default(), opened: Condvar::new(), catalog }
     }
 
-    /// What receives a pack, if something does. While its file is being opened that is waited for: what an earlier
-    /// process wrote is read then, and would come again for whoever takes another file.
+    /// Returns a pack's active receiver. Waits while its file is being opened and verified, because a caller that
+    /// used another file would download the existing groups again.
     pub(crate) fn receiver(&self, id: &PackId) -> Option<Arc<GroupReceiver>> {
         let mut used = self.used();
         while used.claimed.get(id).is_some_and(|claim| claim.receiver.is_none()) {
@@ -72,7 +74,7 @@ impl Incoming {
         used.claimed.get(id)?.receiver.as_ref()?.upgrade()
     }
 
-    /// Notes what receives a pack, so that whoever wants it, too, need not begin anew.
+    /// Registers a pack's receiver, so that other callers can share it.
     pub(crate) fn note(&self, id: &PackId, receiver: &Arc<GroupReceiver>) {
         if let Some(claimed) = self.used().claimed.get_mut(id) {
             claimed.receiver = Some(Arc::downgrade(receiver));
@@ -88,18 +90,18 @@ impl Incoming {
 /// The file of a pack that is being received.
 #[derive(Debug)]
 pub(crate) enum IncomingFile {
-    /// In the folder, where it stays when it is dropped.
+    /// A file in `incoming/`, which remains when this is dropped.
     Kept {
-        /// Whose folder it is.
+        /// The owner of the directory.
         incoming: Arc<Incoming>,
         /// The pack.
         id: PackId,
-        /// The claim to it.
+        /// The number of the claim.
         claim: u64,
         /// The open file.
         file: Arc<dyn DiskFile>,
     },
-    /// A temporary one: somebody else receives the pack, too.
+    /// A temporary file, used when the pack or the directory is claimed elsewhere.
     Temporary(TemporaryFile),
 }
 
@@ -116,11 +118,12 @@ impl Drop for IncomingFile {
 }
 
 impl IncomingFile {
-    /// Opens the file of a pack, which may have something of it already. None if the pack is here.
+    /// Opens a pack's file, which may already hold some groups. Returns `None` if the pack is already stored.
     pub(crate) fn open(incoming: &Arc<Incoming>, pack: PackRef) -> Result<Option<Self>, Fault> {
         let catalog = &incoming.catalog;
         let (disk, layout, id) = (&catalog.disk, &catalog.layout, pack.id);
-        // A claim goes after its pack was noted: there is no moment at which neither is seen.
+        // A claim is released only after its pack is committed, so under this lock at least one of the two is
+        // visible.
         let mut used = incoming.used();
         if catalog.state().packs.get(&id) == Some(&pack.bytes) {
             return Ok(None);
@@ -160,7 +163,7 @@ impl IncomingFile {
         }
     }
 
-    /// Gives the file the pack's name. The caller holds the commit lock and syncs the folder.
+    /// Renames the file to the pack's final path. The caller holds the commit lock and syncs the directory.
     pub(crate) fn rename(&self, catalog: &Catalog, id: &PackId) -> Result<(), Fault> {
         let to = catalog.layout.pack(id);
         match self {
@@ -175,8 +178,8 @@ impl IncomingFile {
         }
     }
 
-    /// Gives the claim up if the file has its pack's name: that was noted, or could not be. Whoever wants the pack from
-    /// now on, and does not find it, begins anew.
+    /// Releases the claim on a renamed file after its commit has succeeded or failed. A later receiver that does not
+    /// find the pack starts from scratch.
     pub(crate) fn settled(&self) {
         if let Self::Kept { incoming, id, claim, .. } = self {
             let mut used = incoming.used();
@@ -186,12 +189,12 @@ impl IncomingFile {
         }
     }
 
-    /// Removes the file: what it holds is of no use. One that has its pack's name stays.
+    /// Removes the file, unless it has already been renamed.
     pub(crate) fn remove(&self) {
         if let Self::Kept { incoming, id, claim, .. } = self {
             let mut used = incoming.used();
             if used.own(id, *claim).is_some_and(|own| !own.named) {
-                // What stays is removed by the next opening.
+                // After a failure, the next open removes the file.
                 let _ = incoming.catalog.disk.remove(&self.path());
                 used.files.remove(id);
             }
@@ -200,12 +203,12 @@ impl IncomingFile {
 }
 
 impl Used {
-    /// The claim of this number, if it is still one.
+    /// Returns the claim with this number, if it is still current.
     fn own(&mut self, id: &PackId, number: u64) -> Option<&mut Claim> {
         self.claimed.get_mut(id).filter(|claim| claim.number == number)
     }
 
-    /// Makes the folder this process's. False if another one has it, or it can't be used.
+    /// Locks the directory for this process. Returns `false` if another process holds it or it is unusable.
     fn enter(&mut self, disk: &dyn Disk, layout: &Layout) -> bool {
         if self.lock.is_some() {
             return true;
@@ -231,7 +234,7 @@ impl Used {
         }
     }
 
-    /// Removes what nobody receives if there are too many files.
+    /// Removes unclaimed files if there are too many files.
     fn make_room(&mut self, disk: &dyn Disk, layout: &Layout) {
         if self.files.len() >= limits::INCOMING_FILES_MAX {
             self.remove_unclaimed(disk, layout);
@@ -254,8 +257,8 @@ pub(crate) fn remove_incoming(incoming: &Incoming) {
     }
 }
 
-/// Removes what came of packs that are here by now, and what is no pack's, unless somebody uses the folder. How many
-/// files these were; what can't be removed takes space, and harms nothing.
+/// Removes files of packs that are already stored, and unrelated files, unless another process uses the directory.
+/// Returns the number removed. A file that cannot be removed only wastes space.
 pub(crate) fn sweep_incoming(disk: &dyn Disk, layout: &Layout, state: &State) -> usize {
     let folder = layout.incoming();
     let Ok(_lock) = disk.lock(&folder) else { return 0 };

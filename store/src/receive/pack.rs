@@ -1,4 +1,5 @@
-//! Receiving packs: bytes from elsewhere, worth nothing until their hash is checked.
+//! Receives a pack as a byte stream, and commits received packs. Received bytes are untrusted until their hash is
+//! verified.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,7 +23,7 @@ use crate::state::packs::file::read_directory;
 use crate::sys::disk::DiskFile;
 use crate::sys::temporary::{TemporaryFile, new_name};
 
-/// A pack on its way in. Dropping it discards what came.
+/// Receives a pack sequentially. Dropping it discards the received data.
 pub struct PackReceiver {
     catalog: Arc<Catalog>,
     expected: PackRef,
@@ -57,10 +58,10 @@ pub(crate) fn receive_pack(
 }
 
 impl PackReceiver {
-    /// Takes the next bytes.
+    /// Appends the next bytes.
     ///
     /// # Errors
-    /// If there are more than announced, or the disk is full or fails.
+    /// If they exceed the announced size, or the disk is full or fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
         let total = self.written.saturating_add(bytes.len() as u64);
         if total > self.expected.bytes {
@@ -73,24 +74,24 @@ impl PackReceiver {
         Ok(())
     }
 
-    /// How many bytes came so far.
+    /// The number of bytes received so far.
     #[must_use]
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// Checks the hash and, if its key is here, the directory, syncs, and gives the pack its name. It is then kept
-    /// until a manifest that lists it is imported, or until too many others came after it.
+    /// Verifies the hash and, if the key is available, the directory, and then stores the pack durably. Until a
+    /// manifest that lists it is imported, it can be evicted by too many later packs.
     ///
     /// # Errors
-    /// If the bytes are not the pack's, or the disk is full or fails.
+    /// If the bytes do not match the pack's id, or the disk is full or fails.
     pub fn finish(self) -> Result<PackRef, ImportError> {
         let pack = self.expected;
         SyncedPack::name_all(&[self.sync()?])?;
         Ok(pack)
     }
 
-    /// The same without giving it its name.
+    /// Verifies and syncs the pack without committing it.
     pub(crate) fn sync(self) -> Result<SyncedPack, ImportError> {
         let directory = self.check()?.map(Arc::new);
         self.file.file().sync().during("sync", self.file.path())?;
@@ -98,7 +99,7 @@ impl PackReceiver {
         Ok(SyncedPack { catalog, pack: expected, file: IncomingFile::Temporary(file), directory })
     }
 
-    /// The pack's directory, if its key is here.
+    /// Verifies the pack, and returns its directory if the key is available.
     fn check(&self) -> Result<Option<PackDirectory>, ImportError> {
         let PackRef { id, bytes } = self.expected;
         let damaged = |reason: String| ImportError::PackDamaged { id, reason };
@@ -112,7 +113,7 @@ impl PackReceiver {
     }
 }
 
-/// A pack that is whole, checked and synced, and has no name yet. Dropping it discards it.
+/// A complete, verified and synced pack that is not yet committed. Dropping it discards it.
 pub(crate) struct SyncedPack {
     catalog: Arc<Catalog>,
     pub(crate) pack: PackRef,
@@ -121,17 +122,17 @@ pub(crate) struct SyncedPack {
 }
 
 impl SyncedPack {
-    /// Gives packs of one store their names.
+    /// Commits packs, which must belong to the same store.
     pub(crate) fn name_all(packs: &[Self]) -> Result<(), Fault> {
         let Some(first) = packs.first() else { return Ok(()) };
         name_packs(&first.catalog, packs.iter().map(|it| (it.pack, &it.file, it.directory.clone())).collect())
     }
 }
 
-/// A synced pack that gets its name, and its directory if the key is here.
+/// A synced pack to commit, with its directory if the key is available.
 type Unnamed<'a> = (PackRef, &'a IncomingFile, Option<Arc<PackDirectory>>);
 
-/// Gives packs that are synced their names, all together, and notes them. Files of those that are here already go.
+/// Renames synced packs into place and commits them together. Files of packs that are already stored are removed.
 pub(crate) fn name_packs(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
     let files: Vec<&IncomingFile> = packs.iter().map(|(_, file, _)| *file).collect();
     let outcome = name_and_note(catalog, packs);
@@ -158,7 +159,7 @@ fn name_and_note(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault
     register(catalog, &mut commit, &named)
 }
 
-/// The directory of a pack whose bytes are as they should be, if its key is here.
+/// Validates the directory of a pack whose hash has been verified. Returns `None` if the key is missing.
 pub(crate) fn check_directory(
     keys: &Keys,
     id: PackId,
@@ -173,7 +174,7 @@ pub(crate) fn check_directory(
     }
 }
 
-/// Notes received packs; drops the oldest ones if there are too many that nobody has imported.
+/// Commits received packs, and evicts the oldest ones if too many are waiting to be imported.
 fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Result<(), Fault> {
     let state = catalog.state();
     let mut changes = Changes { add: Contents::default(), remove: Contents::default() };
@@ -200,7 +201,7 @@ fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Re
     commit.apply(&changes, Vec::new())?;
     commit.settle_aside();
     for id in changes.remove.received.keys() {
-        // What can't be removed now is swept at the next opening.
+        // After a failure, the next open removes the file.
         let _ = commit.remove_pack(*id);
     }
     Ok(())
@@ -216,7 +217,7 @@ pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> R
     let mut changes = Changes::default();
     {
         let state = catalog.seen();
-        // Of the others something may still be to come.
+        // Packs in doubt stay, because a lost manifest may list them.
         let waits = |id: &&PackId| state.received.get(id).is_some_and(|turn| *turn < IN_DOUBT);
         for id in packs.iter().filter(waits).filter(|id| !state.lists(id)) {
             changes.remove.received.extend(state.received.get(id).map(|turn| (*id, *turn)));
@@ -226,7 +227,7 @@ pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> R
     commit.apply(&changes, Vec::new())?;
     commit.settle_aside();
     for id in changes.remove.packs.keys() {
-        // What can't be removed now is swept at the next opening.
+        // After a failure, the next open removes the file.
         let _ = commit.remove_pack(*id);
     }
     Ok(())

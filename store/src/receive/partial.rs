@@ -1,4 +1,4 @@
-//! Opening a snapshot of which not all packs are here: what a restore can do without comes later.
+//! Opens a snapshot before all its packs are present, so that a restore can start early.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::chunk_index::Catalogue;
 
-/// How far a snapshot can be opened.
+/// The result of opening a snapshot with absent packs.
 #[derive(Debug)]
 pub enum Partial {
-    /// These packs must be received first; then it is to be tried again, which may show that others are needed too.
+    /// These packs must be received first. A retry may then reveal that more are needed.
     Lacking(Vec<PackRef>),
-    /// All regions can be restored but those that may wait, whose chunks are here or in a known pack elsewhere.
+    /// All regions can be restored except the deferred ones, whose chunks are local or in known remote packs.
     Open(Box<SnapshotReader>),
 }
 
-/// What of a snapshot may come after it was opened.
+/// The parts of a snapshot that may arrive after it is opened.
 #[derive(Debug, Clone, Copy)]
 pub enum Later<'a> {
-    /// These regions. What of them can't be had chunk by chunk must be here.
+    /// These regions. Any of their chunks that cannot be fetched individually must already be present.
     Regions(&'a [RegionName]),
-    /// All but its indexes, in whole packs: for [`SnapshotReader::restore_as_it_comes`].
+    /// Everything except the indexes, as complete packs; see [`SnapshotReader::restore_as_it_comes`].
     Packs,
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn open_partial(
     };
     let ((base, here, elsewhere), pin) = catalog.pinned(choose)?;
     let mut catalogue = Catalogue::default();
-    // First, so that a record that is also elsewhere is the one that is here.
+    // Add local packs first, so that they take precedence for records that are also remote.
     catalogue.add(&catalog.pack_store, &here)?;
     for pack in elsewhere {
         let found = directories.iter().find(|given| given.pack() == pack);
@@ -111,7 +111,7 @@ fn lacking_for_regions(whole: &Whole, lazy: &[RegionName]) -> Vec<PackRef> {
         chunks.map(|(_, chunk)| catalogue.place(chunk))
     };
     let mut blocks = catalogue.blocks_needed(places(false).map(|place| catalogue.block_of(place)));
-    // What stands alone can be had one by one, whether it is wanted or another chunk refers to it.
+    // Self-contained chunks can be fetched individually, whether they are wanted directly or as references.
     let together = places(true).filter(|place| !catalogue.is_alone(*place));
     let needed = catalogue.blocks_needed(together.map(|place| catalogue.block_of(place)));
     blocks.extend(needed.into_iter().filter(|block| !catalogue.is_block_alone(*block)));

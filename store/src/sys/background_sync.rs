@@ -1,5 +1,5 @@
-//! Syncing a file on a thread of its own, while what comes after it is still being made: the disk and the cores then
-//! work at the same time.
+//! Syncs a file on a background thread while the next one is being produced, so that the disk and the CPUs work in
+//! parallel.
 
 use std::io;
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 
 use super::disk::DiskFile;
 
-/// How far a file's sync is.
+/// The progress of a file's sync.
 #[derive(Debug)]
 enum State {
-    /// Whoever asks for it does it.
+    /// The first waiter performs the sync.
     NotBegun,
     Running(JoinHandle<io::Result<()>>),
     Done,
     Failed,
 }
 
-/// A file that is to be synced. Dropping it waits for what is running.
+/// A file that must be synced. Dropping it waits for a running sync.
 #[derive(Debug)]
 pub(crate) struct Syncing {
     file: Arc<dyn DiskFile>,
@@ -27,12 +27,12 @@ pub(crate) struct Syncing {
 }
 
 impl Syncing {
-    /// Of this file, once everything is written to it.
+    /// Wraps a file that has been completely written.
     pub(crate) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self { file, state: Mutex::new(State::NotBegun) }
     }
 
-    /// Begins it, unless that was done or there is no thread to be had.
+    /// Starts the sync, unless it has already started or no thread can be spawned.
     pub(crate) fn begin(&self) {
         let mut state = self.state.lock();
         if matches!(*state, State::NotBegun) {
@@ -43,16 +43,16 @@ impl Syncing {
         }
     }
 
-    /// Waits until it is done, or does it.
+    /// Waits for the sync, or performs it.
     ///
     /// # Errors
-    /// If the sync failed. It is not tried again then, as the system may take what it lost for saved.
+    /// If the sync failed. It is never retried, because the kernel may consider the lost pages clean.
     pub(crate) fn wait(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        // What ends in between has not succeeded.
+        // If this is interrupted by a panic, the sync counts as failed.
         let outcome = match std::mem::replace(&mut *state, State::Failed) {
             State::NotBegun => self.file.sync(),
-            // Its panic is a bug; it goes on as if it had happened here.
+            // A panic in the thread is a bug, so propagate it.
             State::Running(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
             State::Done => Ok(()),
             State::Failed => Err(io::Error::other("an earlier sync failed")),
@@ -68,7 +68,7 @@ impl Drop for Syncing {
     fn drop(&mut self) {
         let state = self.state.get_mut();
         if let State::Running(thread) = std::mem::replace(state, State::Done) {
-            // Nobody wants the file any more.
+            // The file is no longer needed, so the result does not matter.
             let _ = thread.join();
         }
     }
@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// Fails its syncs, and counts them.
+    /// A file whose syncs fail and are counted.
     #[derive(Debug, Default)]
     struct Failing(AtomicUsize);
 
@@ -115,7 +115,7 @@ mod tests {
         }
     }
 
-    /// A second sync would say that all is well, while what the first one lost never reaches the disk.
+    /// A second sync would succeed although the data that the first one lost never reaches the disk.
     #[test]
     fn a_sync_that_failed_is_told_each_time_and_not_tried_again() {
         for begun in [true, false] {

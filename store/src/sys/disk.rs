@@ -1,4 +1,4 @@
-//! The disk as the store sees it: few calls, so that tests can fail or cut the power at any of them.
+//! The store's interface to the disk. It is small, so that tests can inject a failure or a power cut at every call.
 
 use std::fmt::Debug;
 use std::fs::{self, File};
@@ -8,148 +8,148 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// One thing in a folder.
+/// An entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DiskEntry {
-    /// Its name, without the folder. Names that are no UTF-8 are never the store's and are left out.
+    /// The file name. Names that are not UTF-8 never belong to the store and are omitted.
     pub name: String,
-    /// Whether it is a folder.
+    /// Whether it is a directory.
     pub folder: bool,
-    /// Bytes, if it is a file.
+    /// The size, if it is a file.
     pub bytes: u64,
 }
 
-/// Which file a name stands for, and how large it is.
+/// The identity and size of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskStamp {
-    /// The file's number. No other file has it while this one has a name or is open.
+    /// The inode number. It is unique while the file has a name or is open.
     pub number: u64,
-    /// Bytes.
+    /// The size in bytes.
     pub bytes: u64,
 }
 
-/// Keeps a file or folder locked as long as it lives, and no longer than its process.
+/// A guard that keeps a file or directory locked until it is dropped or its process exits.
 pub trait DiskLock: Debug + Send + Sync {}
 
-/// Every way in which the store touches its files.
+/// All file system operations that the store uses.
 pub trait Disk: Debug + Send + Sync {
-    /// Makes a folder and those above it; it may exist.
+    /// Creates a directory and its parents. The directory may already exist.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn create_folder(&self, path: &Path) -> io::Result<()>;
 
-    /// What is in a folder, in no particular order.
+    /// Lists a directory in no particular order.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>>;
 
-    /// Makes a file that may not exist yet, readable by its owner only.
+    /// Creates a new file that only its owner can read. The file must not exist.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
 
-    /// Opens a file, to read and if so wanted to write.
+    /// Opens a file for reading and, optionally, writing.
     ///
     /// # Errors
-    /// ENXIO if it is a pipe, a socket or a device, of which none is waited for; else as the system says.
+    /// ENXIO, without blocking, for a pipe, a socket or a device; otherwise any I/O error.
     fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>>;
 
-    /// Renames a file, replacing what has the new name.
+    /// Renames a file, replacing the target.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a folder survive a power cut.
+    /// Makes a directory's entries durable.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn sync_folder(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a folder, which must be empty.
+    /// Removes an empty directory.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn remove_folder(&self, path: &Path) -> io::Result<()>;
 
-    /// Which file has this name now.
+    /// Returns the identity and size of the file at a path.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn stamp(&self, path: &Path) -> io::Result<DiskStamp>;
 
-    /// Locks a file or folder against other processes and other handles.
+    /// Locks a file or directory against other processes and other handles.
     ///
     /// # Errors
-    /// `WouldBlock` if somebody holds it, and as for [`Disk::open`].
+    /// `WouldBlock` if the lock is held; otherwise as for [`Disk::open`].
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
 
-    /// The process that holds a lock, if that can be told.
+    /// Returns the process that holds a lock, if it can be determined.
     fn lock_holder(&self, path: &Path) -> Option<u32>;
 }
 
-/// An open file. Usable from several threads.
+/// An open file that several threads can use.
 #[allow(clippy::len_without_is_empty)]
 pub trait DiskFile: Debug + Send + Sync {
-    /// Its number, as in [`DiskStamp`].
+    /// Returns the inode number, as in [`DiskStamp`].
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn number(&self) -> io::Result<u64>;
 
-    /// Its size.
+    /// Returns the size in bytes.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn bytes(&self) -> io::Result<u64>;
 
     /// Fills the buffer from this offset.
     ///
     /// # Errors
-    /// `UnexpectedEof` if the file ends before.
+    /// `UnexpectedEof` if the file is too short.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
 
-    /// Writes all of the buffer at this offset.
+    /// Writes the entire buffer at this offset.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()>;
 
-    /// Cuts the file, or extends it by zeros.
+    /// Truncates the file or extends it with zeros.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn set_bytes(&self, bytes: u64) -> io::Result<()>;
 
-    /// Makes these bytes zeros and their room free, as far as the file system can: one that can't leaves them.
+    /// Punches a hole. Does nothing if the file system does not support holes.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn punch(&self, offset: u64, bytes: u64) -> io::Result<()>;
 
-    /// Makes its bytes survive a power cut.
+    /// Makes the file's data durable.
     ///
     /// # Errors
-    /// As the system says.
+    /// Any I/O error.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The machine's own disk.
+/// The local file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
 #[derive(Debug)]
 struct RealLock {
-    // Closing the file frees the lock, also when the process is killed.
+    // Closing the file releases the lock, even if the process is killed.
     _locked: File,
 }
 
@@ -167,7 +167,7 @@ impl Disk for RealDisk {
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };
-            // A file may vanish between the listing and this.
+            // A file may be removed after it was listed.
             let Ok(metadata) = entry.metadata() else {
                 continue;
             };
@@ -218,12 +218,12 @@ impl Disk for RealDisk {
     }
 }
 
-/// Opens a file or folder. Of pipes, the other end is not waited for, and nothing is done with what is neither.
+/// Opens a regular file or a directory. Anything else is refused, without waiting for the other end of a pipe.
 fn open_here(path: &Path, write: bool) -> io::Result<File> {
     let open =
         |flags: OFlags| File::options().read(true).write(write).custom_flags(flags.bits() as i32).open(path);
     let file = match open(OFlags::NONBLOCK) {
-        // Somebody has a lease on a file (fcntl(2)), which is taken from him while this waits.
+        // Another process holds a lease on the file (fcntl(2)). A blocking open waits until the lease is broken.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => open(OFlags::empty())?,
         outcome => outcome?,
     };
@@ -231,8 +231,8 @@ fn open_here(path: &Path, write: bool) -> io::Result<File> {
     if kind.is_file() || kind.is_dir() { Ok(file) } else { Err(rustix::io::Errno::NXIO.into()) }
 }
 
-/// The process that holds the flock on the file of this number, from the system's list: proc_locks(5). Devices are not
-/// compared, as some file systems give another one there than by `stat`.
+/// Finds the holder of the flock on an inode in the text of proc_locks(5). Device numbers are not compared, because
+/// some file systems report a different one there than in `stat`.
 fn holder_in(locks: &str, number: u64) -> Option<u32> {
     let holds = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -1,4 +1,4 @@
-//! Where in the store's folder each file is.
+//! The paths of the files in a store's directory.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ const MANIFEST_SUFFIX: &str = ".manifest";
 const SEGMENT_SUFFIX: &str = ".segment";
 const FRAGMENT_SUFFIX: &str = ".fragment";
 
-/// The paths of one store, as one of the processes that have it open sees them.
+/// The paths of one store, as seen by one process.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
     root: PathBuf,
@@ -18,7 +18,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// For the process of this name, which no other one has or had.
+    /// `process` is a name that no other process has ever used.
     pub(crate) fn new(root: &Path, process: String) -> Self {
         Self { root: root.to_owned(), process }
     }
@@ -36,7 +36,7 @@ impl Layout {
         self.root.join("key")
     }
 
-    /// The secrets of a store that is used by itself, a file for each service.
+    /// The key files of a standalone store, one per service.
     pub(crate) fn keys(&self) -> PathBuf {
         self.root.join("keys")
     }
@@ -57,7 +57,7 @@ impl Layout {
         self.root.join("manifests")
     }
 
-    /// What is left of packs that are damaged.
+    /// The quarantine directory for damaged packs.
     pub(crate) fn aside(&self) -> PathBuf {
         self.root.join("aside")
     }
@@ -66,7 +66,7 @@ impl Layout {
         self.aside().join(format!("{id}{PACK_SUFFIX}"))
     }
 
-    /// What came so far of packs that are received group by group.
+    /// The directory of partly received packs.
     pub(crate) fn incoming(&self) -> PathBuf {
         self.root.join("incoming")
     }
@@ -75,32 +75,32 @@ impl Layout {
         self.incoming().join(format!("{id}{PACK_SUFFIX}"))
     }
 
-    /// Why a pack was set aside.
+    /// The file that records why a pack was quarantined.
     pub(crate) fn aside_reason(&self, id: &PackId) -> PathBuf {
         self.aside().join(format!("{id}{REASON_SUFFIX}"))
     }
 
-    /// Room for what makes space on a full disk.
+    /// The space reserved for freeing space on a full disk.
     pub(crate) fn reserve(&self) -> PathBuf {
         self.root.join("reserve")
     }
 
-    /// When each pack was checked last.
+    /// The scrub log.
     pub(crate) fn checked(&self) -> PathBuf {
         self.root.join("checked")
     }
 
-    /// Of all processes: a folder for each.
+    /// The parent of every process's temporary directory.
     pub(crate) fn all_temporaries(&self) -> PathBuf {
         self.root.join("tmp")
     }
 
-    /// Of this process.
+    /// This process's temporary directory.
     pub(crate) fn temporaries(&self) -> PathBuf {
         self.all_temporaries().join(&self.process)
     }
 
-    /// The processes that have the store open: a file for each, which it keeps locked.
+    /// The directory in which each process that has the store open keeps a locked file.
     pub(crate) fn processes(&self) -> PathBuf {
         self.root.join("processes")
     }
@@ -110,7 +110,7 @@ impl Layout {
         self.processes().join(process)
     }
 
-    /// The pins that people set, a file each.
+    /// The named pins, one file each.
     pub(crate) fn pins(&self) -> PathBuf {
         self.root.join("pins")
     }
@@ -119,7 +119,7 @@ impl Layout {
         self.pins().join(name.as_str())
     }
 
-    /// Fragments of packs, a folder for each service.
+    /// The fragments, in one directory per service.
     pub(crate) fn fragments(&self) -> PathBuf {
         self.root.join("fragments")
     }
@@ -128,12 +128,12 @@ impl Layout {
         self.fragments().join(service.as_str())
     }
 
-    /// One of the files that fragments are appended to.
+    /// An append-only file of fragments.
     pub(crate) fn segment(&self, service: &ServiceName, number: u32) -> PathBuf {
         self.fragments_of(service).join(format!("{number:08}{SEGMENT_SUFFIX}"))
     }
 
-    /// Fragments that are on their way in, a file each.
+    /// Partly received fragments, one file each.
     pub(crate) fn fragment_parts(&self, service: &ServiceName) -> PathBuf {
         self.fragments_of(service).join("incoming")
     }
@@ -142,7 +142,7 @@ impl Layout {
         self.fragment_parts(service).join(format!("{id}{FRAGMENT_SUFFIX}"))
     }
 
-    /// Manifests whose packs need not be here.
+    /// Manifests that are kept without their packs.
     pub(crate) fn kept_manifests(&self, service: &ServiceName) -> PathBuf {
         self.fragments_of(service).join("manifests")
     }
@@ -151,17 +151,17 @@ impl Layout {
         self.kept_manifests(service).join(format!("{id}{MANIFEST_SUFFIX}"))
     }
 
-    /// The number of the segment whose file has this name, if it is a segment's.
+    /// Parses a segment's file name.
     pub(crate) fn parse_segment(name: &str) -> Option<u32> {
         name.strip_suffix(SEGMENT_SUFFIX)?.parse().ok()
     }
 
-    /// The fragment of which a file with this name has a part, if it is such a file.
+    /// Parses the file name of a partly received fragment.
     pub(crate) fn parse_fragment_part(name: &str) -> Option<FragmentId> {
         name.strip_suffix(FRAGMENT_SUFFIX)?.parse().ok()
     }
 
-    /// The folder of a pack: 256 of them, so that none grows too long to list.
+    /// A pack's directory. There are 256, so that none grows too large to list.
     pub(crate) fn pack_folder(&self, id: &PackId) -> PathBuf {
         self.packs().join(&id.to_string()[..2])
     }
@@ -174,27 +174,27 @@ impl Layout {
         self.manifests().join(format!("{id}{MANIFEST_SUFFIX}"))
     }
 
-    /// The pack whose file has this name, if it is a pack's.
+    /// Parses a pack's file name.
     pub(crate) fn parse_pack(name: &str) -> Option<PackId> {
         name.strip_suffix(PACK_SUFFIX)?.parse().ok()
     }
 
-    /// The pack whose file this is, if it is a pack's.
+    /// The pack at this path, if the path is a pack's.
     pub(crate) fn pack_of(path: &Path) -> Option<PackId> {
         path.file_name()?.to_str().and_then(Self::parse_pack)
     }
 
-    /// The pack of which a file with this name says why it was set aside.
+    /// Parses the name of a quarantine reason file.
     pub(crate) fn parse_reason(name: &str) -> Option<PackId> {
         name.strip_suffix(REASON_SUFFIX)?.parse().ok()
     }
 
-    /// The snapshot whose manifest's file has this name, if it is a manifest's.
+    /// Parses a manifest's file name.
     pub(crate) fn parse_manifest(name: &str) -> Option<SnapshotId> {
         name.strip_suffix(MANIFEST_SUFFIX)?.parse().ok()
     }
 
-    /// The snapshot whose manifest this file is, if it is a manifest's.
+    /// The snapshot whose manifest is at this path, if the path is a manifest's.
     pub(crate) fn manifest_of(path: &Path) -> Option<SnapshotId> {
         Self::parse_manifest(path.file_name()?.to_str()?)
     }

@@ -1,5 +1,5 @@
-//! The commit lock: whoever holds it is the only one to change what is visible, among threads and processes. It is
-//! held for a commit and never for an operation, and goes with its process.
+//! The directory lock behind the commit lock. It excludes other processes for the length of a commit, never of an
+//! entire operation, and the kernel releases it when its process exits.
 
 use std::io;
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::disk::{Disk, DiskLock};
 use crate::error::Fault;
 use crate::limits;
 
-/// Locks the store's folder once nobody else has it.
+/// Locks the store's directory, waiting up to the timeout.
 pub(crate) fn lock_folder(
     disk: &dyn Disk,
     folder: &Path,
@@ -31,10 +31,10 @@ pub(crate) fn lock_folder(
     }
 }
 
-/// What it means that a lock can't be had, other than that somebody has it.
+/// Converts a locking error other than contention.
 pub(crate) fn fault(path: &Path, source: io::Error) -> Fault {
     use rustix::io::Errno;
-    // As network file systems answer: flock(2), and EBADF for those that emulate it by locks of open files.
+    // Network file systems return these; see flock(2). EBADF comes from those that emulate flock with fcntl locks.
     let none = [Errno::NOLCK, Errno::OPNOTSUPP, Errno::NOSYS, Errno::BADF];
     if none.iter().any(|errno| source.raw_os_error() == Some(errno.raw_os_error())) {
         return Fault::NoLocks { path: path.to_owned(), source };

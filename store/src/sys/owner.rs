@@ -10,7 +10,7 @@ use rustix::thread::{set_thread_gid, set_thread_uid};
 
 use super::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp};
 
-/// A disk that creates files and folders as the owner of the store's folder.
+/// A disk that creates files and directories as the owner of the store's directory.
 #[derive(Debug)]
 struct OwnerDisk {
     disk: Arc<dyn Disk>,
@@ -18,7 +18,7 @@ struct OwnerDisk {
     group: Gid,
 }
 
-/// Wraps the disk if this process is root and the store's folder belongs to another user.
+/// Wraps the disk if this process is root and the store's directory belongs to another user.
 pub(crate) fn preserve_owner(disk: Arc<dyn Disk>, store: &Path) -> Arc<dyn Disk> {
     match store.metadata() {
         Ok(folder) if geteuid().is_root() && folder.uid() != 0 => Arc::new(OwnerDisk {
@@ -32,7 +32,7 @@ pub(crate) fn preserve_owner(disk: Arc<dyn Disk>, store: &Path) -> Arc<dyn Disk>
 
 impl OwnerDisk {
     /// Runs `create` on a short-lived thread with the owner's credentials, which Linux keeps per thread. With `chown`
-    /// instead, a concurrent process of the owner could meet a file of root's, and a crash could leave one behind.
+    /// instead, a concurrent process of the owner could find a root-owned file, and a crash could leave one behind.
     fn as_owner<T: Send>(&self, create: impl Fn() -> io::Result<T> + Sync) -> io::Result<T> {
         let created = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || {

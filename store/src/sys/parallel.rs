@@ -1,4 +1,4 @@
-//! Work on several cores: a shared counter hands out ranges, the first error stops everybody.
+//! Parallel work. A shared counter hands out ranges, and the first error stops all workers.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -7,19 +7,18 @@ use std::thread;
 
 use crate::limits;
 
-/// How much of the machine work takes.
+/// The CPU priority of an operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Pace {
-    /// All cores: somebody waits for it.
+    /// Use all cores, because a caller is waiting.
     #[default]
     Full,
-    /// All but one core, and after everybody else: whoever has the machine's work done meanwhile should not
-    /// notice.
+    /// Leave one core free and run at low priority, so that foreground work is not affected.
     Behind,
 }
 
-/// Splits `0..items` into ranges of at most `batch` and works on them, in order of their beginning, on
-/// as many cores as the pace allows. `make` gives each worker its state; the states are returned.
+/// Splits `0..items` into ranges of at most `batch`, and processes them in ascending order on as many cores as the
+/// pace allows. `make` creates each worker's state, and the states are returned.
 pub(crate) fn for_each_batch<S: Send, E: Send>(
     pace: Pace,
     items: u64,
@@ -30,7 +29,7 @@ pub(crate) fn for_each_batch<S: Send, E: Send>(
     for_each_batch_then(pace, items, batch, make, work, |_| Ok(()))
 }
 
-/// The same, and when nothing is left to be handed out, each worker ends with its state what it has begun.
+/// Like [`for_each_batch`], but each worker calls `end` on its state when no ranges are left.
 pub(crate) fn for_each_batch_then<S: Send, E: Send>(
     pace: Pace,
     items: u64,
@@ -61,7 +60,7 @@ pub(crate) fn for_each_batch_then<S: Send, E: Send>(
         outcome
     };
     let workers = worker_count(pace, cores(), items.div_ceil(batch));
-    // What has little to do does not need threads; and what is behind others never works on the caller's.
+    // Foreground work also runs on the caller's thread, so a small job spawns none. Background work never does.
     let spawned = match pace {
         Pace::Full => workers.saturating_sub(1),
         Pace::Behind => workers,
@@ -82,14 +81,14 @@ pub(crate) fn for_each_batch_then<S: Send, E: Send>(
             outcomes.push(run());
         }
         for handle in handles {
-            // A worker's panic is a bug; it goes on as if it had happened here.
+            // A worker's panic is a bug, so propagate it.
             outcomes.push(handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
         outcomes.into_iter().collect()
     })
 }
 
-/// Does something for each of a few things, at the same time, and returns the first error.
+/// Runs `work` concurrently for each of a few items, and returns the first error.
 pub(crate) fn all_at_once<T: Sync, E: Send>(
     things: &[T],
     work: impl Fn(&T) -> Result<(), E> + Sync,
@@ -103,9 +102,9 @@ pub(crate) fn all_at_once<T: Sync, E: Send>(
             let mut outcome = work(first);
             for (thing, thread) in others {
                 let other = match thread {
-                    // A panic is a bug; it goes on as if it had happened here.
+                    // A panic is a bug, so propagate it.
                     Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-                    // There is no thread to be had.
+                    // No thread could be spawned.
                     Err(_) => work(thing),
                 };
                 outcome = outcome.and(other);
@@ -116,7 +115,7 @@ pub(crate) fn all_at_once<T: Sync, E: Send>(
     Ok(())
 }
 
-/// Does work that is not cut into batches behind others, on a thread of its own.
+/// Runs unbatched work at low priority on its own thread.
 pub(crate) fn behind<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let outcome = thread::scope(|scope| {
         let work = || {
@@ -128,7 +127,7 @@ pub(crate) fn behind<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Most workers of any work here.
+/// The maximum number of workers on this machine.
 pub(crate) fn workers_max() -> u64 {
     worker_count(Pace::Full, cores(), u64::MAX)
 }
@@ -145,10 +144,9 @@ fn worker_count(pace: Pace, cores: usize, batches: u64) -> u64 {
     batches.min(cores.min(limits::WORKERS_MAX) as u64)
 }
 
-/// Has the system prefer all other threads to this one, which ends with its work: only the superuser could take it
-/// back.
+/// Lowers this thread's priority. Only root could raise it again, so the thread must end with its work.
 fn step_back() {
-    // Without a process id it is about the calling thread. Where it is refused the work is done all the same.
+    // Without a process id, this applies to the calling thread. If it is refused, the work still runs.
     let rank = rustix::process::getpriority_process(None).unwrap_or_default();
     let _ = rustix::process::setpriority_process(None, rank + limits::NICE_BEHIND);
 }

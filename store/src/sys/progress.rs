@@ -1,18 +1,18 @@
-//! How long work tells how far it is, and asks whether to go on.
+//! Progress reporting and cancellation for long operations.
 
 /// Called by long operations from any of their threads.
 pub trait Progress: Sync {
-    /// How many bytes there are to do in all; called once, before the first [`advance`](Self::advance).
+    /// Reports the total bytes to process. Called once, before the first [`advance`](Self::advance).
     fn total(&self, bytes: u64);
-    /// So many more bytes are done.
+    /// Reports that this many more bytes have been processed.
     fn advance(&self, bytes: u64);
-    /// Whether to stop: the operation undoes what it did and fails.
+    /// Whether to cancel. The operation then undoes its work and fails.
     fn cancelled(&self) -> bool {
         false
     }
 }
 
-/// Nobody watches.
+/// Ignores progress and never cancels.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoProgress;
 

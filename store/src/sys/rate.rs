@@ -1,21 +1,21 @@
-//! Logic: how long to wait so that no more bytes a second are moved than allowed. A bucket that fills with time and is
-//! emptied by moving them; it may go below empty, and whoever takes then waits until it is back.
+//! Logic: a token bucket that limits a byte rate. The balance may go negative, and the caller then waits until it has
+//! recovered.
 
 use std::time::Duration;
 
-/// Most seconds of the rate that the bucket saves up while nothing is moved.
+/// The maximum burst, in seconds of the rate.
 const BURST_SECONDS: u64 = 1;
 
-/// A limit on bytes a second. Times are since any fixed moment, and may stand still, but not run backwards.
+/// A limit on bytes per second. Times are measured from any fixed instant and must not decrease.
 #[derive(Debug, Clone)]
 pub struct Bucket {
     rate_bytes: u64,
-    /// Up to when moving at the rate is paid for.
+    /// The time up to which the rate has been used.
     paid_until: Duration,
 }
 
 impl Bucket {
-    /// A full bucket. A rate of zero counts as one byte a second.
+    /// Creates a full bucket. A rate of zero counts as one byte per second.
     #[must_use]
     pub fn new(rate_bytes: u64, now: Duration) -> Self {
         Self {
@@ -24,11 +24,11 @@ impl Bucket {
         }
     }
 
-    /// Takes so many bytes; returns how long to wait before going on.
+    /// Takes `bytes` from the bucket, and returns how long to wait before continuing.
     pub fn take(&mut self, bytes: u64, now: Duration) -> Duration {
         let oldest = now.saturating_sub(Duration::from_secs(BURST_SECONDS));
         let seconds = bytes as f64 / self.rate_bytes as f64;
-        // What no clock can hold is as good as for ever.
+        // A duration that overflows is effectively infinite.
         let cost = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
         self.paid_until = self.paid_until.max(oldest).saturating_add(cost);
         self.paid_until.saturating_sub(now)
@@ -49,7 +49,7 @@ mod tests {
         assert_eq!(bucket.take(500, START), Duration::from_millis(500));
         assert_eq!(bucket.take(0, START + Duration::from_millis(500)), Duration::ZERO);
         assert_eq!(bucket.take(0, START + Duration::from_secs(100)), Duration::ZERO);
-        // A long rest saves up no more than a second.
+        // A long idle period saves up at most one second.
         assert_eq!(bucket.take(3_000, START + Duration::from_secs(100)), Duration::from_secs(2));
     }
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     proptest! {
-        /// Who waits as told reads no more than the rate and the burst, and no less while he never rests.
+        /// A caller that waits as instructed stays within the rate plus the burst.
         #[test]
         fn who_waits_as_told_keeps_to_the_rate(
             rate in 1_u64..1 << 30,

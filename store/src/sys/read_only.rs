@@ -1,7 +1,7 @@
-//! A store on a read-only file system can be read: what opening would put right on the disk is put right in memory.
+//! Allows a store on a read-only file system to be opened, by applying recovery's changes in memory.
 //!
-//! Every call goes to the disk first. Only what that refuses as read-only happens here, and only while the store is
-//! being opened: afterwards the refusals are passed on.
+//! Every call goes to the disk first. Only calls that the disk refuses as read-only are emulated, and only while the
+//! store is being opened. After that, the errors are passed on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,18 +14,18 @@ use parking_lot::{Mutex, MutexGuard};
 use super::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp};
 use crate::limits;
 
-/// The number of files in memory. One replaces one on the disk once, and is then replaced by none.
+/// The inode number of every in-memory file. Such a file replaces a disk file once and is never replaced itself.
 const IN_MEMORY: u64 = u64::MAX;
 
-/// What differs from the disk below.
+/// The differences from the underlying disk.
 #[derive(Debug, Default)]
 struct Shadow {
-    /// Files that are written to in memory; none is one that counts as removed.
+    /// Files written in memory; `None` marks a removed file.
     files: BTreeMap<PathBuf, Option<MemoryFile>>,
     folders: BTreeSet<PathBuf>,
 }
 
-/// A disk that makes up for being read-only until it is sealed.
+/// A disk that emulates writes to a read-only file system until it is frozen.
 #[derive(Debug)]
 pub(crate) struct Lenient {
     below: Arc<dyn Disk>,
@@ -38,7 +38,7 @@ impl Lenient {
         Arc::new(Self { below, shadow: Mutex::default(), sealed: Arc::default() })
     }
 
-    /// The store is open: from now on nothing changes that does not change on the disk.
+    /// Ends the emulation once the store is open. From now on, only real writes succeed.
     pub(crate) fn seal(&self) {
         self.sealed.store(true, Ordering::Release);
     }
@@ -47,7 +47,7 @@ impl Lenient {
         self.shadow.lock()
     }
 
-    /// Whether this outcome is to be made up for.
+    /// Whether this failed call should be emulated.
     fn refused<T>(&self, outcome: &io::Result<T>) -> bool {
         let read_only =
             outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem);
@@ -157,7 +157,7 @@ impl Disk for Lenient {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         match self.shadow().files.get(path) {
-            // Nobody else knows of it.
+            // No other process can see an in-memory file.
             Some(Some(_)) => Ok(Box::new(NoLock)),
             Some(None) => Err(io::ErrorKind::NotFound.into()),
             None => self.below.lock(path),
@@ -169,13 +169,13 @@ impl Disk for Lenient {
     }
 }
 
-/// On a file that is in memory only.
+/// The lock on an in-memory file.
 #[derive(Debug)]
 struct NoLock;
 
 impl DiskLock for NoLock {}
 
-/// A file that is written to in memory, while the store is being opened.
+/// A file that is written in memory while the store is being opened.
 #[derive(Debug, Clone)]
 struct MemoryFile {
     bytes: Arc<Mutex<Vec<u8>>>,
@@ -187,7 +187,7 @@ impl MemoryFile {
         self.bytes.lock()
     }
 
-    /// All bytes, to be changed, and a place in them as an index.
+    /// Locks the bytes for modification, and converts `place` to an index.
     fn change(&self, place: u64) -> io::Result<(MutexGuard<'_, Vec<u8>>, usize)> {
         if self.sealed.load(Ordering::Acquire) {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());

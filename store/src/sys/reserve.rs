@@ -1,22 +1,23 @@
-//! A little room that is kept for a full disk: what makes space needs some to note what it has done.
+//! A small reserve for a full disk, because freeing space needs space to record the change.
 //!
-//! A file of random bytes, since some file systems store others in no room. It is given up when a process can't be
-//! registered or a commit that drops something can't be written, and made again by an opening that finds room.
+//! The reserve is a file of random bytes, since some file systems compress anything else away. It is released when a
+//! process cannot register or a commit that drops data cannot be written, and is recreated by an open that finds
+//! space.
 
 use super::disk::Disk;
 use super::layout::Layout;
 use crate::error::{ErrorKind, Fault};
 use crate::limits;
 
-/// Makes the file if it is missing or short, as a power cut may leave it. One that finds no room is left out. The
-/// caller holds the commit lock.
+/// Creates the reserve if it is missing, or short after a power cut. Does nothing if there is no space. The caller
+/// holds the commit lock.
 pub(crate) fn keep(disk: &dyn Disk, layout: &Layout) {
     let path = layout.reserve();
     if disk.stamp(&path).is_ok_and(|found| found.bytes < limits::RESERVE_BYTES as u64) {
-        // A new one: the name may be a link to somebody's file.
+        // Replace the file rather than extend it, because the name may be a link to an unrelated file.
         let _ = disk.remove(&path);
     }
-    // A part of one is of no less use than none.
+    // The file is not synced, because a partial reserve is no worse than none.
     let Ok(file) = disk.create(&path) else { return };
     let mut bytes = vec![0; limits::RESERVE_BYTES];
     if getrandom::fill(&mut bytes).is_err() || file.write_at(0, &bytes).is_err() {
@@ -24,7 +25,7 @@ pub(crate) fn keep(disk: &dyn Disk, layout: &Layout) {
     }
 }
 
-/// Does something, and once more without the reserve if the disk is full.
+/// Runs `work`. If the disk is full, releases the reserve and runs it once more.
 pub(crate) fn with_reserve<T>(
     disk: &dyn Disk,
     layout: &Layout,

@@ -9,14 +9,14 @@ use super::disk::{Disk, DiskFile};
 use super::layout::Layout;
 use crate::error::{DiskContext, Fault};
 
-/// A name that no other temporary file has or had.
+/// Generates a unique file name.
 pub(crate) fn new_name(prefix: &str) -> Result<String, Fault> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(|error| Fault::Random { reason: error.to_string() })?;
     Ok(format!("{prefix}-{:016x}", u64::from_le_bytes(random)))
 }
 
-/// A file that goes away when dropped, unless it was renamed.
+/// A file that is removed on drop unless it has been renamed.
 #[derive(Debug)]
 pub(crate) struct TemporaryFile {
     disk: Arc<dyn Disk>,
@@ -28,7 +28,7 @@ pub(crate) struct TemporaryFile {
 impl TemporaryFile {
     pub(crate) fn create(disk: &Arc<dyn Disk>, path: PathBuf) -> Result<Self, Fault> {
         let file = match disk.create(&path) {
-            // There was no room for the process's folder when it began.
+            // There was no space for the process's directory when it started.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let folder = path.parent().unwrap_or(&path);
                 disk.create_folder(folder).during("create", folder)?;
@@ -61,17 +61,17 @@ impl TemporaryFile {
         &self.path
     }
 
-    /// The file, for a thread that syncs it.
+    /// Returns another handle to the file.
     pub(crate) fn share(&self) -> Arc<dyn DiskFile> {
         self.file.clone()
     }
 
-    /// Gives the file its final name. The caller syncs the folder.
+    /// Renames the file to its final path. The caller syncs the directory.
     pub(crate) fn rename(self, to: &Path) -> Result<(), Fault> {
         self.rename_to(to)
     }
 
-    /// The same, for one that is shared.
+    /// Like [`rename`](Self::rename), for a shared file.
     pub(crate) fn rename_to(&self, to: &Path) -> Result<(), Fault> {
         self.disk.rename(&self.path, to).during("rename to", to)?;
         self.armed.store(false, Ordering::Release);
@@ -82,7 +82,7 @@ impl TemporaryFile {
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if self.armed.load(Ordering::Acquire) {
-            // Opening the store sweeps what stays here.
+            // After a failure, the next open removes the file.
             let _ = self.disk.remove(&self.path);
         }
     }

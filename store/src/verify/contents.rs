@@ -1,5 +1,5 @@
-//! Verifying contents: every chunk of every pack is decoded, every snapshot's index put together, and the key's file
-//! and the database are compared with the rest.
+//! Deep verification: decodes every chunk, assembles every snapshot's index, and checks the key files and the journal
+//! against the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl Run<'_> {
         if self.options.scope == Scope::Everything { self.database() } else { Ok(()) }
     }
 
-    /// The files of keys: that they can be read, and that none is missing which the store should have.
+    /// Checks that the key files are readable and hold every key that the store needs.
     fn key_files(&self) {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         if let Err(fault) = read_note(disk, layout) {
@@ -80,7 +80,7 @@ impl Run<'_> {
         let numbers: BTreeMap<PackId, u32> =
             (0..).zip(catalogue.packs()).map(|(n, (p, _))| (p.id, n)).collect();
         let order: Vec<u32> = self.order.iter().filter_map(|(id, _)| numbers.get(id)).copied().collect();
-        // What is not listed may refer to what is still to come.
+        // An unlisted pack may refer to packs that have not arrived yet.
         let listed = self.state.listed_packs();
         let make = || Ok::<_, VerifyError>((ChunkReader::new()?, Vec::new()));
         for_each_batch(self.options.pace, order.len() as u64, 1, make, |(reader, scratch), range| {
@@ -92,7 +92,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Reads all of a pack whose key is not here.
+    /// Verifies a pack by hash alone, because its key is missing.
     fn sealed_pack(&self, id: &PackId, scratch: &mut Vec<u8>) -> Result<(), VerifyError> {
         let file = self.catalog.pack_store.open(id)?;
         file.check_hash(*id, scratch, |part| self.done(part))?;
@@ -100,7 +100,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Reads all of a pack and, with a reader, puts together all its chunks.
+    /// Verifies a pack's hash and indexes and, given a reader, all its chunks.
     fn pack(
         &self,
         catalogue: &Catalogue,
@@ -122,9 +122,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Two servers that were parted may have stored a chunk each in a way of its own, and what shares a page with the
-    /// one can't be read from the other. Packs that a snapshot lists don't contradict each other: among those it must
-    /// be good.
+    /// Verifies a pack's chunks again, using only the packs of a snapshot that lists it.
+    ///
+    /// Two primaries in a network partition may have stored the same chunk differently, and a page shared with one
+    /// copy cannot be read from the other. The packs of a single snapshot never conflict in this way.
     fn chunks_as_listed(&self, id: &PackId, error: VerifyError) -> Result<(), VerifyError> {
         let lists = |snapshot: &&Arc<Snapshot>| snapshot.manifest.packs.iter().any(|pack| pack.id == *id);
         let whole = self.state.snapshots.values().find(lists).and_then(|snapshot| {
@@ -140,7 +141,7 @@ impl Run<'_> {
         let from = Chunks { cache: &self.cache, ..Chunks::new(&self.catalog.pack_store, catalogue) };
         for block in 0..catalogue.packs()[pack as usize].1.blocks().len() as u32 {
             let block = BlockPlace { pack, block };
-            // What it needs is in another pack: if that can't be read, it is that one which is named.
+            // The block depends on an unreadable pack, which is reported instead.
             if !self.can_read(catalogue, block) {
                 continue;
             }
@@ -193,7 +194,7 @@ impl Run<'_> {
         }
     }
 
-    /// The database may not list other snapshots than there are.
+    /// Checks that the journal lists exactly the visible snapshots.
     fn database(&self) -> Result<(), VerifyError> {
         let commit = self.catalog.begin_commit()?;
         let path = self.catalog.layout.database();

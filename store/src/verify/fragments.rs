@@ -1,4 +1,4 @@
-//! Verifying what is held, as a part of a run that verifies the store.
+//! Verifies held fragments as part of a verification run.
 
 use sustain_proto::ServiceName;
 
@@ -13,14 +13,14 @@ use crate::fragments::table::Place;
 use crate::fragments::{Fragments, Inner};
 use crate::sys::parallel::for_each_batch;
 
-/// Records that a run reads.
+/// The fragment records that a run reads.
 pub(crate) struct ToVerify {
     fragments: Fragments,
     records: Vec<(ServiceName, Key, Place)>,
 }
 
 impl ToVerify {
-    /// What the scope has of fragments, if there are any.
+    /// Selects the records in the run's scope, if the store has any fragments.
     pub(crate) fn choose(
         opener: &FragmentOpener,
         options: &VerifyOptions,
@@ -33,7 +33,7 @@ impl ToVerify {
         let Some(looked) = look_at_fragments(opener).map_err(as_fault)? else { return Ok(None) };
         let fragments = if options.set_aside {
             match fragments(opener) {
-                // Their keeper finds what is damaged when it reads it.
+                // The owning process quarantines damaged fragments when it reads them.
                 Err(FragmentError::Busy { .. }) => looked,
                 kept => kept.map_err(as_fault)?,
             }
@@ -59,13 +59,13 @@ impl ToVerify {
         Ok(Some(Self { fragments, records }))
     }
 
-    /// Bytes that are read.
+    /// The number of bytes that will be read.
     pub(crate) fn bytes(&self) -> u64 {
         self.records.iter().map(|(_, key, place)| bytes_read(key, place)).sum()
     }
 }
 
-/// As [`check_all`] counts them.
+/// The size of a record as [`check_all`] counts it.
 fn bytes_read(key: &Key, place: &Place) -> u64 {
     if key.index.is_some() { place.fragment_bytes } else { u64::from(place.sheet_bytes) }
 }
@@ -81,7 +81,7 @@ fn as_fault(error: FragmentError) -> VerifyError {
 }
 
 impl Run<'_> {
-    /// Compares fragments with their ids, and sets aside those that are damaged.
+    /// Verifies fragments against their ids, and quarantines damaged ones.
     pub(crate) fn fragments(&self, what: &ToVerify) -> Result<(), VerifyError> {
         for bad in what.fragments.bad().iter().filter(|_| self.options.scope == Scope::Everything) {
             self.blame(&bad.path, &bad.reason);
@@ -113,7 +113,7 @@ impl Run<'_> {
                 Ok(())
             }
             Err(VerifyError::Fault(fault)) if fault.is_unreadable() => {
-                // It may have been dropped meanwhile.
+                // The record may have been dropped concurrently.
                 if inner.is_held(service, &record) {
                     let what = match key.index {
                         Some(index) => format!("fragment {index}, {}", place.fragment.short()),

@@ -1,4 +1,4 @@
-//! Verifying: everything is read, or a part of it, and what is bad is named and set aside.
+//! Verification, which reads all or part of a store, reports damaged files, and can quarantine them.
 
 pub(crate) mod contents;
 pub(crate) mod fragments;
@@ -20,111 +20,111 @@ use crate::sys::progress::Progress;
 use plan::Sample;
 use run::Run;
 
-/// A snapshot that needs something which is missing or damaged.
+/// A snapshot that needs a missing or damaged file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct DamagedSnapshot {
     /// Its id.
     pub id: SnapshotId,
-    /// Whose state it is.
+    /// The service that the snapshot belongs to.
     pub service: ServiceName,
-    /// Its number along the lineage.
+    /// Its sequence number in the lineage.
     pub seq: u64,
 }
 
-/// What is looked at.
+/// The part of the store to verify.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// All that is in the store.
+    /// The entire store.
     #[default]
     Everything,
-    /// What the snapshots of a service need.
+    /// The files that a service's snapshots need.
     Service(ServiceName),
-    /// What a snapshot needs.
+    /// The files that a snapshot needs.
     Snapshot(SnapshotId),
 }
 
-/// How thoroughly.
+/// How thoroughly to verify.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Depth {
-    /// Packs are compared with their ids, and every chunk is decoded and compared with its id; every snapshot's index
-    /// is put together; the key's file and the database are compared with the rest.
+    /// Verify packs against their ids, decode and verify every chunk, assemble every snapshot's index, and check the
+    /// key files and the journal against the rest.
     #[default]
     Contents,
-    /// Packs are compared with their ids: any bit that changed since they were written is found.
+    /// Verify packs against their ids, which finds any bit that has changed since they were written.
     Packs,
-    /// The same, of some of the packs.
+    /// Verify a sample of the packs against their ids.
     Sample(Sample),
 }
 
-/// How to verify.
+/// Options for verification.
 #[derive(Debug, Clone, Default)]
 pub struct VerifyOptions {
-    /// What is looked at.
+    /// The part of the store to verify.
     pub scope: Scope,
-    /// How thoroughly.
+    /// How thoroughly to verify.
     pub depth: Depth,
-    /// Decides which packs a sample has, and the order of those that were never checked.
+    /// The seed that determines the sample, and the order of packs that were never checked.
     pub seed: u64,
-    /// Most bytes of packs that are read in a second.
+    /// The maximum bytes read per second.
     pub rate_bytes: Option<u64>,
-    /// Go on with a run that was stopped: leave out what was found good since it began.
+    /// Whether to resume an interrupted run, skipping the packs found intact since it began.
     pub resume: bool,
-    /// Set damaged packs aside, and note what was checked when. Otherwise nothing in the store changes.
+    /// Whether to quarantine damaged packs and update the scrub log. Otherwise the store is not modified.
     pub set_aside: bool,
-    /// How much of the machine it takes.
+    /// The CPU priority.
     pub pace: Pace,
 }
 
-/// What was read, and what is bad.
+/// The result of verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct VerifyReport {
-    /// Bad files. Empty if all is well.
+    /// The missing or damaged files.
     pub bad: Vec<BadFile>,
-    /// Packs that were set aside in this run.
+    /// The packs that this run quarantined.
     pub set_aside: Vec<PackId>,
-    /// Snapshots of the scope that need a pack which is missing or damaged.
+    /// The snapshots in scope that need a missing or damaged pack.
     pub damaged: Vec<DamagedSnapshot>,
-    /// Snapshots that were checked.
+    /// The number of snapshots checked.
     pub snapshots: u64,
-    /// Packs that were read.
+    /// The number of packs read.
     pub packs: u64,
-    /// Those of them that could only be compared with their ids, as the key that they are sealed under is not here.
+    /// The number of those that could be verified only by hash, because their key is missing.
     pub packs_sealed: u64,
-    /// Packs of the scope that were left out: not in the sample, or found good before the run was resumed.
+    /// The number of packs in scope that were skipped: not in the sample, or found intact before the run was resumed.
     pub packs_left_out: u64,
-    /// Chunks that were decoded and compared with their ids.
+    /// The number of chunks decoded and verified.
     pub chunks: u64,
-    /// Fragments that were compared with their ids and found good, and sheets alone.
+    /// The number of fragments and standalone fragment manifests found intact.
     pub fragments: u64,
-    /// Bytes of files that were read.
+    /// The number of bytes read.
     pub bytes: u64,
 }
 
 impl VerifyReport {
-    /// Whether nothing is bad.
+    /// Whether no damage was found.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.bad.is_empty()
     }
 }
 
-/// Why verifying could not be finished. Damage is no error: it is in the report.
+/// An error that ended verification early. Damage is not an error; it is listed in the report.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VerifyError {
-    /// Stopped on request. What was checked is noted.
+    /// Verification was cancelled. Its progress has been saved.
     #[error("verification was cancelled")]
     Cancelled,
     /// There is no such service or snapshot.
     #[error(transparent)]
     Scope(ReadError),
-    /// A disk or the database fails.
+    /// A disk or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl VerifyError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -144,6 +144,6 @@ pub(crate) fn verify_with(
 ) -> Result<VerifyReport, VerifyError> {
     let mut run = Run::begin(catalog, opener, options, progress)?;
     let outcome = run.check();
-    // Also what was found before it was stopped.
+    // Act on the findings even if the run was cancelled.
     run.end(outcome)
 }

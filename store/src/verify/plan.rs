@@ -1,20 +1,20 @@
-//! Logic: which packs are checked next, and in which order, given when each was checked last.
+//! Logic: chooses the packs to check next and their order, based on when each was last checked.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::PackId;
 
-/// How many packs are checked.
+/// The size of a sample of packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sample {
-    /// So many.
+    /// A fixed number of packs.
     Packs(u64),
-    /// So many of ten thousand, rounded up to a whole pack.
+    /// A share in ten-thousandths, rounded up to a whole pack.
     TenThousandths(u32),
 }
 
 impl Sample {
-    /// How many that is of so many.
+    /// The sample size for a total of `packs`.
     #[must_use]
     pub fn of(self, packs: u64) -> u64 {
         match self {
@@ -32,12 +32,11 @@ impl Sample {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) id: PackId,
-    /// When it was found good last, in milliseconds since 1970.
+    /// When it was last found intact, in milliseconds since 1970.
     pub(crate) checked_ms: Option<u64>,
 }
 
-/// All of them, those that were checked longest ago first. What is said to have been checked in the future counts as
-/// never: the clock was wrong then.
+/// Orders packs by their last check, oldest first. A check in the future counts as none, because the clock was wrong.
 pub(crate) fn in_turn(mut candidates: Vec<Candidate>, now_ms: u64, seed: u64) -> Vec<PackId> {
     candidates.sort_by_cached_key(|candidate| {
         (candidate.checked_ms.filter(|ms| *ms <= now_ms), shuffled(&candidate.id, seed))
@@ -45,8 +44,8 @@ pub(crate) fn in_turn(mut candidates: Vec<Candidate>, now_ms: u64, seed: u64) ->
     candidates.into_iter().map(|candidate| candidate.id).collect()
 }
 
-/// A sample: half of it those that were checked longest ago, so that repeated samples cover all; the other half at
-/// random among the rest, so that nothing is safe for long.
+/// Draws a sample. Half are the packs checked longest ago, so that repeated samples cover everything. The other half
+/// are random, so that any pack may be checked at any time.
 pub(crate) fn sample(candidates: Vec<Candidate>, how_many: Sample, now_ms: u64, seed: u64) -> Vec<PackId> {
     let count = how_many.of(candidates.len() as u64) as usize;
     let mut order = in_turn(candidates, now_ms, seed);
@@ -57,7 +56,7 @@ pub(crate) fn sample(candidates: Vec<Candidate>, how_many: Sample, now_ms: u64, 
     order
 }
 
-/// Sorts packs in an order that depends on the seed alone.
+/// A sort key that shuffles packs deterministically by seed.
 fn shuffled(id: &PackId, seed: u64) -> [u8; 32] {
     *blake3::Hasher::new().update(&seed.to_le_bytes()).update(id.as_bytes()).finalize().as_bytes()
 }
@@ -105,7 +104,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the seeds: in twice as many samples as it would take without chance, everything was checked.
+        /// For any seeds, every pack is checked within twice as many samples as a purely sequential order needs.
         #[test]
         fn repeated_samples_cover_all(packs in 1_u32..60, count in 1_u64..20, seed in any::<u64>()) {
             let mut checked = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! One run of verifying: what is to be read, what was found, the rate, and the notes that make it resumable.
+//! One verification run: its work list, findings, rate limit and saved progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use crate::sys::layout::Layout;
 use crate::sys::progress::Progress;
 use crate::sys::rate::Bucket;
 
-/// What the workers have found so far.
+/// The workers' findings so far.
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) bad: BTreeMap<PathBuf, String>,
@@ -41,13 +41,13 @@ pub(crate) struct Findings {
     pub(crate) bytes: u64,
 }
 
-/// What is noted of packs that were found good, and when that was written.
+/// The scrub log, and when it was last written.
 struct Notes {
     checked: Checked,
     written: Instant,
 }
 
-/// A run.
+/// The state of a verification run.
 pub(crate) struct Run<'a> {
     opener: &'a FragmentOpener,
     pub(crate) catalog: &'a Arc<Catalog>,
@@ -55,15 +55,15 @@ pub(crate) struct Run<'a> {
     pub(crate) progress: &'a dyn Progress,
     pub(crate) findings: Mutex<Findings>,
     pub(crate) cache: BlockCache,
-    /// As it was when the run began.
+    /// The visible state when the run began.
     pub(crate) state: State,
-    /// Holds all its packs, if their contents are read.
+    /// Pins all its packs, if their contents are verified.
     pin: Option<Pin>,
-    /// The snapshots of the scope.
+    /// The snapshots in scope.
     pub(crate) snapshots: Vec<Arc<Snapshot>>,
-    /// The packs of the scope, with their sizes, by id.
+    /// The packs in scope, with their sizes.
     pub(crate) in_scope: BTreeMap<PackId, u64>,
-    /// Packs to be read, in this order, with their sizes.
+    /// The packs to read, in order, with their sizes.
     pub(crate) order: Vec<(PackId, u64)>,
     left_out: u64,
     notes: Mutex<Notes>,
@@ -77,14 +77,14 @@ fn now_ms() -> u64 {
 }
 
 impl<'a> Run<'a> {
-    /// Decides what is read.
+    /// Plans the run.
     pub(crate) fn begin(
         catalog: &'a Arc<Catalog>,
         opener: &'a FragmentOpener,
         options: &'a VerifyOptions,
         progress: &'a dyn Progress,
     ) -> Result<Self, VerifyError> {
-        // Nothing that is visible now goes before it was looked at.
+        // Pin everything visible, so that nothing is removed before it is checked.
         let (state, pin) = catalog.pinned(|state| {
             let packs = state.packs.keys().map(|pack| *pack.as_bytes()).collect();
             Ok::<_, Fault>((state.clone(), packs))
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
         checked.packs.retain(|id, _| on_disk.contains_key(id));
         let listed: BTreeSet<PackId> =
             snapshots.iter().flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
-        // The other files are what another process is writing, or was dropped before.
+        // Other files are being written by another process or were dropped earlier.
         let mut in_scope = on_disk;
         in_scope.retain(|id, _| {
             listed.contains(id) || options.scope == Scope::Everything && state.packs.contains_key(id)
@@ -124,7 +124,7 @@ impl<'a> Run<'a> {
             progress,
             findings: Mutex::default(),
             cache: BlockCache::default(),
-            // What only compares packs with their ids may go on for days: it pins each for itself.
+            // A run that only checks hashes may take days, so it pins one pack at a time.
             pin: None,
             state,
             snapshots,
@@ -140,11 +140,11 @@ impl<'a> Run<'a> {
         Ok(run)
     }
 
-    /// Names what was known to be bad before anything is read.
+    /// Reports the damage that was known before the run.
     fn known_before(&self, listed: &BTreeSet<PackId>) {
         if self.options.scope == Scope::Everything {
             for bad in &self.catalog.lost.bad_files {
-                // What was bad at opening may have been received again, or dropped, since.
+                // A file that was bad when the store was opened may since have been replaced or dropped.
                 if still_bad(self.catalog, &self.state, &bad.path) {
                     self.blame(&bad.path, &bad.reason);
                 }
@@ -159,7 +159,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Reads all of it.
+    /// Performs the checks.
     pub(crate) fn check(&mut self) -> Result<(), VerifyError> {
         let fragments = ToVerify::choose(self.opener, self.options)?;
         let packs: u64 = self.order.iter().map(|(_, bytes)| bytes).sum();
@@ -178,7 +178,7 @@ impl<'a> Run<'a> {
         fragments.map_or(Ok(()), |fragments| self.fragments(&fragments))
     }
 
-    /// Sets aside what was found to be damaged, writes the notes, and reports.
+    /// Quarantines damaged packs, writes the scrub log, and builds the report.
     pub(crate) fn end(self, outcome: Result<(), VerifyError>) -> Result<VerifyReport, VerifyError> {
         let bad: Vec<PathBuf> = self.findings.lock().bad.keys().cloned().collect();
         for path in bad.iter().filter(|_| self.options.set_aside) {
@@ -226,11 +226,11 @@ impl<'a> Run<'a> {
         let aside = path.parent() == Some(&layout.aside());
         let pack = Layout::pack_of(path).filter(|_| aside);
         let path = pack.map_or_else(|| path.to_owned(), |id| layout.pack(&id));
-        // The first reason is the closest to the cause.
+        // Keep the first reason, which is closest to the cause.
         self.findings.lock().bad.entry(path).or_insert_with(|| reason.to_owned());
     }
 
-    /// Names another thing that is bad in a file.
+    /// Adds a further reason to a damaged file.
     pub(crate) fn blame_also(&self, path: &Path, reason: &str) {
         let mut findings = self.findings.lock();
         let all = findings.bad.entry(path.to_owned()).or_default();
@@ -240,12 +240,12 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Notes that a fragment was found good.
+    /// Records that a fragment is intact.
     pub(crate) fn good_fragment(&self) {
         self.findings.lock().fragments += 1;
     }
 
-    /// Damage goes into the report, a failing disk ends the work.
+    /// Adds damage to the report. Any other fault ends the run.
     pub(crate) fn judge(&self, fault: Fault) -> Result<(), VerifyError> {
         match fault {
             Fault::Damaged { path, reason } => {
@@ -256,13 +256,13 @@ impl<'a> Run<'a> {
                 self.blame(path, &crate::error::error_chain(&fault));
                 Ok(())
             }
-            // Whose key should be here is told by the keys' files.
+            // Missing keys are reported by the check of the key files.
             Fault::KeyMissing { .. } => Ok(()),
             other => Err(other.into()),
         }
     }
 
-    /// Notes that so many bytes were read, and waits as the rate says.
+    /// Records that `bytes` were read, and sleeps as the rate limit requires.
     pub(crate) fn done(&self, bytes: u64) -> Result<(), VerifyError> {
         self.progress.advance(bytes);
         self.findings.lock().bytes += bytes;
@@ -283,7 +283,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Notes that a pack was found good.
+    /// Records that a pack is intact.
     pub(crate) fn good(&self, id: PackId, is_sealed: bool) {
         let mut findings = self.findings.lock();
         findings.packs += 1;
@@ -301,7 +301,7 @@ impl<'a> Run<'a> {
             return;
         }
         notes.written = Instant::now();
-        // Without it the next run checks more.
+        // Without the log, the next run merely checks more.
         if let Err(error) = notes.checked.write(&self.catalog.disk, &self.catalog.layout) {
             tracing::debug!(%error, "cannot save scrub progress");
         }
@@ -319,7 +319,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Notes damage, unless the pack was dropped, or moved in, while this was going on.
+    /// Records damage, unless the pack was dropped or moved during the run.
     pub(crate) fn unless_dropped(
         &self,
         id: &PackId,
@@ -338,7 +338,7 @@ fn describe(snapshot: &Snapshot) -> DamagedSnapshot {
     DamagedSnapshot { id: snapshot.id, service, seq }
 }
 
-/// A bad file, by where it is now: packs may have been set aside.
+/// Describes a damaged file by its current path, since a pack may have been quarantined.
 fn bad_file(catalog: &Catalog, path: PathBuf, reason: String) -> BadFile {
     let aside = Layout::pack_of(&path).map(|id| catalog.layout.aside_pack(&id));
     let is_there = |path: &Path| catalog.disk.stamp(path).is_ok();
@@ -348,7 +348,7 @@ fn bad_file(catalog: &Catalog, path: PathBuf, reason: String) -> BadFile {
     }
 }
 
-/// The snapshots that a scope names.
+/// The snapshots in a scope.
 fn snapshots_of(state: &State, scope: &Scope) -> Result<Vec<Arc<Snapshot>>, ReadError> {
     match scope {
         Scope::Everything => Ok(state.snapshots.values().cloned().collect()),

@@ -1,5 +1,5 @@
-//! Scrubbing: packs are compared with their ids, one after the other, and damaged ones are set aside at once. Nothing
-//! is kept from being dropped meanwhile but the pack that is being read, so it may go on for days.
+//! Scrubbing, which verifies packs against their ids one at a time and quarantines damaged ones immediately. Only the
+//! pack being read is pinned, so a scrub can run for days.
 
 use sustain_proto::PackId;
 
@@ -27,7 +27,7 @@ impl Run<'_> {
             Ok::<_, Fault>((is_here, vec![*id.as_bytes()]))
         };
         let (is_here, _pin) = self.catalog.pinned(look)?;
-        // It was dropped since. One that was bad before this run is read all the same.
+        // Skip a pack that has been dropped. A pack that was already bad before this run is still read.
         if self.state.packs.contains_key(id) && !is_here {
             return Ok(());
         }

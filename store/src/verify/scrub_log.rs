@@ -1,5 +1,4 @@
-//! When each pack was checked last: a small file that makes scrubbing resumable. Losing it costs no more than checking
-//! again.
+//! The scrub log: when each pack was last checked. It makes scrubbing resumable, and losing it only repeats work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,27 +20,28 @@ pub(crate) const FORMAT: Format = Format {
     bytes_max: limits::CHECKED_BYTES_MAX,
 };
 
-/// What was checked when. Times are milliseconds since 1970.
+/// The contents of the scrub log. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Checked {
-    /// When the full pass began that has not ended yet.
+    /// The start of the unfinished full pass, if there is one.
     pub(crate) began_ms: Option<u64>,
-    /// When a full pass ended last.
+    /// The end of the last full pass.
     pub(crate) full_ms: Option<u64>,
-    /// When each pack was found good last.
+    /// When each pack was last found intact.
     pub(crate) packs: BTreeMap<PackId, u64>,
 }
 
 /// When a store was last scrubbed, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// When the pass over all packs began that has not ended yet.
+    /// The start of the unfinished pass over all packs, if there is one.
     pub began_ms: Option<u64>,
-    /// When such a pass ended last.
+    /// The end of the last such pass.
     pub full_ms: Option<u64>,
-    /// Packs that are here.
+    /// The number of packs in the store.
     pub packs: u64,
-    /// Those of them that were never found good: they came after the last pass, or it has not met them yet.
+    /// The number of packs that have never been verified: they are newer than the last pass, or it has not reached
+    /// them.
     pub packs_unchecked: u64,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn scrubbed(catalog: &Catalog) -> Scrubbed {
 }
 
 impl Checked {
-    /// Reads the file. One that is missing or damaged says nothing.
+    /// Reads the log. A missing or damaged log is treated as empty.
     pub(crate) fn read(disk: &dyn Disk, layout: &Layout) -> Self {
         let read = || {
             let file = disk.open(&layout.checked(), false).ok()?;
@@ -66,10 +66,10 @@ impl Checked {
         read().unwrap_or_default()
     }
 
-    /// Writes the file so that it is there whole or as it was.
+    /// Replaces the log atomically.
     pub(crate) fn write(&self, disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(), Fault> {
         let path = layout.checked();
-        // More packs than fit are checked again sooner.
+        // Packs beyond the limit are left out, so they are checked again sooner.
         let mut cut = self.clone();
         while cut.packs.len() > limits::CHECKED_PACKS_MAX {
             cut.packs.pop_last();

@@ -1,21 +1,21 @@
-//! Why a push fails.
+//! Errors from pushing a snapshot.
 
 use sustain_proto::{ManifestError, RegionName, ServiceName};
 
 use crate::error::{ErrorKind, Fault, ReadError};
 
-/// Why a push failed. Nothing of it is left.
+/// An error from a push. Nothing of the push remains.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PushError {
-    /// Another push of the service is going on, or a rebase is being committed.
+    /// Another push of the service is in progress, or a rebase is being committed.
     #[error("another push of {service} is in progress, or a rebase is being committed")]
     Busy {
         /// The service.
         service: ServiceName,
     },
-    /// What it continues was replaced meanwhile by another process: its generation has ended or, if it relies on what
-    /// was the newest snapshot, there is a newer one.
+    /// Another process has ended the parent's generation, or has pushed a newer snapshot although this push relies on
+    /// its parent being the newest.
     #[error("another process has pushed or rebased {service} concurrently")]
     Overtaken {
         /// The service.
@@ -27,13 +27,13 @@ pub enum PushError {
         /// The region.
         region: RegionName,
     },
-    /// Changes of a region that the snapshot to continue does not have, or has in another size.
+    /// Changes were given for a region that the parent lacks or has in a different size.
     #[error("there is no earlier region {region} of this size to apply changes to")]
     NothingToContinue {
         /// The region.
         region: RegionName,
     },
-    /// A region is larger than regions may be, or has grown too large for the index.
+    /// A region exceeds the maximum size, or has too many chunks for the index.
     #[error("region {region} has {bytes} bytes, at most {bytes_max} are allowed")]
     RegionTooLarge {
         /// The region.
@@ -49,33 +49,33 @@ pub enum PushError {
         /// The service.
         service: ServiceName,
     },
-    /// The region's bytes can't be read.
+    /// The region's bytes cannot be read.
     #[error("could not read region {region}")]
     Source {
         /// The region.
         region: RegionName,
-        /// What its source says.
+        /// The error from its source.
         source: std::io::Error,
     },
-    /// An ingest failed before, so that the snapshot is not whole.
+    /// An earlier ingest failed, so the snapshot is incomplete.
     #[error("an earlier region of this push failed")]
     Broken,
-    /// The manifest breaks a limit.
+    /// The manifest exceeds a limit.
     #[error("could not encode the snapshot's manifest")]
     Manifest(#[from] ManifestError),
-    /// The index breaks a limit.
+    /// The index exceeds a limit.
     #[error("could not encode the snapshot's index")]
     Index(#[source] sustain_proto::CodecError),
-    /// What it continues can't be read.
+    /// The parent cannot be read.
     #[error(transparent)]
     Parent(#[from] ReadError),
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl PushError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -1,6 +1,6 @@
-//! Ingesting a region: on several cores, read, hash, look up, compress; one after the other, append to a pack.
+//! Ingests a region. Workers read, hash, look up and compress chunks in parallel, and take turns appending to a pack.
 //!
-//! Memory is bounded by the workers: each holds one chunk plain and one compressed.
+//! Memory use is bounded by the number of workers, each of which holds one block as plaintext and compressed.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -27,44 +27,44 @@ use crate::state::packs::chunk_index::{Catalogue, Place};
 use crate::state::packs::writer::PackSink;
 use crate::sys::parallel::{Pace, for_each_batch_then};
 
-/// Most chunks that a snapshot's index can name: each takes at least 34 bytes there.
+/// The maximum number of chunks in a snapshot's index, where each takes at least 34 bytes.
 const CHUNKS_MAX: u64 = (INDEX_BYTES_MAX / 34) as u64;
 
-/// What is needed to tell new chunks from old ones, and to store them.
+/// The context needed to recognise existing chunks and to store new ones.
 pub(crate) struct Known<'a> {
     pub(crate) pack_store: &'a PackStore,
     pub(crate) marks: &'a MarkCache,
     pub(crate) catalogue: &'a Catalogue,
     pub(crate) cache: &'a BlockCache,
     pub(crate) key: &'a ServiceKey,
-    /// What the base has of the region, to be referred to; none if the push makes a base itself.
+    /// The base's chunks of the region, used as references; `None` if the push creates a base.
     pub(crate) base: Option<&'a LocatedRegion>,
-    /// What the parent has of it, whose pages need not be stored again.
+    /// The parent's chunks of the region, whose pages need not be stored again.
     pub(crate) parent: Option<&'a LocatedRegion>,
 }
 
-/// What a region holds.
+/// The chunks found in a region.
 pub(crate) struct Ingested {
     pub(crate) chunks: RegionIndex,
 }
 
-/// New chunks: which there are, and the pack that they go to. Who looks for a chunk does not wait for who writes.
+/// The new chunks and the packs they go to. The locks are separate so that lookups do not wait for writes.
 struct Output<'a> {
     sink: Mutex<&'a mut PackSink>,
     new: Mutex<&'a mut HashSet<ChunkId>>,
 }
 
-/// What a thread works with. It is used for one region after the other: new memory takes as long as much of the work.
+/// A thread's buffers. They are reused across regions, because faulting in new memory is a large share of the work.
 pub(crate) struct Worker {
     plain: Vec<u8>,
     encoder: Encoder,
-    /// Reads what the base and the parent have.
+    /// Reads chunks of the base and the parent.
     reader: ChunkReader,
     found: Vec<(u64, ChunkId)>,
 }
 
-/// Reads these positions of a region and stores the chunks that neither the generation nor this push has
-/// yet. Positions that are all zero are not in the result.
+/// Reads these positions of a region, and stores the chunks that neither the generation nor this push has yet.
+/// All-zero positions are omitted from the result.
 pub(crate) fn ingest(
     known: &Known<'_>,
     region: &Region,
@@ -99,7 +99,7 @@ pub(crate) fn ingest(
             }
         }
         if known.base.is_none() {
-            // A base's chunks are read one by one: those of a block lie together.
+            // A base's chunks are read individually, so keep the chunks of a block adjacent in the region.
             store_block(&output, &mut worker.encoder)?;
         }
         let found = worker.found.len() as u64;
@@ -113,7 +113,7 @@ pub(crate) fn ingest(
         }
         Ok(())
     };
-    // What did not fill a block.
+    // Store the last, partly filled block.
     let end = |worker: &mut Worker| Ok(store_block(&output, &mut worker.encoder)?);
     *workers = for_each_batch_then(Pace::Full, spans.total, limits::BATCH_POSITIONS, make, work, end)?;
     workers.append(&mut idle.lock());
@@ -124,7 +124,7 @@ pub(crate) fn ingest(
     Ok(Ingested { chunks })
 }
 
-/// Adds a chunk to the block that the worker fills.
+/// Adds a chunk to the worker's current block.
 fn add_chunk(
     known: &Known<'_>,
     output: &Output<'_>,
@@ -134,14 +134,14 @@ fn add_chunk(
     id: ChunkId,
     plain: &[u8],
 ) -> Result<(), Fault> {
-    // Claimed before it is compressed, so that two workers don't compress the same chunk.
+    // Claim the chunk first, so that two workers do not both compress it.
     if !output.new.lock().insert(id) {
         return Ok(());
     }
     let at = |region: &LocatedRegion| region.get(position).map(|chunk| known.catalogue.place(chunk));
-    // What a base holds refers to nothing.
+    // A reference must be self-contained, as a base's chunks are.
     let base = known.base.and_then(at).filter(|place| known.catalogue.is_alone(*place));
-    // What is in the base is referred to as that.
+    // If the parent still has the base's chunk, the reference already covers it.
     let parent = known.parent.and_then(at).filter(|parent| Some(*parent) != base);
     let chunks = Chunks { cache: known.cache, ..Chunks::new(known.pack_store, known.catalogue) };
     let reference = base.and_then(|place| made_use_of(known, place, reader.referred(chunks, place)));
@@ -149,7 +149,7 @@ fn add_chunk(
     let before = parent.and_then(|place| Before::of(known, chunks, reader, place));
     let mut marks = PageMarks::default();
     encoder.add(id, plain, reference, |number, page| {
-        // Nobody asks for the pages of a base's chunks: what changes is compared with the base itself.
+        // A base's chunks need no page marks, because changes are compared with the base itself.
         known.base?;
         let mark = PageMark::of(known.key, page);
         marks[number] = Some(mark);
@@ -162,7 +162,7 @@ fn add_chunk(
     if encoder.chunk_count() == most { store_block(output, encoder) } else { Ok(()) }
 }
 
-/// What a position held before.
+/// The parent's chunk at a position.
 struct Before {
     marks: Arc<PageMarks>,
     stored: [Option<SharedPage>; PAGES_MAX],
@@ -180,13 +180,13 @@ impl Before {
         Some(Self { marks: Arc::new(std::array::from_fn(mark)), stored })
     }
 
-    /// Where a page is stored, if it is what the position had there.
+    /// Returns where a page is stored, if it is unchanged from the parent.
     fn has(&self, number: usize, page: PageMark) -> Option<SharedPage> {
         self.stored[number].filter(|_| self.marks[number] == Some(page))
     }
 }
 
-/// A chunk that is here, with what was read of it. Where it can't be read, the new one is stored as if there were none.
+/// Pairs a stored chunk with the result of reading it. If the read failed, the new chunk is stored without it.
 fn made_use_of<T>(known: &Known<'_>, place: Place, read: Result<T, ReadError>) -> Option<(StoredChunk, T)> {
     let chunk = known.catalogue.entry(place);
     match read {
@@ -198,7 +198,7 @@ fn made_use_of<T>(known: &Known<'_>, place: Place, read: Result<T, ReadError>) -
     }
 }
 
-/// Where each page of a chunk is stored.
+/// The location of each stored page of a chunk.
 fn stored_pages(chunk: &StoredChunk) -> [Option<SharedPage>; PAGES_MAX] {
     let mut shared = chunk.shared.iter();
     std::array::from_fn(|page| match chunk.pages.get(page) {
@@ -216,9 +216,9 @@ fn store_block(output: &Output<'_>, encoder: &mut Encoder) -> Result<(), Fault> 
     Ok(())
 }
 
-/// The grid positions that ranges of bytes touch, numbered without gaps.
+/// The chunk positions that byte ranges overlap, numbered consecutively.
 pub(crate) struct Spans {
-    /// Number of the first position of each span, and the span.
+    /// Each span, with the consecutive number of its first position.
     spans: Vec<(u64, Range<u64>)>,
     total: u64,
 }
@@ -235,7 +235,7 @@ impl Spans {
         let mut spans: Vec<(u64, Range<u64>)> = Vec::new();
         let mut total = 0;
         for range in covered {
-            // Ranges that touch one position, or overlap, may not make it count twice.
+            // A position that several ranges overlap must count only once.
             let start = range.start.max(spans.last().map_or(0, |(_, span)| span.end));
             if start < range.end {
                 spans.push((total, start..range.end));
@@ -245,7 +245,7 @@ impl Spans {
         Self { spans, total }
     }
 
-    /// The touched positions, as ranges without overlap, in order.
+    /// The positions, as disjoint ranges in ascending order.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<u64>> + '_ {
         self.spans.iter().map(|(_, span)| span.clone())
     }

@@ -1,4 +1,4 @@
-//! What a manifest lists: writing its index into a pack, and finding the packs that it needs.
+//! Writes a snapshot's index into a pack, and determines the packs that its manifest lists.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,8 @@ pub(crate) fn append_index(
     sink.append(&encoder.index(root, encoded)?)
 }
 
-/// The packs that a manifest lists: those that hold its index and the chunks that this names, but not
-/// those of its base, and the new ones. `shared` are the chunks with which the new ones' chunks share pages.
+/// The packs that a manifest lists: the new packs, and those that hold its index and chunks, excluding the base's.
+/// `shared` holds the chunks that the new chunks share pages with.
 pub(crate) fn manifest_packs(
     catalogue: &Catalogue,
     base_packs: Option<&BTreeSet<PackId>>,

@@ -1,9 +1,8 @@
-//! What the pages of stored chunks are, for the push that finds one of them changed: it is told by their hashes which
-//! ones it need not store again.
+//! Hashes of the pages of stored chunks. When a chunk changes, they tell a push which pages it need not store again.
 //!
-//! The chunk itself would tell as well. But its pages may be stored with as many others, each in a block with a
-//! dictionary of its own: reading them takes most of the time of a snapshot each second (docs/benchmarks.md). A chunk
-//! without marks, as after an opening, is read all the same.
+//! Reading the old chunk would give the same answer, but each of its pages may be in a different block with its own
+//! dictionary. At one snapshot per second, those reads dominate the time (docs/performance/benchmarks.md). A chunk
+//! without marks, as after opening the store, is still read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,8 +14,8 @@ use crate::format::pages::PAGES_MAX;
 use crate::format::service_key::ServiceKey;
 use crate::limits;
 
-/// A page's hash under the service's key, as far as is needed: two pages have the same one by a chance of 1 in 2^128,
-/// which nobody can help who does not have the key.
+/// A page's truncated hash under the service's key. Two pages collide with probability 2^-128, and a collision cannot
+/// be constructed without the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PageMark([u8; 16]);
 
@@ -28,10 +27,10 @@ impl PageMark {
     }
 }
 
-/// The marks of a chunk's pages, but for those that are stored nowhere: they are zero, or as in the base.
+/// The marks of a chunk's pages. Pages that are zero or equal to the base's are not stored and have no mark.
 pub(crate) type PageMarks = [Option<PageMark>; PAGES_MAX];
 
-/// The marks of the chunks that were stored last.
+/// The marks of the most recently stored chunks.
 pub(crate) struct MarkCache(Cache<ChunkId, Arc<PageMarks>>);
 
 impl Default for MarkCache {

@@ -1,4 +1,4 @@
-//! Pushing: a snapshot from the bytes of its regions, stored as what differs from the base.
+//! A push, which creates a snapshot from the bytes of its regions and stores what differs from the base.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -35,12 +35,12 @@ use crate::state::packs::chunk_index::Catalogue;
 use crate::state::packs::writer::{FinishedPack, PackSink};
 use crate::sys::parallel::workers_max;
 
-/// A push under way. Dropping it leaves nothing behind.
+/// A push in progress. Dropping it leaves nothing behind.
 pub struct Push {
     catalog: Arc<Catalog>,
     writer: Arc<Writer>,
     _gate: Gate,
-    /// What the generation has stored, which other processes see, and that it is pushed into.
+    /// Pins the generation's packs, and tells other processes that the generation is being pushed to.
     _pin: Pin,
     key: ServiceKey,
     service: ServiceName,
@@ -48,17 +48,17 @@ pub struct Push {
     origin: Option<TermOrigin>,
     parents: Vec<SnapshotId>,
     seq: u64,
-    /// Whether it is to continue the newest snapshot, whichever that is in the end.
+    /// Set if the push continues whichever snapshot is newest at commit time.
     follows_newest: Option<Author>,
-    /// Whether parts of the parent were taken over unseen, so that it can continue no other one.
+    /// Set if data was inherited from the parent without being read, so that the parent cannot change.
     relies_on_parent: bool,
     time_ms: u64,
     parent: Option<Parent>,
-    /// Everything that the generation has stored.
+    /// All chunks that the generation has stored.
     catalogue: Catalogue,
-    /// Decoded blocks, if it does not use the store's.
+    /// A private block cache, used instead of the store's.
     cache: Option<BlockCache>,
-    /// Those of the regions before.
+    /// Workers that are reused from earlier regions.
     workers: Vec<Worker>,
     sink: PackSink,
     new: HashSet<ChunkId>,
@@ -73,7 +73,7 @@ impl fmt::Debug for Push {
     }
 }
 
-/// The numbers of a new snapshot.
+/// A new snapshot's position in the lineage.
 struct Position {
     term: Term,
     origin: Option<TermOrigin>,
@@ -81,7 +81,7 @@ struct Position {
     seq: u64,
 }
 
-/// Decides what a push continues: its numbers, and the snapshot whose generation it joins.
+/// Determines a push's position, and the snapshot whose generation it joins.
 fn place(
     catalog: &Catalog,
     state: &State,
@@ -95,7 +95,8 @@ fn place(
                 let seq = catalog.lost.next_number(state, &newest.manifest);
                 (
                     Position { term, origin, parents: vec![newest.id], seq },
-                    // What is damaged is followed all the same, by a base: else it would be the newest again one day.
+                    // A damaged snapshot is still continued, by a base. Otherwise it would become the newest again
+                    // once repaired.
                     Some(newest).filter(|newest| state.is_whole(newest)),
                 )
             }
@@ -105,11 +106,11 @@ fn place(
             }
         },
         PushLineage::Explicit { term, origin, ref parents, seq } => {
-            // A parent that a rebase has renamed meanwhile is named as it is now.
+            // A parent that a rebase has rewritten is named by its current id.
             let held: Vec<_> = parents.iter().map(|id| state.follow(*id)).collect();
             let ids = parents.iter().zip(&held).map(|(id, held)| held.as_ref().map_or(*id, |held| held.id));
             let position = Position { term, origin, parents: ids.collect(), seq };
-            // What changed is counted from the first parent. A merge's other one is another state.
+            // Changes are relative to the first parent. The other parent of a merge is a different state.
             let first = held.into_iter().next().flatten();
             let is_good = |first: &Arc<Snapshot>| first.manifest.service == *service && state.is_whole(first);
             (position, first.filter(is_good))
@@ -117,7 +118,7 @@ fn place(
     }
 }
 
-/// What is damaged is followed by a base, which costs more than a delta: somebody may wonder.
+/// Logs that a damaged parent forces a base, which costs more than the expected delta.
 fn say_why_base(state: &State, service: &ServiceName, parents: &[SnapshotId]) {
     let parent = parents.first().and_then(|id| state.snapshots.get(id));
     if let Some(parent) = parent.filter(|parent| parent.manifest.service == *service) {
@@ -147,13 +148,13 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
     }
     let parent = found.as_ref().map(|(_, snapshot)| snapshot.id);
     let recent = parent.and_then(|parent| writer.recents.take(&service, parent, &catalog.state()));
-    // A generation stays under the key of its base.
+    // A generation always uses the key of its base.
     let key = match &found {
         Some((base, _)) => catalog.keys.find(base.manifest.key)?,
         None => key_to_write(&catalog, &service)?,
     };
     let (mut parent, mut catalogue) = (None, Catalogue::default());
-    // Only who pushes again may find there what it needs.
+    // The store's cache pays off only for repeated pushes.
     let cache = recent.is_none().then(|| BlockCache::of_push(workers_max()));
     if let Some((base, snapshot)) = found {
         let recent = match recent.filter(|recent| recent.parent.base == base.id) {
@@ -198,7 +199,7 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
     })
 }
 
-/// Reads what a push continues.
+/// Loads the parent of a push.
 fn load(catalog: &Catalog, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<Recent, PushError> {
     let whole = Whole::load(&catalog.pack_store, base, snapshot)?;
     let Whole { base: base_located, located, parts, catalogue, .. } = whole;
@@ -212,8 +213,8 @@ impl Push {
     /// Makes the snapshot durable and visible.
     ///
     /// # Errors
-    /// If the disk is full or fails, or a limit is exceeded. If the database's own commit fails, the
-    /// snapshot may turn up when the store is opened again; in all other cases nothing of it is left.
+    /// If the disk is full or fails, or a limit is exceeded. If the journal write itself fails, the snapshot may
+    /// appear when the store is next opened. In all other cases nothing of it remains.
     pub fn commit(mut self) -> Result<PushReport, PushError> {
         if self.broken {
             return Err(PushError::Broken);
@@ -234,7 +235,7 @@ impl Push {
         let roots: Vec<IndexRoot> = parts.iter().map(|part| part.root).collect();
         let sink = std::mem::replace(&mut self.sink, self.catalog.pack_store.sink(self.key.clone()));
         let packs = sink.finish()?;
-        // While the manifest is made.
+        // Sync while the manifest is being built.
         packs.iter().for_each(FinishedPack::begin_sync);
         let base_packs = self.parent.as_ref().map(|parent| &parent.base_packs);
         let new: Vec<PackRef> = packs.iter().map(|pack| pack.reference).collect();
@@ -247,31 +248,31 @@ impl Push {
         Ok(report)
     }
 
-    /// What this snapshot has that another one has not.
+    /// The index entries in which this snapshot differs from another.
     fn difference(&self, other: &Located) -> SnapshotIndex {
         let chunks = |region: &Region| other.named(&region.name, &self.catalogue);
         difference(self.regions.iter().map(|region| (region, chunks(region))), &self.index)
     }
 
-    /// The parts of the parent's index that are the new one's too, and what is to be stored besides.
+    /// The parts of the parent's index that the new snapshot shares, and the new part to store.
     fn index_parts(&self, stored: &SnapshotIndex) -> (Vec<IndexPart>, Option<SnapshotIndex>) {
         let Some(parent) = &self.parent else { return (Vec::new(), Some(stored.clone())) };
-        // A region of another size has lost what lay outside, of which the parent's parts may speak.
+        // If a region's size changed, the parent's parts may mention positions that no longer exist.
         if parent.regions != self.regions {
             return extend(Vec::new(), stored.clone());
         }
         let change = self.difference(&parent.located);
         match extend(parent.parts.clone(), change) {
-            // Without what is as in the base again.
+            // If no part is shared, store the difference from the base, which omits reverted positions.
             (kept, Some(_)) if kept.is_empty() => extend(kept, stored.clone()),
             extended => extended,
         }
     }
 
-    /// Leaves to the next push what it would have to read.
+    /// Caches the state that the next push would otherwise have to read.
     fn leave(self, snapshot: SnapshotId, parts: Vec<IndexPart>, new: &[PackRef]) {
         let Self { catalog, writer, service, parent, mut catalogue, index, regions, .. } = self;
-        // A base's own index is read again once.
+        // After a base, the next push reads the index once.
         let Some(parent) = parent else { return };
         if catalogue.add(&catalog.pack_store, new).is_err() {
             return;
@@ -307,7 +308,7 @@ impl Push {
         })
     }
 
-    /// Grid positions that differ from the parent's, or that are not zero if there is none.
+    /// The number of positions that differ from the parent or, without a parent, that are not zero.
     fn chunks_changed(&self) -> u64 {
         let changed = |region: &Region| {
             let before =
@@ -352,25 +353,24 @@ impl Push {
         Ok(report)
     }
 
-    /// Whether the snapshot continues one that is held here, so that [`Push::ingest_changes`] is possible for
-    /// that one's regions.
+    /// Whether the parent is in this store, so that [`Push::ingest_changes`] can be used for its regions.
     #[must_use]
     pub fn continues(&self) -> bool {
         self.parent.is_some()
     }
 
-    /// The snapshot that this one continues, by its id at the time of [`Store::begin_push`](crate::Store::begin_push).
-    /// None for a service's first one.
+    /// The parent's id at the time of [`Store::begin_push`](crate::Store::begin_push); `None` for a service's first
+    /// snapshot.
     #[must_use]
     pub fn continued(&self) -> Option<SnapshotId> {
         self.parents.first().copied()
     }
 
-    /// Reads, hashes, compresses and writes a region. Packs that are full are synced behind it, for which it waits only
-    /// if the disk does not keep up.
+    /// Reads, hashes, compresses and writes a region. Full packs are synced in the background, and the call waits for
+    /// them only if the disk falls behind.
     ///
     /// # Errors
-    /// If the source can't be read, or the disk is full or fails. The push is then broken.
+    /// If the source cannot be read, or the disk is full or fails. The push cannot be committed after that.
     pub fn ingest(&mut self, name: &RegionName, source: &dyn RegionSource) -> Result<(), PushError> {
         let region = self.check(name, source)?;
         if self.index.regions.contains_key(name) {
@@ -384,9 +384,9 @@ impl Push {
         Ok(())
     }
 
-    /// As [`Push::ingest`], but reads only the grid positions that these ranges of bytes touch. All others
-    /// stay as an earlier call of this push left them or, if there was none, as the parent has them. May
-    /// be called any number of times for a region, and what was read last counts.
+    /// Like [`Push::ingest`], but reads only the chunks that overlap these byte ranges. All other chunks keep their
+    /// contents from an earlier call or else from the parent. It can be called repeatedly for a region, and the last
+    /// read wins.
     ///
     /// # Errors
     /// As for [`Push::ingest`], and if neither this push nor the parent has a region of this name and size.
@@ -407,7 +407,7 @@ impl Push {
         let found = self.store_chunks(&region, source, &spans)?;
         let chunks = self.index.regions.entry(name.clone()).or_default();
         let mut ranges = spans.ranges().peekable();
-        // What is not found again has become zero, which is not listed.
+        // A position that was read but not found has become zero, and zeros are not listed.
         chunks.retain(|position, _| {
             while ranges.next_if(|range| range.end <= position).is_some() {}
             ranges.peek().is_none_or(|range| position < range.start)
@@ -416,7 +416,7 @@ impl Push {
         Ok(())
     }
 
-    /// The chunks that the parent has of a region.
+    /// The parent's chunks of a region.
     fn inherited(&self, region: &Region) -> Result<RegionIndex, PushError> {
         let parent = self.parent.as_ref().filter(|parent| parent.regions.contains(region));
         let parent = parent.ok_or_else(|| PushError::NothingToContinue { region: region.name.clone() })?;
@@ -466,7 +466,7 @@ impl Push {
         stored
     }
 
-    /// Gives the snapshot its place behind what is the newest one now, if it was to be there. The caller holds the
+    /// Moves the snapshot after the currently newest one, if it is meant to continue the newest. The caller holds the
     /// commit lock.
     fn settle(&self, manifest: &mut Manifest) -> Result<(), PushError> {
         let overtaken = || PushError::Overtaken { service: self.service.clone() };
@@ -482,7 +482,7 @@ impl Push {
         if self.relies_on_parent {
             return Err(overtaken());
         }
-        // With nothing left to continue it would have a number that was another snapshot's.
+        // With nothing left to continue, it would reuse another snapshot's sequence number.
         let newest = newest.ok_or_else(overtaken)?;
         manifest.parents = vec![newest.id];
         (manifest.term, manifest.origin) = author.continues(&newest.manifest);
@@ -490,8 +490,8 @@ impl Push {
         Ok(())
     }
 
-    /// The packs that the snapshot lists besides its own and that another process has dropped meanwhile: they are
-    /// pinned, so their files are here, and they count again. The caller holds the commit lock.
+    /// Returns the existing packs that the snapshot lists but that another process has dropped. They are pinned, so
+    /// their files still exist and can be made visible again. The caller holds the commit lock.
     fn still_here(&self, manifest: &Manifest, own: &[FinishedPack]) -> Result<Vec<PackRef>, PushError> {
         let state = self.catalog.state();
         let is_own = |id: &PackId| own.iter().any(|pack| pack.reference.id == *id);
@@ -507,7 +507,7 @@ impl Push {
     }
 }
 
-/// Who pushes what is to be the newest snapshot.
+/// The node that pushes a continuation of the newest snapshot.
 #[derive(Debug, Clone, Copy)]
 struct Author {
     node: NodeId,
@@ -515,7 +515,7 @@ struct Author {
 }
 
 impl Author {
-    /// The term of the snapshot that comes after this one, and where it branches off.
+    /// The term of the snapshot that follows `newest`, and that term's origin.
     fn continues(self, newest: &Manifest) -> (Term, Option<TermOrigin>) {
         let Self { node, nonce } = self;
         if newest.term.node == node {

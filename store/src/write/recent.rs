@@ -1,5 +1,5 @@
-//! What the last push of a service has read and written, kept for the next one, which mostly follows soon and changes
-//! little: its cost is then that of the changes, and not that of the generation.
+//! Caches the state of a service's last push. The next push usually follows soon and changes little, so its cost then
+//! depends on the changes rather than on the size of the generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use crate::read::located::Located;
 use crate::state::catalog::view::State;
 use crate::state::packs::chunk_index::Catalogue;
 
-/// A generation as it was when a snapshot had been pushed.
+/// A generation's state right after a push.
 #[derive(Debug)]
 pub(crate) struct Recent {
     pub(crate) snapshot: SnapshotId,
     pub(crate) parent: Parent,
-    /// Everything that the generation had stored.
+    /// All chunks that the generation had stored.
     pub(crate) catalogue: Catalogue,
 }
 
-/// The last one of each service that was pushed lately.
+/// The cached state of each recently pushed service.
 #[derive(Debug, Default)]
 pub(crate) struct Recents {
     services: Mutex<BTreeMap<ServiceName, Recent>>,
@@ -33,14 +33,14 @@ impl Recents {
         self.services.lock()
     }
 
-    /// What was kept for this parent, if all its packs are here still.
+    /// Takes the cached state for this parent, if all its packs are still present.
     pub(crate) fn take(&self, service: &ServiceName, snapshot: SnapshotId, state: &State) -> Option<Recent> {
         let recent = self.services().remove(service)?;
         let here = recent.catalogue.packs().iter().all(|(pack, _)| state.packs.contains_key(&pack.id));
         (recent.snapshot == snapshot && here).then_some(recent)
     }
 
-    /// Keeps this for the next push, in place of another service's if there are too many.
+    /// Caches the state for the next push, evicting another service's if there are too many.
     pub(crate) fn put(&self, service: ServiceName, recent: Recent) {
         let mut services = self.services();
         if services.len() >= limits::RECENT_SERVICES_MAX && !services.contains_key(&service) {
@@ -50,16 +50,16 @@ impl Recents {
     }
 }
 
-/// What the snapshot continues, as far as this store holds it.
+/// The snapshot that a push continues.
 #[derive(Debug)]
 pub(crate) struct Parent {
     pub(crate) base: SnapshotId,
     pub(crate) base_packs: BTreeSet<sustain_proto::PackId>,
-    /// What the base holds.
+    /// The chunks of the base.
     pub(crate) base_located: Arc<Located>,
-    /// What the parent itself holds.
+    /// The chunks of the parent.
     pub(crate) located: Arc<Located>,
-    /// The index as it is stored.
+    /// The parts of the parent's index, as stored.
     pub(crate) parts: Vec<IndexPart>,
     pub(crate) regions: Vec<Region>,
 }

@@ -1,62 +1,63 @@
-//! What a push is told, and what it tells.
+//! The request and the report of a push.
 
 use serde::Serialize;
 use sustain_proto::{NodeId, PackRef, ServiceName, SnapshotId, Term, TermOrigin};
 
-/// What is pushed.
+/// The parameters of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PushRequest {
-    /// Whose state it is.
+    /// The service that the snapshot belongs to.
     pub service: ServiceName,
-    /// What it continues.
+    /// The snapshot's place in the lineage.
     pub lineage: PushLineage,
     /// Wall clock in milliseconds since 1970, for display only.
     pub time_ms: u64,
 }
 
-/// What a snapshot continues.
+/// How a new snapshot's place in the lineage is determined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushLineage {
-    /// The newest snapshot of the service in this store, in its term. Where that is another node's, or there is none, a
-    /// new term begins: two nodes that go on from one snapshot never give the same number in the same term.
+    /// Continue the service's newest snapshot in this store, in the same term. If there is none, or its term is
+    /// another node's, start a new term. Two nodes that continue one snapshot thus never use the same sequence number
+    /// in the same term.
     ContinueNewest {
-        /// The node that pushes.
+        /// The pushing node.
         node: NodeId,
-        /// The nonce of a new term.
+        /// The nonce for a new term.
         nonce: u64,
     },
-    /// As the cluster says.
+    /// Use the position that the cluster has assigned.
     Explicit {
         /// The term.
         term: Term,
         /// Where the term branched off.
         origin: Option<TermOrigin>,
-        /// The snapshot that it continues, and those that were merged into it. If the first one is not whole here, the
-        /// snapshot becomes a base.
+        /// The parent, followed by any merged snapshots. If the first is not complete in this store, the new snapshot
+        /// becomes a base.
         parents: Vec<SnapshotId>,
-        /// Its number.
+        /// Its sequence number.
         seq: u64,
     },
 }
 
-/// What a push did.
+/// The result of a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PushReport {
     /// The new snapshot.
     pub snapshot: SnapshotId,
-    /// Its base; none if it is one itself.
+    /// Its base; `None` if it is a base.
     pub base: Option<SnapshotId>,
     /// The term in which it was taken.
     pub term: Term,
-    /// Its number.
+    /// Its sequence number.
     pub seq: u64,
-    /// Bytes of its regions.
+    /// The total size of its regions, in bytes.
     pub bytes_in: u64,
-    /// Bytes of the packs that were written.
+    /// The size of the packs written, in bytes.
     pub bytes_new: u64,
-    /// Grid positions that differ from the parent, or that are not zero if there is none.
+    /// The number of positions that differ from the parent or, without a parent, that are not zero.
     pub chunks_changed: u64,
-    /// Chunks that were stored.
+    /// The number of chunks stored.
     pub chunks_new: u64,
     /// The packs that the snapshot lists.
     pub packs: Vec<PackRef>,

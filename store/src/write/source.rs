@@ -1,4 +1,4 @@
-//! Where the bytes of a region come from: files, memory files, anything that can be read at an offset.
+//! Sources of a region's bytes: files, memory files, and anything else that can be read at an offset.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -12,31 +12,31 @@ use rustix::io::Errno;
 
 /// The bytes of one region, readable at any offset from several threads.
 pub trait RegionSource: Sync {
-    /// How many bytes it has. May not change while it is pushed.
+    /// The size in bytes. It must not change during a push.
     fn bytes(&self) -> u64;
 
     /// Fills the buffer from this offset.
     ///
     /// # Errors
-    /// If not all of it can be read.
+    /// If the buffer cannot be filled.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
 
-    /// Ranges that may hold anything but zeros, in any order. What is outside is taken to be zero and
-    /// not read. By default everything.
+    /// The ranges that may contain non-zero bytes, in any order. Everything else is assumed to be zero and is not
+    /// read. The default is the entire region.
     ///
     /// # Errors
-    /// If the holes can't be asked for.
+    /// If the holes cannot be queried.
     fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
         Ok(std::iter::once(0..self.bytes()).collect())
     }
 }
 
-/// A region in a file. Holes are skipped, so a sparse file costs what it holds.
+/// A region in a file. Holes are skipped, so a sparse file costs only as much as its data.
 #[derive(Debug)]
 pub struct FileSource {
     file: File,
     bytes: u64,
-    /// When it was last written to, and how long it was then; none for what is no regular file.
+    /// The modification time and size when it was opened; `None` unless it is a regular file.
     written: Option<(SystemTime, u64)>,
 }
 
@@ -44,9 +44,9 @@ impl FileSource {
     /// Opens the file at this path.
     ///
     /// # Errors
-    /// If it can't be opened, is a folder or something else without a fixed size, or says that it is empty and is not.
+    /// If it cannot be opened, has no fixed size (such as a directory), or reports size 0 but has contents.
     pub fn open(path: &Path) -> io::Result<Self> {
-        // Asked before it is opened: opening a pipe would wait for its writer.
+        // Check before opening, because opening a pipe would wait for a writer.
         let kind = std::fs::metadata(path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             let reason = "it is neither a regular file nor a block device, so it has no fixed size";
@@ -60,25 +60,25 @@ impl FileSource {
         Ok(source)
     }
 
-    /// Reads from an open file, which may be a memory file without a name.
+    /// Wraps an open file, which may be an anonymous memory file.
     ///
     /// # Errors
-    /// If its size can't be asked for, or if it is a folder.
+    /// If its size cannot be determined, or it is a directory.
     pub fn from_file(file: File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         if metadata.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
         }
-        // A block device says 0 here; its end can be sought.
+        // A block device reports size 0, so seek to its end instead.
         let bytes =
             if metadata.is_file() { metadata.len() } else { rustix::fs::seek(&file, SeekFrom::End(0))? };
         Ok(Self { file, bytes, written: written(&metadata) })
     }
 
-    /// Whether the file was written to since it was opened. Of a block device that can't be told.
+    /// Whether the file has been modified since it was opened. Always `false` for a block device.
     ///
     /// # Errors
-    /// If the file can't be asked.
+    /// If the file's metadata cannot be read.
     pub fn has_changed(&self) -> io::Result<bool> {
         Ok(written(&self.file.metadata()?) != self.written)
     }
@@ -108,9 +108,9 @@ impl RegionSource for FileSource {
         while at < self.bytes {
             let start = match rustix::fs::seek(&self.file, SeekFrom::Data(at)) {
                 Ok(start) => start,
-                // No data past here.
+                // There is no data beyond this offset.
                 Err(Errno::NXIO) => break,
-                // A file system that knows no holes.
+                // The file system does not support holes.
                 Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(std::iter::once(0..self.bytes).collect()),
                 Err(error) => return Err(error.into()),
             };
@@ -121,7 +121,7 @@ impl RegionSource for FileSource {
                 Ok(end) => end.min(self.bytes),
                 Err(_) => self.bytes,
             };
-            // A file system that answers with an empty range would keep us here for ever.
+            // An empty range from the file system would make this loop forever.
             let end = end.max(start + 1);
             ranges.push(start..end);
             at = end;

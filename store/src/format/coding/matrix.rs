@@ -1,21 +1,23 @@
-//! Logic: which combination of a pack's shards each fragment is, and of which fragments a shard.
+//! Logic: matrices over GF(2^8) that map a pack's shards to its fragments and back.
 
 use reed_solomon_erasure::galois_8::{div, exp, mul};
 
 /// Rows of coefficients.
 pub(super) type Matrix = Vec<Vec<u8>>;
 
-/// The matrix of a code: row i makes fragment i of the `needed` shards. The first rows copy the shards, and any
-/// `needed` rows are independent: it is a Vandermonde matrix, multiplied so that its top becomes the identity.
+/// Builds the generator matrix, whose row i derives fragment i from the `needed` shards.
+///
+/// It is a Vandermonde matrix, multiplied so that its top is the identity. The first rows therefore copy the shards,
+/// and any `needed` rows are independent.
 pub(super) fn generator(needed: u8, total: u8) -> Matrix {
     let row = |number: u8| (0..needed).map(|column| exp(number, column.into())).collect();
     let all: Matrix = (0..total).map(row).collect();
-    // Never absent: its rows are different powers.
+    // The top of a Vandermonde matrix is always invertible.
     let top = invert(all[..usize::from(needed)].to_vec()).unwrap_or_default();
     all.iter().map(|row| times(row, &top)).collect()
 }
 
-/// A row times a matrix.
+/// Multiplies a row by a matrix.
 pub(super) fn times(row: &[u8], matrix: &[Vec<u8>]) -> Vec<u8> {
     let mut product = vec![0; matrix.first().map_or(0, Vec::len)];
     for (factor, row) in row.iter().zip(matrix) {
@@ -26,7 +28,7 @@ pub(super) fn times(row: &[u8], matrix: &[Vec<u8>]) -> Vec<u8> {
     product
 }
 
-/// The inverse of a square matrix, by Gauss and Jordan. None if it has none.
+/// Inverts a square matrix by Gauss–Jordan elimination. Returns `None` if it is singular.
 pub(super) fn invert(mut matrix: Matrix) -> Option<Matrix> {
     let size = matrix.len();
     let mut result: Matrix =

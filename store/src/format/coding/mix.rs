@@ -1,12 +1,12 @@
-//! Mixing: sums of products over many bytes at once.
+//! Linear combinations of byte slices.
 
 use reed_solomon_erasure::galois_8::{mul_slice, mul_slice_xor};
 
-/// Bytes that are worked on at a time: of all inputs and one output they stay in the fastest cache.
+/// The bytes processed at a time, chosen so that all inputs and one output stay in the L1 cache.
 const TILE_BYTES: usize = 2_048;
 
-/// Sets each output to the sum of all inputs, each times its factor. `rows` has the factors of each output; inputs and
-/// outputs are equally long.
+/// Sets each output to a linear combination of the inputs, with the coefficients in its row. All inputs and outputs
+/// have the same length.
 pub(super) fn mix(rows: &[&[u8]], inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     let bytes = inputs.first().map_or(0, |input| input.len());
     for start in (0..bytes).step_by(TILE_BYTES) {

@@ -1,7 +1,8 @@
-//! Logic: the code by which fragments are made of packs, and packs or other fragments of any `needed` fragments.
+//! Logic: the erasure code. It encodes a pack as fragments, and decodes the pack or other fragments from any `needed`
+//! of them.
 //!
-//! Reed–Solomon over bytes: each byte of a fragment is a sum of the bytes at the same place of the shards, each times a
-//! factor. The factors of a code are fixed by the numbers of fragments alone; docs/format.md says how.
+//! The code is Reed–Solomon over bytes: each byte of a fragment is a linear combination of the bytes at the same
+//! offset in the shards. The coefficients depend only on the fragment counts; see docs/reference/format.md.
 
 mod matrix;
 mod mix;
@@ -16,24 +17,24 @@ use crate::limits;
 use matrix::{Matrix, generator, invert, times};
 use mix::mix;
 
-/// Why fragments can't be made of those that are there.
+/// An error from encoding or decoding fragments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodingError {
-    /// Not exactly as many different ones as are needed, or one that the code does not have.
+    /// The number of distinct fragments is not the number needed, or a fragment number is out of range.
     #[error("expected {needed} distinct fragments out of {total}")]
     Fragments {
-        /// Fragments needed.
+        /// The number of fragments needed.
         needed: u8,
-        /// Fragments in all.
+        /// The total number of fragments.
         total: u8,
     },
-    /// Parts of fragments that are not equally long.
+    /// The fragment buffers differ in length.
     #[error("the fragment buffers differ in length or have the wrong count")]
     Lengths,
 }
 
-/// A code: how many fragments there are, and how each is made.
+/// An erasure code: the fragment counts and the generator matrix.
 #[derive(Debug)]
 pub(crate) struct Code {
     needed: u8,
@@ -47,7 +48,8 @@ impl Code {
         Self { needed, total, generator: generator(needed, total) }
     }
 
-    /// How to make fragments of others, given by their numbers; the first `needed` are the shards themselves.
+    /// Computes how to derive the fragments `want` from the fragments `have`. The first `needed` fragments are the
+    /// shards themselves.
     pub(crate) fn recipe(&self, have: &[u8], want: &[u8]) -> Result<Recipe, CodingError> {
         let Self { needed, total, ref generator } = *self;
         let wrong = CodingError::Fragments { needed, total };
@@ -55,7 +57,7 @@ impl Code {
         if have.len() != usize::from(needed) {
             return Err(wrong);
         }
-        // Numbers that occur twice make it singular.
+        // Duplicate numbers make the matrix singular.
         let shards = invert(have.iter().map(row).collect::<Result<_, _>>()?).ok_or(wrong)?;
         let rows = want.iter().map(|number| {
             if let Some(at) = have.iter().position(|have| have == number) {
@@ -73,7 +75,7 @@ enum Row {
     Mix(Vec<u8>),
 }
 
-/// How some fragments are made of others.
+/// The coefficients that derive one set of fragments from another.
 #[derive(Debug, Clone)]
 pub(crate) struct Recipe {
     have: Vec<u8>,
@@ -82,12 +84,12 @@ pub(crate) struct Recipe {
 }
 
 impl Recipe {
-    /// The numbers of the fragments that it takes, in this order.
+    /// The numbers of the input fragments, in order.
     pub(crate) fn have(&self) -> &[u8] {
         &self.have
     }
 
-    /// Makes the same range of all wanted fragments of that range of those that there are.
+    /// Computes a byte range of every wanted fragment from the same range of the inputs.
     pub(crate) fn apply(&self, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) -> Result<(), CodingError> {
         let bytes = inputs.first().map_or(0, |input| input.len());
         let lengths = inputs.iter().map(|input| input.len()).chain(outputs.iter().map(|output| output.len()));
@@ -112,12 +114,12 @@ impl Recipe {
     }
 }
 
-/// Codes that were used last: making one takes longer than using it for a small pack.
+/// A cache of codes. Constructing a code takes longer than encoding a small pack.
 #[derive(Debug, Default)]
 pub(crate) struct Codes(Mutex<BTreeMap<(u8, u8), Arc<Code>>>);
 
 impl Codes {
-    /// The code of a cut that has passed [`Cut::check`].
+    /// Returns the code for parameters that have passed [`Cut::check`].
     pub(crate) fn of(&self, cut: &Cut) -> Arc<Code> {
         let mut codes = self.0.lock();
         let key = (cut.needed, cut.total);

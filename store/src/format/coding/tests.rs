@@ -1,4 +1,4 @@
-//! Tests of the code.
+//! Tests of the erasure code.
 
 use proptest::prelude::*;
 use reed_solomon_erasure::galois_8::mul;
@@ -28,7 +28,7 @@ fn all_of(code: &Code, shards: &[Vec<u8>]) -> Vec<Vec<u8>> {
     make(&code.recipe(&have, &want).unwrap(), &inputs, want.len())
 }
 
-/// What the format promises: if this changes, what was stored can't be read any more.
+/// Pins the format: if this result changes, existing fragments become unreadable.
 #[test]
 fn the_fragments_of_a_version_1_code_are_these() {
     let code = Code::new(&cut(3, 6));

@@ -1,4 +1,4 @@
-//! Reading the entry of a block in a pack's directory, within limits. Pure.
+//! Parses and validates one block entry of a pack directory.
 
 use sustain_proto::IndexRoot;
 use sustain_proto::limits::INDEX_BYTES_MAX;
@@ -10,7 +10,7 @@ use crate::format::entries::{KIND_INDEX, decode_chunk};
 use crate::format::pack_ends::Reader;
 use crate::limits::BLOCK_CHUNKS_MAX;
 
-/// Reads a block's entry, and returns how many bytes the block has in the file.
+/// Parses a block entry and returns the block's stored size.
 pub(super) fn decode(
     reader: &mut Reader<'_>,
     directory: &mut PackDirectory,

@@ -1,7 +1,7 @@
-//! A pack's directory: which blocks it holds, and what is in them. Pure: bytes in, values out.
+//! The pack directory, which lists a pack's blocks and their contents.
 //!
-//! A pack is a header, the blocks' stored bytes back to back, the directory, and a trailer. The directory is sealed as
-//! one, and so is each block:
+//! A pack consists of a header, the blocks, the directory and a trailer. The directory and each block are encrypted
+//! separately.
 //!
 //! ```text
 //! header    "SPCK" version(u16) zero(u16)
@@ -13,11 +13,14 @@
 //!             or, of an index: root(32) plain bytes(u32)
 //! trailer   directory's offset(u64) key's id(8) directory's nonce(12) checksum of these(4) "KCPS"
 //! ```
-//! All numbers are little endian. Stored bytes count what sealing adds. What a block is sealed as (the associated data)
-//! is "block" and its entry without its stored bytes; a directory, "directory", its offset and the key's id. A block's
-//! nonce follows from that, so it is not stored. Since offsets are sums of lengths, no directory can point elsewhere.
-//! A chunk whose flags say so has 64 KiB, or nothing but data pages, and then the field is left out; likewise for what
-//! it refers to, and the chunks that its shared pages are stored with.
+//!
+//! All numbers are little endian. Stored sizes include the authentication tag. The associated data of a block is
+//! "block" followed by its entry without the stored size. That of a directory is "directory", its offset and the key
+//! id. A block's nonce is derived from its associated data and is not stored. Offsets are sums of lengths, so a
+//! directory cannot point outside its blocks.
+//!
+//! A chunk's flags omit the size if it is 64 KiB, the page map if all pages are data, and the reference and shared
+//! pages if there are none.
 
 mod decode;
 
@@ -34,15 +37,15 @@ use super::pack_ends::{HEADER_BYTES, Reader, TRAILER_BYTES, Trailer};
 use super::pages::{Page, PageMap, SharedPage};
 use super::service_key::ServiceKey;
 
-/// Bytes of a directory before its entries.
+/// The size of the counts that precede a directory's entries.
 const COUNTS_BYTES: usize = 8;
 
-/// What is said of a chunk, in a list of those of which something is said.
+/// Looks up a chunk's value in a sparse list sorted by chunk number.
 fn said<T: Copy>(list: &[(u32, T)], chunk: u32) -> Option<T> {
     list.binary_search_by_key(&chunk, |(chunk, _)| *chunk).ok().map(|found| list[found].1)
 }
 
-/// Most bytes of a directory, sealed.
+/// The maximum size of an encrypted directory.
 pub(crate) const SEALED_BYTES_MAX: u64 =
     (COUNTS_BYTES + TAG_BYTES) as u64 + encoded_bytes_max(PACK_RECORDS_MAX as u32, PACK_RECORDS_MAX as u32);
 
@@ -50,55 +53,55 @@ pub(crate) const SEALED_BYTES_MAX: u64 =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Block {
     pub(crate) encoding: Encoding,
-    /// Where its stored bytes begin in the file.
+    /// The block's offset in the file.
     pub(crate) offset: u32,
-    /// How many they are, sealed.
+    /// Its encrypted size.
     pub(crate) stored_bytes: u32,
-    /// Bytes that it expands to.
+    /// Its decompressed size.
     pub(crate) plain_bytes: u32,
-    /// Number of its first chunk in the pack.
+    /// The number of its first chunk within the pack.
     first: u32,
-    /// How many chunks it has; none if it is an index.
+    /// The number of chunks; zero for an index.
     chunks: u8,
-    /// None of its chunks refers to another, or shares pages that are stored with another.
+    /// Set if none of its chunks has a reference or shared pages.
     alone: bool,
 }
 
-/// What there is to say of any chunk: packs may have many, and of most there is no more.
+/// The fields that every chunk has. Rarer fields are kept in sparse lists to save memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PackedChunk {
     id: ChunkId,
     pages: PageMap,
 }
 
-/// All blocks of a pack, in the order of the file.
+/// All blocks of a pack, in file order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PackDirectory {
-    /// What all of the pack is sealed under.
+    /// The key that encrypts the entire pack.
     key: ServiceKey,
     blocks: Vec<Block>,
     chunks: Vec<PackedChunk>,
-    /// The chunks of less than [`CHUNK_BYTES`], and how many they have.
+    /// The chunks shorter than [`CHUNK_BYTES`], with their sizes.
     short: Vec<(u32, u32)>,
     /// The chunks that refer to others.
     references: Vec<(u32, ChunkId)>,
-    /// The chunks that share pages, and where these begin among those of all chunks.
+    /// The chunks that share pages, each with the position of its first entry in `shared`.
     sharing: Vec<(u32, u32)>,
-    /// The shared pages of all chunks, one after the other.
+    /// The shared pages of all chunks, concatenated.
     shared: Vec<SharedPage>,
-    /// The indexes, with their blocks' numbers.
+    /// The indexes, with their block numbers.
     indexes: Vec<(IndexRoot, u32)>,
-    /// Bytes of the entries, encoded.
+    /// The encoded size of the entries.
     encoded_bytes: usize,
 }
 
-/// What a directory at this offset is sealed as.
+/// The associated data of a directory at this offset.
 pub(crate) fn directory_context(offset: u64, key: &ServiceKey) -> Vec<u8> {
     [b"directory".as_slice(), &offset.to_le_bytes(), key.id().as_bytes()].concat()
 }
 
 impl PackDirectory {
-    /// The directory of a pack that has nothing yet, and is to be sealed under this key.
+    /// Creates an empty directory for a pack encrypted under `key`.
     pub(crate) fn new(key: ServiceKey) -> Self {
         Self {
             key,
@@ -113,12 +116,12 @@ impl PackDirectory {
         }
     }
 
-    /// What all of the pack is sealed under.
+    /// The key that encrypts the entire pack.
     pub(crate) fn key(&self) -> &ServiceKey {
         &self.key
     }
 
-    /// Opens the stored bytes of a block. They are then as its encoding says.
+    /// Decrypts a block in place. The result is still in the block's encoding.
     pub(crate) fn open_block(&self, block: u32, stored: &mut Vec<u8>) -> Result<(), &'static str> {
         let encoding = self.blocks[block as usize].encoding;
         let context = match self.indexes.binary_search_by_key(&block, |(_, block)| *block) {
@@ -135,7 +138,7 @@ impl PackDirectory {
         key.open(key.nonce(&context), &context, stored)
     }
 
-    /// Notes a block whose stored bytes begin at this offset.
+    /// Adds a block that is stored at this offset.
     pub(crate) fn push(&mut self, block: &NewBlock<'_>, offset: u32) {
         let mut noted = Block {
             encoding: block.encoding,
@@ -202,17 +205,17 @@ impl PackDirectory {
         self.chunks.iter().map(|chunk| chunk.id)
     }
 
-    /// A chunk's id, by its number.
+    /// The id of the chunk with this number.
     pub(crate) fn id(&self, chunk: u32) -> ChunkId {
         self.chunks[chunk as usize].id
     }
 
-    /// How many plain bytes a chunk has.
+    /// A chunk's plaintext size.
     pub(crate) fn plain_bytes(&self, chunk: u32) -> u32 {
         said(&self.short, chunk).unwrap_or(CHUNK_BYTES as u32)
     }
 
-    /// A chunk, by its number.
+    /// The chunk with this number.
     pub(crate) fn chunk(&self, number: u32) -> StoredChunk {
         let PackedChunk { id, pages } = self.chunks[number as usize];
         let shared = said(&self.sharing, number)
@@ -226,7 +229,7 @@ impl PackDirectory {
         }
     }
 
-    /// Gives back memory that was set aside for more.
+    /// Releases spare capacity.
     pub(crate) fn shrink(&mut self) {
         self.blocks.shrink_to_fit();
         self.chunks.shrink_to_fit();
@@ -236,46 +239,46 @@ impl PackDirectory {
         self.shared.shrink_to_fit();
     }
 
-    /// Whether a block can be read by itself: its chunks need no others.
+    /// Whether a block is self-contained: its chunks depend on no others.
     pub(crate) fn is_block_alone(&self, block: u32) -> bool {
         self.blocks[block as usize].alone
     }
 
-    /// Whether a chunk's block can be read by itself.
+    /// Whether a chunk's block is self-contained.
     pub(crate) fn is_alone(&self, chunk: u32) -> bool {
         self.is_block_alone(self.block_of(chunk))
     }
 
-    /// The number of a chunk.
+    /// Looks up a chunk's number.
     pub(crate) fn find(&self, id: &ChunkId) -> Option<u32> {
         (0..).zip(&self.chunks).find(|(_, chunk)| chunk.id == *id).map(|(number, _)| number)
     }
 
     /// The number of the block that holds a chunk.
     pub(crate) fn block_of(&self, chunk: u32) -> u32 {
-        // An index has no chunks, so it begins where the next block does.
+        // An index has no chunks, so its `first` equals that of the next block.
         self.blocks.partition_point(|block| block.first <= chunk) as u32 - 1
     }
 
-    /// Where a chunk's bytes begin among those that its block expands to.
+    /// A chunk's offset within its decompressed block.
     pub(crate) fn start_of(&self, chunk: u32) -> usize {
         let first = self.blocks[self.block_of(chunk) as usize].first;
         let data = |chunk| self.chunks[chunk as usize].pages.data_bytes(self.plain_bytes(chunk) as usize);
         (first..chunk).map(data).sum()
     }
 
-    /// The numbers of a block's chunks; none if it is an index.
+    /// The numbers of a block's chunks; empty for an index.
     pub(crate) fn chunks_of(&self, block: u32) -> std::ops::Range<u32> {
         let block = self.blocks[block as usize];
         block.first..block.first + u32::from(block.chunks)
     }
 
-    /// The chunks with which this pack's share pages.
+    /// The chunks that this pack's chunks share pages with.
     pub(crate) fn owners(&self) -> impl Iterator<Item = ChunkId> + '_ {
         self.shared.iter().map(|page| page.chunk)
     }
 
-    /// The chunks with which a block's share pages.
+    /// The chunks that a block's chunks share pages with.
     pub(crate) fn owners_of(&self, block: u32) -> impl Iterator<Item = ChunkId> + '_ {
         let start = |chunk: u32| {
             let next = self.sharing.partition_point(|(sharing, _)| *sharing < chunk);
@@ -285,22 +288,22 @@ impl PackDirectory {
         self.shared[start(chunks.start)..start(chunks.end)].iter().map(|page| page.chunk)
     }
 
-    /// What counts against the limit on a pack's records.
+    /// The number of records, which is limited per pack.
     pub(crate) fn records(&self) -> usize {
         self.chunks.len() + self.indexes.len()
     }
 
-    /// Bytes of the directory, sealed, and the trailer.
+    /// The size of the encrypted directory plus the trailer.
     pub(crate) fn sealed_bytes(&self) -> u64 {
         (COUNTS_BYTES + self.encoded_bytes + TAG_BYTES + TRAILER_BYTES) as u64
     }
 
-    /// The bytes of the sealed directory and the trailer, to follow the blocks.
+    /// Returns the encrypted directory and the trailer, which follow the blocks.
     pub(crate) fn seal(&self) -> Result<Vec<u8>, TooLong> {
         let (mut bytes, offset) = self.encode();
         let context = directory_context(offset, &self.key);
         let key = self.key.seal();
-        // Of what it is and says: a pack with the same directory elsewhere is another one.
+        // The nonce is derived from the associated data and the plaintext, so it differs whenever either does.
         let nonce = key.nonce(&[&context, bytes.as_slice()].concat());
         key.seal(nonce, &context, &mut bytes)?;
         let trailer = Trailer { offset, directory_bytes: bytes.len(), key: self.key.id(), nonce };
@@ -308,7 +311,7 @@ impl PackDirectory {
         Ok(bytes)
     }
 
-    /// The plain bytes, and where they begin in the file.
+    /// Returns the plaintext and its offset in the file.
     fn encode(&self) -> (Vec<u8>, u64) {
         let mut bytes = Vec::with_capacity(self.sealed_bytes() as usize);
         // Both are at most PACK_RECORDS_MAX.
@@ -336,7 +339,7 @@ impl PackDirectory {
         (bytes, offset)
     }
 
-    /// Opens the directory that a trailer describes, with the key that it names.
+    /// Decrypts and parses the directory that a trailer describes. `key` is the key that the trailer names.
     pub(crate) fn open(key: ServiceKey, trailer: &Trailer, mut sealed: Vec<u8>) -> Result<Self, String> {
         let context = directory_context(trailer.offset, &key);
         let opened = key.seal().open(trailer.nonce, &context, &mut sealed);

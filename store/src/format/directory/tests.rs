@@ -1,4 +1,4 @@
-//! Tests of directories.
+//! Tests of pack directories.
 
 use proptest::prelude::*;
 use sustain_proto::limits::{CHUNK_BYTES, INDEX_BYTES_MAX};
@@ -20,7 +20,7 @@ fn chunk(number: u8, plain_bytes: u32, bits: u32, reference: Option<u8>) -> Stor
     StoredChunk { id: id(number), plain_bytes, pages, reference: reference.map(id), shared }
 }
 
-/// A directory, and the bytes of its blocks.
+/// Builds a directory, and returns it with the offset at which its blocks end.
 fn filled(blocks: &[(BlockContent<'_>, Encoding, usize)]) -> (PackDirectory, u64) {
     let mut directory = PackDirectory::new(key());
     let mut offset = HEADER_BYTES;
@@ -52,7 +52,7 @@ fn open(bytes: &[u8], pack_bytes: u64) -> Result<PackDirectory, String> {
     PackDirectory::open(key(), &trailer, directory.to_vec())
 }
 
-/// Reads plain bytes, as only who has the key could have sealed them.
+/// Parses plaintext, which only a holder of the key could have encrypted.
 fn decode(bytes: &[u8], offset: u64) -> Result<PackDirectory, String> {
     let trailer = Trailer { offset, directory_bytes: 0, key: key().id(), nonce: [0; 12] };
     PackDirectory::decode(key(), &trailer, bytes)
@@ -83,7 +83,7 @@ fn any_flipped_bit_is_refused() {
     assert!(open(&bytes, offset + 1 + bytes.len() as u64).is_err());
 }
 
-/// What a whole chunk costs in a directory: a gigabyte of memory has 16,384.
+/// Pins the directory cost of a full chunk. A gigabyte of memory has 16,384 chunks.
 #[test]
 fn a_whole_chunk_takes_39_bytes() {
     let whole = chunk(1, CHUNK_BYTES as u32, PageMap::all_data(CHUNK_BYTES).bits(), None);
@@ -91,7 +91,7 @@ fn a_whole_chunk_takes_39_bytes() {
     assert_eq!(one.encoded_bytes, 39);
 }
 
-/// Ids, page maps and references are what tells who has no key where a state resembles another.
+/// Ids, page maps and references would reveal, without the key, where two snapshots are similar.
 #[test]
 fn nothing_of_a_directory_is_in_the_clear() {
     let (directory, _) = sample();
@@ -102,7 +102,7 @@ fn nothing_of_a_directory_is_in_the_clear() {
     assert!(directory.encode().0.windows(8).any(|part| part == [50; 8]));
 }
 
-/// Of two packs with blocks of the same lengths, the one's directory fits the other's file.
+/// If two packs have blocks of the same lengths, either directory fits the other's file.
 #[test]
 fn a_directory_does_not_open_the_blocks_of_another_pack() {
     let blocks = |number| chunk(number, CHUNK_BYTES as u32, PageMap::all_data(CHUNK_BYTES).bits(), None);
@@ -126,7 +126,7 @@ fn forged_directories_are_refused() {
     let (directory, offset) = sample();
     let (bytes, _) = directory.encode();
     assert_eq!(decode(&bytes, offset), Ok(directory));
-    // Unknown kind; no chunks; more chunks than follow; stored bytes that do not add up; unknown flag.
+    // Unknown kind; no chunks; more chunks than follow; stored sizes that do not add up; unknown flag.
     for (position, value) in [(0, 9), (1, 0), (1, 17), (1, 2), (2, 27), (2, 15), (38, 0x43)] {
         let mut bytes = bytes.clone();
         bytes[COUNTS_BYTES + position] = value;
@@ -135,7 +135,7 @@ fn forged_directories_are_refused() {
 }
 
 proptest! {
-    /// Whatever bytes were sealed: no panic, and what is accepted is within limits.
+    /// Arbitrary plaintext causes no panic, and whatever is accepted is within limits.
     #[test]
     fn hostile_bytes_are_bounded(
         junk in prop::collection::vec(any::<u8>(), 0..300),

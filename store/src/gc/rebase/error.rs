@@ -1,20 +1,20 @@
-//! Why a rebase fails.
+//! Errors from a rebase.
 
 use sustain_proto::{ManifestError, ServiceName, SnapshotId};
 
 use crate::error::{ErrorKind, Fault, ReadError};
 
-/// Why a rebase failed. The store is as before.
+/// An error from a rebase. The store is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RebaseError {
-    /// A push or another rebase of the service is going on.
+    /// A push or another rebase of the service is in progress.
     #[error("a push or another rebase of {service} is in progress")]
     Busy {
         /// The service.
         service: ServiceName,
     },
-    /// Stopped on request.
+    /// The operation was cancelled.
     #[error("the rebase was cancelled")]
     Cancelled,
     /// The snapshot to promote belongs to another service.
@@ -25,28 +25,28 @@ pub enum RebaseError {
         /// The service.
         service: ServiceName,
     },
-    /// Only bases came from other snapshots.
+    /// The operation requires a base.
     #[error("snapshot {id} is not a base")]
     NoBase {
         /// The snapshot.
         id: SnapshotId,
     },
-    /// A manifest breaks a limit.
+    /// A manifest exceeds a limit.
     #[error("could not encode a manifest of the new generation")]
     Manifest(#[from] ManifestError),
-    /// An index breaks a limit.
+    /// An index exceeds a limit.
     #[error("could not encode an index of the new generation")]
     Index(#[source] sustain_proto::CodecError),
-    /// A snapshot is not here, or can't be put together.
+    /// A snapshot is absent or cannot be assembled.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl RebaseError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

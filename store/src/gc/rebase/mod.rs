@@ -1,4 +1,4 @@
-//! Rebasing: a snapshot becomes the base of a new generation, and what nobody needs any more goes (P10).
+//! Rebase, which makes a snapshot the base of a new generation and drops what is no longer needed.
 
 pub(crate) mod error;
 pub(crate) mod report;
@@ -38,26 +38,26 @@ use error::RebaseError;
 use report::report;
 use report::{RebaseReport, renamed};
 
-/// What a rebase is to do.
+/// Options for a rebase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RebaseOptions {
-    /// The snapshot to become the base; the newest one if none is named.
+    /// The snapshot to promote to the base; by default the newest.
     pub promote: Option<SnapshotId>,
-    /// Which older snapshots are kept too.
+    /// The older snapshots to keep.
     pub retention: Retention,
-    /// The time now, in milliseconds since 1970, for the retention.
+    /// The current time in milliseconds since 1970, for the retention rules.
     pub now_ms: u64,
-    /// How much of a pack may be dead.
+    /// The policy, which limits the dead data in a kept pack.
     pub policy: RebasePolicy,
-    /// How much of the machine it takes.
+    /// The CPU priority.
     pub pace: Pace,
-    /// Other nodes follow this store. They let go of snapshots by their generations, so what drops any begins a new
-    /// one.
+    /// Whether other nodes replicate this store. They prune only entire generations, so dropping any snapshot starts
+    /// a new one.
     pub is_followed: bool,
 }
 
-/// A rebase that is ready: what it keeps was read and checked, and the new base is written. Nothing is visible
-/// yet, and dropping it leaves nothing behind. Pushes go on meanwhile; packs that it needs stay.
+/// A rebase that is ready to commit: the data to keep has been verified and the new base written. Nothing is visible
+/// yet, and dropping it leaves nothing behind. Pushes can continue, and the packs that it needs are pinned.
 #[derive(Debug)]
 pub struct PreparedRebase {
     catalog: Arc<Catalog>,
@@ -65,7 +65,7 @@ pub struct PreparedRebase {
     promoted: SnapshotId,
     goal: Goal,
     options: RebaseOptions,
-    /// None: no snapshot has to be described anew.
+    /// `None` if no snapshot needs rewriting.
     draft: Option<Draft>,
     pin: Pin,
     _gate: Gate,
@@ -95,7 +95,7 @@ pub(crate) fn prepare_rebase_with(
     prepare(catalog, service, options, choose_new, progress)
 }
 
-/// Prepares whatever `choose` says is to be promoted, and where to.
+/// Prepares a rebase with the promoted snapshot and the goal that `choose` returns.
 pub(crate) fn prepare(
     catalog: &Arc<Catalog>,
     service: &ServiceName,
@@ -107,7 +107,8 @@ pub(crate) fn prepare(
     let gate = catalog.gates.take(Work::Rebase, service).ok_or_else(busy)?;
     let choose = |state: &State| {
         let (promoted, goal) = choose(state)?;
-        // What is checked here is what is dropped for it later: it must still be there then.
+        // Pin everything: older snapshots are dropped on the strength of what is verified now, so that must still
+        // exist then.
         let all = state.all_of_service(service);
         let packs = all.iter().flat_map(|snapshot| &snapshot.manifest.packs);
         let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
@@ -115,7 +116,7 @@ pub(crate) fn prepare(
     };
     let ((state, promoted, goal), pin) = catalog.pinned(choose)?;
     let gone = |error| match error {
-        // What another process has dropped meanwhile is missing, and not damaged.
+        // If another process has dropped the snapshot, its files are missing but not damaged.
         _ if !catalog.state().snapshots.contains_key(&promoted.id) => busy(),
         RebaseError::Fault(fault) | RebaseError::Read(ReadError::Fault(fault)) => {
             set_aside_found(catalog, &fault);
@@ -128,7 +129,7 @@ pub(crate) fn prepare(
     Ok(PreparedRebase { catalog, service, promoted, goal, options, draft, pin, _gate: gate })
 }
 
-/// Writes what is to be there, if anything is.
+/// Writes the draft, if anything needs writing.
 fn draft(
     catalog: &Arc<Catalog>,
     state: &State,
@@ -182,10 +183,10 @@ impl PreparedRebase {
         &self.service
     }
 
-    /// What is visible, the promoted snapshot, and what becomes of each.
+    /// Returns the current state, the promoted snapshot, and the decision for each snapshot.
     pub(crate) fn look(&self) -> Result<(State, Arc<Snapshot>, Fate), RebaseError> {
         let state = self.catalog.state().clone();
-        // Another process may have rebased, and then it has another id.
+        // If another process has rebased, the snapshot has a different id.
         let busy = || RebaseError::Busy { service: self.service.clone() };
         let promoted = state.snapshots.get(&self.promoted).cloned().ok_or_else(busy)?;
         if !state.is_whole(&promoted) {
@@ -195,10 +196,10 @@ impl PreparedRebase {
         Ok((state, promoted, fate))
     }
 
-    /// What [`commit`](Self::commit) would do now, if nothing is pushed meanwhile.
+    /// Reports what [`commit`](Self::commit) would do if nothing is pushed in between.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`commit`](Self::commit).
     pub fn preview(&self) -> Result<RebaseReport, RebaseError> {
         let (state, promoted, fate) = self.look()?;
         let planned = self.draft.as_ref().map(|draft| draft.planned(&fate.rewritten)).unwrap_or_default();
@@ -215,25 +216,25 @@ impl PreparedRebase {
         Ok(report)
     }
 
-    /// Makes it so: describes what was pushed meanwhile anew too, and replaces the old generation. Waits for a
-    /// push that is going on, but not longer than this. One of another process that takes longer is overtaken.
+    /// Rewrites any snapshots pushed since preparation, and replaces the old generation. Waits up to `timeout` for a
+    /// running push. Another process's push that takes longer is overtaken.
     ///
     /// # Errors
-    /// If a push of this process goes on for longer, if another process has rebased the service, if what was checked
-    /// has been found damaged since, or if the disk is full or fails. Nothing is dropped then.
+    /// If a push in this process outlasts the timeout, another process has rebased the service, verified data has
+    /// since been found damaged, or the disk is full or fails. Nothing is dropped in those cases.
     pub fn commit(mut self, patience: Duration) -> Result<RebaseReport, RebaseError> {
         let (catalog, started) = (self.catalog.clone(), Instant::now());
         let busy = || RebaseError::Busy { service: self.service.clone() };
         let change = catalog.gates.wait(Work::Change, &self.service, patience);
         let _change = change.ok_or_else(busy)?;
         for look in 0..limits::REBASE_LOOKS_MAX {
-            // What takes long is done before the lock is taken.
+            // Do the slow work before taking the lock.
             let (state, promoted, fate) = self.look()?;
             self.describe(&state, &promoted, &fate)?;
             let mut commit = catalog.begin_commit()?;
             let (state, promoted, fate) = self.look()?;
             if self.goal == Goal::NewGeneration && commit.others_pin(promoted.generation().as_bytes()) {
-                // Pushes that follow each other without a pause are overtaken, too.
+                // A series of back-to-back pushes is eventually overtaken too.
                 let rest = patience.checked_sub(started.elapsed());
                 if let Some(rest) = rest.filter(|_| look < limits::REBASE_LOOKS_MAX / 2) {
                     drop(commit);
@@ -248,12 +249,12 @@ impl PreparedRebase {
                 forget_unused_keys(&catalog, &service);
                 return Ok(report);
             }
-            // Others have pushed or pinned something in between.
+            // Another process pushed or pinned something in between, so try again.
         }
         Err(RebaseError::Busy { service: self.service.clone() })
     }
 
-    /// Describes what stays and has not been described.
+    /// Rewrites the kept snapshots that have not been rewritten yet.
     fn describe(&mut self, state: &State, promoted: &Arc<Snapshot>, fate: &Fate) -> Result<(), RebaseError> {
         if self.draft.is_none() && !fate.rewritten.is_empty() {
             self.draft =
@@ -289,7 +290,7 @@ impl PreparedRebase {
         undo.keep();
         let new = with_levels_of_now(&catalog, snapshots);
         let renamed = renamed(&report, fate);
-        // From here on the commit lock is enough.
+        // From here on, the commit lock protects the packs.
         drop(pin);
         let freed = replace(&catalog, commit, new, &refs, &gone, &renamed)?;
         (report.packs_freed, report.bytes_freed) = (freed.packs, freed.bytes);
@@ -299,7 +300,7 @@ impl PreparedRebase {
     }
 }
 
-/// Waits until no other process pushes into a snapshot's generation, or for so long.
+/// Waits until no other process is pushing to a snapshot's generation, or until the timeout.
 fn wait_for_push(catalog: &Catalog, promoted: &Snapshot, patience: Duration) -> Result<(), RebaseError> {
     let started = Instant::now();
     while started.elapsed() < patience {
@@ -311,7 +312,7 @@ fn wait_for_push(catalog: &Catalog, promoted: &Snapshot, patience: Duration) -> 
     Ok(())
 }
 
-/// Snapshots may have become durable since they were described. The caller holds the commit lock.
+/// Copies the current durable levels, which may have risen since the rewrite. The caller holds the commit lock.
 fn with_levels_of_now(catalog: &Catalog, planned: Vec<Planned>) -> Vec<Arc<Snapshot>> {
     let state = catalog.state();
     let now = |planned: Planned| {
@@ -327,7 +328,7 @@ fn choose(
     promote: Option<SnapshotId>,
 ) -> Result<Arc<Snapshot>, RebaseError> {
     let Some(id) = promote else {
-        // Among all: one whose files are missing is damaged, and an older one must not be taken for the newest.
+        // Include damaged snapshots, so that an older one is not mistaken for the newest.
         let newest = state.all_of_service(service).pop();
         return newest.ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") }.into());
     };
@@ -339,7 +340,7 @@ fn choose(
     }
 }
 
-/// Reads and checks all that a restore would, before what could replace it is dropped.
+/// Verifies that a snapshot can be restored, before the snapshots that could replace it are dropped.
 fn check_restorable(
     catalog: &Arc<Catalog>,
     id: SnapshotId,

@@ -1,4 +1,4 @@
-//! What comes of a rebase.
+//! The report of a rebase.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,39 +10,39 @@ use crate::gc::decision::{Fate, Goal};
 use crate::gc::draft::Planned;
 use crate::state::catalog::view::{Snapshot, State};
 
-/// What a rebase did.
+/// The result of a rebase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RebaseReport {
     /// The new base.
     pub base: SnapshotId,
-    /// The base of the generation that is gone; none if nothing had to be done.
+    /// The base of the generation that ended; `None` if no new generation was needed.
     pub generation_dropped: Option<SnapshotId>,
-    /// Snapshots that are gone.
+    /// The dropped snapshots.
     pub dropped: Vec<SnapshotId>,
-    /// Snapshots that live on under another id, old and new; the promoted one is among them.
+    /// The former and new ids of the rewritten snapshots, including the promoted one.
     pub kept: Vec<(SnapshotId, SnapshotId)>,
-    /// Those of them, by their new ids, that don't follow the base: other nodes are to be sent them too.
+    /// The new ids of the rewritten snapshots that do not descend from the base. They must be replicated too.
     #[serde(skip)]
     pub held: Vec<SnapshotId>,
-    /// Packs that were removed.
+    /// The number of packs removed.
     pub packs_freed: usize,
-    /// Bytes of files that were removed.
+    /// The size of the removed files, in bytes.
     pub bytes_freed: u64,
-    /// Packs that somebody reads, and that go when he is done. A preview does not look for readers: it counts all packs
-    /// that go as removed.
+    /// The number of packs that are removed once their readers finish. A preview ignores readers and counts these
+    /// packs as freed.
     pub packs_held: usize,
-    /// Bytes of those.
+    /// The size of those packs, in bytes.
     pub bytes_held: u64,
-    /// Packs that other nodes count on, and that go when these have what replaces them. A preview counts them as
-    /// removed.
+    /// The number of packs that other nodes rely on, which are removed once those nodes have the replacements. A
+    /// preview counts them as freed.
     pub packs_later: usize,
-    /// Bytes of those.
+    /// The size of those packs, in bytes.
     pub bytes_later: u64,
-    /// Bytes of packs that were written.
+    /// The size of the packs written, in bytes.
     pub bytes_rewritten: u64,
 }
 
-/// What comes of it, and all manifests that go.
+/// Builds the report, and lists all snapshots whose manifests are removed.
 pub(crate) fn report(
     state: &State,
     promoted: &Snapshot,
@@ -72,7 +72,7 @@ pub(crate) fn report(
     (report, gone)
 }
 
-/// Former ids and what they lead to.
+/// Pairs of former ids and the ids that they now resolve to.
 pub(crate) fn renamed(report: &RebaseReport, fate: &Fate) -> Vec<(SnapshotId, SnapshotId)> {
     let now = |id: SnapshotId| report.kept.iter().find(|(old, _)| *old == id).map_or(id, |(_, new)| *new);
     let doubles = fate.doubles.iter().map(|(double, first)| (*double, now(*first)));

@@ -17,8 +17,8 @@ pub(crate) fn is_device(file: &File) -> bool {
     file.metadata().is_ok_and(|found| found.file_type().is_block_device())
 }
 
-/// Opens the block device that a path leads to, exclusively, for a region of this size. Returns `None` if the path can
-/// be replaced with a regular file instead, and an error if neither is right.
+/// Opens the block device at a path exclusively, for a region of this size. Returns `None` if the path can be
+/// replaced with a regular file instead, and an error if it is neither.
 pub(crate) fn open(path: &Path, region_bytes: u64) -> io::Result<Option<File>> {
     let refused = |kind, reason: &str| io::Error::new(kind, format!("{} {reason}", path.display()));
     match path.metadata() {
@@ -69,7 +69,7 @@ pub(crate) fn zero_gaps(
 
 fn zero(device: &File, range: Range<u64>) -> io::Result<()> {
     let bytes = range.end - range.start;
-    // Punching fails unless the range is whole sectors and the device guarantees that it then reads as zeros.
+    // Punching fails unless the range is sector-aligned and the device guarantees that it then reads as zeros.
     fallocate(device, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.start, bytes)
         .or_else(|_| device.write_all_at(&vec![0; bytes as usize], range.start))
 }

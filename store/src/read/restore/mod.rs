@@ -1,4 +1,4 @@
-//! Restoring: every chunk is checked against its id before it counts.
+//! Restores a snapshot's regions. Every chunk is verified against its id before it is written.
 
 pub(crate) mod device;
 pub(crate) mod target;
@@ -27,50 +27,50 @@ use crate::sys::parallel::{Pace, for_each_batch};
 use crate::sys::progress::Progress;
 use target::RestoreTarget;
 
-/// What a restore did.
+/// The result of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RestoreReport {
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Bytes of its regions, zeros included.
+    /// The total size of its regions in bytes, including zeros.
     pub bytes_out: u64,
-    /// Bytes that were written; the rest are holes.
+    /// The number of bytes written; the rest are holes.
     pub bytes_written: u64,
-    /// Chunks that were written.
+    /// The number of chunks written.
     pub chunks: u64,
 }
 
-/// Why a restore failed.
+/// An error from a restore.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The target can't be written.
+    /// The target cannot be written.
     #[error("could not write region {region}")]
     Target {
-        /// Which region.
+        /// The region.
         region: RegionName,
-        /// What the system says.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The target's files are complete but can't be made visible.
+    /// The target's files are complete but cannot be published.
     #[error("could not finish the restored files")]
     Finish {
-        /// What the system says.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Stopped on request.
+    /// The operation was cancelled.
     #[error("the restore was cancelled")]
     Cancelled,
-    /// The snapshot is not here, or can't be put together.
+    /// The snapshot is absent or cannot be assembled.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A file or the database.
+    /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl RestoreError {
-    /// What a caller can do about it.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -82,8 +82,8 @@ impl RestoreError {
     }
 }
 
-/// One chunk to write. They are worked on in the order of their positions: what a position's chunk refers to, and the
-/// chunks of its block, are then needed at about the same time, so that each block is decoded about once.
+/// One chunk to write. Jobs run in position order, so a chunk's reference and its block neighbours are needed at
+/// about the same time, and each block is decoded about once.
 #[derive(Debug, Clone, Copy)]
 struct Job {
     place: Place,
@@ -91,22 +91,22 @@ struct Job {
     position: u64,
 }
 
-/// How finely the progress of regions is compared.
+/// The resolution at which the progress of regions is compared.
 const BATCHES_SCALE: usize = 1 << 20;
 
-/// How a restore goes about it.
+/// The settings of a restore.
 #[derive(Clone, Copy)]
 struct Manner<'a> {
     pace: Pace,
     progress: &'a dyn Progress,
     cache: &'a BlockCache,
-    /// Waits a little for packs that are on their way. False if all that will come were here before it returned.
+    /// Waits briefly for more packs. Returns `false` if no more will arrive after it returns.
     wait: &'a dyn Fn() -> bool,
 }
 
 struct Restore<'a> {
     reader: &'a SnapshotReader,
-    /// None: everything is read and checked, and nothing is written. The same holds for a region without a file.
+    /// `None` to verify without writing. A region without a file is not written either.
     files: Option<Vec<Option<File>>>,
     jobs: Vec<Job>,
     written: AtomicU64,
@@ -114,10 +114,10 @@ struct Restore<'a> {
     cache: &'a BlockCache,
 }
 
-/// Jobs that are done one after the other.
+/// Jobs that one worker runs in sequence.
 struct Batch<'a> {
     jobs: &'a [Job],
-    /// The packs that they take and that were not here when the snapshot was opened.
+    /// The packs that the jobs need and that were absent when the snapshot was opened.
     awaited: BTreeSet<u32>,
 }
 
@@ -142,10 +142,11 @@ pub(crate) fn restore(
 }
 
 impl SnapshotReader {
-    /// As [`Store::restore`]. Of a snapshot of which not all is here, the target leaves out the regions that can wait.
+    /// Like [`Store::restore`](crate::Store::restore). For a partly present snapshot, the target must skip the
+    /// deferred regions.
     ///
     /// # Errors
-    /// As for [`Store::restore`], or if what is wanted is not here.
+    /// As for [`Store::restore`](crate::Store::restore), or if needed data is absent.
     pub fn restore(
         &self,
         target: &dyn RestoreTarget,
@@ -154,13 +155,13 @@ impl SnapshotReader {
         self.restore_as_it_comes(target, progress, &|| false)
     }
 
-    /// As [`SnapshotReader::restore`], while packs that were not here when the snapshot was opened are received: what
-    /// is put together from those that are here is written first. `wait` waits a little for others, and is false if
-    /// all that will come were here before it returned.
+    /// Like [`SnapshotReader::restore`], but runs while absent packs are being received, starting with the chunks
+    /// that are available. `wait` waits briefly for more packs, and returns `false` if no more will arrive after it
+    /// returns.
     ///
     /// # Errors
-    /// As for [`SnapshotReader::restore`]. A pack that is another one than the given directory said counts as not here:
-    /// the snapshot is then to be opened anew.
+    /// As for [`SnapshotReader::restore`]. A pack that does not match its supplied directory counts as absent, and
+    /// the snapshot must then be opened again.
     pub fn restore_as_it_comes(
         &self,
         target: &dyn RestoreTarget,
@@ -223,7 +224,7 @@ fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<Fil
         let file = target.open(region)?;
         if let Some(file) = file.as_ref().filter(|file| !target.is_blank(region) && !device::is_device(file))
         {
-            // Emptied first: what a reused file held must not show through the holes.
+            // Truncate first, so that a reused file's old contents do not show through the holes.
             file.set_len(0)?;
             file.set_len(region.bytes)?;
         }
@@ -244,8 +245,8 @@ fn jobs(whole: &Whole, regions: &[Region], wanted: impl Fn(usize) -> bool) -> Ve
     jobs
 }
 
-/// The jobs in batches, each of one region, with the regions side by side: whoever writes to a file keeps the others
-/// from writing to it.
+/// Splits the jobs into single-region batches and interleaves the regions, because writes to one file block each
+/// other.
 fn batches(jobs: &[Job]) -> Vec<&[Job]> {
     let mut batches = Vec::new();
     for jobs in jobs.chunk_by(|one, next| one.region == next.region) {
@@ -284,7 +285,8 @@ impl Restore<'_> {
             let pace = if waiting.is_empty() {
                 pace
             } else {
-                // What comes has to be received, too; and as soon as all is here, nothing is to hold this up.
+                // Leave CPU time for receiving, and keep the round short so that full speed resumes once all packs
+                // arrive.
                 waiting.extend(ready.drain(ready.len().min(limits::BATCHES_AHEAD)..));
                 Pace::Behind
             };
@@ -314,7 +316,7 @@ impl Restore<'_> {
         blocks.into_iter().map(|block| block.pack).filter(|pack| catalogue.is_foreign(*pack)).collect()
     }
 
-    /// The awaited packs that have come.
+    /// The awaited packs that have arrived.
     fn arrived(&self, batches: &[Batch<'_>]) -> Result<BTreeSet<u32>, Fault> {
         let awaited: BTreeSet<u32> = batches.iter().flat_map(|batch| batch.awaited.iter().copied()).collect();
         let chunks = self.reader.chunks();
@@ -322,7 +324,7 @@ impl Restore<'_> {
         arrived.filter_map(Result::transpose).collect()
     }
 
-    /// What a batch still waits for.
+    /// The error that names a pack which a batch still needs.
     fn elsewhere(&self, batch: &Batch<'_>, arrived: &BTreeSet<u32>) -> ReadError {
         let catalogue = &self.reader.whole.catalogue;
         let pack = batch.awaited.difference(arrived).next().copied().unwrap_or_default();

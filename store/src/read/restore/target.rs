@@ -1,4 +1,4 @@
-//! Where a restore writes to: files, one a region.
+//! Restore targets, which provide one file per region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,62 +15,61 @@ use sustain_proto::{Region, RegionName};
 use super::device;
 use super::write_back::WriteBack;
 
-/// Gives the file for each region.
+/// Provides the file for each region of a restore.
 pub trait RestoreTarget: Sync {
-    /// A file to fill at fixed offsets. The store empties it, sets its length (see
-    /// [`RestoreTarget::is_blank`]) and leaves holes for zeros. A block device is overwritten in place and synced,
-    /// after all chunks of the restore have been verified.
-    /// None: this region is not wanted, and is left out.
+    /// Returns the file to write a region to, or `None` to skip the region.
+    ///
+    /// The store truncates the file, sets its length (see [`RestoreTarget::is_blank`]) and leaves holes for zeros. A
+    /// block device is overwritten in place and synced, after all chunks of the restore have been verified.
     ///
     /// # Errors
-    /// If there is no file for this region.
+    /// If no file can be provided for the region.
     fn open(&self, region: &Region) -> io::Result<Option<File>>;
 
-    /// Whether the file that [`RestoreTarget::open`] gives for this region has its length already and nothing
-    /// but zeros in it, so that the store leaves both alone: a file that is mapped may not shrink.
+    /// Whether the region's file already has the right length and contains only zeros. The store then does not
+    /// truncate it, which matters because a mapped file must not shrink.
     fn is_blank(&self, region: &Region) -> bool {
         let _ = region;
         false
     }
 
-    /// All regions are complete and verified.
+    /// Called when all regions are complete and verified.
     ///
     /// # Errors
-    /// If they can't be made visible; the restore then fails.
+    /// If the files cannot be published. The restore then fails.
     fn finish(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// The restore failed: what was written is worth nothing.
+    /// Called when the restore has failed, so the written data is invalid.
     fn abandon(&self) {}
 }
 
-/// Writes `DIR/<region>`, all or nothing: files get their names when all are complete and synced.
+/// Writes `DIR/<region>`, all or nothing: the files are named only after all are complete and synced.
 ///
-/// Until then they have no names at all, so that nothing stays behind when the process is killed. On file systems that
-/// know no unnamed files they have hidden names, and the next restore of such a region removes those whose owner is
-/// gone.
+/// Until then they are anonymous, so nothing remains if the process is killed. On file systems without anonymous
+/// files they have hidden names, and the next restore of the region removes those of dead processes.
 ///
-/// A block device of a region's name, or a link to one, is written in place. Other special files are refused.
+/// A block device with a region's name, or a link to one, is written in place. Other special files are refused.
 #[derive(Debug)]
 pub struct DirectoryTarget {
     folder: PathBuf,
-    /// Whether other files of the regions' names stay, and the restore fails.
+    /// Whether the restore fails rather than replace an existing file.
     keeps: bool,
     open: Mutex<Open>,
 }
 
-/// What is on its way.
+/// The files being written.
 #[derive(Debug, Default)]
 struct Open {
     parts: BTreeMap<RegionName, Part>,
     write_back: WriteBack,
 }
 
-/// A file on its way to its name.
+/// A file that does not have its final name yet.
 #[derive(Debug)]
 struct Part {
-    /// Locked as long as somebody writes to it.
+    /// Locked while it is being written.
     file: File,
     /// Its hidden name, if it has one.
     path: Option<PathBuf>,
@@ -81,14 +80,14 @@ impl std::panic::UnwindSafe for DirectoryTarget {}
 impl std::panic::RefUnwindSafe for DirectoryTarget {}
 
 impl DirectoryTarget {
-    /// Restores into this folder, which is made if need be.
+    /// Restores into this directory, creating it if necessary.
     #[must_use]
     pub fn new(folder: impl Into<PathBuf>) -> Self {
         Self { folder: folder.into(), keeps: false, open: Mutex::default() }
     }
 
-    /// Never replaces a file by another one: the restore then fails with [`io::ErrorKind::AlreadyExists`]. What has the
-    /// same bytes already, as after an earlier restore, is left as it is.
+    /// Never replaces a file; the restore fails with [`io::ErrorKind::AlreadyExists`] instead. A file that already
+    /// has the same contents, as after an earlier restore, is left unchanged.
     #[must_use]
     pub fn keeping(mut self) -> Self {
         self.keeps = true;
@@ -100,13 +99,13 @@ impl DirectoryTarget {
     }
 }
 
-/// A region's hidden name. A dot can't begin a region's name, so this can't be another region's file; the process id
-/// keeps two restores into one folder apart.
+/// A region's hidden name. Region names cannot start with a dot, so it cannot collide with one, and the process id
+/// separates concurrent restores into one directory.
 fn hidden(folder: &Path, name: &RegionName) -> PathBuf {
     folder.join(format!(".{name}.{}.part", std::process::id()))
 }
 
-/// Removes hidden files of a region that nobody writes to any more.
+/// Removes a region's abandoned hidden files.
 fn remove_stale(folder: &Path, name: &RegionName) -> io::Result<()> {
     let prefix = format!(".{name}.");
     for entry in fs::read_dir(folder)? {
@@ -115,8 +114,8 @@ fn remove_stale(folder: &Path, name: &RegionName) -> io::Result<()> {
         let gone = |id: u32| !Path::new(&format!("/proc/{id}")).exists();
         if process.is_some_and(|id| id.parse().is_ok_and(gone)) {
             let path = folder.join(&entry);
-            // The process may be of another container: whoever writes holds the lock, and the kernel frees it at the
-            // end of the process, however that comes.
+            // The process may be in another container, so check the lock too. A writer holds it until the process
+            // exits for any reason.
             let free = File::open(&path)
                 .is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok());
             if free {
@@ -127,16 +126,16 @@ fn remove_stale(folder: &Path, name: &RegionName) -> io::Result<()> {
     Ok(())
 }
 
-/// The name by which the kernel knows an open file of this process.
+/// The path of an open file under `/proc`.
 fn own_name(file: &File) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// A file without a name; none if the file system has no such thing.
+/// Creates an anonymous file, if the file system supports that.
 fn unnamed(folder: &Path) -> Option<File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(folder, flags, Mode::from_raw_mode(0o666)).ok()?);
-    // Without this it could not be given a name later.
+    // Without `/proc`, the file could not be linked later.
     Path::new(&own_name(&file)).exists().then_some(file)
 }
 
@@ -157,7 +156,7 @@ impl RestoreTarget for DirectoryTarget {
                 format!("{} is a block device, whose contents would be overwritten", place.display());
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
         }
-        // What is as long may be the same, which is known at the end.
+        // A file of the same length may have the same contents, which is checked at the end.
         if self.keeps && place.symlink_metadata().is_ok_and(|found| found.len() != region.bytes) {
             return Err(taken(&place));
         }
@@ -204,7 +203,7 @@ fn taken(place: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::AlreadyExists, reason)
 }
 
-/// Leaves out the files that are there already as they would be written.
+/// Discards the new files that are identical to existing ones.
 fn keep_same(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<()> {
     let mut same = BTreeSet::new();
     for (name, part) in &*open {
@@ -224,7 +223,7 @@ fn keep_same(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result
     Ok(())
 }
 
-/// Whether two files have the same bytes.
+/// Whether two files have the same contents.
 fn is_same(one: &File, other: &File) -> io::Result<bool> {
     let bytes = one.metadata()?.len();
     if bytes != other.metadata()?.len() {
@@ -249,7 +248,7 @@ fn publish(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<(
     }
     for (name, part) in &mut *open {
         if part.path.is_none() {
-            // By way of a hidden name, as a link can't replace a file.
+            // Link to a hidden name first, because a link cannot replace a file.
             let path = hidden(folder, name);
             let _ = fs::remove_file(&path);
             linkat(CWD, own_name(&part.file), CWD, &path, AtFlags::SYMLINK_FOLLOW)?;
@@ -266,7 +265,7 @@ fn publish(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<(
 
 fn remove(open: &BTreeMap<RegionName, Part>) {
     for path in open.values().filter_map(|part| part.path.as_ref()) {
-        // Nothing better can be done about a file that can't be removed.
+        // Nothing more can be done if the removal fails.
         let _ = fs::remove_file(path);
     }
 }

@@ -1,5 +1,4 @@
-//! Has the system write files to the disk while they are still being filled, so that little is left to wait for when
-//! they are complete.
+//! Writes files back to disk while they are being filled, so that the final sync is short.
 
 use std::fs::File;
 use std::io;
@@ -10,16 +9,16 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::limits;
 
-/// What the thread is told, and what it has found.
+/// The state shared with the write-back thread.
 #[derive(Debug, Default)]
 struct Shared {
     files: Vec<File>,
     ended: bool,
-    /// The first sync that failed. A later one may say that all is well.
+    /// The first sync error. It must be kept, because a later sync may succeed.
     failed: Option<io::Error>,
 }
 
-/// A thread that syncs files over and over. Dropping it ends it.
+/// A thread that syncs files repeatedly until this is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
     shared: Arc<(Mutex<Shared>, Condvar)>,
@@ -27,7 +26,7 @@ pub(crate) struct WriteBack {
 }
 
 impl WriteBack {
-    /// Adds a file. Where there is no thread to be had, all is left to [`end`](Self::end)'s caller.
+    /// Adds a file. If no thread can be spawned, all syncing is left to the caller of [`end`](Self::end).
     pub(crate) fn add(&mut self, file: File) {
         self.shared.0.lock().files.push(file);
         if self.thread.is_none() {
@@ -36,16 +35,16 @@ impl WriteBack {
         }
     }
 
-    /// Ends it. What was written last is not synced yet.
+    /// Stops the thread. The most recent writes are not synced yet.
     ///
     /// # Errors
-    /// If a sync has failed: what it lost is lost.
+    /// If a sync has failed, in which case data may be lost.
     pub(crate) fn end(&mut self) -> io::Result<()> {
         let lock = || self.shared.0.lock();
         lock().ended = true;
         self.shared.1.notify_all();
         if let Some(thread) = self.thread.take() {
-            // Its panic is a bug; it goes on as if it had happened here.
+            // A panic in the thread is a bug, so propagate it.
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         }
         lock().failed.take().map_or(Ok(()), Err)
@@ -54,7 +53,7 @@ impl WriteBack {
 
 impl Drop for WriteBack {
     fn drop(&mut self) {
-        // Nobody wants the files any more.
+        // The files are no longer needed, so the result does not matter.
         let _ = self.end();
     }
 }
@@ -67,7 +66,7 @@ fn run(shared: &Mutex<Shared>, ended: &Condvar) {
         if guard.ended || guard.failed.is_some() {
             return;
         }
-        // One that can't be had twice is left to whoever syncs them in the end.
+        // A file whose handle cannot be duplicated is left to the final sync.
         let files: Vec<File> = guard.files.iter().filter_map(|file| file.try_clone().ok()).collect();
         drop(guard);
         if let Some(error) = files.iter().find_map(|file| file.sync_data().err()) {
@@ -81,7 +80,7 @@ fn run(shared: &Mutex<Shared>, ended: &Condvar) {
 mod tests {
     use super::*;
 
-    /// Syncing a socket fails each time.
+    /// Syncing a socket always fails.
     #[test]
     fn a_sync_that_failed_is_told_at_the_end() {
         let (one, _other) = std::os::unix::net::UnixStream::pair().unwrap();
@@ -89,7 +88,7 @@ mod tests {
         write_back.add(File::from(std::os::fd::OwnedFd::from(one)));
         let shared = write_back.shared.clone();
         let mut guard = shared.0.lock();
-        // Its thread is to find out by itself.
+        // Let the thread discover the failure itself.
         shared.1.wait_while_for(&mut guard, |shared| shared.failed.is_none(), limits::WRITE_BACK_EVERY * 500);
         drop(guard);
         assert!(write_back.end().is_err());

@@ -1,5 +1,5 @@
-//! Commits: whoever holds the commit lock looks at what others have done, and is then the only one to change what is
-//! visible. And looking without it.
+//! Commits. The holder of the commit lock first catches up with other processes, and is then the only one that can
+//! change the visible state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::state::journal::contents::Changes;
 use crate::sys::disk::DiskLock;
 use crate::sys::lock::lock_folder;
 
-/// Holds the commit lock as long as it lives. What is visible is what was last committed by anybody.
+/// A guard for the commit lock. While it lives, the visible state includes every process's commits.
 #[derive(Debug)]
 pub(crate) struct Commit<'a> {
     pub(crate) catalog: &'a Catalog,
     others_pins: Option<OthersPins>,
-    // Dropped in this order.
+    // The locks are released in this order.
     pub(crate) database: MutexGuard<'a, Database>,
     _lock: Box<dyn DiskLock>,
     _committing: MutexGuard<'a, ()>,
@@ -36,7 +36,7 @@ impl<'a> Commit<'a> {
     ) -> Result<Self, Fault> {
         let lock = lock_folder(catalog.disk.as_ref(), catalog.layout.root(), patience)?;
         match catalog.pins.show() {
-            // What needs no room goes on. What was chosen before is looked at again under this lock.
+            // Operations that need no space can proceed. Earlier decisions are checked again under this lock.
             Err(fault) if fault.kind() == ErrorKind::NoSpace => {}
             other => other?,
         }
@@ -45,7 +45,7 @@ impl<'a> Commit<'a> {
         Ok(Self { catalog, others_pins: None, database, _lock: lock, _committing: committing })
     }
 
-    /// Makes changes durable, then visible. Snapshots that are new are given.
+    /// Makes changes durable and then visible. `new` holds the snapshots that they add.
     pub(crate) fn apply(&mut self, changes: &Changes, new: Vec<Arc<Snapshot>>) -> Result<(), Fault> {
         if changes.is_nothing() {
             return Ok(());
@@ -59,8 +59,8 @@ impl<'a> Commit<'a> {
         Ok(())
     }
 
-    /// Removes a pack's file that a commit has dropped, unless somebody reads it: then he does when he is done. One
-    /// that a snapshot lists stays, whatever is wrong with it. Whether it went now.
+    /// Removes the file of a dropped pack, and returns whether it did. A pinned pack is removed later by its last
+    /// reader. A pack that a snapshot lists is never removed, even if it is damaged.
     pub(crate) fn remove_pack(&mut self, pack: PackId) -> std::io::Result<bool> {
         let is_listed = self.catalog.seen().lists(&pack);
         if is_listed || self.catalog.pins.has(&pack) || self.others_pin(pack.as_bytes()) {
@@ -70,7 +70,7 @@ impl<'a> Commit<'a> {
         Ok(true)
     }
 
-    /// Whether another process pins this.
+    /// Whether another process holds this pin.
     pub(crate) fn others_pin(&mut self, pinned: &Pinned) -> bool {
         let catalog = self.catalog;
         let look = || match Others::look(catalog.disk.as_ref(), &catalog.layout) {
@@ -83,7 +83,7 @@ impl<'a> Commit<'a> {
         self.others_pins.get_or_insert_with(look).has(pinned)
     }
 
-    /// Whether another process has the store open.
+    /// Whether no other process has the store open.
     pub(crate) fn is_alone(&self) -> bool {
         let others = Others::look(self.catalog.disk.as_ref(), &self.catalog.layout);
         others.is_ok_and(|others| others.living.is_empty())
@@ -94,7 +94,7 @@ impl Drop for Commit<'_> {
     fn drop(&mut self) {
         for pack in self.catalog.pins.take_left() {
             if !self.catalog.seen().packs.contains_key(&pack) {
-                // What can't be removed now is swept at the next opening.
+                // After a failure, the next open removes the file.
                 let _ = self.remove_pack(pack);
             }
         }

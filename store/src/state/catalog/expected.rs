@@ -1,5 +1,5 @@
-//! What a caller counts on: snapshots that are to stay though a newer generation is here, and packs that were received
-//! and are to stay though no snapshot lists them yet. It lives in memory, so none of it outlives its process.
+//! Snapshots and packs that the caller relies on. Expected snapshots are kept although a newer generation exists, and
+//! expected packs although no snapshot lists them yet. This state is in memory only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ struct OfService {
     packs: BTreeSet<PackId>,
 }
 
-/// What is counted on, of each service.
+/// The expected snapshots and packs of each service.
 #[derive(Debug, Default)]
 pub(crate) struct Expected(Mutex<BTreeMap<ServiceName, OfService>>);
 

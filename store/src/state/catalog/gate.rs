@@ -1,4 +1,4 @@
-//! Gates: who may change a service's snapshots. They live in memory, so none outlives its process.
+//! Gates: in-memory locks that serialise changes to a service's snapshots within a process.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,17 +7,17 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use sustain_proto::ServiceName;
 
-/// What one of a service goes on at a time.
+/// The kinds of work of which a service can have only one at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Work {
-    /// A push, from its beginning to its end; or the moment in which a rebase replaces snapshots. A push reads
-    /// its parent at its beginning, and must find the generation as it was at its end.
+    /// An entire push, or the commit of a rebase. A push reads its parent when it starts, and must find the
+    /// generation unchanged when it commits.
     Change,
-    /// A rebase, from its beginning to its end. Pushes go on beside all of it but that moment.
+    /// An entire rebase. Pushes can run concurrently, except during its commit.
     Rebase,
 }
 
-/// The services that are being worked on.
+/// The gates that are currently held.
 #[derive(Debug, Default)]
 pub(crate) struct Gates {
     taken: Mutex<BTreeSet<(Work, ServiceName)>>,
@@ -29,12 +29,12 @@ impl Gates {
         self.taken.lock()
     }
 
-    /// Takes the service's gate, if nobody has it.
+    /// Takes a service's gate if it is free.
     pub(crate) fn take(self: &Arc<Self>, work: Work, service: &ServiceName) -> Option<Gate> {
         self.wait(work, service, Duration::ZERO)
     }
 
-    /// Takes the service's gate once nobody has it, if that comes in time.
+    /// Takes a service's gate, waiting up to the timeout.
     pub(crate) fn wait(
         self: &Arc<Self>,
         work: Work,
@@ -50,7 +50,7 @@ impl Gates {
     }
 }
 
-/// Holds a service's gate as long as it lives.
+/// A guard that holds a service's gate.
 #[derive(Debug)]
 pub(crate) struct Gate {
     gates: Arc<Gates>,

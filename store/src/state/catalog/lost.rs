@@ -1,5 +1,5 @@
-//! Manifests that were missing or could not be read when the store was opened, and may come back: put back by somebody,
-//! or sent by another node. Until then nothing goes that they may list, and nothing takes their places.
+//! Manifests that were missing or unreadable when the store was opened. An operator may restore them, or another node
+//! may send them. Until then, no pack that they may list is removed and their sequence numbers are not reused.
 
 use sustain_proto::{Manifest, ServiceName, SnapshotId};
 
@@ -19,7 +19,7 @@ impl Lost {
         Self { layout, bad_files }
     }
 
-    /// Why a snapshot is not here: its manifest was found to be missing or damaged, or there never was one.
+    /// Explains why a snapshot is absent: its manifest is missing or damaged, or it never existed.
     pub(crate) fn absence(&self, state: &State, id: SnapshotId) -> ReadError {
         let path = self.layout.manifest(&id);
         let is_needed = || state.snapshots.values().any(|snapshot| snapshot.manifest.base() == Some(id));
@@ -30,7 +30,7 @@ impl Lost {
         }
     }
 
-    /// The same for the beginning of an id. None if nothing that is lost begins so.
+    /// Explains the absence of a lost snapshot whose id has this prefix, if there is one.
     pub(crate) fn absence_of(&self, state: &State, prefix: &str) -> Option<ReadError> {
         let bad = self.bad_files.iter().filter_map(|bad| Layout::manifest_of(&bad.path));
         let bases = state.snapshots.values().filter_map(|snapshot| snapshot.manifest.base());
@@ -38,7 +38,7 @@ impl Lost {
         lost.find(|id| id.to_string().starts_with(prefix)).map(|id| self.absence(state, id))
     }
 
-    /// Those that have not come back and may be of this service. Whose a base was, its deltas tell.
+    /// The manifests that are still lost and may belong to this service. A base's deltas reveal its service.
     pub(crate) fn of_service(&self, state: &State, service: &ServiceName) -> Vec<&BadFile> {
         let may_be = |id: SnapshotId| {
             let mut deltas = state.snapshots.values().filter(|s| s.manifest.base() == Some(id)).peekable();
@@ -53,13 +53,13 @@ impl Lost {
         self.bad_files.iter().filter(is_lost).collect()
     }
 
-    /// The number of what follows a service's newest snapshot. What is lost may have some of the next ones, and is not
-    /// to be taken for what comes now when it is back.
+    /// The sequence number that follows a service's newest snapshot. It skips one number per lost manifest, so that a
+    /// recovered snapshot cannot be confused with a new one.
     pub(crate) fn next_number(&self, state: &State, newest: &Manifest) -> u64 {
         newest.seq.saturating_add(1).saturating_add(self.of_service(state, &newest.service).len() as u64)
     }
 
-    /// Whether packs that no manifest lists may be needed all the same.
+    /// Whether packs that no readable manifest lists may still be needed.
     pub(crate) fn is_uncertain(&self, state: &State) -> bool {
         let (manifests, packs) = (self.layout.manifests(), self.layout.packs());
         self.bad_files.iter().any(|bad| {

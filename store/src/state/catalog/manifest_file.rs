@@ -8,7 +8,7 @@ use sustain_proto::{Manifest, SnapshotId};
 use crate::error::Fault;
 use crate::sys::disk::Disk;
 
-/// Reads a manifest and checks that it is the one that its name says.
+/// Reads a manifest and verifies it against its id.
 pub(crate) fn read_manifest(
     disk: &dyn Disk,
     path: &Path,

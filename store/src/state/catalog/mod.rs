@@ -93,24 +93,25 @@ impl Catalog {
         self.state.write().know_lineage(service.clone(), lineage);
     }
 
-    /// Everything visible, with what other processes have committed.
+    /// Returns the visible state, after catching up with other processes' commits.
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
-        // What can't be looked at now is met by whoever commits.
+        // An error is ignored here; the next commit reports it.
         self.try_refresh();
         self.seen()
     }
 
-    /// Everything visible, as it was found at the last look.
+    /// Returns the visible state as of the last refresh.
     pub(crate) fn seen(&self) -> RwLockReadGuard<'_, State> {
         self.state.read()
     }
 
-    /// Looks at what other processes have committed.
+    /// Catches up with other processes' commits.
     pub(crate) fn refresh(&self) -> Result<(), Fault> {
         self.take_news(&mut self.database.lock())
     }
 
-    /// The same, unless a commit of this process is going on, which has looked. Whether all went well.
+    /// Refreshes unless the journal is locked, as during a commit, which has already refreshed. Returns whether it
+    /// succeeded.
     pub(crate) fn try_refresh(&self) -> bool {
         self.database.try_lock().is_some_and(|mut database| self.take_news(&mut database).is_ok())
     }
@@ -121,13 +122,14 @@ impl Catalog {
         Commit::begin(self, committing, limits::COMMIT_LOCK_PATIENCE)
     }
 
-    /// The same, unless a commit of this process is going on, or another one's takes longer than this.
+    /// Takes the commit lock, unless this process is committing or another process holds it for longer than the
+    /// timeout.
     pub(crate) fn try_commit(&self, patience: Duration) -> Option<Commit<'_>> {
         let committing = self.committing.try_lock()?;
         Commit::begin(self, committing, patience).ok()
     }
 
-    /// Makes visible here what others have committed.
+    /// Applies other processes' commits to the visible state.
     fn take_news(&self, database: &mut Database) -> Result<(), Fault> {
         let mut tries = 0;
         loop {
@@ -140,7 +142,7 @@ impl Catalog {
                     let mut state = self.state.write();
                     if let News::Changes(all) = database.news() {
                         all.iter().for_each(|changes| self.change(&mut state, changes, &new));
-                        // What was lost and has come back is in none of them.
+                        // A lost manifest that has reappeared is not part of any change.
                         let levels = &database.contents().snapshots;
                         let all = new.keys().filter_map(|id| Some((*id, *levels.get(id)?)));
                         all.for_each(|(id, level)| state.show(id, level, &new));
@@ -151,7 +153,7 @@ impl Catalog {
                     database.settled();
                     return Ok(());
                 }
-                // It may have been dropped in this moment, which the next look shows.
+                // The manifest may just have been dropped, which the next attempt will see.
                 Err(_) if tries < limits::JOIN_TRIES => tries += 1,
                 Err(fault) => return Err(fault),
             }
@@ -166,7 +168,7 @@ impl Catalog {
         };
         let read = |(id, level)| match read_snapshot(self, &self.layout, id, level) {
             Ok(snapshot) => Some(Ok((id, Arc::new(snapshot)))),
-            // It has been lost since before this process began, and is still to come back.
+            // The manifest was already lost when the store was opened, and has not reappeared.
             Err(_) if self.lost.bad_files.iter().any(|bad| bad.path == self.layout.manifest(&id)) => None,
             Err(fault) => Some(Err(fault)),
         };

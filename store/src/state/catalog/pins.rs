@@ -1,8 +1,8 @@
-//! Pins: packs that somebody reads are not removed until the reader is done, whoever drops them. What is pinned is in
-//! the process's file, where others look before they remove a pack.
+//! Pins, which keep a dropped pack from being removed while it is being read. Each process publishes its pins in its
+//! process file, and other processes read that before they remove a pack.
 //!
-//! Who pins writes first and looks then whether what it pinned is still there; who removes drops first and looks then
-//! what is pinned. So one of the two sees the other.
+//! A reader pins first and then checks that the pack is still visible. A remover drops first and then checks the
+//! pins. At least one of the two therefore sees the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +17,7 @@ use super::processes::{PIN_BYTES, Pinned, Registration};
 use super::view::State;
 use crate::error::Fault;
 
-/// Of something pinned: how many pins it has, and its place in the process's file.
+/// A pinned item's reference count and its slot in the process file.
 #[derive(Debug)]
 struct Held {
     pins: usize,
@@ -29,11 +29,11 @@ struct Table {
     held: BTreeMap<Pinned, Held>,
     free: BTreeSet<usize>,
     places: usize,
-    /// Let go while a commit was going on: it looks whether they are to be removed.
+    /// Packs that were unpinned during a commit, which removes them if they are dropped.
     left: BTreeSet<PackId>,
 }
 
-/// Who reads which packs.
+/// This process's pins.
 #[derive(Debug)]
 pub(crate) struct Pins {
     registration: Registration,
@@ -66,7 +66,7 @@ impl Pins {
         self.write(&new);
     }
 
-    /// Takes pins away; what has none left.
+    /// Releases pins, and returns the items that are no longer pinned.
     fn subtract(&self, pinned: &[Pinned]) -> Vec<Pinned> {
         let mut table = self.table();
         let (mut cleared, mut let_go) = (BTreeMap::new(), Vec::new());
@@ -85,7 +85,7 @@ impl Pins {
         let_go
     }
 
-    /// Writes places that follow each other at once. The table is locked meanwhile.
+    /// Writes slots to the process file, with one call per run of adjacent slots. The caller holds the table's lock.
     fn write(&self, places: &BTreeMap<usize, Pinned>) {
         let mut rest = places.iter().peekable();
         while let Some((first, pin)) = rest.next() {
@@ -95,8 +95,7 @@ impl Pins {
                 next += 1;
             }
             let written = self.registration.write_at((first * PIN_BYTES) as u64, &bytes);
-            // Without it, what is read may be removed by another process, which ends in an error and never in wrong
-            // bytes.
+            // Without the pin, another process may remove the pack. That causes a read error, never wrong data.
             let Err(error) = written else { continue };
             if error.kind() != io::ErrorKind::ReadOnlyFilesystem && !self.warned.swap(true, Ordering::Relaxed)
             {
@@ -105,12 +104,12 @@ impl Pins {
         }
     }
 
-    /// Whether other processes see what is pinned.
+    /// Whether other processes can see this process's pins.
     pub(crate) fn are_seen(&self) -> bool {
         self.registration.is_entered()
     }
 
-    /// Has other processes see what is pinned, if that was not possible before. The caller holds the commit lock.
+    /// Publishes the pins if that was not possible earlier. The caller holds the commit lock.
     pub(crate) fn show(&self) -> Result<(), Fault> {
         if self.are_seen() {
             return Ok(());
@@ -129,13 +128,13 @@ impl Pins {
         self.table().left.extend(packs);
     }
 
-    /// Packs that were let go while a commit was going on.
+    /// Takes the packs that were unpinned during a commit.
     pub(crate) fn take_left(&self) -> BTreeSet<PackId> {
         std::mem::take(&mut self.table().left)
     }
 }
 
-/// Keeps packs as long as it lives.
+/// A guard that keeps packs from being removed.
 #[derive(Debug)]
 pub(crate) struct Pin {
     catalog: Arc<Catalog>,
@@ -150,13 +149,14 @@ impl Drop for Pin {
 }
 
 impl Catalog {
-    /// Chooses something to read and pins what it takes. What is chosen was visible after it had been pinned.
+    /// Chooses something to read and pins what it needs. The choice is guaranteed to have been visible after it was
+    /// pinned.
     pub(crate) fn pinned<T, E: From<crate::error::Fault>>(
         self: &Arc<Self>,
         choose: impl Fn(&State) -> Result<(T, Vec<Pinned>), E>,
     ) -> Result<(T, Pin), E> {
         if !self.pins.are_seen() {
-            // Which a commit changes.
+            // Taking the commit lock publishes the pins.
             drop(self.try_commit(crate::limits::TIDYING_PATIENCE));
         }
         loop {
@@ -173,11 +173,11 @@ impl Catalog {
             if self.seen().epoch == epoch {
                 return Ok((chosen, pin));
             }
-            // Somebody has committed something in this moment: rare, and chosen anew.
+            // A commit intervened, which is rare. Choose again.
         }
     }
 
-    /// Removes those of these packs that were dropped while they were pinned and that nobody needs any more.
+    /// Removes those of these packs that were dropped while pinned and are no longer needed.
     fn tidy_packs(&self, mut packs: Vec<PackId>) {
         if !self.try_refresh() {
             self.pins.leave(packs.into_iter());
@@ -192,7 +192,7 @@ impl Catalog {
             return;
         }
         self.pins.leave(packs.into_iter());
-        // Its end removes them. If it can't begin, another one's does, or the next opening.
+        // Ending the commit removes them. If it cannot start, another commit or the next open does.
         drop(self.try_commit(crate::limits::TIDYING_PATIENCE));
     }
 }

@@ -1,5 +1,5 @@
-//! The processes that have a store open. Each keeps a file locked as long as it lives, in which it says what it pins:
-//! who finds a file that is not locked knows that its process is dead.
+//! The processes that have a store open. Each holds a lock on its own process file, which lists its pins. An unlocked
+//! file therefore belongs to a dead process.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,21 +13,21 @@ use crate::sys::lock::fault;
 use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::new_name;
 
-/// What is pinned: a pack that is read, or the base of a generation that is pushed into.
+/// A pinned item: a pack that is being read, or the base of a generation that is being pushed to.
 pub(crate) type Pinned = [u8; PIN_BYTES];
-/// Bytes of a pin in a process's file. Each has a place of its own, which is zero when it is free: a reader may meet
-/// the file while it is written, and finds each pin whole or a writer that has not begun to rely on it.
+/// The size of a pin in a process file. Each pin has its own slot, which is zero when free. A concurrent reader
+/// either sees a complete pin, or races with a writer that does not rely on the pin yet.
 pub(crate) const PIN_BYTES: usize = 32;
 
-/// How the names of nodes' files begin.
+/// The prefix of nodes' process file names.
 const NODE: &str = "node-";
 
-/// A name for this process's work on a store. The process's number is for people; chance makes it unique.
+/// Generates this process's name in a store: the process id for readability, and a random suffix for uniqueness.
 pub(crate) fn new_process(node: bool) -> Result<String, Fault> {
     new_name(&format!("{}{}", if node { NODE } else { "" }, std::process::id()))
 }
 
-/// This process's file, locked.
+/// This process's locked file.
 #[derive(Debug)]
 struct Entry {
     file: Box<dyn DiskFile>,
@@ -38,7 +38,7 @@ impl Entry {
     fn make(disk: &dyn Disk, layout: &Layout) -> Result<Self, Fault> {
         let path = layout.process_file(layout.process());
         let file = disk.create(&path).during("create", &path)?;
-        // On a full disk pins have to do with what room there is.
+        // On a full disk, pins must fit in whatever space was allocated.
         let _ = file.write_at(0, &[0; limits::PROCESS_FILE_BYTES]);
         match disk.lock(&path) {
             Ok(lock) => Ok(Self { file, _lock: lock }),
@@ -50,10 +50,10 @@ impl Entry {
     }
 }
 
-/// This process among those that have the store open. Dropping it takes the process off the list.
+/// This process's registration with the store, which ends when it is dropped.
 ///
-/// On a full disk there may be no room for its file. It may read all the same: what it reads may be removed by others
-/// then, which ends in an error and never in wrong bytes. It registers as soon as there is room.
+/// On a full disk there may be no space for the process file. The process can still read, but other processes may
+/// remove what it reads, which causes an error and never wrong data. It registers as soon as there is space.
 #[derive(Debug)]
 pub(crate) struct Registration {
     disk: Arc<dyn Disk>,
@@ -62,7 +62,7 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Registers this process, and makes its folder for temporary files. The caller holds the commit lock.
+    /// Registers this process and creates its temporary directory. The caller holds the commit lock.
     pub(crate) fn new(disk: &Arc<dyn Disk>, layout: &Layout) -> Result<Self, Fault> {
         let registration = Self { disk: disk.clone(), layout: layout.clone(), entry: OnceLock::new() };
         match registration.enter() {
@@ -74,29 +74,29 @@ impl Registration {
         Ok(registration)
     }
 
-    /// Whether other processes know of this one.
+    /// Whether other processes can see this one.
     pub(crate) fn is_entered(&self) -> bool {
         self.entry.get().is_some()
     }
 
-    /// Registers this process if that was not possible before. The caller holds the commit lock.
+    /// Registers this process unless it is already registered. The caller holds the commit lock.
     pub(crate) fn enter(&self) -> Result<(), Fault> {
         let (disk, layout) = (self.disk.as_ref(), &self.layout);
         if self.is_entered() {
             return Ok(());
         }
         let entry = with_reserve(disk, layout, || Entry::make(disk, layout))?;
-        // Nobody else sets it: the lock is held.
+        // The commit lock prevents a concurrent set.
         let _ = self.entry.set(entry);
         let folder = layout.temporaries();
         match disk.create_folder(&folder).during("create", &folder) {
-            // Whoever writes a temporary file tries again.
+            // Creating a temporary file retries this.
             Err(fault) if fault.kind() == ErrorKind::NoSpace => Ok(()),
             other => other,
         }
     }
 
-    /// Writes pins into the file, if there is one.
+    /// Writes pins to the process file, if it exists.
     pub(crate) fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.entry.get().map_or(Ok(()), |entry| entry.file.write_at(offset, bytes))
     }
@@ -104,7 +104,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        // What stays is found by the next opening.
+        // The next open removes whatever remains.
         let folder = self.layout.temporaries();
         for file in self.disk.list(&folder).unwrap_or_default() {
             let _ = self.disk.remove(&folder.join(file.name));
@@ -122,7 +122,8 @@ pub(crate) struct Others {
 }
 
 impl Others {
-    /// Looks who lives. The caller holds the commit lock, so that nobody else is looking, or registering.
+    /// Determines which processes are alive. The caller holds the commit lock, so no other process is probing or
+    /// registering.
     pub(crate) fn look(disk: &dyn Disk, layout: &Layout) -> Result<Self, Fault> {
         let folder = layout.processes();
         let mut others = Self::default();
@@ -134,7 +135,7 @@ impl Others {
             match disk.lock(&path) {
                 Ok(_free) => others.dead.push(entry.name),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => others.living.push(entry.name),
-                // It has ended in peace.
+                // The process has exited cleanly.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) if is_no_file(&error) => {
                     tracing::warn!(path = %path.display(), "ignoring an entry that is not a process file");
@@ -145,13 +146,13 @@ impl Others {
         Ok(others)
     }
 
-    /// Whether a node is among the living.
+    /// Whether one of the live processes is a node.
     pub(crate) fn have_node(&self) -> bool {
         self.living.iter().any(|name| name.starts_with(NODE))
     }
 
-    /// What the living pin. The caller holds the commit lock, and reads this after what it may remove has been dropped
-    /// by a commit: who pins later looks at that first.
+    /// Reads the live processes' pins. The caller holds the commit lock and has already committed the drop of what it
+    /// wants to remove, so a process that pins later sees the drop.
     pub(crate) fn pins(&self, disk: &dyn Disk, layout: &Layout) -> OthersPins {
         let mut pins = BTreeSet::new();
         for name in &self.living {
@@ -168,11 +169,11 @@ impl Others {
     }
 }
 
-/// What other processes pin.
+/// The pins of other processes.
 #[derive(Debug)]
 pub(crate) enum OthersPins {
     These(BTreeSet<Pinned>),
-    /// Nobody knows what.
+    /// The pins are unknown, so everything counts as pinned.
     Everything,
 }
 

@@ -1,4 +1,4 @@
-//! How files come into being: under a unique temporary name, synced, renamed, folder synced.
+//! Publishes new packs and manifests: renames the synced files into place, syncs their directories, and commits them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::state::packs::writer::FinishedPack;
 use crate::sys::disk::Disk;
 use crate::sys::temporary::TemporaryFile;
 
-/// Files that were renamed and are not visible yet; dropping removes them again.
+/// Files that have been renamed into place but not committed. Dropping this removes them.
 #[derive(Debug)]
 pub(crate) struct Unpublished {
     disk: Arc<dyn Disk>,
@@ -27,7 +27,7 @@ impl Unpublished {
         Self { disk: catalog.disk.clone(), paths: Vec::new() }
     }
 
-    /// From here on the database decides.
+    /// Keeps the files. From now on the journal determines their fate.
     pub(crate) fn keep(mut self) {
         self.paths.clear();
     }
@@ -35,19 +35,19 @@ impl Unpublished {
 
 impl Drop for Unpublished {
     fn drop(&mut self) {
-        // Manifests came last and go first, so that no manifest ever lacks its packs.
+        // Remove in reverse order, manifests first, so that no manifest ever lacks its packs.
         for path in self.paths.iter().rev() {
             let _ = self.disk.remove(path);
         }
     }
 }
 
-/// Waits until packs that were written are synced; long work that needs no lock.
+/// Waits until written packs are synced. This is slow and needs no lock.
 pub(crate) fn sync_packs(packs: &[FinishedPack]) -> Result<(), Fault> {
     packs.iter().try_for_each(FinishedPack::sync)
 }
 
-/// Gives synced packs their names. The caller holds the commit lock.
+/// Renames synced packs into place. The caller holds the commit lock.
 pub(crate) fn rename_packs(
     catalog: &Catalog,
     packs: Vec<FinishedPack>,
@@ -71,7 +71,7 @@ pub(crate) fn rename_packs(
     Ok(refs)
 }
 
-/// Writes manifests under their names and syncs them. The caller holds the commit lock.
+/// Writes manifests durably. The caller holds the commit lock.
 pub(crate) fn write_manifests<'a>(
     catalog: &Catalog,
     manifests: impl Iterator<Item = (SnapshotId, &'a [u8])>,
@@ -89,8 +89,8 @@ pub(crate) fn write_manifests<'a>(
     catalog.disk.sync_folder(&folder).during("sync", &folder)
 }
 
-/// Notes manifests that are about to be written, each with the snapshots that it is to replace, if any: after an
-/// interruption before the commit those that are still here count, and it does not.
+/// Records the intent to write manifests, each with the snapshots that it replaces. After a crash before the commit,
+/// recovery discards the new manifest if all those snapshots still exist.
 pub(crate) fn intend(
     commit: &mut Commit<'_>,
     intents: impl Iterator<Item = (SnapshotId, Vec<SnapshotId>)>,
@@ -102,7 +102,8 @@ pub(crate) fn intend(
     commit.apply(&Changes { add, ..Changes::default() }, Vec::new())
 }
 
-/// The intents of describing snapshots anew, from former ids and new ones: all of them together, or none.
+/// Builds the intents for rewritten snapshots from pairs of former and new ids. They take effect all together or not
+/// at all.
 pub(crate) fn instead_of(
     kept: &[(SnapshotId, SnapshotId)],
 ) -> impl Iterator<Item = (SnapshotId, Vec<SnapshotId>)> {
@@ -110,7 +111,7 @@ pub(crate) fn instead_of(
     kept.iter().map(move |(_, new)| (*new, replaced.clone()))
 }
 
-/// Makes snapshots visible whose files are on stable storage.
+/// Makes snapshots visible once their files are durable.
 pub(crate) fn add_snapshots(
     commit: &mut Commit<'_>,
     snapshots: Vec<Arc<Snapshot>>,

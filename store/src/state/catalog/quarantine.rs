@@ -13,18 +13,18 @@ use crate::state::journal::contents::Changes;
 use crate::state::packs::aside;
 use crate::sys::layout::Layout;
 
-/// A pack that snapshots list and that is not here as it should be.
+/// A pack that snapshots list but that is missing or damaged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BadPack {
     /// The pack.
     pub id: PackId,
-    /// What is wrong with it.
+    /// The reason.
     pub reason: String,
-    /// Whether what is left of it is in the folder `aside`, and is read from there.
+    /// Whether its remains are in the quarantine directory `aside`, from where they can still be read.
     pub set_aside: bool,
-    /// The snapshots that need it, in no particular order. Those parts of them that it does not hold can be read.
+    /// The snapshots that need it, in no particular order. Their data in other packs is still readable.
     pub snapshots: Vec<SnapshotId>,
-    /// Whose snapshots they are.
+    /// The owner of the snapshots.
     pub services: BTreeSet<ServiceName>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
         return Ok(is_lacking(&catalog.state()));
     }
     let mut commit = catalog.begin_commit()?;
-    // A good one may have taken its place since.
+    // A good copy may have replaced it before the lock was taken.
     let Some(reason) = aside::damage(&catalog.pack_store, &id)? else {
         return Ok(is_lacking(&catalog.seen()));
     };
@@ -51,7 +51,7 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
     Ok(known.is_some() || is_lacking(&catalog.seen()))
 }
 
-/// Sets the pack aside that reading has found to be damaged, so that no push relies on it.
+/// Quarantines the pack that a failed read found damaged, so that no push relies on it.
 pub(crate) fn set_aside_found(catalog: &Catalog, fault: &Fault) {
     let Fault::Damaged { path, .. } = fault else { return };
     let Some(id) = Layout::pack_of(path) else { return };
@@ -81,7 +81,7 @@ pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
             found.services.insert(snapshot.manifest.service.clone());
         }
     }
-    // What a base lacks, its deltas lack.
+    // A delta also needs the packs of its base.
     for found in bad.values_mut() {
         let bases: BTreeSet<SnapshotId> = found.snapshots.iter().copied().collect();
         let deltas = state.snapshots.values().filter(|snapshot| {
@@ -94,7 +94,7 @@ pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
 }
 
 impl Commit<'_> {
-    /// Removes what is left of damaged packs that are here again, or that nobody lists any more.
+    /// Removes quarantined packs that have been replaced or that no snapshot lists any more.
     pub(crate) fn settle_aside(&self) {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         let Ok(aside) = aside::list(disk, layout) else { return };

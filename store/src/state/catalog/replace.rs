@@ -1,4 +1,4 @@
-//! Replacing snapshots: new ones become visible and old ones not, and the files that nobody needs any more go.
+//! Atomically replaces old snapshots with new ones, and removes the files that are no longer needed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use crate::error::Fault;
 use crate::limits;
 use crate::state::journal::contents::{Changes, Contents};
 
-/// What was removed, and what goes when those who read it are done.
+/// The packs that were removed, and those whose removal is deferred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Freed {
     pub(crate) packs: usize,
-    /// Of packs and manifests.
+    /// The size of the removed packs and manifests.
     pub(crate) bytes: u64,
     pub(crate) packs_held: usize,
     pub(crate) bytes_held: u64,
@@ -24,8 +24,8 @@ pub(crate) struct Freed {
     pub(crate) bytes_later: u64,
 }
 
-/// In one transaction makes new snapshots visible and old ones not; then removes the files that nobody
-/// needs any more, and says how many these were. Former ids lead to what replaced them.
+/// Makes new snapshots visible and drops old ones in one commit, and then removes the files that are no longer
+/// needed. Former ids become aliases of their replacements.
 pub(crate) fn replace(
     catalog: &Catalog,
     commit: &mut Commit<'_>,
@@ -49,13 +49,13 @@ pub(crate) fn replace(
     if old.first().is_some_and(|snapshot| {
         !catalog.lost.of_service(&catalog.seen(), &snapshot.manifest.service).is_empty()
     }) {
-        // What is lost may list them.
+        // A lost manifest may list them.
         changes.add.received.extend(freed.drain(..).map(|pack| (pack.id, IN_DOUBT)));
     }
     let expected = catalog.expected.packs();
     let turn =
         catalog.seen().received.values().filter(|turn| **turn < IN_DOUBT).max().map_or(1, |last| last + 1);
-    // They are as good as received for what is still to come.
+    // Expected packs are treated as received for snapshots that are still to be imported.
     let (later, freed): (Vec<PackRef>, Vec<PackRef>) =
         freed.into_iter().partition(|pack| expected.contains(&pack.id));
     changes.add.received.extend(later.iter().map(|pack| (pack.id, turn)));
@@ -77,7 +77,7 @@ pub(crate) fn freed(state: &State, new: &[Arc<Snapshot>], old: &[Arc<Snapshot>])
     candidates.filter(|pack| seen.insert(pack.id) && state.packs.contains_key(&pack.id)).copied().collect()
 }
 
-/// Has former ids lead to what replaced them in one step, however many rebases there were, and bounds how many do.
+/// Points former ids directly at their replacements, however many rebases there were, and limits their number.
 fn lead(state: &State, renamed: &[(SnapshotId, SnapshotId)], changes: &mut Changes) {
     for (old, new) in renamed.iter().filter(|(old, new)| old != new) {
         let named = state.snapshots.get(old).map_or(&[][..], |snapshot| snapshot.came_from());
@@ -90,8 +90,7 @@ fn lead(state: &State, renamed: &[(SnapshotId, SnapshotId)], changes: &mut Chang
     }
 }
 
-/// Removes files of dropped snapshots. What can't be removed now is swept at the next opening, so
-/// nothing here is an error.
+/// Removes the files of dropped snapshots. Failures are only logged, because the next open removes what remains.
 fn remove_files(
     catalog: &Catalog,
     commit: &mut Commit<'_>,
@@ -138,7 +137,7 @@ fn remove_files(
     removed
 }
 
-/// Aliases that lead nowhere any more.
+/// The aliases that no longer resolve to a snapshot.
 fn dangling_aliases(state: &State) -> BTreeSet<SnapshotId> {
     state.aliases.keys().filter(|id| state.follow(**id).is_none()).copied().collect()
 }

@@ -1,4 +1,4 @@
-//! What the store knows, in memory: read by everybody, changed only together with the database.
+//! The visible state in memory. Every operation reads it, and it changes only together with the journal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use sustain_proto::{Held, Lineage, Manifest, PackId, ServiceName, SnapshotId, Sn
 
 use crate::state::journal::contents::{Changes, Contents, without};
 
-/// A snapshot that is visible.
+/// A visible snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Snapshot {
     pub(crate) id: SnapshotId,
@@ -17,12 +17,12 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// The base of its generation, which may be itself.
+    /// The base of its generation, which may be the snapshot itself.
     pub(crate) fn generation(&self) -> SnapshotId {
         self.manifest.base().unwrap_or(self.id)
     }
 
-    /// What its rebase kept besides what follows it.
+    /// The snapshots that its rebase kept although they do not descend from it.
     pub(crate) fn held(&self) -> &[Held] {
         match &self.manifest.kind {
             SnapshotKind::Base { held, .. } => held,
@@ -38,29 +38,29 @@ impl Snapshot {
     }
 }
 
-/// Everything visible.
+/// All visible snapshots and packs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct State {
     pub(crate) snapshots: BTreeMap<SnapshotId, Arc<Snapshot>>,
-    /// Pack files that are here with the size that they should have.
+    /// Pack files that are present and have the expected size.
     pub(crate) packs: BTreeMap<PackId, u64>,
-    /// Those of them that no manifest lists yet, in the order in which they came.
+    /// The packs that no manifest lists yet, with their order of arrival.
     pub(crate) received: BTreeMap<PackId, u64>,
     pub(crate) aliases: BTreeMap<SnapshotId, SnapshotId>,
-    /// How often it has changed.
+    /// Incremented on every change.
     pub(crate) epoch: u64,
-    /// Where terms branched off, as the caller knows, by service. It is in memory only.
+    /// Where each service's terms branched off, as supplied by the caller. Not persisted.
     pub(crate) lineages: BTreeMap<ServiceName, Lineage>,
-    /// Of services of which nothing is known.
+    /// The empty lineage, for services without one.
     pub(crate) no_lineage: Lineage,
 }
 
-/// Later terms are newer, then higher numbers, then the newer generation: a base that was made of a
-/// snapshot is newer than that one, and of two with the same contents, the one that was made of more.
+/// The sort key of a snapshot: term, then sequence number, then generation. A base is newer than the snapshot it was
+/// made from, and of two bases with the same contents, the one with the longer history is newer.
 type Order = (Term, u64, (Term, u64, usize), bool, SnapshotId);
 
 impl State {
-    /// Where a service's terms branched off, besides what its snapshots say.
+    /// Where a service's terms branched off, in addition to what its snapshots record.
     pub(crate) fn lineage(&self, service: &ServiceName) -> &Lineage {
         self.lineages.get(service).unwrap_or(&self.no_lineage)
     }
@@ -69,7 +69,8 @@ impl State {
         self.lineages.insert(service, lineage);
     }
 
-    /// What one commit changes. Snapshots that are new are given; those that are not, another commit has dropped since.
+    /// Applies one commit. `new` holds the added snapshots; any that it lacks have since been dropped by another
+    /// commit.
     pub(crate) fn change(&mut self, changes: &Changes, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
         let Changes { remove, add } = changes;
         without(&mut self.snapshots, &remove.snapshots);
@@ -83,7 +84,7 @@ impl State {
         self.epoch += 1;
     }
 
-    /// Everything that the database holds.
+    /// The state that the journal records.
     pub(crate) fn become_like(&mut self, all: &Contents, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
         self.snapshots.retain(|id, _| all.snapshots.contains_key(id));
         all.snapshots.iter().for_each(|(id, level)| self.show(*id, *level, new));
@@ -93,7 +94,7 @@ impl State {
         self.epoch += 1;
     }
 
-    /// Makes a snapshot visible, which is new or has another level now.
+    /// Makes a snapshot visible, or updates its durable level.
     pub(crate) fn show(
         &mut self,
         id: SnapshotId,
@@ -116,7 +117,7 @@ impl State {
         (manifest.term, manifest.seq, generation, manifest.base().is_none(), snapshot.id)
     }
 
-    /// Whether a snapshot is of an older generation than a base's.
+    /// Whether a snapshot belongs to an older generation than a base.
     pub(crate) fn is_older(&self, snapshot: &Snapshot, base: &Snapshot) -> bool {
         if snapshot.generation() == base.id {
             return false;
@@ -125,14 +126,14 @@ impl State {
         self.order(own) < self.order(base) || base.came_from().contains(&own.id)
     }
 
-    /// All snapshots of a service whose files are here, oldest first.
+    /// A service's complete snapshots, oldest first.
     pub(crate) fn of_service(&self, service: &ServiceName) -> Vec<Arc<Snapshot>> {
         let mut found = self.all_of_service(service);
         found.retain(|snapshot| self.is_whole(snapshot));
         found
     }
 
-    /// All snapshots of a service, oldest first, also those of which a file is missing.
+    /// All snapshots of a service, oldest first, including those with missing files.
     pub(crate) fn all_of_service(&self, service: &ServiceName) -> Vec<Arc<Snapshot>> {
         let ours = self.snapshots.values().filter(|snapshot| snapshot.manifest.service == *service);
         let mut found: Vec<_> = ours.cloned().collect();
@@ -144,7 +145,7 @@ impl State {
         self.snapshots.values().map(|snapshot| snapshot.manifest.service.clone()).collect()
     }
 
-    /// Whether a snapshot's base and all packs of both are here.
+    /// Whether a snapshot is complete: its base and all packs of both are present.
     pub(crate) fn is_whole(&self, snapshot: &Snapshot) -> bool {
         let here = |snapshot: &Snapshot| {
             snapshot.manifest.packs.iter().all(|pack| self.packs.get(&pack.id) == Some(&pack.bytes))
@@ -156,7 +157,7 @@ impl State {
             }
     }
 
-    /// The snapshots of a generation, its base included.
+    /// The snapshots of a generation, including its base.
     pub(crate) fn of_generation(&self, base: SnapshotId) -> Vec<Arc<Snapshot>> {
         self.snapshots.values().filter(|snapshot| snapshot.generation() == base).cloned().collect()
     }
@@ -173,7 +174,7 @@ impl State {
         self.snapshots.values().flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect()
     }
 
-    /// Follows rebases from a former id to the snapshot that holds its contents now.
+    /// Resolves an id, following rebases to the snapshot that now has its contents.
     pub(crate) fn follow(&self, id: SnapshotId) -> Option<Arc<Snapshot>> {
         let mut at = id;
         for _ in 0..crate::limits::ALIAS_STEPS_MAX {
@@ -189,6 +190,6 @@ impl State {
     }
 }
 
-/// The turn of a pack that no manifest lists and that was kept since one can't be read: it goes when all can, or first
-/// where there are too many.
+/// The arrival order of an unlisted pack that is kept because a manifest is unreadable. The pack is removed once all
+/// manifests are readable, and is evicted first if there are too many received packs.
 pub(crate) const IN_DOUBT: u64 = u64::MAX;

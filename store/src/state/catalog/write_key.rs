@@ -10,8 +10,8 @@ use crate::format::secret::{Secret, Secrets};
 use crate::format::service_key::ServiceKey;
 use crate::state::keys::key_files;
 
-/// The key for a service's new base: makes the service's own one if it has none yet, and makes sure that the
-/// folder says whose secret it was given. The caller holds no commit lock.
+/// Returns the key for a service's new base. Generates the service's own key if needed, and updates the key note. The
+/// caller must not hold the commit lock.
 pub(crate) fn key_to_write(catalog: &Catalog, service: &ServiceName) -> Result<ServiceKey, Fault> {
     if catalog.keys.makes_keys() {
         begin_own_key(catalog, service)?;
@@ -21,8 +21,8 @@ pub(crate) fn key_to_write(catalog: &Catalog, service: &ServiceName) -> Result<S
     key.ok_or_else(|| Fault::ServiceKeyMissing { service: service.clone() })
 }
 
-/// Reads a service's secrets as they are now, or makes the first one, unless there is something that needs one
-/// which is lost. That is under the commit lock: two processes must not both make one.
+/// Loads a service's current secrets, or generates the first one unless existing data needs a lost key. Generating
+/// takes the commit lock, so that two processes cannot both do it.
 fn begin_own_key(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
     let secrets = match key_files::read(catalog.disk.as_ref(), &catalog.layout, service)? {
         Some(secrets) if refuse_other_key(catalog, service, &secrets).is_ok() => secrets,
@@ -44,8 +44,8 @@ fn find_own_key(catalog: &Catalog, service: &ServiceName) -> Result<Secrets, Fau
     Ok(secrets)
 }
 
-/// A file without the secret of what is here of the service is another one's, or an old copy: what is sealed under
-/// its key would be lost with the right file's return.
+/// Rejects a key file that lacks the secret of an existing snapshot. Such a file belongs to another service or is an
+/// old copy, and data encrypted under it would be lost when the right file is restored.
 pub(crate) fn refuse_other_key(
     catalog: &Catalog,
     service: &ServiceName,
@@ -64,13 +64,13 @@ pub(crate) fn refuse_other_key(
     }
 }
 
-/// What is here of a service was sealed under a secret that is gone: a new one would hide that.
+/// Fails if existing data is encrypted under a lost secret, which generating a new one would hide.
 fn refuse_lost_key(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
     let state = catalog.seen();
     if let Some(snapshot) = state.snapshots.values().find(|s| s.manifest.service == *service) {
         return Err(Fault::KeyMissing { key: snapshot.manifest.key });
     }
-    // Packs without any manifest may be of any service.
+    // Without any manifest, the packs may belong to any service.
     if state.snapshots.is_empty() && !state.packs.is_empty() {
         return Err(Fault::ServiceKeyMissing { service: service.clone() });
     }

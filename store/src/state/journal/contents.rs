@@ -1,28 +1,28 @@
-//! Logic: what the database holds, and how it changes.
+//! Logic: the contents of the journal, and changes to them.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{PackId, SnapshotId};
 
-/// Everything that the database holds.
+/// The state that the journal records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contents {
     /// Visible snapshots, each with its durable level.
     pub(crate) snapshots: BTreeMap<SnapshotId, Option<u32>>,
-    /// Pack files that are here with the size that they should have.
+    /// Pack files that are present and have the expected size.
     pub(crate) packs: BTreeMap<PackId, u64>,
-    /// Received packs that no manifest lists yet, in the order in which they came.
+    /// Received packs that no manifest lists yet, with their order of arrival.
     pub(crate) received: BTreeMap<PackId, u64>,
-    /// Former ids of re-expressed snapshots.
+    /// Maps the former ids of rewritten snapshots to their new ids.
     pub(crate) aliases: BTreeMap<SnapshotId, SnapshotId>,
-    /// Snapshots that were dropped and whose files may still be there.
+    /// Dropped snapshots whose files may still exist.
     pub(crate) gone: BTreeMap<SnapshotId, ()>,
-    /// Snapshots that a rebase or an import is about to make, each with those that it replaces.
+    /// Snapshots that a rebase or an import is about to create, each with the snapshots it replaces.
     pub(crate) intents: BTreeMap<SnapshotId, Vec<SnapshotId>>,
 }
 
-/// What one commit changes: removals first, then additions.
+/// The changes of one commit. Removals are applied before additions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Changes {
     pub(crate) remove: Contents,
@@ -54,7 +54,7 @@ pub(crate) fn without<K: Ord, V, W>(map: &mut BTreeMap<K, V>, keys: &BTreeMap<K,
 }
 
 impl Changes {
-    /// Whether files can go after them.
+    /// Whether the changes allow files to be removed.
     pub(crate) fn drop_something(&self) -> bool {
         !(self.remove.snapshots.is_empty() && self.remove.packs.is_empty())
     }

@@ -1,4 +1,4 @@
-//! Reading a journal as it is on the disk.
+//! Loads a journal file.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::format::frames::{self, HEADER_BYTES, Salt};
 use crate::limits;
 use crate::sys::disk::{Disk, DiskFile};
 
-/// Reads a journal's bytes as fuzzing has them.
+/// Parses a journal, for fuzzing.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn try_read(bytes: &[u8]) {
     let Ok(salt) = frames::read_header(bytes) else { return };
@@ -22,15 +22,15 @@ pub(crate) fn try_read(bytes: &[u8]) {
     frames::follows::<Changes>(salt, at as u64, &bytes[at..]);
 }
 
-/// What was found.
+/// The result of loading.
 pub(super) enum Loaded {
     Missing,
     Damaged(String),
     Whole(Journal, Contents),
 }
 
-/// Opens a journal and reads it all. A disk that fails is no damage: making the database anew on it would lose the
-/// durable marks.
+/// Opens a journal and reads all of it. An I/O error is not treated as damage, because rebuilding the journal would
+/// lose the durable marks.
 pub(super) fn load(disk: &dyn Disk, path: &Path) -> Result<Loaded, Fault> {
     let file = match disk.open(path, false) {
         Ok(file) => file,
@@ -57,7 +57,7 @@ pub(super) fn load(disk: &dyn Disk, path: &Path) -> Result<Loaded, Fault> {
     })
 }
 
-/// The salt, what the frames say together, and where the first of them and the last end.
+/// Returns the salt, the combined contents, and the offsets at which the first and the last frame end.
 fn scan(bytes: &[u8]) -> Result<(Salt, Contents, (u64, u64)), String> {
     let salt = frames::read_header(bytes)?;
     let (mut contents, mut at, mut first) = (Contents::default(), HEADER_BYTES, None);

@@ -1,9 +1,9 @@
-//! The database: a journal of what was committed. It is read whole when the store is opened; whoever has the store open
-//! reads on where others have appended.
+//! The journal of commits. It is read in full when the store is opened; after that, each process reads what the
+//! others append.
 //!
-//! It holds nothing that can't be made anew from packs and manifests, but for the durable marks. Only who holds the
-//! commit lock writes. One appends; a journal that has grown far beyond what it says is written anew, in place of the
-//! old.
+//! Except for the durable marks, everything in it can be rebuilt from packs and manifests. Only the holder of the
+//! commit lock writes. Commits are appended, and a journal that has grown far beyond its contents is replaced by a
+//! compact one.
 
 pub(crate) mod contents;
 pub(crate) mod load;
@@ -23,18 +23,18 @@ use contents::{Changes, Contents};
 use load::load;
 use load::{Loaded, read};
 
-/// Whether what was found can be relied on.
+/// The condition in which the journal was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Found whole.
+    /// It is intact.
     Whole,
-    /// There was none, and nothing else either.
+    /// It does not exist.
     Fresh,
-    /// Lost; this is why.
+    /// It is damaged, for this reason.
     Rebuilt(String),
 }
 
-/// What others have done since the last look.
+/// Other processes' commits since the last check.
 #[derive(Debug, Default)]
 pub(crate) enum News {
     /// Nothing.
@@ -42,26 +42,26 @@ pub(crate) enum News {
     None,
     /// These changes, in this order.
     Changes(Vec<Changes>),
-    /// The journal is another one: all may be different.
+    /// The journal was replaced, so anything may have changed.
     All,
 }
 
-/// An open journal.
+/// An open journal file.
 #[derive(Debug)]
 struct Journal {
     file: Box<dyn DiskFile>,
-    /// The same file for writing, once something was written.
+    /// The same file opened for writing, after the first write.
     writer: Option<Box<dyn DiskFile>>,
     number: u64,
     salt: Salt,
-    /// Where the next frame begins.
+    /// The offset of the next frame.
     end: u64,
-    /// At this size it is written anew.
+    /// The size at which the journal is compacted.
     renew_at: u64,
 }
 
 impl Journal {
-    /// A journal whose first frame and last frame end here.
+    /// `first` and `end` are the offsets at which the first and the last frame end.
     fn new(
         file: Box<dyn DiskFile>,
         path: &Path,
@@ -74,35 +74,34 @@ impl Journal {
     }
 }
 
-/// A frame of this process whose write has failed: nobody knows whether it is in the file.
+/// A frame whose write failed in this process. It may or may not be in the file.
 #[derive(Debug)]
 struct Failed {
     number: u64,
     to: u64,
 }
 
-/// The database.
+/// The journal and its decoded contents.
 ///
-/// After a failed write nobody knows what the file holds: the write may be in it or not, and a later sync says nothing
-/// about what an earlier one lost. So a new file is made of what was acknowledged, in place of the old, before anything
-/// is appended.
+/// After a failed write the file's contents are unknown, and a later sync does not reveal what an earlier one lost.
+/// The file is therefore rewritten from the acknowledged contents before anything more is appended.
 #[derive(Debug)]
 pub(crate) struct Database {
     disk: Arc<dyn Disk>,
     layout: Layout,
     path: PathBuf,
     journal: Option<Journal>,
-    /// What was acknowledged.
+    /// The acknowledged contents.
     contents: Contents,
-    /// The file is not to be appended to.
+    /// Set if the file must be rewritten before the next append.
     renew: bool,
     failed: Option<Failed>,
-    /// What was read and nobody has acted on.
+    /// Updates that have been read but not yet applied to the visible state.
     news: News,
 }
 
 impl Database {
-    /// Reads the journal. If there is none, or it is damaged, the first change makes a new one.
+    /// Reads the journal. If it is missing or damaged, the first change creates a new one.
     pub(crate) fn open(disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(Self, Trust), Fault> {
         let path = layout.database();
         let (found, trust) = match load(disk.as_ref(), &path)? {
@@ -118,14 +117,14 @@ impl Database {
         Ok((Self { disk, layout, path, journal, contents, renew, failed: None, news }, trust))
     }
 
-    /// What was acknowledged, as far as it was read.
+    /// The acknowledged contents, as of the last read.
     pub(crate) fn contents(&self) -> &Contents {
         &self.contents
     }
 
-    /// Reads what others have appended. What is found stays until [`settled`](Self::settled).
+    /// Reads what other processes have appended. The updates remain until [`clear_updates`](Self::clear_updates).
     pub(crate) fn follow(&mut self) -> Result<&News, Fault> {
-        // A torn end that is cut off in this moment comes short once.
+        // A read comes up short if another process is truncating a torn frame at that moment.
         for _ in 0..limits::FOLLOW_TRIES {
             match self.try_follow() {
                 Err(Fault::Disk { source, .. }) if source.kind() == io::ErrorKind::UnexpectedEof => {}
@@ -135,12 +134,12 @@ impl Database {
         self.try_follow().map(|()| &self.news)
     }
 
-    /// What [`follow`](Self::follow) has found.
+    /// The updates that [`follow`](Self::follow) has found.
     pub(crate) fn news(&self) -> &News {
         &self.news
     }
 
-    /// What [`follow`](Self::follow) has found is acted on.
+    /// Marks the updates as applied.
     pub(crate) fn settled(&mut self) {
         self.news = News::None;
     }
@@ -149,7 +148,7 @@ impl Database {
         let stamp = match self.disk.stamp(&self.path) {
             Ok(stamp) => stamp,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // What this process knows is written anew by the next change.
+                // The next change rewrites the journal from this process's contents.
                 (self.journal, self.renew) = (None, true);
                 return Ok(());
             }
@@ -164,7 +163,7 @@ impl Database {
     fn read_on(&mut self, bytes: u64) -> Result<(), Fault> {
         let Some(journal) = &mut self.journal else { return Ok(()) };
         if bytes < journal.end {
-            // Damage. What this process knows is written anew.
+            // The file is damaged, and will be rewritten from this process's contents.
             self.renew = true;
             return Ok(());
         }
@@ -182,7 +181,7 @@ impl Database {
             return Ok(());
         }
         journal.end = end;
-        // Others have built on it: it counts.
+        // Other processes have appended after the failed frame, so it counts.
         self.failed = None;
         found.iter().for_each(|changes| self.contents.change(changes));
         let snapshots = &self.contents.snapshots;
@@ -210,7 +209,7 @@ impl Database {
         Ok(())
     }
 
-    /// Appends changes, on stable storage when it returns. The caller holds the commit lock and has followed.
+    /// Appends changes and syncs them. The caller holds the commit lock and has called [`follow`](Self::follow).
     pub(crate) fn apply(&mut self, changes: &Changes) -> Result<(), Fault> {
         let (disk, layout) = (self.disk.clone(), self.layout.clone());
         let mut write = || {
@@ -221,7 +220,7 @@ impl Database {
             self.renew |= outcome.is_err();
             outcome
         };
-        // What makes space may have the last there is.
+        // A change that frees space may use the reserve.
         let outcome =
             if changes.drop_something() { with_reserve(disk.as_ref(), &layout, write) } else { write() };
         let fault = match outcome {
@@ -232,19 +231,20 @@ impl Database {
             }
             Err(fault) => fault,
         };
-        // What was to be made visible is gone, whatever the file says and whatever files there are of it.
+        // The new snapshots count as dropped, whatever the journal file says and whichever of their files remain.
         let new = changes.add.snapshots.keys().filter(|id| !self.contents.snapshots.contains_key(id));
         self.contents.gone.extend(new.map(|id| (*id, ())));
-        // Others are not to see it, either. If this fails too, the next change does it.
+        // Other processes must not see the change either. If the rewrite fails too, the next change retries it.
         if let Err((again, _)) = self.write_anew() {
             tracing::debug!(%again, "cannot rewrite the journal");
         }
         Err(fault)
     }
 
-    /// The same for what opening has found. It was there before, so nothing of it is gone if this fails, and a database
-    /// that is made anew is never there without it. On a full disk it is known from now on, and the first change that
-    /// finds room writes it.
+    /// Records the changes that recovery found when the store was opened.
+    ///
+    /// These describe existing files, so a failure drops nothing, and a rewritten journal always includes them. On a
+    /// full disk they are kept in memory until a later change finds space.
     pub(crate) fn note(&mut self, changes: &Changes) -> Result<(), Fault> {
         let outcome = if self.renew {
             self.contents.change(changes);
@@ -276,7 +276,7 @@ impl Database {
                 Some(writer) => writer,
                 None => journal.writer.insert(self.disk.open(path, true)?),
             };
-            // Somebody may have died in the middle of writing.
+            // A process may have died in the middle of a write.
             if writer.bytes()? > journal.end {
                 writer.set_bytes(journal.end)?;
             }
@@ -295,7 +295,7 @@ impl Database {
         }
     }
 
-    /// Writes the journal anew if it has grown far.
+    /// Compacts the journal if it has grown too large.
     fn tidy(&mut self) {
         if self.journal.as_ref().is_none_or(|journal| journal.end < journal.renew_at) {
             return;
@@ -303,14 +303,15 @@ impl Database {
         if let Err((error, replaced)) = self.write_anew() {
             tracing::warn!(%error, "cannot compact the journal");
             match &mut self.journal {
-                // It is as good as before.
+                // The old file is still valid.
                 Some(journal) if !replaced => journal.renew_at = journal.end * 2,
                 _ => self.renew = true,
             }
         }
     }
 
-    /// A new file with what was acknowledged. With an error: whether it is there all the same, but may not last.
+    /// Replaces the file with one that holds the acknowledged contents. On error, the flag says whether the new file
+    /// is in place, though possibly not durably.
     fn write_anew(&mut self) -> Result<(), (Fault, bool)> {
         let prepare = || {
             let mut salt = [0; 16];
@@ -338,7 +339,7 @@ impl Database {
         finish().map_err(|fault| (fault, true))
     }
 
-    /// Reads everything again, for comparing. The caller holds the commit lock.
+    /// Reads the file again for verification. The caller holds the commit lock.
     pub(crate) fn load(&self) -> Result<Contents, String> {
         match load(self.disk.as_ref(), &self.path) {
             Ok(Loaded::Whole(_, contents)) => Ok(contents),

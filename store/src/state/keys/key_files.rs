@@ -1,4 +1,4 @@
-//! The secrets of a store that is used by itself: a file `keys/SERVICE` for each service, made on its first push.
+//! The secrets of a standalone store: one file `keys/SERVICE` per service, created by its first push.
 
 use std::io;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::parallel::all_at_once;
 
-/// A service and its secrets, or what is wrong with its file.
+/// A service with its secrets, or with the reason why its file is unreadable.
 type KeyFile = (ServiceName, Result<Secrets, Fault>);
 
-/// All files. One that is damaged concerns its own service only.
+/// Reads all key files. A damaged file affects only its own service.
 pub(crate) fn read_all(disk: &dyn Disk, layout: &Layout) -> Result<Vec<KeyFile>, Fault> {
     let folder = layout.keys();
     let entries = match disk.list(&folder) {
@@ -25,7 +25,7 @@ pub(crate) fn read_all(disk: &dyn Disk, layout: &Layout) -> Result<Vec<KeyFile>,
     };
     let mut files = Vec::new();
     for entry in entries.into_iter().filter(|entry| !entry.folder) {
-        // What people put there besides is not ours.
+        // Ignore files that do not belong to the store.
         let Ok(service) = ServiceName::new(entry.name) else { continue };
         match read(disk, layout, &service) {
             Ok(Some(secrets)) => files.push((service, Ok(secrets))),
@@ -37,7 +37,7 @@ pub(crate) fn read_all(disk: &dyn Disk, layout: &Layout) -> Result<Vec<KeyFile>,
     Ok(files)
 }
 
-/// A service's file, if there is one.
+/// Reads a service's key file, if it exists.
 pub(crate) fn read(
     disk: &dyn Disk,
     layout: &Layout,
@@ -48,7 +48,7 @@ pub(crate) fn read(
     Secrets::parse(&text).map(Some).map_err(|reason| Fault::damaged(&path, reason))
 }
 
-/// Writes a service's file: afterwards the old one or the new one is there, whatever happens.
+/// Replaces a service's key file atomically and durably.
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     layout: &Layout,

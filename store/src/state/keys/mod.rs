@@ -1,4 +1,4 @@
-//! The keys that a store has: those that open what is here, and the one that a new base is sealed under.
+//! A store's keys: those that decrypt existing data, and the one that encrypts each service's next base.
 
 pub(crate) mod key_files;
 pub(crate) mod source;
@@ -18,41 +18,41 @@ use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use source::{ClusterKeys, write_note};
 
-/// Keys by what they are for, and by id. Its lock is one of the small ones: nothing is taken while it is held.
+/// The keys of an open store. `ring` is a leaf lock: no other lock is taken while it is held.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     ring: RwLock<Ring>,
-    /// Where the store's own secrets are, if it has its own.
+    /// The location of the key files, if the store has its own secrets.
     files: Option<(Arc<dyn Disk>, Layout)>,
     /// Whether the key note on disk is up to date. Locked before `ring`.
     is_noted: Mutex<bool>,
 }
 
-/// What a store was given, or has in its folder.
+/// The keys in memory, by service and by id.
 #[derive(Debug, Default)]
 pub(crate) struct Ring {
-    /// What keys of services are derived from that have no entry of their own, and older ones of those that have.
+    /// The secrets that derive the keys of services without their own, and the older keys of those with their own.
     roots: Option<Secrets>,
-    /// Of services with secrets of their own, the keys, the newest last. Empty: they are not here.
+    /// The keys of services with their own secrets, newest last. Empty if this node lacks them.
     own: BTreeMap<ServiceName, Vec<KeyId>>,
-    /// Of services that were met, the derived keys, the newest last.
+    /// The derived keys of the services seen so far, newest last.
     derived: BTreeMap<ServiceName, Vec<KeyId>>,
     by_id: BTreeMap<KeyId, ServiceKey>,
-    /// Services whose files of secrets are damaged, and what is wrong.
+    /// Services with a damaged key file, each with the path and the reason.
     damaged: BTreeMap<ServiceName, (PathBuf, String)>,
-    /// Whose keys these are, as far as it matters.
+    /// The service of each key that is known to be in a damaged file.
     owners: BTreeMap<KeyId, ServiceName>,
 }
 
 impl Ring {
-    /// What a cluster gives.
+    /// Builds a ring from a cluster's secrets.
     pub(crate) fn given(keys: ClusterKeys) -> Self {
         let mut ring = Self { roots: keys.secrets, ..Self::default() };
         keys.services.iter().for_each(|(service, secrets)| ring.set(service, secrets.as_ref()));
         ring
     }
 
-    /// A service has secrets of its own, these.
+    /// Sets a service's own secrets.
     pub(crate) fn set(&mut self, service: &ServiceName, secrets: Option<&Secrets>) {
         let keys = self.remember(secrets);
         if let Some(before) = self.own.insert(service.clone(), keys.clone()) {
@@ -60,7 +60,7 @@ impl Ring {
         }
     }
 
-    /// What a service's file of secrets holds. One that is damaged takes nothing away that was read from it before.
+    /// Records the result of reading a key file. A damaged file does not remove keys that were read earlier.
     pub(crate) fn set_read(&mut self, service: &ServiceName, secrets: Result<Secrets, Fault>) {
         match secrets {
             Ok(secrets) => {
@@ -79,14 +79,14 @@ impl Ring {
         }
     }
 
-    /// Something of a service with a damaged file is sealed under this key.
+    /// Records that a snapshot uses this key, if its service's key file is damaged.
     pub(crate) fn note_owner(&mut self, service: &ServiceName, key: KeyId) {
         if self.damaged.contains_key(service) {
             self.owners.insert(key, service.clone());
         }
     }
 
-    /// Why a key is not here.
+    /// Explains why a key is missing.
     fn absence(&self, id: KeyId) -> Fault {
         match self.owners.get(&id).and_then(|service| self.damaged.get(service)) {
             Some((path, reason)) => Fault::damaged(path, reason),
@@ -101,7 +101,7 @@ impl Ring {
         ids
     }
 
-    /// A service is met: from now on its keys are found by their ids.
+    /// Derives a service's keys, so that they can be found by id.
     pub(crate) fn learn(&mut self, service: &ServiceName) {
         if self.derived.contains_key(service) || self.derived.len() >= limits::SERVICES_KNOWN_MAX {
             return;
@@ -112,22 +112,22 @@ impl Ring {
         }
     }
 
-    /// The id of the secret that keys are derived from.
+    /// The id of the newest root secret.
     pub(crate) fn newest_root(&self) -> Option<KeyId> {
         self.roots.as_ref().map(|roots| roots.newest().id())
     }
 
-    /// Whether a service has secrets of its own, here or elsewhere.
+    /// Whether a service has its own secrets, on this node or elsewhere.
     pub(crate) fn has_own(&self, service: &ServiceName) -> bool {
         self.own.contains_key(service)
     }
 
-    /// Services that a key is known of, or known to be elsewhere.
+    /// The services whose keys are known, or known to be elsewhere.
     pub(crate) fn services(&self) -> Vec<ServiceName> {
         self.own.keys().chain(self.derived.keys()).cloned().collect()
     }
 
-    /// Services that have several secrets of their own here.
+    /// The services that have more than one secret of their own.
     pub(crate) fn with_several_own(&self) -> Vec<ServiceName> {
         self.own.iter().filter(|(_, keys)| keys.len() > 1).map(|(service, _)| service.clone()).collect()
     }
@@ -136,7 +136,7 @@ impl Ring {
         self.by_id.get(&id)
     }
 
-    /// All keys of a service that are here, the newest last: that one seals its new bases, unless it is `false`.
+    /// A service's available keys, newest last, and whether the newest can encrypt new bases.
     pub(crate) fn all_of(&self, service: &ServiceName) -> (Vec<KeyId>, bool) {
         let own = self.own.get(service);
         let seals = own.map_or(self.roots.is_some(), |own| !own.is_empty());
@@ -144,7 +144,7 @@ impl Ring {
         (derived.chain(own.into_iter().flatten()).copied().collect(), seals)
     }
 
-    /// The key of a service's new bases.
+    /// The key for a service's new bases.
     fn of_service(&self, service: &ServiceName) -> Option<ServiceKey> {
         match self.own.get(service) {
             Some(own) => own.last().and_then(|id| self.find(*id)).cloned(),
@@ -178,8 +178,8 @@ impl Keys {
         self.of_service(&manifest.service).is_some_and(|key| key.id() != manifest.key)
     }
 
-    /// Refuses new bases whose key was changed, and forgotten, while they were made: nobody could ever read them. The
-    /// caller holds the commit lock.
+    /// Rejects new bases whose key was rotated and removed while they were being written, because they could never be
+    /// read. The caller holds the commit lock.
     pub(crate) fn require_keys<'a>(
         &self,
         manifests: impl Iterator<Item = &'a Manifest>,
@@ -195,13 +195,13 @@ impl Keys {
         Ok(())
     }
 
-    /// The key with this id.
+    /// Looks up a key by id.
     pub(crate) fn find(&self, id: KeyId) -> Result<ServiceKey, Fault> {
         if let Some(key) = self.with(|ring| ring.find(id).cloned()) {
             return Ok(key);
         }
         if let Some((disk, layout)) = &self.files {
-            // Whoever else has the store open may have changed a key.
+            // Another process may have changed a key.
             for (service, secrets) in key_files::read_all(disk.as_ref(), layout)? {
                 self.change(|ring| ring.set_read(&service, secrets));
             }
@@ -209,13 +209,13 @@ impl Keys {
         self.with(|ring| ring.find(id).cloned().ok_or_else(|| ring.absence(id)))
     }
 
-    /// The key of a service's new bases, if it is here.
+    /// The key for a service's new bases, if it is available.
     pub(crate) fn of_service(&self, service: &ServiceName) -> Option<ServiceKey> {
         self.learn(service);
         self.with(|ring| ring.of_service(service))
     }
 
-    /// A service is met: from now on its keys are found by their ids.
+    /// Derives a service's keys, so that they can be found by id.
     pub(crate) fn learn(&self, service: &ServiceName) {
         if self.with(|ring| ring.roots.is_some() && !ring.derived.contains_key(service)) {
             self.change(|ring| ring.learn(service));

@@ -1,8 +1,8 @@
-//! Where a store's keys come from, and the note in its folder of whose they are.
+//! The source of a store's keys, and the key note that records it.
 //!
-//! A store that is used by itself has its services' secrets in files of its own (key_files.rs). One that belongs to a
-//! cluster has a file `key` with the id of the secret that it was given: a title with the version, `given` with the id,
-//! and a checksum over the two lines before.
+//! A standalone store keeps its services' secrets in its own [key files](super::key_files). A store that belongs to a
+//! cluster has only the key note, a file named `key`. It has three lines: a title with the version, `given` with the
+//! id of the cluster's secret, and a checksum of the first two.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,28 +20,28 @@ use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
 const TITLE: &str = "sustain store key, version 1";
-/// What the titles of all versions begin with.
+/// The prefix of the title in every version.
 const TITLE_START: &str = "sustain store key, version ";
 
-/// Where the secrets come from that services' keys are derived from.
+/// The source of the secrets from which services' keys are derived.
 #[derive(Clone, PartialEq, Eq)]
 pub enum KeySource {
-    /// The store's own files `keys/SERVICE`, each made on the first push of its service.
+    /// The store's own files `keys/SERVICE`, each created by its service's first push.
     Own,
-    /// Given from outside: a secret from which the key of each service is derived. The store keeps its id only.
+    /// A supplied secret from which every service's key is derived. The store records only its id.
     Given([u8; 32]),
-    /// Given from outside: a cluster's.
+    /// A cluster's secrets.
     Cluster(ClusterKeys),
-    /// There is none here: what others have sealed is kept, checked and handed on, and never read.
+    /// No keys. Encrypted data can be stored, verified by hash and forwarded, but not read.
     None,
 }
 
 /// The secrets of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterKeys {
-    /// What the keys of all services are derived from that are not named below. None: they are not here.
+    /// The secrets for all services that are not listed in `services`; `None` if this node lacks them.
     pub secrets: Option<Secrets>,
-    /// Services with secrets of their own. None: they are not here.
+    /// Services with their own secrets; `None` if this node lacks them.
     pub services: BTreeMap<ServiceName, Option<Secrets>>,
 }
 
@@ -56,7 +56,7 @@ impl fmt::Debug for KeySource {
     }
 }
 
-/// Reads what the folder says, and puts the keys together.
+/// Reads the key note and builds the key ring.
 pub(crate) fn read_keys(
     disk: &dyn Disk,
     layout: &Layout,
@@ -64,8 +64,7 @@ pub(crate) fn read_keys(
 ) -> Result<(Ring, KeyNote), OpenError> {
     let path = || layout.root().to_owned();
     let noted = match read_note(disk, layout) {
-        // Who is given the keys need not be told whose the folder is: its manifests are compared with them. The note is
-        // written anew then.
+        // Supplied keys can be checked against the manifests instead, and the note is rewritten later.
         Err(Fault::Damaged { path, reason })
             if matches!(source, KeySource::Given(_) | KeySource::Cluster(_)) && reason != OTHER_VERSION =>
         {
@@ -90,7 +89,7 @@ pub(crate) fn read_keys(
         }
         KeySource::Cluster(given) => given,
     };
-    // One that was made with an older secret is to say the newest from now on: the older may go one day.
+    // A note that names an older secret must be updated, because that secret may be removed.
     let mut on_disk = true;
     if let Some(secrets) = &given.secrets {
         if noted.is_some_and(|id| secrets.iter().all(|secret| secret.id() != id)) {
@@ -101,7 +100,7 @@ pub(crate) fn read_keys(
     Ok((Ring::given(given), KeyNote { own: false, on_disk }))
 }
 
-/// Where the folder does not say which secret it was made with, its manifests do.
+/// Checks the keys against the manifests, for a store whose key note does not identify its secret.
 pub(crate) fn compare_keys(layout: &Layout, state: &State, ring: &Ring) -> Result<(), OpenError> {
     if ring.newest_root().is_none() {
         return Ok(());
@@ -115,20 +114,20 @@ pub(crate) fn compare_keys(layout: &Layout, state: &State, ring: &Ring) -> Resul
     }
 }
 
-/// The id of the secret that the folder was made with, if it was given one.
+/// Reads the id of the cluster secret from the key note, if there is one.
 pub(crate) fn read_note(disk: &dyn Disk, layout: &Layout) -> Result<Option<KeyId>, Fault> {
     let path = layout.key();
     let Some(text) = read_text(disk, &path)? else { return Ok(None) };
     parse(&text).map(Some).map_err(|reason| Fault::damaged(&path, reason))
 }
 
-/// Writes the note so that it is there whole or not at all.
+/// Writes the key note atomically and durably.
 pub(crate) fn write_note(disk: &Arc<dyn Disk>, layout: &Layout, id: KeyId) -> Result<(), Fault> {
     write_text(disk, layout, &layout.key(), &format(id))?;
     disk.sync_folder(layout.root()).during("sync", layout.root())
 }
 
-/// Reads a small file of text, if there is one.
+/// Reads a small text file, if it exists.
 pub(crate) fn read_text(disk: &dyn Disk, path: &std::path::Path) -> Result<Option<String>, Fault> {
     let file = match disk.open(path, false) {
         Ok(file) => file,
@@ -144,7 +143,7 @@ pub(crate) fn read_text(disk: &dyn Disk, path: &std::path::Path) -> Result<Optio
     String::from_utf8(text).map(Some).map_err(|_| Fault::damaged(path, "it is not UTF-8 text"))
 }
 
-/// Writes a file of text in place of what has its name. The caller syncs the folder.
+/// Replaces a text file atomically. The caller syncs the directory.
 pub(crate) fn write_text(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
@@ -178,12 +177,12 @@ pub(crate) fn parse(text: &str) -> Result<KeyId, &'static str> {
     if text == format(id) { Ok(id) } else { Err("its checksum does not match") }
 }
 
-/// What the store's folder says of its keys.
+/// The state of the key note when the store was opened.
 #[derive(Debug)]
 pub(crate) struct KeyNote {
-    /// Whether the store makes keys of its own.
+    /// Whether the store generates its own keys.
     pub(crate) own: bool,
-    /// Whether there is nothing to note.
+    /// Whether the note on disk is up to date.
     pub(crate) on_disk: bool,
 }
 

@@ -1,13 +1,14 @@
-//! Setting damaged packs aside: they count as not here, so that they are received again, and what can still be read of
-//! them is read until then.
+//! The quarantine directory, `aside/`. A quarantined pack counts as absent, so that it is received again. Until then,
+//! its intact blocks remain readable.
 //!
 //! ```text
 //! packs/ab/ID.pack ──its hash is not its name──▶ aside/ID.pack, aside/ID.reason
 //!        ▲                                              │
 //!        └── received or pushed again ── removes ───────┴── no snapshot lists it ── removes
 //! ```
-//! So the folder holds at most what snapshots list, each pack once and in no other place: it takes no space that the
-//! packs did not take before, and nothing in it goes that something needs.
+//!
+//! The directory holds only packs that snapshots list, and each is moved rather than copied. It therefore takes no
+//! extra space, and nothing is removed from it while a snapshot needs it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +22,7 @@ use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
-/// What is wrong with a pack's file.
+/// Hashes a pack file and returns a description of the damage, if there is any.
 pub(crate) fn damage(pack_store: &PackStore, id: &PackId) -> Result<Option<String>, Fault> {
     let mut scratch = Vec::with_capacity(limits::PACK_BUFFER_BYTES);
     let read = pack_store.open(id).and_then(|file| file.check_hash(*id, &mut scratch, |_| Ok(())));
@@ -33,10 +34,10 @@ pub(crate) fn damage(pack_store: &PackStore, id: &PackId) -> Result<Option<Strin
     }
 }
 
-/// Moves a pack's file, if there is one where packs are, and notes why.
+/// Moves a pack file into quarantine, if it exists, and records the reason.
 pub(crate) fn move_aside(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
     let (folder, path) = (pack_store.layout.aside(), pack_store.layout.pack(id));
-    // It is gone, or was set aside before.
+    // The pack is missing or already quarantined.
     if pack_store.disk.open(&path, false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(());
     }
@@ -44,7 +45,7 @@ pub(crate) fn move_aside(pack_store: &PackStore, id: &PackId, reason: &str) -> R
     pack_store.disk.sync_folder(pack_store.layout.root()).during("sync", pack_store.layout.root())?;
     let aside = pack_store.layout.aside_pack(id);
     pack_store.disk.rename(&path, &aside).during("rename to", &aside)?;
-    // A full disk must not keep a damaged pack where it counts as good.
+    // A full disk must not prevent the quarantine, so the reason is optional.
     if let Err(error) = write_reason(pack_store, id, reason) {
         tracing::debug!(%error, "cannot record why a pack was quarantined");
     }
@@ -60,13 +61,13 @@ fn write_reason(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(),
         .rename(&pack_store.layout.aside_reason(id))
 }
 
-/// Why a pack is set aside, if it is.
+/// Returns why a pack was quarantined, or `None` if it is not in quarantine.
 pub(crate) fn reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
     disk.open(&layout.aside_pack(id), false).ok()?;
     Some(read_reason(disk, layout, id).unwrap_or_else(|| "it is damaged".to_owned()))
 }
 
-/// What its file says.
+/// Reads the reason file.
 fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
     let file = disk.open(&layout.aside_reason(id), false).ok()?;
     let bytes = file.bytes().ok().filter(|bytes| *bytes <= limits::ASIDE_REASON_BYTES_MAX as u64)?;
@@ -75,7 +76,7 @@ fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> 
     String::from_utf8(text).ok()
 }
 
-/// The packs that are set aside. Reasons that a power cut has left without their packs are removed.
+/// Lists the quarantined packs, and removes reason files that a power cut left without their pack.
 pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<PackId>, Fault> {
     let folder = layout.aside();
     let entries = match disk.list(&folder) {
@@ -91,7 +92,7 @@ pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<PackId>,
     Ok(packs)
 }
 
-/// Removes what is left of a pack. What can't be removed now goes at the next opening.
+/// Removes a quarantined pack. After a failure, the next open removes it.
 pub(crate) fn remove(disk: &dyn Disk, layout: &Layout, id: &PackId) {
     for path in [layout.aside_reason(id), layout.aside_pack(id)] {
         match disk.remove(&path) {

@@ -1,4 +1,5 @@
-//! Decoded blocks that were needed to read others: what is referred to once is referred to again.
+//! A cache of decoded blocks that other chunks depend on. A block that is referenced once tends to be referenced
+//! again.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,12 +17,12 @@ struct Bytes;
 
 impl Weighter<Key, Arc<Vec<u8>>> for Bytes {
     fn weight(&self, _: &Key, block: &Arc<Vec<u8>>) -> u64 {
-        // An empty block takes its place in the table too.
+        // An empty block still occupies a table entry.
         block.len() as u64 + 64
     }
 }
 
-/// Blocks by their pack and number there, bounded in bytes.
+/// Decoded blocks, keyed by pack and block number, with a limit in bytes.
 pub(crate) struct BlockCache {
     blocks: Cache<Key, Arc<Vec<u8>>, Bytes>,
 }
@@ -39,10 +40,11 @@ impl Default for BlockCache {
 }
 
 impl BlockCache {
-    /// For one push by so many threads.
+    /// Creates a cache for one push with this many worker threads.
     pub(crate) fn of_push(workers: u64) -> Self {
         let bytes = (workers * limits::PUSH_CACHE_BYTES).min(limits::BLOCK_CACHE_BYTES);
-        // It is in as many parts as have some tens of blocks each, and a block has to fit a part many times.
+        // By default the cache is split into shards of a few dozen blocks, but a shard must fit a block many times
+        // over.
         let items = bytes as usize / limits::PUSH_CACHE_BYTES as usize * limits::PUSH_CACHE_ITEMS;
         let mut options = OptionsBuilder::new();
         options.shards(1).estimated_items_capacity(items).weight_capacity(bytes).hot_allocation(0.1);
@@ -61,7 +63,7 @@ impl BlockCache {
         self.blocks.insert((pack, block), bytes);
     }
 
-    /// Forgets everything: one of the blocks may be wrong.
+    /// Empties the cache, because one of its blocks may be corrupt.
     pub(crate) fn clear(&self) {
         self.blocks.clear();
     }

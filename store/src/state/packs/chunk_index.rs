@@ -1,4 +1,4 @@
-//! Catalogues: where each chunk and index of a set of packs is; and the cache of packs' directories behind them.
+//! The chunk index, which locates every chunk and snapshot index within a set of packs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -11,36 +11,36 @@ use crate::error::Fault;
 use crate::format::block::StoredChunk;
 use crate::format::directory::{Block, PackDirectory};
 
-/// The blocks that each block of a pack shares pages with.
+/// For each block of a pack, the blocks that it shares pages with.
 type Owners = Box<[Box<[BlockPlace]>]>;
 
-/// A chunk's pack and its number there.
+/// A chunk's location: its pack and its number within the pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Place {
     pub(crate) pack: u32,
     pub(crate) chunk: u32,
 }
 
-/// A chunk's number among all those of a catalogue's packs.
+/// A chunk's number across all packs of a chunk index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChunkNumber(u32);
 
-/// A block's pack and its number there.
+/// A block's location: its pack and its number within the pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BlockPlace {
     pub(crate) pack: u32,
     pub(crate) block: u32,
 }
 
-/// Where each chunk and index of some packs is. What is in several is taken from the first of them where
-/// its block can be read by itself, or else from the first.
+/// Locates the chunks and indexes of a set of packs. If a chunk is in several packs, the first self-contained copy is
+/// used, or else the first copy.
 #[derive(Debug, Default)]
 pub(crate) struct Catalogue {
     packs: Vec<(PackRef, Arc<PackDirectory>)>,
-    /// Of each pack and block the blocks that its chunks share pages with, once somebody has asked.
+    /// For each pack and block, the blocks that it shares pages with. Computed on first use.
     owners: Vec<OnceLock<Owners>>,
     known: BTreeMap<PackId, u32>,
-    /// Packs that were not here when they were added.
+    /// Packs that were absent when they were added.
     foreign: BTreeSet<u32>,
     /// The number of each pack's first chunk.
     firsts: Vec<u32>,
@@ -59,8 +59,10 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Adds the packs of another snapshot, for one that may list any of these. If one of them can't be read, or
-    /// contradicts what is here, none is added: they need each other, and what they hold is then stored again.
+    /// Adds the packs of a sibling snapshot, so that a new snapshot can reuse their chunks.
+    ///
+    /// The packs depend on each other, so none is added if any is unreadable or conflicts with the index. Their
+    /// chunks are then stored again.
     pub(crate) fn add_related(
         &mut self,
         pack_store: &PackStore,
@@ -69,7 +71,7 @@ impl Catalogue {
     ) {
         let new = packs.iter().filter(|pack| !self.known.contains_key(&pack.id));
         let readable = |pack: &PackRef| match pack_store.directory(pack) {
-            // What is set aside is to be replaced, not relied on.
+            // A quarantined pack is due to be replaced and must not be relied on.
             _ if !is_visible(&pack.id) => None,
             Ok(directory) => Some((*pack, directory)),
             Err(error) => {
@@ -83,11 +85,13 @@ impl Catalogue {
         }
     }
 
-    /// Whether a pack has a chunk that is here, too, and stores other pages of it. Two servers that were parted come to
-    /// the same chunks by different steps. What shares such a page with the one would be read from the other.
+    /// Whether a pack has a chunk that is already indexed, but stores different pages of it.
+    ///
+    /// Two primaries in a network partition can arrive at the same chunk by different steps. A page shared with one
+    /// copy would then be read from the other.
     fn contradicts(&self, directory: &PackDirectory) -> bool {
         (0..).zip(directory.chunk_ids()).any(|(number, id)| {
-            // What stands alone has all its pages, and is preferred wherever it is.
+            // A self-contained chunk has all its pages and is always preferred.
             let known = self.chunk(&id).filter(|place| !self.is_alone(*place) && !directory.is_alone(number));
             known.is_some_and(|place| self.entry(place).pages != directory.chunk(number).pages)
         })
@@ -108,7 +112,7 @@ impl Catalogue {
         self.chunks = table;
     }
 
-    /// Adds a pack that is not here, by a directory that nobody has compared with it.
+    /// Adds an absent pack, using a directory that has not been verified against it.
     pub(crate) fn add_foreign(&mut self, pack: PackRef, directory: Arc<PackDirectory>) {
         if !self.known.contains_key(&pack.id) {
             let number = self.insert(pack, directory);
@@ -116,18 +120,18 @@ impl Catalogue {
         }
     }
 
-    /// Whether a pack was not here when it was added.
+    /// Whether a pack was absent when it was added.
     pub(crate) fn is_foreign(&self, pack: u32) -> bool {
         self.foreign.contains(&pack)
     }
 
-    /// The packs that were not here when they were added.
+    /// The packs that were absent when they were added.
     pub(crate) fn foreign(&self) -> impl Iterator<Item = PackRef> + '_ {
         self.foreign.iter().map(|number| self.packs[*number as usize].0)
     }
 
     fn insert(&mut self, pack: PackRef, directory: Arc<PackDirectory>) -> u32 {
-        // A generation's packs are bounded by manifests: their chunks are far fewer than 2^32.
+        // Manifests limit a generation's packs, so there are far fewer than 2^32 chunks.
         let (number, first) = (self.packs.len() as u32, self.chunks_total);
         self.packs.push((pack, directory.clone()));
         self.firsts.push(first);
@@ -147,23 +151,23 @@ impl Catalogue {
         number
     }
 
-    /// The number of a chunk.
+    /// Looks up a chunk's number.
     pub(crate) fn number(&self, id: &ChunkId) -> Option<ChunkNumber> {
         self.chunks.get(id, |number| self.id(ChunkNumber(number))).map(ChunkNumber)
     }
 
-    /// Where a chunk is, by its number.
+    /// The location of the chunk with this number.
     pub(crate) fn place(&self, ChunkNumber(number): ChunkNumber) -> Place {
         let pack = self.firsts.partition_point(|first| *first <= number) - 1;
         Place { pack: pack as u32, chunk: number - self.firsts[pack] }
     }
 
-    /// A chunk's id, by its number.
+    /// The id of the chunk with this number.
     pub(crate) fn id(&self, number: ChunkNumber) -> ChunkId {
         self.id_at(self.place(number))
     }
 
-    /// A chunk's id, by its place.
+    /// The id of the chunk at this location.
     pub(crate) fn id_at(&self, Place { pack, chunk }: Place) -> ChunkId {
         self.packs[pack as usize].1.id(chunk)
     }
@@ -176,17 +180,17 @@ impl Catalogue {
         self.indexes.get(root).copied()
     }
 
-    /// A pack's directory, by its number here.
+    /// The directory of the pack with this number.
     pub(crate) fn directory(&self, pack: u32) -> &PackDirectory {
         &self.packs[pack as usize].1
     }
 
-    /// A pack, by its number here.
+    /// The pack with this number.
     pub(crate) fn pack(&self, number: u32) -> PackRef {
         self.packs[number as usize].0
     }
 
-    /// How many plain bytes a chunk has.
+    /// A chunk's plaintext size.
     pub(crate) fn plain_bytes(&self, place: Place) -> u32 {
         self.packs[place.pack as usize].1.plain_bytes(place.chunk)
     }
@@ -195,7 +199,7 @@ impl Catalogue {
         self.packs[place.pack as usize].1.chunk(place.chunk)
     }
 
-    /// Where a chunk's bytes begin among those that its block expands to.
+    /// A chunk's offset within its decompressed block.
     pub(crate) fn start_of(&self, place: Place) -> usize {
         self.packs[place.pack as usize].1.start_of(place.chunk)
     }
@@ -209,24 +213,24 @@ impl Catalogue {
         self.packs[place.pack as usize].1.blocks()[place.block as usize]
     }
 
-    /// The chunks of a block, each with its place.
+    /// The chunks of a block, with their locations.
     pub(crate) fn chunks_of(&self, block: BlockPlace) -> impl Iterator<Item = (Place, StoredChunk)> + '_ {
         let directory = &self.packs[block.pack as usize].1;
         let numbers = directory.chunks_of(block.block);
         numbers.map(move |chunk| (Place { pack: block.pack, chunk }, directory.chunk(chunk)))
     }
 
-    /// Whether a chunk's block can be read by itself. Bases' chunks are in such.
+    /// Whether a chunk's block is self-contained, as all blocks of a base are.
     pub(crate) fn is_alone(&self, place: Place) -> bool {
         self.packs[place.pack as usize].1.is_alone(place.chunk)
     }
 
-    /// Whether a block can be read by itself.
+    /// Whether a block can be read without other blocks.
     pub(crate) fn is_block_alone(&self, block: BlockPlace) -> bool {
         self.packs[block.pack as usize].1.is_block_alone(block.block)
     }
 
-    /// The chunks that reading a block's chunks takes besides: what they refer to, and what they share pages with.
+    /// The chunks that a block depends on: those it refers to and those it shares pages with.
     pub(crate) fn needed_by(&self, block: BlockPlace) -> impl Iterator<Item = ChunkId> + '_ {
         self.chunks_of(block).flat_map(|(_, chunk)| {
             let shared = chunk.shared.into_iter().map(|page| page.chunk);
@@ -234,7 +238,7 @@ impl Catalogue {
         })
     }
 
-    /// These blocks, and all that reading them takes.
+    /// These blocks and their transitive dependencies.
     pub(crate) fn blocks_needed(&self, blocks: impl IntoIterator<Item = BlockPlace>) -> HashSet<BlockPlace> {
         let mut waiting: Vec<BlockPlace> = blocks.into_iter().collect();
         let mut needed = HashSet::new();
@@ -247,8 +251,8 @@ impl Catalogue {
         needed
     }
 
-    /// The packs of these blocks and of those with which their chunks share pages, and so on. What they refer to is not
-    /// followed: that is in the base.
+    /// The packs of these blocks and, transitively, of the blocks they share pages with. References are not followed,
+    /// because they point into the base.
     pub(crate) fn packs_sharing(&self, blocks: impl IntoIterator<Item = BlockPlace>) -> BTreeSet<u32> {
         let mut waiting: Vec<BlockPlace> = blocks.into_iter().collect();
         let (mut seen, mut packs) = (HashSet::new(), BTreeSet::new());
@@ -261,7 +265,7 @@ impl Catalogue {
         packs
     }
 
-    /// The blocks with which a block's chunks share pages.
+    /// The blocks that a block shares pages with.
     fn owners_of(&self, block: BlockPlace) -> &[BlockPlace] {
         let (_, directory) = &self.packs[block.pack as usize];
         let all = self.owners[block.pack as usize].get_or_init(|| {

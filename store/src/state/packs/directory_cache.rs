@@ -16,7 +16,7 @@ struct Cached {
     clock: u64,
 }
 
-/// The directories of packs that were used lately.
+/// The most recently used pack directories.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryCache {
     cached: Mutex<Cached>,
@@ -32,7 +32,7 @@ impl DirectoryCache {
         Some(directory.clone())
     }
 
-    /// Remembers a directory, and forgets the ones used longest ago if there are too many.
+    /// Caches a directory, and evicts the least recently used ones if the cache is full.
     pub(crate) fn put(&self, id: PackId, directory: Arc<PackDirectory>) {
         let mut cached = self.cached.lock();
         cached.clock += 1;
@@ -50,7 +50,7 @@ impl DirectoryCache {
         }
     }
 
-    /// Forgets a pack that is gone.
+    /// Evicts the directory of a removed pack.
     pub(crate) fn forget(&self, id: &PackId) {
         let mut cached = self.cached.lock();
         if let Some((old, _)) = cached.directories.remove(id) {

@@ -1,4 +1,4 @@
-//! Reading packs: all their bytes or, with their key, the directory, indexes and blocks.
+//! Reads pack files: their raw bytes or, given the key, the directory, indexes and blocks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,10 +24,10 @@ pub(crate) struct PackFile {
 }
 
 impl PackFile {
-    /// Opens a pack of the store, or what is left of one that was set aside: each block that is read is checked.
+    /// Opens a pack or its quarantined remains. The latter is safe because every block read is authenticated.
     pub(crate) fn open(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Result<Self, Fault> {
         let path = layout.pack(id);
-        // Once more in its own place: it may have been received again in between.
+        // Finally try the regular path again, because the pack may have been received again in between.
         for path in [path.clone(), layout.aside_pack(id)] {
             match disk.open(&path, false) {
                 Ok(file) => return Ok(Self { path, file }),
@@ -51,8 +51,8 @@ impl PackFile {
         self.file.read_at(offset, buf).map_err(|error| Fault::reading(&self.path, error))
     }
 
-    /// Reads all of it and checks that it is the pack with this id. `scratch` is for the bytes; `done` is told of
-    /// each part, and may stop it.
+    /// Reads the entire pack and verifies it against its id. `done` is called with the size of each piece and can
+    /// abort by failing.
     pub(crate) fn check_hash<E: From<Fault>>(
         &self,
         id: PackId,
@@ -76,12 +76,12 @@ impl PackFile {
         Err(Fault::damaged(&self.path, "its hash does not match its name").into())
     }
 
-    /// Reads, opens and checks the directory.
+    /// Reads, decrypts and validates the directory.
     pub(crate) fn directory(&self, keys: &Keys) -> Result<PackDirectory, Fault> {
         read_directory(&self.path, self.file.as_ref(), keys)
     }
 
-    /// Reads the stored bytes of a block and opens them. They are then as its encoding says.
+    /// Reads and decrypts a block. The result is still in the block's encoding.
     pub(crate) fn open_block(
         &self,
         directory: &PackDirectory,
@@ -95,7 +95,7 @@ impl PackFile {
         opened.map_err(|reason| Fault::damaged(&self.path, format!("cannot decrypt a block: {reason}")))
     }
 
-    /// Reads an index and checks that it is the one with this root.
+    /// Reads an index and verifies it against its root hash.
     pub(crate) fn index(
         &self,
         directory: &PackDirectory,
@@ -117,7 +117,7 @@ impl PackFile {
     }
 }
 
-/// Reads, opens and checks the directory of a pack that may not have its name yet.
+/// Reads, decrypts and validates the directory of a pack that may still have a temporary name.
 pub(crate) fn read_directory(path: &Path, file: &dyn DiskFile, keys: &Keys) -> Result<PackDirectory, Fault> {
     let trailer = read_ends(path, file)?;
     let key = keys.find(trailer.key)?;
@@ -126,7 +126,7 @@ pub(crate) fn read_directory(path: &Path, file: &dyn DiskFile, keys: &Keys) -> R
     PackDirectory::open(key, &trailer, sealed).map_err(|reason| Fault::damaged(path, reason))
 }
 
-/// Checks what can be checked of a pack without its key.
+/// Validates a pack's header and trailer, which needs no key.
 pub(crate) fn read_ends(path: &Path, file: &dyn DiskFile) -> Result<Trailer, Fault> {
     let reading = |error| Fault::reading(path, error);
     let damaged = |reason: String| Fault::damaged(path, reason);
@@ -142,7 +142,7 @@ pub(crate) fn read_ends(path: &Path, file: &dyn DiskFile) -> Result<Trailer, Fau
     Trailer::decode(&trailer, bytes).map_err(damaged)
 }
 
-/// All packs that are on the disk, each with its size.
+/// Lists all pack files with their sizes.
 pub(crate) fn list_packs(disk: &dyn Disk, layout: &Layout) -> Result<BTreeMap<PackId, u64>, Fault> {
     let mut packs = BTreeMap::new();
     let root = layout.packs();

@@ -1,19 +1,19 @@
-//! A table from ids to numbers that does not keep the ids: who has them is asked.
+//! A hash table from chunk ids to numbers. It does not store the ids; the caller supplies them on demand.
 
 use std::hash::{BuildHasher, RandomState};
 
 use sustain_proto::ChunkId;
 
-/// Bits of a slot that say what the id's hash ends in, so that few ids are compared in vain.
+/// The bits of a slot that hold part of the id's hash, which avoids most needless id comparisons.
 const TAG_BITS: u32 = 4;
 const NUMBER_BITS: u32 = u32::BITS - TAG_BITS;
 const EMPTY: u32 = u32::MAX;
-/// The greatest number: of 16 TiB in chunks. What comes behind it is not found.
+/// The largest number, which corresponds to 16 TiB of chunks. Larger numbers are not inserted.
 const NUMBER_MAX: u32 = (1 << NUMBER_BITS) - 2;
-/// Slots that it begins with.
+/// The initial number of slots.
 const SLOTS_MIN: usize = 16;
 
-/// Numbers by the ids of what they number, by open addressing with linear probing: about five bytes each.
+/// An open-addressing table with linear probing, which takes about five bytes per entry.
 #[derive(Debug, Default)]
 pub(crate) struct IdTable {
     slots: Vec<u32>,
@@ -26,12 +26,12 @@ fn number_in(slot: u32) -> u32 {
 }
 
 impl IdTable {
-    /// Whether so many more fit without rebuilding it.
+    /// Whether `more` entries fit without a resize.
     fn has_room(&self, more: usize) -> bool {
         (self.used + more) * 7 <= self.slots.len() * 6
     }
 
-    /// Makes room for so many more.
+    /// Reserves space for `more` entries.
     pub(crate) fn reserve(&mut self, more: usize, id_of: impl Fn(u32) -> ChunkId) {
         if self.has_room(more) {
             return;
@@ -39,13 +39,13 @@ impl IdTable {
         let slots = ((self.used + more) * 5 / 4).max(SLOTS_MIN);
         let old = std::mem::replace(&mut self.slots, vec![EMPTY; slots]);
         for slot in old.into_iter().filter(|slot| *slot != EMPTY) {
-            // Each is there once.
+            // The ids are distinct, so no comparison is needed.
             let (at, _) = self.find(&id_of(number_in(slot)), |_| false);
             self.slots[at] = slot;
         }
     }
 
-    /// Where an id is, or else the slot where it would be; and its tag. There are empty slots.
+    /// Returns the slot where an id is or would be, and its tag. The table always has an empty slot.
     fn find(&self, id: &ChunkId, is_it: impl Fn(u32) -> bool) -> (usize, u32) {
         let hash = self.hashes.hash_one(id);
         let tag = (hash as u32) << NUMBER_BITS;
@@ -60,7 +60,7 @@ impl IdTable {
         }
     }
 
-    /// The number of an id.
+    /// Looks up an id's number.
     pub(crate) fn get(&self, id: &ChunkId, id_of: impl Fn(u32) -> ChunkId) -> Option<u32> {
         if self.slots.is_empty() {
             return None;
@@ -70,7 +70,7 @@ impl IdTable {
         (slot != EMPTY).then(|| number_in(slot))
     }
 
-    /// Numbers an id; if it has a number already, that stays unless `replaces` says yes to giving it up.
+    /// Inserts an id. An existing number is kept unless `replaces` returns true for it.
     pub(crate) fn insert(
         &mut self,
         id: &ChunkId,
@@ -114,7 +114,7 @@ mod tests {
             let id_of = |number: u32| id(ids[number as usize]);
             table.reserve(reserved, id_of);
             for (number, is_of) in (0_u32..).zip(&ids) {
-                // Every other one takes the place of the one before.
+                // Every second insertion replaces the existing number.
                 let replaces = number % 2 == 0;
                 table.insert(&id(*is_of), number, id_of, |_| replaces);
                 if replaces || !map.contains_key(is_of) {

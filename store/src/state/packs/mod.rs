@@ -56,7 +56,7 @@ impl PackStore {
         PackSink::new(self.disk.clone(), self.layout.temporaries(), key)
     }
 
-    /// A pack's directory, from memory or from its file.
+    /// Returns a pack's directory from the cache or from its file.
     pub(crate) fn directory(&self, pack: &PackRef) -> Result<Arc<PackDirectory>, Fault> {
         if let Some(directory) = self.directories.get(&pack.id) {
             return Ok(directory);
@@ -70,14 +70,14 @@ impl PackStore {
         Ok(directory)
     }
 
-    /// Makes folders of packs, if they are not there. They stay once they are synced.
+    /// Creates any missing pack subdirectories. They are durable only after a sync.
     pub(crate) fn make_pack_folders(&self, folders: &BTreeSet<PathBuf>) -> Result<(), Fault> {
         let known = self.pack_folders.lock();
         let mut new = folders.difference(&known);
         new.try_for_each(|folder| self.disk.create_folder(folder).during("create", folder))
     }
 
-    /// Makes what was put into folders of packs survive a power cut, and the folders themselves.
+    /// Makes pack subdirectories and their entries durable.
     pub(crate) fn sync_pack_folders(&self, folders: BTreeSet<PathBuf>) -> Result<(), Fault> {
         let mut known = self.pack_folders.lock();
         let is_new = !folders.is_subset(&known);

@@ -1,4 +1,4 @@
-//! Writing packs: blocks in, files out, each closed when it is large enough.
+//! Writes blocks into pack files, starting a new pack whenever one is full.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,29 +16,29 @@ use crate::sys::background_sync::Syncing;
 use crate::sys::disk::Disk;
 use crate::sys::temporary::{TemporaryFile, new_name};
 
-/// A pack that is written but has no name yet, nor was it waited for that it is synced.
+/// A written pack that still has its temporary name and may not be synced yet.
 #[derive(Debug)]
 pub(crate) struct FinishedPack {
     pub(crate) reference: PackRef,
     pub(crate) directory: PackDirectory,
-    // Before the file, so that nothing of it is left to do when it is removed.
+    // Declared before `file`, so that a running sync ends before the file is removed.
     syncing: Syncing,
     pub(crate) file: TemporaryFile,
 }
 
 impl FinishedPack {
-    /// Has it synced by a thread of its own.
+    /// Starts syncing the pack on a background thread.
     pub(crate) fn begin_sync(&self) {
         self.syncing.begin();
     }
 
-    /// Waits until it is synced.
+    /// Waits until the pack is synced.
     pub(crate) fn sync(&self) -> Result<(), Fault> {
         self.syncing.wait().during("sync", self.file.path())
     }
 }
 
-/// Takes blocks and cuts them into packs.
+/// Distributes blocks over packs.
 #[derive(Debug)]
 pub(crate) struct PackSink {
     disk: Arc<dyn Disk>,
@@ -50,12 +50,12 @@ pub(crate) struct PackSink {
 }
 
 impl PackSink {
-    /// Writes temporary files into this folder, sealed under this key, as the blocks are.
+    /// Creates a sink that writes temporary files into `dir`. The blocks must be encrypted under `key`.
     pub(crate) fn new(disk: Arc<dyn Disk>, folder: PathBuf, key: ServiceKey) -> Self {
         Self { disk, folder, key, current: None, finished: Vec::new(), records: 0 }
     }
 
-    /// What everything is sealed under.
+    /// The encryption key.
     pub(crate) fn key(&self) -> &ServiceKey {
         &self.key
     }
@@ -79,7 +79,7 @@ impl PackSink {
         Ok(())
     }
 
-    /// Closes the pack that is being written, if there is one.
+    /// Finishes the current pack, if there is one.
     pub(crate) fn close(&mut self) -> Result<(), Fault> {
         if let Some(writer) = self.current.take() {
             self.finished.push(writer.finish()?);
@@ -87,7 +87,7 @@ impl PackSink {
         Ok(())
     }
 
-    /// Has the last pack synced while the next one is written. A disk that does not keep up is waited for.
+    /// Syncs the last pack in the background while the next is written, and waits if the disk falls behind.
     fn sync_behind(&self) -> Result<(), Fault> {
         if let Some(pack) = self.finished.last() {
             pack.begin_sync();
@@ -96,12 +96,12 @@ impl PackSink {
         last.and_then(|last| self.finished.get(last)).map_or(Ok(()), FinishedPack::sync)
     }
 
-    /// Chunks and indexes that were added.
+    /// The number of chunks and indexes added.
     pub(crate) fn records(&self) -> u64 {
         self.records
     }
 
-    /// All packs.
+    /// Finishes the current pack and returns all packs.
     pub(crate) fn finish(mut self) -> Result<Vec<FinishedPack>, Fault> {
         self.close()?;
         Ok(self.finished)
@@ -140,7 +140,7 @@ impl PackWriter {
     }
 
     fn append(&mut self, block: &NewBlock<'_>) -> Result<(), Fault> {
-        // A pack is closed at its target, and no block is larger than an index may be: all fit 32 bits.
+        // A pack is closed at its target size and no block exceeds the index limit, so offsets fit in 32 bits.
         self.directory.push(block, self.bytes() as u32);
         self.put(block.stored)
     }
