@@ -1,6 +1,6 @@
-//! The configuration file: the documented example, what is refused, and how it is changed.
+//! Tests of the configuration file: the documented example, validation and editing.
 
-#![expect(clippy::unwrap_used, reason = "a test's helpers fail by panicking, too")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use sustain_node::config::{EditError, add_service, give_secret, parse, remove_se
 const EXAMPLE: &str = include_str!("../../docs/config.toml");
 const PATH: &str = "/etc/sustain/config.toml";
 
-fn refusal(text: &str) -> String {
+fn error_of(text: &str) -> String {
     match parse(text, Path::new(PATH)) {
         Ok(_) => "accepted".to_owned(),
         Err(error) => sustain_store::error_chain(&error),
@@ -17,7 +17,7 @@ fn refusal(text: &str) -> String {
 }
 
 #[test]
-fn the_documented_example_is_accepted_and_paths_start_at_its_folder() {
+fn the_documented_example_is_valid_and_paths_are_relative_to_it() {
     let config = parse(EXAMPLE, Path::new(PATH)).unwrap();
     assert_eq!(config.own().unwrap().name, "attic");
     assert_eq!(config.store, Path::new("/etc/sustain/store"));
@@ -54,7 +54,7 @@ fn the_example_shows_the_defaults() {
 }
 
 #[test]
-fn what_is_written_reads_back() {
+fn a_configuration_round_trips() {
     let config = parse(EXAMPLE, Path::new(PATH)).unwrap();
     let text = toml::to_string(&config).unwrap();
     assert_eq!(parse(&text, Path::new(PATH)).unwrap(), config);
@@ -62,7 +62,7 @@ fn what_is_written_reads_back() {
 
 #[test]
 fn contradictions_and_unknown_keys_are_refused_by_name() {
-    for (from, to, says) in [
+    for (from, to, expected) in [
         ("cluster = ", "clutser = ", "unknown field `clutser`"),
         ("name = \"attic\"\n\n# The node's own", "name = \"barn\"\n\n# The node's own", "`barn`"),
         ("name = \"cellar\"", "name = \"attic\"", "same name"),
@@ -87,10 +87,10 @@ fn contradictions_and_unknown_keys_are_refused_by_name() {
         ("folder = \"wiki\"", "", "missing field `folder`"),
     ] {
         assert!(EXAMPLE.contains(from), "{from}");
-        let said = refusal(&EXAMPLE.replacen(from, to, 1));
-        assert!(said.contains(says), "{to}: {said}");
+        let message = error_of(&EXAMPLE.replacen(from, to, 1));
+        assert!(message.contains(expected), "{to}: {message}");
     }
-    assert!(refusal("cluster").contains("no configuration"));
+    assert!(error_of("cluster").contains("not a valid node configuration"));
 }
 
 #[test]
@@ -101,9 +101,9 @@ fn ports_of_one_service_differ_inside_the_guest_and_are_bounded() {
     let with = |more: &str| EXAMPLE.replacen("[services.vm]", &format!("{more}[services.vm]"), 1);
     let config = parse(&with(&forward(25, 25)), Path::new(PATH)).unwrap();
     assert_eq!(config.services[0].forwards.len(), 2);
-    assert!(refusal(&with(&forward(25, 8080))).contains("same guest-port"));
+    assert!(error_of(&with(&forward(25, 8080))).contains("same guest-port"));
     let many: String = (1..=64).map(|port| forward(1000 + port, port)).collect();
-    assert!(refusal(&with(&many)).contains("65 forwards"));
+    assert!(error_of(&with(&many)).contains("65 forwards"));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn another() -> sustain_node::config::ServiceConfig {
 fn a_service_is_added_and_removed_and_every_comment_stays() {
     let path = Path::new(PATH);
     let added = add_service(EXAMPLE, path, &another()).unwrap();
-    assert!(added.starts_with(EXAMPLE), "what was there is untouched");
+    assert!(added.starts_with(EXAMPLE), "the existing text is unchanged");
     let config = parse(&added, path).unwrap();
     assert_eq!(config.services.len(), 3);
     assert_eq!(config.services[2], another());
@@ -138,7 +138,7 @@ fn a_service_is_added_and_removed_and_every_comment_stays() {
     let removed = remove_service(&added, path, &another().name).unwrap();
     assert_eq!(removed.trim_end(), EXAMPLE.trim_end());
 
-    // Into a file without any, in each way that it may be without.
+    // Add to a file without services, in both ways that it can be written.
     let mut empty = parse(EXAMPLE, path).unwrap();
     empty.services.clear();
     let text = toml::to_string(&empty).unwrap();
@@ -169,7 +169,7 @@ fn a_change_that_would_break_the_file_is_refused() {
 }
 
 #[test]
-fn a_file_is_replaced_whole_with_the_mode_that_it_had() {
+fn a_file_is_replaced_atomically_and_keeps_its_mode() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().unwrap();
     let (path, link) = (folder.path().join("config.toml"), folder.path().join("link"));
@@ -180,12 +180,12 @@ fn a_file_is_replaced_whole_with_the_mode_that_it_had() {
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "new");
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
     assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "nothing is left");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "no temporary file remains");
     assert!(save(&folder.path().join("missing"), "new").is_err());
 }
 
 #[test]
-fn a_service_is_given_a_secret_of_its_own_and_what_is_around_it_stays() {
+fn setting_a_secret_file_changes_nothing_else() {
     let path = Path::new(PATH);
     let wiki = sustain_proto::ServiceName::new("wiki").unwrap();
     let text = give_secret(EXAMPLE, path, &wiki, "wiki.secret").unwrap();
@@ -197,6 +197,6 @@ fn a_service_is_given_a_secret_of_its_own_and_what_is_around_it_stays() {
         .map(|line| format!("{line}\n"))
         .collect();
     assert_eq!(without, EXAMPLE);
-    let nobody = sustain_proto::ServiceName::new("nobody").unwrap();
-    assert!(matches!(give_secret(EXAMPLE, path, &nobody, "x"), Err(EditError::Absent { .. })));
+    let unknown = sustain_proto::ServiceName::new("nobody").unwrap();
+    assert!(matches!(give_secret(EXAMPLE, path, &unknown, "x"), Err(EditError::Absent { .. })));
 }

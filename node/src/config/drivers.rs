@@ -1,4 +1,4 @@
-//! From a service's configuration to what its driver is asked for.
+//! Translates a service's configuration into its driver and VM specification.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use sustain_vmdriver::{CommandDriver, CommandSettings, DiskSpec, PortForward, Vm
 
 use crate::config::ServiceConfig;
 
-/// What runs the service: this driver of VMs, or one of its own for its programs.
+/// The service's driver: `vms`, or a new command driver for its programs.
 #[must_use]
 pub fn driver_of(service: &ServiceConfig, vms: &Arc<dyn VmDriver>) -> Arc<dyn VmDriver> {
     let Some(command) = &service.command else { return vms.clone() };
@@ -22,7 +22,7 @@ pub fn driver_of(service: &ServiceConfig, vms: &Arc<dyn VmDriver>) -> Arc<dyn Vm
     }))
 }
 
-/// What the service's driver is to run.
+/// The specification that the service's driver runs.
 #[must_use]
 pub fn spec_of(service: &ServiceConfig) -> VmSpec {
     let mut spec = VmSpec::new(service.name.clone(), PathBuf::new());
@@ -39,15 +39,15 @@ pub fn spec_of(service: &ServiceConfig) -> VmSpec {
             spec.kernel_args = arguments.clone();
         }
     }
-    // Port 0: a free one, so that any number of nodes fit one machine.
+    // Port 0 selects a free port, so that any number of nodes can share a machine.
     let host = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let forward = |port: u16| PortForward { host, guest_port: port };
     spec.forwards = service.forwards.iter().map(|entry| forward(entry.guest_port.get())).collect();
     spec
 }
 
-/// What to say of a snapshot that no service has taken which this driver runs: files were pushed under the service's
-/// name before it had one. None if it may be a service's.
+/// Returns an error message if `driver` cannot have taken this snapshot, which means that files were pushed under the
+/// service's name before the service was added.
 #[must_use]
 pub fn of_pushed_files(driver: &dyn VmDriver, manifest: &Manifest) -> Option<String> {
     let has = |name: &str| manifest.regions.iter().any(|region| region.name.as_str() == name);
@@ -57,8 +57,8 @@ pub fn of_pushed_files(driver: &dyn VmDriver, manifest: &Manifest) -> Option<Str
     let names: Vec<&str> = manifest.regions.iter().map(|region| region.name.as_str()).collect();
     let (service, seq, names) = (&manifest.service, manifest.seq, names.join(", "));
     Some(format!(
-        "the newest state of {service} is no VM's, since files were pushed under this name (snapshot {seq}, of \
-         {names}): the service needs another name"
+        "the newest snapshot of {service} is not from a VM, because files were pushed under this name (snapshot \
+         {seq}, of {names}): the service needs another name"
     ))
 }
 
@@ -70,15 +70,15 @@ mod tests {
     use super::*;
     use crate::ops::operations::{PushFiles, RegionFile, from_newest, push};
 
-    /// A service was added under the name of pushed files, and all that was said was that a region was missing.
+    /// Regression: adding a service under the name of pushed files only reported a missing region.
     #[test]
-    fn files_are_told_from_a_vms_snapshot() {
+    fn pushed_files_are_distinguished_from_vm_snapshots() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         std::fs::write(&path, "state").unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
         let store = Store::open(&folder.path().join("store"), options).unwrap();
-        let said = |driver: &dyn VmDriver, names: &[&str]| {
+        let problem = |driver: &dyn VmDriver, names: &[&str]| {
             let region =
                 |name: &&str| RegionFile { name: name.parse().unwrap(), path: path.clone(), changed: None };
             let regions: Vec<RegionFile> = names.iter().map(region).collect();
@@ -89,16 +89,16 @@ mod tests {
             of_pushed_files(driver, &store.manifest(pushed.report.snapshot).unwrap().0)
         };
         let qemu = QemuDriver::default();
-        let what = said(&qemu, &["ram", "disk0"]).unwrap();
+        let what = problem(&qemu, &["ram", "disk0"]).unwrap();
         assert!(what.contains("notes") && what.contains("(snapshot 1, of ram, disk0)"), "{what}");
-        assert_eq!(said(&qemu, &["ram", "device"]), None);
-        assert_eq!(said(&qemu, &["ram", "device", "disk0"]), None);
+        assert_eq!(problem(&qemu, &["ram", "device"]), None);
+        assert_eq!(problem(&qemu, &["ram", "device", "disk0"]), None);
         let programs = CommandDriver::new(CommandSettings {
             folder: folder.path().to_owned(),
             snapshot_timeout: Duration::ZERO,
             start_timeout: Duration::ZERO,
             alive_interval: Duration::ZERO,
         });
-        assert_eq!(said(&programs, &["notes"]), None, "a user's programs choose their names");
+        assert_eq!(problem(&programs, &["notes"]), None, "the command driver allows any region names");
     }
 }

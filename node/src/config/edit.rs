@@ -1,4 +1,4 @@
-//! Changing a configuration file: services come and go, and what people wrote around them stays.
+//! Edits a configuration file, preserving its comments and formatting.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -11,26 +11,26 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 use super::load::{ConfigError, parse};
 use super::service::ServiceConfig;
 
-/// Why a configuration is not changed. The file is as it was.
+/// An error from editing a configuration. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EditError {
-    /// It is no configuration as it is.
-    #[error("{path} can't be changed as it is")]
+    /// The configuration was invalid before the edit.
+    #[error("cannot edit {path} because it is invalid")]
     Before {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The validation error.
         source: Box<ConfigError>,
     },
-    /// It would be no configuration afterwards.
-    #[error("the change is refused")]
+    /// The configuration would be invalid after the edit.
+    #[error("the change would make the configuration invalid")]
     After {
-        /// Why.
+        /// The validation error.
         source: Box<ConfigError>,
     },
-    /// There is a service of this name already.
-    #[error("{path} has a service {service} already")]
+    /// A service with this name already exists.
+    #[error("{path} already has a service {service}")]
     Exists {
         /// The file.
         path: PathBuf,
@@ -45,28 +45,28 @@ pub enum EditError {
         /// The service.
         service: ServiceName,
     },
-    /// Something that is a configuration all the same, but written in a way that can't be edited.
+    /// The configuration is valid, but written in a form that cannot be edited.
     #[error("{path}: {what}")]
     Layout {
         /// The file.
         path: PathBuf,
-        /// What.
+        /// The problem.
         what: &'static str,
     },
-    /// It can't be written.
-    #[error("can't write {path}")]
+    /// The file cannot be written.
+    #[error("cannot write {path}")]
     Write {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
 }
 
-/// Adds a service to a configuration's text, as its last one.
+/// Appends a service to a configuration's text.
 ///
 /// # Errors
-/// If there is one of that name, or the result would be refused.
+/// If a service with that name exists, or the result would be invalid.
 pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let layout = |what| EditError::Layout { path: path.to_owned(), what };
@@ -75,8 +75,8 @@ pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<S
         return Err(EditError::Exists { path: path.to_owned(), service: service.name.clone() });
     }
     let table = toml_edit::ser::to_document(service).ok().map(|document| document.as_table().clone());
-    let mut table = table.ok_or_else(|| layout("the service can't be put into words"))?;
-    spread_out(&mut table);
+    let mut table = table.ok_or_else(|| layout("the service cannot be serialized"))?;
+    expand_inline_tables(&mut table);
     table.decor_mut().set_prefix("\n");
     services.push(table);
     close(&document, path)
@@ -85,7 +85,7 @@ pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<S
 /// Removes a service from a configuration's text.
 ///
 /// # Errors
-/// If there is none of that name, or the result would be refused.
+/// If the service does not exist, or the result would be invalid.
 pub fn remove_service(text: &str, path: &Path, service: &ServiceName) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let layout = |what| EditError::Layout { path: path.to_owned(), what };
@@ -96,10 +96,10 @@ pub fn remove_service(text: &str, path: &Path, service: &ServiceName) -> Result<
     close(&document, path)
 }
 
-/// Has a service of a configuration's text have a secret of its own, in this file.
+/// Sets the `secret-file` of a service in a configuration's text.
 ///
 /// # Errors
-/// If there is none of that name, or the result would be refused.
+/// If the service does not exist, or the result would be invalid.
 pub fn give_secret(text: &str, path: &Path, service: &ServiceName, file: &str) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let layout = |what| EditError::Layout { path: path.to_owned(), what };
@@ -115,8 +115,8 @@ const INLINE: &str = "`services` is written as one value; write each service as 
 fn open(text: &str, path: &Path) -> Result<DocumentMut, EditError> {
     let before = |source| EditError::Before { path: path.to_owned(), source: Box::new(source) };
     parse(text, path).map_err(before)?;
-    // What the one parser takes, the other does too.
-    let layout = |_| EditError::Layout { path: path.to_owned(), what: "it can't be edited" };
+    // `toml_edit` accepts everything that `toml` does.
+    let layout = |_| EditError::Layout { path: path.to_owned(), what: "the file cannot be edited" };
     text.parse::<DocumentMut>().map_err(layout)
 }
 
@@ -126,11 +126,11 @@ fn close(document: &DocumentMut, path: &Path) -> Result<String, EditError> {
     Ok(text)
 }
 
-/// The services' tables; none if they are written as an inline value that holds some.
+/// The services' tables. `None` if they are written as a non-empty inline array.
 fn services(document: &mut DocumentMut) -> Option<&mut ArrayOfTables> {
     let table = document.as_table_mut();
     if table.get("services").and_then(Item::as_array).is_some_and(toml_edit::Array::is_empty) {
-        // Taken out, so that the tables come last and not where the empty value stood.
+        // Remove the empty array, so that the tables are appended instead of taking its position.
         table.remove("services");
     }
     let none = || Item::ArrayOfTables(ArrayOfTables::new());
@@ -142,51 +142,51 @@ fn position(services: &ArrayOfTables, name: &ServiceName) -> Option<usize> {
     services.iter().position(named)
 }
 
-/// Turns inline tables, and lists of them, into tables with headers, which people can read and comment.
-fn spread_out(table: &mut Table) {
+/// Converts inline tables, and arrays of them, to tables with headers, which are easier to read and annotate.
+fn expand_inline_tables(table: &mut Table) {
     for (_, item) in table.iter_mut() {
         let is_tables =
             item.as_array().is_some_and(|list| list.iter().all(toml_edit::Value::is_inline_table));
-        let made = match std::mem::take(item) {
+        let new = match std::mem::take(item) {
             inner if inner.is_inline_table() => inner.into_table().map(Item::Table),
             list if is_tables => list.into_array_of_tables().map(Item::ArrayOfTables),
             other => Err(other),
         };
-        // Whatever is neither stays what it is.
-        *item = made.unwrap_or_else(|other| other);
+        // Other values are unchanged.
+        *item = new.unwrap_or_else(|other| other);
     }
 }
 
-/// Replaces a configuration file, all or nothing, with the owner and mode that it had.
+/// Replaces a configuration file atomically, preserving its owner and mode.
 ///
 /// # Errors
-/// If it can't be written; then it is as it was.
+/// If the file cannot be written, in which case it is unchanged.
 pub fn save(path: &Path, text: &str) -> Result<(), EditError> {
     let failed = |source| EditError::Write { path: path.to_owned(), source };
-    // A link stays a link: what it leads to is replaced.
-    let place = fs::canonicalize(path).map_err(failed)?;
-    let metadata = fs::metadata(&place).map_err(failed)?;
-    let mut name = place.file_name().unwrap_or_default().to_owned();
+    // Replace the target of a symlink, not the link.
+    let target = fs::canonicalize(path).map_err(failed)?;
+    let metadata = fs::metadata(&target).map_err(failed)?;
+    let mut name = target.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", std::process::id()));
-    let temporary = place.with_file_name(name);
-    let written = write_new(&temporary, text, &metadata).and_then(|()| fs::rename(&temporary, &place));
+    let temporary = target.with_file_name(name);
+    let written = write_new(&temporary, text, &metadata).and_then(|()| fs::rename(&temporary, &target));
     if let Err(error) = written {
-        // Nothing better can be done about a file that can't be removed.
+        // The cleanup is best effort.
         let _ = fs::remove_file(&temporary);
         return Err(failed(error));
     }
-    let folder = place.parent().unwrap_or(Path::new("/"));
-    fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed)
+    let directory = target.parent().unwrap_or(Path::new("/"));
+    fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)
 }
 
-fn write_new(path: &Path, text: &str, like: &fs::Metadata) -> io::Result<()> {
+fn write_new(path: &Path, text: &str, original: &fs::Metadata) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())?;
-    // The service's user can go on reading it when root has changed it.
-    let made = file.metadata()?;
-    if (made.uid(), made.gid()) != (like.uid(), like.gid()) {
-        std::os::unix::fs::fchown(&file, Some(like.uid()), Some(like.gid()))?;
+    // Preserve the owner, so that the daemon's user can still read a file that root edited.
+    let new = file.metadata()?;
+    if (new.uid(), new.gid()) != (original.uid(), original.gid()) {
+        std::os::unix::fs::fchown(&file, Some(original.uid()), Some(original.gid()))?;
     }
-    file.set_permissions(fs::Permissions::from_mode(like.mode() & 0o777))?;
+    file.set_permissions(fs::Permissions::from_mode(original.mode() & 0o777))?;
     file.sync_all()
 }

@@ -1,4 +1,4 @@
-//! The types of services (P29–P33): what a service may be put through when the cluster is cut in two.
+//! Service types, which determine how a service behaves during a network partition.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,43 +6,43 @@ use std::str::FromStr;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
-/// What a service may be put through.
+/// The consistency and latency requirements of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ServiceType {
-    /// Type 0: its data never changes, so copies of it do no harm.
+    /// Type 0: its data never changes, so it can run as several copies.
     Unchanging,
-    /// Type 1: it works with a part of its data, and what others added may come late.
+    /// Type 1: it works with part of its data, and other nodes' changes may arrive late.
     #[default]
     Mergeable,
-    /// Type 2: it works with a part of its data, but what it can't say in time it must not say.
+    /// Type 2: it works with part of its data, but must refuse requests that it cannot serve promptly.
     Prompt,
-    /// Type 3: it needs all of its data, and its clients can wait for it.
+    /// Type 3: it needs all of its data, and its clients can wait.
     Whole,
 }
 
-/// Why a text is no type of a service that can be sustained.
+/// An error from parsing a service type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TypeError {
-    /// P33.
+    /// The service needs both all of its data and prompt responses, which is impossible during a partition.
     #[error(
-        "a service that needs all of its data at once and can't bear a delay, as a file server for programs that lock \
-         files, can't be sustained: while the cluster is cut in two, one side would answer wrongly or not at all"
+        "a service that needs all of its data and tolerates no delay, such as a file server with locking, \
+         is not supported: during a partition, one side would answer wrongly or not at all"
     )]
     Cannot,
-    /// Nothing that the paper names.
+    /// The text is not a known type.
     #[error("the types are 0, 1, 2 and 3, and `cannot`; there is no type {found}")]
     Unknown {
-        /// What was given.
+        /// The given text.
         found: String,
     },
 }
 
 impl ServiceType {
-    /// All that can be sustained.
+    /// All supported types.
     pub const ALL: [Self; 4] = [Self::Unchanging, Self::Mergeable, Self::Prompt, Self::Whole];
 
-    /// The paper's number.
+    /// The type's number, as in the configuration and the paper.
     #[must_use]
     pub const fn number(self) -> u8 {
         match self {
@@ -53,26 +53,25 @@ impl ServiceType {
         }
     }
 
-    /// In plain words what a service of this type bears, and what happens to it while the cluster is cut in two and
-    /// once it meets again.
+    /// Describes the type's requirements and its behaviour during and after a partition.
     #[must_use]
     pub const fn words(self) -> &'static str {
         match self {
             Self::Unchanging => {
-                "its data never changes, as that of a static web site: every side of a cut serves on, and one server \
-                 is left afterwards"
+                "its data never changes, like a static web site: every side of a partition keeps serving, \
+                 and one primary remains afterwards"
             }
             Self::Mergeable => {
-                "a part of its data is enough and delays are acceptable, as for mail or a file server: every side of a \
-                 cut serves on, and what they did is merged by a helper"
+                "it works with part of its data and tolerates delays, like mail or a file server: every \
+                 side of a partition keeps serving, and a helper merges the branches"
             }
             Self::Prompt => {
-                "a part of its data is enough but nothing may come late, as for messages that are to be delivered at \
-                 once: a side of a cut that reaches no more than half of the nodes refuses its clients"
+                "it works with part of its data but tolerates no delay, like instant messaging: a side of a \
+                 partition without a majority of the nodes refuses clients"
             }
             Self::Whole => {
-                "it needs all of its data and can wait, as an office that registers names: a side of a cut that \
-                 reaches no more than half of the nodes stands still, and clients wait until all is merged"
+                "it needs all of its data and can wait, like a name registry: a side of a partition without \
+                 a majority of the nodes pauses, and clients wait until the branches are merged"
             }
         }
     }
@@ -83,13 +82,13 @@ impl ServiceType {
         !matches!(self, Self::Unchanging)
     }
 
-    /// Whether two servers must not serve at the same time.
+    /// Whether two primaries must never serve at the same time.
     #[must_use]
     pub const fn wants_one_server(self) -> bool {
         matches!(self, Self::Prompt | Self::Whole)
     }
 
-    /// What is to be known of it when nothing merges what two servers did, as the service has no helper.
+    /// The warning for a service of this type that has no merge helper.
     #[must_use]
     pub const fn unmerged(self) -> Option<&'static str> {
         match self {
@@ -97,12 +96,12 @@ impl ServiceType {
             Self::Mergeable => Some(
                 "it has no merge helper (`--merge-helper`): after a partition, the branch that had client traffic \
                  continues. If both had traffic, one is kept unmerged: that is a conflict, which every node reports \
-                 and `snapctl resolve` settles (docs/failover.md)",
+                 and `snapctl resolve` settles (docs/operations/failover.md)",
             ),
             Self::Prompt | Self::Whole => Some(
                 "it has no merge helper (`--merge-helper`): after a partition, the majority's branch continues. If \
                  the isolated primary had client traffic before it stopped, its branch is kept unmerged: that is a \
-                 conflict, which every node reports and `snapctl resolve` settles (docs/failover.md)",
+                 conflict, which every node reports and `snapctl resolve` settles (docs/operations/failover.md)",
             ),
         }
     }
@@ -139,7 +138,7 @@ impl<'de> Deserialize<'de> for ServiceType {
             type Value = ServiceType;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a type of a service: 0, 1, 2 or 3")
+                f.write_str("a service type: 0, 1, 2 or 3")
             }
 
             fn visit_i64<E: de::Error>(self, number: i64) -> Result<ServiceType, E> {
@@ -163,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_has_no_helper_is_told_what_that_means() {
+    fn writable_types_warn_without_a_merge_helper() {
         assert_eq!(ServiceType::Unchanging.unmerged(), None);
         for kind in ServiceType::ALL.into_iter().skip(1) {
             assert!(kind.unmerged().unwrap().contains("unmerged"));
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn types_are_numbers_and_cannot_says_why() {
+    fn types_round_trip_as_numbers_and_cannot_is_rejected() {
         for kind in ServiceType::ALL {
             assert_eq!(kind.to_string().parse(), Ok(kind));
             assert_eq!(serde_json::to_string(&kind).unwrap(), kind.to_string());

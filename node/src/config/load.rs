@@ -1,4 +1,4 @@
-//! Reading and checking a configuration.
+//! Loads and validates a configuration.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,51 +12,51 @@ use crate::limits::REBASE_POSTPONED_MAX;
 
 use super::{Config, DnsConfig, DriverKind, NodeConfig, ServiceConfig, VmConfig};
 
-/// Most bytes of a configuration file; a thousand nodes need a fifth of it.
+/// Maximum size of a configuration file. A thousand nodes need a fifth of it.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Shortest interval between snapshots: below this the guest would hardly run in between.
+/// Minimum snapshot interval. Below this, the guest would hardly run between snapshots.
 const INTERVAL_MS_MIN: u64 = 100;
 
-/// Why a configuration is refused.
+/// An error from loading a configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The file can't be read.
-    #[error("can't read the configuration {path}")]
+    /// The file cannot be read.
+    #[error("cannot read the configuration {path}")]
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
-    /// It is no configuration.
-    #[error("{path} is no configuration of a sustain node")]
+    /// The file has a syntax error, an unknown key or a value of the wrong type.
+    #[error("{path} is not a valid node configuration")]
     Parse {
         /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The location and cause.
         source: Box<toml::de::Error>,
     },
-    /// It contradicts itself.
+    /// The values are inconsistent or out of range.
     #[error("{path}: {what}")]
     Check {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The problem.
         what: String,
     },
 }
 
-/// Reads a configuration file, makes its paths absolute and checks it.
+/// Reads a configuration file, makes its paths absolute and validates it.
 ///
 /// # Errors
-/// If it can't be read, has unknown keys or wrong types, or contradicts itself.
+/// If the file is unreadable, has unknown keys or wrong types, or is inconsistent.
 pub fn load(path: &Path) -> Result<Config, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(failed)?.len();
     if bytes > CONFIG_BYTES_MAX {
-        let what = format!("the file has {bytes} bytes, at most {CONFIG_BYTES_MAX} are read");
+        let what = format!("the file has {bytes} bytes; the limit is {CONFIG_BYTES_MAX}");
         return Err(ConfigError::Check { path: path.to_owned(), what });
     }
     let text = fs::read_to_string(path).map_err(failed)?;
@@ -72,21 +72,21 @@ pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
     let mut config: Config = toml::from_str(text)
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
     check(&config).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
-    let folder = path.parent().unwrap_or(Path::new("."));
+    let directory = path.parent().unwrap_or(Path::new("."));
     let own = [&mut config.key_file, &mut config.store, &mut config.admin_socket, &mut config.run];
     for file in own.into_iter().chain(&mut config.secret_file) {
-        *file = folder.join(&*file);
+        *file = directory.join(&*file);
     }
     for service in &mut config.services {
-        // A bare name is looked for where programs are.
+        // A bare name is resolved through `PATH`.
         if let Some(program) = service.hook.first_mut().filter(|program| program.contains('/')) {
-            *program = folder.join(&*program).to_string_lossy().into_owned();
+            *program = directory.join(&*program).to_string_lossy().into_owned();
         }
         let files = service.vm.iter_mut().flat_map(|vm| [&mut vm.kernel, &mut vm.initramfs, &mut vm.disk]);
         let commands = service.command.iter_mut().map(|command| &mut command.folder);
         let probe = service.probe.iter_mut().filter_map(|probe| probe.command.as_mut());
         for file in files.flatten().chain(commands).chain(&mut service.secret_file).chain(probe) {
-            *file = folder.join(&*file);
+            *file = directory.join(&*file);
         }
     }
     Ok(config)
@@ -117,7 +117,7 @@ fn check(config: &Config) -> Result<(), String> {
     for service in &config.services {
         if !config.nodes.iter().any(|node| node.name == service.first_server) {
             let (name, first) = (&service.name, &service.first_server);
-            return Err(format!("service `{name}`: first-server `{first}` is no node"));
+            return Err(format!("service `{name}`: first-server `{first}` is not a node"));
         }
         check_service(service).map_err(|what| format!("service `{}`: {what}", service.name))?;
     }
@@ -142,7 +142,7 @@ fn check_service(service: &ServiceConfig) -> Result<(), String> {
         ));
     }
     if service.forwards.len() > FORWARDS_MAX {
-        return Err(format!("{} forwards, where at most {FORWARDS_MAX} are allowed", service.forwards.len()));
+        return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));
     }
     unique("guest-port", service.forwards.iter().map(|forward| forward.guest_port))?;
     if let Some(probe) = &service.probe {
@@ -169,7 +169,7 @@ fn check_vm(vm: &VmConfig) -> Result<(), String> {
         return Err("a VM boots from a `kernel` or from a `disk`, and has neither".to_owned());
     }
     if vm.initramfs.is_some() || vm.kernel_args.is_some() {
-        return Err("initramfs and kernel-args are for a `kernel`, and there is none".to_owned());
+        return Err("initramfs and kernel-args require a `kernel`".to_owned());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The configuration file of a node: one TOML file, unknown keys refused, checked before anything is bound.
+//! A node's configuration: one TOML file, validated before any socket is bound. Unknown keys are errors.
 
 mod dns;
 pub(crate) mod drivers;
@@ -34,72 +34,72 @@ pub use units::{Bytes, Duration, UnitError};
 
 use crate::logic::Timing;
 
-/// Everything that a node is told (P41).
+/// The configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Config {
-    /// Name of the cluster, for people.
+    /// The cluster's display name.
     pub cluster: String,
     /// This node's name: one of `nodes`.
     pub name: String,
-    /// File with this node's key, mode 0600. Relative paths start at the configuration's folder.
+    /// File with this node's key, mode 0600. Relative paths start at the configuration's directory.
     pub key_file: PathBuf,
-    /// File with the secret that the cluster's nodes share, mode 0600. A node without one keeps what others seal.
+    /// File with the cluster secret, mode 0600. A node without one only stores encrypted data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
-    /// Folder of the snapshot store.
+    /// Directory of the snapshot store.
     pub store: PathBuf,
     /// Unix socket of the admin API.
     pub admin_socket: PathBuf,
-    /// Folder for what lives no longer than the process: sockets, console logs.
+    /// Directory for runtime files, such as sockets and console logs.
     pub run: PathBuf,
-    /// Where to listen (UDP), if not at this node's own address.
+    /// UDP address to listen on. Defaults to this node's address in `nodes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
-    /// Where clients and monitoring may ask over HTTP (TCP); nowhere unless said.
+    /// TCP address of the HTTP API for clients and monitoring. Disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<SocketAddr>,
-    /// For which zone of the DNS it answers, and where; for none unless said.
+    /// The DNS zone to serve, and its address. Disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsConfig>,
-    /// Waits and intervals.
+    /// Timeouts and intervals.
     #[serde(default, deserialize_with = "timing::deserialize", skip_serializing_if = "Timing::is_usual")]
     pub timing: Timing,
-    /// Who is whose neighbour, and for how long after its death.
+    /// The number of neighbours, and the delay before a failed one is replaced.
     #[serde(default)]
     pub overlay: OverlayConfig,
-    /// How the store is scrubbed.
+    /// Background verification of the store.
     #[serde(default)]
     pub scrub: ScrubConfig,
-    /// What the node gives to its cluster at most.
+    /// Limits on the resources that the node contributes.
     #[serde(default, skip_serializing_if = "ShareConfig::is_unlimited")]
     pub share: ShareConfig,
-    /// Nodes of the cluster, this one among them. Others are known from the roster.
+    /// Nodes of the cluster, including this one. Further nodes are known from the roster.
     pub nodes: Vec<NodeConfig>,
     /// The services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceConfig>,
 }
 
-/// A node as every node knows it.
+/// A node's entry in `nodes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
-    /// Its id: the public half of its key.
+    /// Its ID, which is its public key.
     pub id: NodeId,
-    /// Where it listens (QUIC over UDP).
+    /// Its cluster address (QUIC over UDP).
     pub address: SocketAddr,
-    /// Its priority in elections; greater is better (P20).
+    /// Its election priority. Higher wins.
     pub priority: u32,
-    /// Its failure domain: nodes that one event may take together, such as a site or a power line.
+    /// Its failure domain, shared by nodes that can fail together, such as those of one site or power circuit.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub domain: String,
 }
 
 impl NodeConfig {
-    /// What the cluster is told of it.
+    /// The details that the node announces to the cluster.
     #[must_use]
     pub fn details(&self) -> Details {
         let Self { name, address, priority, domain, .. } = self.clone();
@@ -114,7 +114,7 @@ impl Config {
         self.nodes.iter().find(|node| node.name == self.name)
     }
 
-    /// The file with the roster: who belongs to the cluster, as far as this node has heard. It is beside the key.
+    /// The file with the roster, this node's record of the cluster's members. It is next to the key file.
     #[must_use]
     pub fn roster_file(&self) -> PathBuf {
         self.key_file.with_extension("roster")

@@ -1,20 +1,20 @@
-//! How many neighbours a node has, and how long one that is dead is waited for.
+//! The number of neighbours, and the delay before a failed one is replaced.
 
 use serde::{Deserialize, Serialize};
 use sustain_gossip::Tuning;
 
 use super::Duration;
 
-/// Most neighbours: with more, finding out who they are takes longer, and fragments become no smaller.
+/// Maximum number of neighbours. More would slow down computing the overlay without making fragments smaller.
 const NEIGHBOURS_MAX: usize = 64;
 
 /// The table `overlay`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct OverlayConfig {
-    /// Neighbours of each node, at most (d). The same on every node: each works out by itself who they are.
+    /// Maximum neighbours per node (d). Must be the same on every node, since each computes the overlay itself.
     pub neighbours: usize,
-    /// How long a dead node's place among its neighbours is kept for it, before others take over what it held.
+    /// How long a failed node keeps its place in the overlay before other nodes take over its data.
     pub hold_off: Duration,
 }
 
@@ -26,7 +26,7 @@ impl Default for OverlayConfig {
 }
 
 impl OverlayConfig {
-    /// As the cluster is told.
+    /// Converts these settings for the cluster layer.
     #[must_use]
     pub fn tuning(&self) -> Tuning {
         let mut tuning = Tuning::default();
@@ -34,7 +34,7 @@ impl OverlayConfig {
         tuning
     }
 
-    /// Checks that the values can work.
+    /// Validates the values.
     pub(super) fn check(&self) -> Result<(), String> {
         if (2..=NEIGHBOURS_MAX).contains(&self.neighbours) {
             return Ok(());

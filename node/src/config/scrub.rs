@@ -1,4 +1,4 @@
-//! How a node scrubs its store.
+//! Background verification of the store.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,16 +8,16 @@ use super::{Bytes, Duration};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct ScrubConfig {
-    /// Whether packs are compared with their ids in the background.
+    /// Whether to check packs against their IDs in the background.
     pub enabled: bool,
-    /// How often each is.
+    /// The interval at which each pack is checked.
     pub every: Duration,
-    /// Most bytes a second that are read for it.
+    /// Maximum read rate in bytes per second.
     pub rate: Bytes,
 }
 
 impl Default for ScrubConfig {
-    /// Once a week, at a rate that no disk notices: a TiB takes a day and a half. Both are guesses.
+    /// Weekly, at a rate with negligible disk load: one TiB takes a day and a half. Both values are estimates.
     fn default() -> Self {
         Self { enabled: true, every: Duration::from_millis(7 * 86_400_000), rate: Bytes::new(8 << 20) }
     }

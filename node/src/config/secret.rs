@@ -1,4 +1,4 @@
-//! Files with secrets: the one that a cluster's nodes share, and those of services that have their own.
+//! Secret files: the cluster's shared one, and those of individual services.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -11,93 +11,94 @@ use sustain_store::{ClusterKeys, Secrets, TooManySecrets};
 
 use super::{Config, ServiceConfig};
 
-/// Why secrets can't be made, saved or loaded.
+/// An error from generating, saving or loading secrets.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
     /// The system's random source failed.
-    #[error("can't make a secret")]
+    #[error("cannot generate a secret")]
     Random(#[from] sustain_store::Fault),
-    /// There would be more than a file may have.
+    /// The file would contain too many secrets.
     #[error(transparent)]
     TooMany(#[from] TooManySecrets),
-    /// The file can't be read or written.
-    #[error("can't use the secret file {path}")]
+    /// The file cannot be read or written.
+    #[error("cannot use the secret file {path}")]
     File {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
-    /// Others than the owner may read the file.
-    #[error("the secret file {path} has mode {mode:03o}: others may read it (mend it with `chmod 600`)")]
+    /// Users other than the owner can access the file.
+    #[error("the secret file {path} has mode {mode:03o}: others may read it (fix it with `chmod 600`)")]
     Mode {
         /// The file.
         path: PathBuf,
         /// Its mode.
         mode: u32,
     },
-    /// The file holds no secrets.
-    #[error("{path} is no file of secrets: {reason}")]
+    /// The file is not a valid secret file.
+    #[error("{path} is not a secret file: {reason}")]
     Format {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The format error.
         reason: &'static str,
     },
 }
 
-/// Most bytes of a file that is read; one with as many secrets as it may have has a third of it.
+/// Maximum file size. A file with the maximum number of secrets has a third of it.
 const FILE_BYTES_MAX: u64 = 4_096;
 
-/// Writes a new file with mode 0600; an existing one is never overwritten.
+/// Writes a new file with mode 0600. Never overwrites an existing file.
 ///
 /// # Errors
-/// If the file exists or can't be written.
+/// If the file exists or cannot be written.
 pub fn save_secrets(path: &Path, secrets: &Secrets) -> Result<(), SecretError> {
     let failed = |source| SecretError::File { path: path.to_owned(), source };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
     file.write_all(secrets.format().as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-    sync_folder_of(path).map_err(failed)
+    sync_parent(path).map_err(failed)
 }
 
-/// Replaces a file, all or nothing, with the owner that it had. Mode 0600.
+/// Replaces a file atomically, with mode 0600 and its previous owner.
 ///
 /// # Errors
-/// If it can't be written; then it is as it was.
+/// If the file cannot be written, in which case it is unchanged.
 pub fn replace_secrets(path: &Path, secrets: &Secrets) -> Result<(), SecretError> {
     let failed = |source| SecretError::File { path: path.to_owned(), source };
     let path = &fs::canonicalize(path).map_err(failed)?;
-    let like = fs::metadata(path).map_err(failed)?;
+    let original = fs::metadata(path).map_err(failed)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", std::process::id()));
     let temporary = path.with_file_name(name);
     save_secrets(&temporary, secrets)?;
     let made = || {
-        // The node's user can go on reading it when root has changed it.
+        // Preserve the owner, so that the daemon's user can still read a file that root changed.
         let made = fs::metadata(&temporary)?;
-        if (made.uid(), made.gid()) != (like.uid(), like.gid()) {
-            std::os::unix::fs::chown(&temporary, Some(like.uid()), Some(like.gid()))?;
+        if (made.uid(), made.gid()) != (original.uid(), original.gid()) {
+            std::os::unix::fs::chown(&temporary, Some(original.uid()), Some(original.gid()))?;
         }
         fs::rename(&temporary, path)?;
-        sync_folder_of(path)
+        sync_parent(path)
     };
     made().map_err(|error| {
-        // Nothing better can be done about a file that can't be removed.
+        // The cleanup is best effort.
         let _ = fs::remove_file(&temporary);
         failed(error)
     })
 }
 
-fn sync_folder_of(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::File::open(folder)?.sync_all()
+fn sync_parent(path: &Path) -> io::Result<()> {
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    fs::File::open(directory)?.sync_all()
 }
 
 /// Reads a file that [`save_secrets`] wrote.
 ///
 /// # Errors
-/// If it can't be read, is readable for others, or holds no secrets.
+/// If the file is unreadable, accessible to other users, or invalid.
 pub fn load_secrets(path: &Path) -> Result<Secrets, SecretError> {
     let failed = |source| SecretError::File { path: path.to_owned(), source };
     let metadata = fs::metadata(path).map_err(failed)?;
@@ -112,8 +113,8 @@ pub fn load_secrets(path: &Path) -> Result<Secrets, SecretError> {
     Secrets::parse(&fs::read_to_string(path).map_err(failed)?).map_err(format)
 }
 
-/// The same; none if there is no such file.
-fn load_if_there(path: &Path) -> Result<Option<Secrets>, SecretError> {
+/// Like [`load_secrets`], but returns `None` if the file does not exist.
+fn load_if_present(path: &Path) -> Result<Option<Secrets>, SecretError> {
     match load_secrets(path) {
         Err(SecretError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         loaded => loaded.map(Some),
@@ -121,26 +122,26 @@ fn load_if_there(path: &Path) -> Result<Option<Secrets>, SecretError> {
 }
 
 impl Config {
-    /// All secrets that this node has. Of a service with a file of its own that is not there, it has none.
+    /// Loads all secrets of this node. A service whose own secret file is missing has none.
     ///
     /// # Errors
-    /// If a file can't be read, or is readable for others.
+    /// If a file is unreadable or accessible to other users.
     pub fn cluster_keys(&self) -> Result<ClusterKeys, SecretError> {
         let secrets = self.secret_file.as_deref().map(load_secrets).transpose()?;
         let mut services = BTreeMap::new();
         for service in &self.services {
             if let Some(path) = &service.secret_file {
-                services.insert(service.name.clone(), load_if_there(path)?);
+                services.insert(service.name.clone(), load_if_present(path)?);
             }
         }
         Ok(ClusterKeys { secrets, services })
     }
 
-    /// The secrets that open what is sealed of a service, oldest first, and seal what comes next; none if they are not
-    /// here. They say nothing of other services.
+    /// The secrets of one service, oldest first: all decrypt, and the newest encrypts. `None` if this node lacks
+    /// them. They reveal nothing about other services.
     ///
     /// # Errors
-    /// As [`Config::cluster_keys`], or if there are more than a file may have.
+    /// As [`Config::cluster_keys`], or if there are more secrets than a file may contain.
     pub fn secrets_of(&self, service: &ServiceName) -> Result<Option<Secrets>, SecretError> {
         let keys = self.cluster_keys()?;
         let derived = keys.secrets.map(|secrets| secrets.of_service(service));
@@ -156,16 +157,16 @@ impl Config {
     }
 }
 
-/// Why nothing of a service can be sealed or opened on this node, if so.
+/// The reason that this node cannot encrypt or decrypt the service's data, if any.
 #[must_use]
 pub fn lacks_secret(config: &Config, service: &ServiceConfig) -> Option<String> {
-    let keeps = "this node keeps and serves what others seal, and can't run the service";
+    let consequence = "this node stores and replicates the encrypted snapshots, but cannot run the service";
     match (&service.secret_file, &config.secret_file) {
         (Some(path), _) if !path.exists() => {
             let copy = "copy it from a node that has it, mode 0600, and restart this one";
-            Some(format!("the service's secret file {} is not here: {keeps}; {copy}", path.display()))
+            Some(format!("the service's secret file {} is not here: {consequence}; {copy}", path.display()))
         }
-        (None, None) => Some(format!("neither the node nor the service has a `secret-file`: {keeps}")),
+        (None, None) => Some(format!("neither the node nor the service has a `secret-file`: {consequence}")),
         _ => None,
     }
 }
@@ -177,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_read_back_and_are_never_overwritten_or_shared() {
+    fn secrets_round_trip_stay_private_and_are_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         let mut secrets = Secrets::one(Secret::generate().unwrap());

@@ -1,4 +1,4 @@
-//! A service in the configuration: what runs, what runs it, and what is promised for it.
+//! The configuration of a service: its workload, driver and durability settings.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -13,65 +13,64 @@ use super::{Bytes, Duration, ProbeConfig, ServiceType};
 use crate::limits;
 use crate::logic::{ElectionRule, NewestFirst, StaticPriority};
 
-/// A service: what runs, and what is promised for it.
+/// An entry of `services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ServiceConfig {
     /// Its name.
     pub name: ServiceName,
-    /// Name of the node that starts it for the very first time (P41).
+    /// Name of the node that first starts it.
     pub first_server: String,
-    /// What it may be put through (P29–P32).
+    /// Its behaviour during a partition.
     #[serde(default, rename = "type")]
     pub kind: ServiceType,
-    /// File with the service's own secret, mode 0600, if its key is not to follow from the cluster's. A node that does
-    /// not have the file keeps what others seal.
+    /// File with the service's own secret, mode 0600. By default its key is derived from the cluster secret. A node
+    /// without the file only stores encrypted data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
-    /// Time between two snapshots.
+    /// Time between snapshots.
     #[serde(default = "ServiceConfig::default_interval")]
     pub interval: Duration,
-    /// Losses of nodes that a durable snapshot survives, the server not counted.
+    /// Number of node losses that a durable snapshot survives, besides the primary.
     #[serde(default = "ServiceConfig::default_tolerance")]
     pub tolerance: u32,
-    /// Snapshots after which the newest one becomes the base of a new generation (P10).
+    /// Number of snapshots after which the newest becomes the base of a new generation.
     #[serde(default = "ServiceConfig::default_rebase_after")]
     pub rebase_after: u32,
-    /// What the deltas of a generation may take, in percent of its base's bytes; past it the same happens.
+    /// Also rebase when the deltas exceed this percentage of the base's size.
     #[serde(default = "ServiceConfig::default_rebase_delta_percent")]
     pub rebase_delta_percent: u32,
-    /// What of a generation may be needed by nobody, in percent of what is needed; past it the same happens.
+    /// Also rebase when a generation's unused data exceeds this percentage of its live data.
     #[serde(default = "ServiceConfig::default_rebase_dead_percent")]
     pub rebase_dead_percent: u32,
-    /// Older snapshots that a rebase keeps: so many of the newest.
+    /// A rebase retains this many of the newest snapshots.
     #[serde(default)]
     pub keep_last: u32,
-    /// The newest of each of so many hours.
+    /// A rebase retains the newest snapshot of each of this many hours.
     #[serde(default)]
     pub keep_hourly: u32,
-    /// The newest of each of so many days.
+    /// A rebase retains the newest snapshot of each of this many days.
     #[serde(default)]
     pub keep_daily: u32,
-    /// How long a client's connection is held while nobody can serve it.
+    /// How long a client's connection is held while there is no primary.
     #[serde(default = "ServiceConfig::default_hold")]
     pub hold: Duration,
-    /// How often each candidate tries whether it would go on from its newest durable snapshot; never unless said.
+    /// The interval at which each standby tests a restore of the newest durable snapshot. Disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill_every: Option<Duration>,
-    /// Who takes over when its server is lost. The same on every node.
-    #[serde(default, skip_serializing_if = "Election::is_usual")]
+    /// The rule that selects the next primary. Must be the same on every node.
+    #[serde(default, skip_serializing_if = "Election::is_default")]
     pub election: Election,
-    /// How long the last state of a lost server is waited for that no node which can be reached can rebuild (the
-    /// paper's Δf); after that it is given up.
+    /// How long to wait for a branch that no reachable node can rebuild before abandoning it (Δf in the paper).
     #[serde(
         default = "ServiceConfig::default_lost_after",
         skip_serializing_if = "ServiceConfig::is_default_lost_after"
     )]
     pub lost_after: Duration,
-    /// What runs it.
+    /// The driver that runs it.
     #[serde(default)]
     pub driver: DriverKind,
-    /// The ports through which its clients reach it; the first is "the" port of the service.
+    /// The ports through which clients reach it. The first is its main port.
     #[serde(default)]
     pub forwards: Vec<ForwardConfig>,
     /// The virtual machine, for the driver `qemu`.
@@ -80,45 +79,46 @@ pub struct ServiceConfig {
     /// The programs, for the driver `command`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<CommandConfig>,
-    /// How the work of two servers is merged; without it that of one stays in the stores.
+    /// The merge helper. Without one, the losing branch stays in the stores unmerged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merge: Option<MergeConfig>,
-    /// A program and its first arguments, which hears where the service runs: docs/clients.md.
+    /// A program, with its leading arguments, that is notified of where the service runs. See
+    /// `docs/guide/clients.md`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hook: Vec<String>,
-    /// How it is found out whether it works; without it only its VM has to run.
+    /// The health check. Without one, the service counts as healthy while its VM runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<ProbeConfig>,
 }
 
-/// What merges the work of two servers after the cluster was cut in two (P24–P28).
+/// The helper that merges two branches after a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct MergeConfig {
-    /// The program, inside the VM or beside the service: docs/merging.md.
+    /// The program, in the VM or next to the service. See `docs/guide/merging.md`.
     pub helper: String,
-    /// How long it may take to tell what one state has, and to take that in.
+    /// How long it may take to export one branch's changes, and to import them.
     #[serde(default = "MergeConfig::default_timeout")]
     pub timeout: Duration,
 }
 
-/// Who takes a service over (P20).
+/// The rule that selects the next primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Election {
-    /// The reachable node with the greatest priority.
+    /// The reachable node with the highest priority.
     #[default]
     Priority,
-    /// Whoever has the newest state already; of several the one with the greatest priority.
+    /// The node that already has the newest snapshot. Priority breaks ties.
     Newest,
 }
 
 impl Election {
-    fn is_usual(&self) -> bool {
+    fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The rule of that name.
+    /// The implementation of this rule.
     pub(crate) fn rule(self) -> Box<dyn ElectionRule> {
         match self {
             Self::Priority => Box::new(StaticPriority),
@@ -127,19 +127,19 @@ impl Election {
     }
 }
 
-/// What runs a service.
+/// The driver that runs a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DriverKind {
     /// A virtual machine in QEMU.
     #[default]
     Qemu,
-    /// Programs of the user's own.
+    /// User-supplied programs.
     Command,
 }
 
 impl DriverKind {
-    /// As the configuration names it.
+    /// The name in the configuration.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -153,12 +153,12 @@ impl DriverKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ForwardConfig {
-    /// Where this node accepts clients (TCP): each node has its own address.
+    /// The TCP address on which this node accepts clients. It differs between nodes.
     pub listen: SocketAddr,
     /// The TCP port inside the guest: the same on every node.
     pub guest_port: NonZeroU16,
-    /// What clients are told while the service's type forbids that they are served (type 2); without it the port is
-    /// closed then.
+    /// Text to send to clients while a service of type 2 must refuse them. Without it, the port is closed during that
+    /// time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
 }
@@ -167,53 +167,53 @@ pub struct ForwardConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct VmConfig {
-    /// Memory of the guest.
+    /// Guest memory.
     pub memory: Bytes,
-    /// Processors of the guest.
+    /// Number of virtual CPUs.
     #[serde(default = "VmConfig::default_cpus")]
     pub cpus: u32,
     /// The guest's kernel; without one it boots from its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
-    /// The guest's initial file system.
+    /// The guest's initial RAM file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initramfs: Option<PathBuf>,
-    /// The guest's kernel command line, if the usual one won't do.
+    /// The guest's kernel command line, replacing the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel_args: Option<String>,
-    /// The image that the guest's disk begins as: raw or qcow2.
+    /// The initial disk image, raw or qcow2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<PathBuf>,
-    /// KVM or emulation; `auto` takes KVM where it works.
+    /// KVM or emulation. `auto` uses KVM if it works.
     #[serde(default)]
     pub accel: Accel,
-    /// Whether the guest may open connections to the outside.
+    /// Whether the guest may open outbound connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outbound: bool,
 }
 
-/// The programs that run a service: see docs/command-driver.md. They must do the same on every node.
+/// The programs that run a service. They must behave the same on every node. See `docs/reference/command-driver.md`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct CommandConfig {
-    /// Folder with one program for each verb.
+    /// Directory with one program per verb.
     pub folder: PathBuf,
     /// How long `snapshot` may take.
     #[serde(default = "CommandConfig::default_snapshot_timeout")]
     pub snapshot_timeout: Duration,
-    /// How long `restore` may take, and how long a started service until it is `alive`.
+    /// How long `restore` may take, and how long a started service may take to be `alive`.
     #[serde(default = "CommandConfig::default_start_timeout")]
     pub start_timeout: Duration,
 }
 
 impl ServiceConfig {
-    /// A second: what a failure costs, and what most hosts can keep up with.
+    /// One second: it bounds the work that a failure loses, and most hosts can sustain it.
     #[must_use]
     pub const fn default_interval() -> Duration {
         Duration::from_millis(1_000)
     }
 
-    /// A take-over takes a few seconds, and most clients wait that long.
+    /// Long enough for a takeover, which takes a few seconds. Most clients wait that long.
     #[must_use]
     pub const fn default_hold() -> Duration {
         Duration::from_millis(limits::CLIENT_HOLD.as_millis() as u64)
@@ -229,31 +229,31 @@ impl ServiceConfig {
         *lost_after == Self::default_lost_after()
     }
 
-    /// One loss besides the server's own.
+    /// One loss besides the primary.
     #[must_use]
     pub const fn default_tolerance() -> u32 {
         1
     }
 
-    /// As the store has it.
+    /// The store's default.
     #[must_use]
     pub const fn default_rebase_after() -> u32 {
         sustain_store::limits::REBASE_DELTAS
     }
 
-    /// As the store has it.
+    /// The store's default.
     #[must_use]
     pub const fn default_rebase_delta_percent() -> u32 {
         sustain_store::limits::REBASE_DELTA_PERCENT
     }
 
-    /// As the store has it.
+    /// The store's default.
     #[must_use]
     pub const fn default_rebase_dead_percent() -> u32 {
         sustain_store::limits::REBASE_DEAD_PERCENT
     }
 
-    /// When its generations end.
+    /// The conditions that trigger a rebase.
     #[must_use]
     pub const fn policy(&self) -> RebasePolicy {
         RebasePolicy {
@@ -263,13 +263,13 @@ impl ServiceConfig {
         }
     }
 
-    /// Which older snapshots outlive them.
+    /// The older snapshots that a rebase retains.
     #[must_use]
     pub const fn retention(&self) -> Retention {
         Retention { keep_last: self.keep_last, keep_hourly: self.keep_hourly, keep_daily: self.keep_daily }
     }
 
-    /// Nodes without which nothing becomes durable: the server, and one more than losses are tolerated.
+    /// The minimum cluster size for durability: the primary, plus one more node than the tolerated losses.
     #[must_use]
     pub const fn nodes_needed(&self) -> u32 {
         self.tolerance.saturating_add(2)
@@ -283,7 +283,7 @@ impl VmConfig {
 }
 
 impl MergeConfig {
-    /// Unless said otherwise.
+    /// Ten minutes.
     #[must_use]
     pub const fn default_timeout() -> Duration {
         Duration::from_millis(600_000)
@@ -291,13 +291,13 @@ impl MergeConfig {
 }
 
 impl CommandConfig {
-    /// Unless said otherwise: the service may stand still meanwhile.
+    /// Ten seconds. The service may be paused for this long.
     #[must_use]
     pub const fn default_snapshot_timeout() -> Duration {
         Duration::from_millis(10_000)
     }
 
-    /// Unless said otherwise.
+    /// One minute.
     #[must_use]
     pub const fn default_start_timeout() -> Duration {
         Duration::from_millis(60_000)

@@ -1,4 +1,4 @@
-//! What a node gives to its cluster at most.
+//! Limits on the resources that a node contributes to its cluster.
 
 use std::num::NonZeroUsize;
 
@@ -7,32 +7,32 @@ use sustain_gossip::Share;
 
 use super::Bytes;
 
-/// Least that `upload` may be: transfers that take turns on less would be taken for stalled.
+/// Minimum for `upload`. Transfers that share a lower rate would be treated as stalled.
 const UPLOAD_MIN: u64 = 256 << 10;
 
-/// The table `share`: a node is somebody's machine. What is left out has no limit.
+/// The table `share`. Omitted keys mean no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct ShareConfig {
-    /// Bytes of packs in the store past which the node takes no snapshot that others offer.
+    /// The size of the store's packs beyond which the node accepts no snapshots from other nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage: Option<Bytes>,
-    /// Bytes a second of snapshots that it sends, to all others together.
+    /// Total upload rate for snapshots, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upload: Option<Bytes>,
-    /// Processor cores that the node uses, with its VMs.
+    /// CPU cores for the node and its VMs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cores: Option<NonZeroUsize>,
 }
 
 impl ShareConfig {
-    /// Whether there is no limit at all.
+    /// Whether no limit is set.
     #[must_use]
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
 
-    /// As the cluster is told.
+    /// Converts these limits for the cluster layer.
     #[must_use]
     pub fn given(&self) -> Share {
         Share {
@@ -41,12 +41,12 @@ impl ShareConfig {
         }
     }
 
-    /// Checks that the values can work.
+    /// Validates the values.
     pub(super) fn check(&self) -> Result<(), String> {
         match self.upload {
             Some(upload) if upload.get() < UPLOAD_MIN => {
                 let least = Bytes::new(UPLOAD_MIN);
-                Err(format!("`share`: upload is {upload} a second, at least {least} are needed"))
+                Err(format!("`share`: upload is {upload} per second; the minimum is {least}"))
             }
             _ => Ok(()),
         }

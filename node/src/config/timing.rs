@@ -1,4 +1,4 @@
-//! Waits and intervals, by a profile and with exceptions from it.
+//! Timeouts and intervals: a profile with individual overrides.
 
 use serde::{Deserialize, Deserializer};
 
@@ -10,20 +10,20 @@ enum Profile {
     /// For nodes on a LAN or over the Internet.
     #[default]
     Usual,
-    /// For nodes on one switch, which have processors to spare.
+    /// For nodes on one switch that have spare CPU capacity.
     Fast,
 }
 
-/// Reads the table `timing`: what it leaves out is as its `profile` has it.
+/// Reads the table `timing`. Omitted keys take their values from its `profile`.
 pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timing, D::Error> {
     use serde::de::Error;
     let mut given = toml::Table::deserialize(deserializer)?;
     let profile = given.remove("profile").map(Profile::deserialize).transpose().map_err(D::Error::custom)?;
-    let usual = match profile.unwrap_or_default() {
+    let defaults = match profile.unwrap_or_default() {
         Profile::Usual => Timing::default(),
         Profile::Fast => Timing::fast(),
     };
-    let mut table = toml::Table::try_from(usual).map_err(D::Error::custom)?;
+    let mut table = toml::Table::try_from(defaults).map_err(D::Error::custom)?;
     table.extend(given);
     table.try_into().map_err(D::Error::custom)
 }
@@ -39,15 +39,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_as_the_profile_has_it() {
+    fn omitted_keys_come_from_the_profile() {
         let read = |text: &str| toml::from_str::<Config>(text).map(|config| config.timing);
         assert_eq!(read("").unwrap(), Timing::default());
         assert_eq!(read("[timing]\npoll-ms = 7").unwrap(), Timing { poll_ms: 7, ..Timing::default() });
         let fast = read("[timing]\nprofile = \"fast\"\nlonely-ms = 7").unwrap();
         assert_eq!(fast, Timing { lonely_ms: 7, ..Timing::fast() });
-        for (wrong, said) in [("profile = \"slow\"", "slow"), ("poll = 7", "poll")] {
+        for (wrong, expected) in [("profile = \"slow\"", "slow"), ("poll = 7", "poll")] {
             let error = read(&format!("[timing]\n{wrong}")).unwrap_err().to_string();
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,46 +1,46 @@
-//! What a service's state machine wants done.
+//! The outputs of a service's state machine.
 
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::Role;
 
-/// Something for the driver to do.
+/// An instruction for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send a heartbeat to every node.
     Heartbeat(Heartbeat),
-    /// Ask every node who would stand; answers come back as [`Event::Ballot`](super::Event::Ballot).
+    /// Request a ballot from every node. Responses arrive as [`Event::Ballot`](super::Event::Ballot).
     Poll {
-        /// Number of the poll, to tell late answers.
+        /// The poll's number, which identifies late responses.
         round: u64,
-        /// The term that is missed.
+        /// The term of the lost primary.
         lost: Option<Term>,
     },
-    /// Tell every node that this one takes over (P21).
+    /// Announce to every node that this one is taking over.
     Claim {
         /// The new term.
         term: Term,
-        /// Where it branches off.
+        /// The point from which it continues.
         origin: Option<TermOrigin>,
     },
-    /// Say that a snapshot failed on every node that could run it, and that the service goes on from an older one.
+    /// Report that a snapshot failed on every node that could run it, and that the service resumes from an older one.
     PassedOver {
-        /// The one that failed. It stays in the stores, as a head.
+        /// The failed snapshot. It stays in the stores as a head.
         passed: SnapshotSummary,
-        /// The one that is restored.
+        /// The snapshot that is restored instead.
         instead: SnapshotSummary,
     },
-    /// Make a snapshot whole in the own store.
+    /// Fetch the missing parts of a snapshot into the local store.
     Gather {
-        /// The term for which.
+        /// The term of the takeover.
         term: Term,
         /// The snapshot.
         snapshot: SnapshotId,
     },
-    /// Fill a VM from a snapshot, but don't start it.
+    /// Load a snapshot into a VM without starting it.
     Prepare {
-        /// The term for which.
+        /// The term of the takeover.
         term: Term,
         /// The snapshot.
         snapshot: SnapshotId,
@@ -49,34 +49,34 @@ pub enum Action {
     Resume {
         /// The term.
         term: Term,
-        /// Where it branches off.
+        /// The point from which it continues.
         origin: Option<TermOrigin>,
         /// The restored snapshot, parent of the term's first one.
         parent: SnapshotId,
     },
-    /// Boot the service's VM for the very first time.
+    /// Boot the service's VM for the first time.
     Boot {
         /// The term.
         term: Term,
     },
-    /// Take a last snapshot, after which the VM stands still, and have it kept: another server is to merge it.
+    /// Take a last snapshot, leave the VM paused, and replicate the snapshot for another primary to merge.
     StandStill,
-    /// Stop the VM, prepared or running, and drop what is under way for it.
+    /// Stop the prepared or running VM, and cancel its pending work.
     Stop,
-    /// Send the clients to this node from now on.
+    /// Route clients to this term's primary.
     Follow {
-        /// The server's term; none while there is no server.
+        /// The primary's term, or `None` while there is no primary.
         term: Option<Term>,
     },
-    /// The role changed. For logs, status and events.
+    /// Report a role change in logs, status and events.
     Changed {
-        /// Before.
+        /// The old role.
         from: Role,
-        /// After.
+        /// The new role.
         to: Role,
         /// The term concerned.
         term: Option<Term>,
-        /// Why, for people.
+        /// The reason, for display.
         why: &'static str,
     },
 }

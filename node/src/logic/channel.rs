@@ -1,13 +1,13 @@
-//! The guest's channel: what it may ask, and when it is answered.
+//! The guest channel: the requests that a guest can send, and when they are answered.
 //!
 //! ```text
-//!              ┌─ status, watermark, all-on-line, last-snapshot ──────────────▶ answered at once
+//!              ┌─ status, watermark, all-on-line, last-snapshot ──────────────▶ answered immediately
 //! line ─▶ ask ─┼─ snapshot ─▶ waits for: taken ────────────────────────────────▶ answered
 //!              └─ barrier ──▶ waits for: taken ─▶ waits for: durable up to it ─▶ answered
 //! ```
-//! A snapshot that was under way when the guest asked may have been taken before the guest did what it asks
-//! about. So each question that takes a snapshot gets a *token*, and is answered only by a snapshot that was
-//! begun with that token or a later one. The protocol is described in `docs/guest-channel.md`.
+//! A snapshot that is in progress when a request arrives may predate the writes that the request is about. Each
+//! request that needs a snapshot therefore gets a *token*, and is answered only by a snapshot started with that token
+//! or a later one. `docs/reference/guest-channel.md` describes the protocol.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use sustain_proto::Term;
 use super::state::Role;
 use crate::limits::{CHANNEL_ID_BYTES_MAX, CHANNEL_WAIT, CHANNEL_WAITING_MAX};
 
-/// What the node knows about the service when it is asked.
+/// The node's knowledge of the service at the time of a request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChannelView {
     /// The node's role.
     pub role: Role,
-    /// The server's term.
+    /// The primary's term.
     pub term: Option<Term>,
     /// The newest snapshot taken; none before the first.
     pub running_seq: Option<u64>,
@@ -31,36 +31,36 @@ pub struct ChannelView {
     pub durable_seq: Option<u64>,
     /// Losses that the newest durable one survives.
     pub level: u32,
-    /// When all candidates were last on line, in ms since 1970 by the host's clock.
+    /// When all standbys were last reachable, in Unix milliseconds by the host's clock.
     pub all_on_line_unix_ms: Option<u64>,
     /// When the newest snapshot was taken, by the host's clock.
     pub taken_unix_ms: Option<u64>,
-    /// For how long the guest has run since then, in ms. Subtracted from its own clock it is when that was by its
-    /// own clock, which nobody else knows.
+    /// How long the guest has run since then, in milliseconds. The guest can subtract this from its own clock, which
+    /// the host does not know.
     pub taken_ago_ms: Option<u64>,
 }
 
-/// Names a snapshot that has been asked for; later ones are greater.
+/// Identifies a requested snapshot. Later requests have greater tokens.
 pub type SnapshotToken = u64;
 
-/// What is to be done about what the guest or the node said.
+/// An instruction for the channel's driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChannelOutput {
-    /// A line for the guest.
+    /// Send this line to the guest.
     Say(String),
-    /// A snapshot is to be begun now, after whatever is under way; [`Channel::taken`] or
-    /// [`Channel::not_taken`] follows with this token.
+    /// Start a snapshot after any that is in progress, then call [`Channel::taken`] or [`Channel::not_taken`] with
+    /// this token.
     TakeSnapshot(SnapshotToken),
 }
 
-/// A question that waits.
+/// A pending request.
 #[derive(Debug)]
-struct Waiting {
+struct Pending {
     ask: Ask,
     id: Option<Value>,
-    /// The snapshot that it asked for, until that is taken.
+    /// The token of the requested snapshot.
     token: SnapshotToken,
-    /// The snapshot that has to become durable, once it is taken.
+    /// The number of that snapshot, once it is taken.
     seq: Option<u64>,
     until_ms: u64,
 }
@@ -89,27 +89,26 @@ impl Ask {
     }
 }
 
-/// One guest's channel, from the start or restore of its VM to its end. A restored guest has a new one:
-/// nothing that an earlier life asked is waited for.
+/// The channel of one guest, from the start or restore of its VM until it stops. A restored guest gets a new channel,
+/// without the pending requests of its previous incarnation.
 #[derive(Debug, Default)]
 pub struct Channel {
-    /// By order of asking.
-    waiting: BTreeMap<u64, Waiting>,
-    asked: u64,
+    /// Pending requests, in order of arrival.
+    waiting: BTreeMap<u64, Pending>,
+    last_token: u64,
     durable_seq: Option<u64>,
 }
 
 impl Channel {
-    /// What a guest is told that had the channel open when it was saved, right after its restore: it may
-    /// wait for an answer to a question that went to an earlier life's node. Asking again is always right:
-    /// the restored state has everything that the guest did before it asked, and a barrier that is repeated
-    /// covers it anew.
+    /// The notice for a restored guest that had the channel open, and may be waiting for a response from its previous
+    /// node. Repeating the request is always safe: the restored state includes everything that preceded it, and a
+    /// repeated barrier covers that again.
     #[must_use]
     pub fn restored(term: Term, seq: u64) -> ChannelOutput {
         ChannelOutput::Say(json!({ "event": "restored", "term": term.to_string(), "seq": seq }).to_string())
     }
 
-    /// The guest says a line.
+    /// Handles a line from the guest.
     pub fn line(&mut self, now_ms: u64, line: &[u8], view: &ChannelView) -> Vec<ChannelOutput> {
         let Ok(Value::Object(mut object)) = serde_json::from_slice(line) else {
             return vec![refuse(None, "a question is one JSON object on one line")];
@@ -132,7 +131,7 @@ impl Channel {
         }
     }
 
-    /// The guest says a line that was too long to be kept.
+    /// The response to a line that exceeded the length limit.
     #[must_use]
     pub fn line_too_long() -> ChannelOutput {
         refuse(None, "that line is too long")
@@ -142,17 +141,17 @@ impl Channel {
         if self.waiting.len() >= CHANNEL_WAITING_MAX {
             return vec![refuse(id.as_ref(), "too many questions wait for a snapshot already")];
         }
-        self.asked += 1;
-        let token = self.asked;
+        self.last_token += 1;
+        let token = self.last_token;
         let until_ms = now_ms.saturating_add(u64::try_from(CHANNEL_WAIT.as_millis()).unwrap_or(u64::MAX));
-        self.waiting.insert(token, Waiting { ask, id, token, seq: None, until_ms });
+        self.waiting.insert(token, Pending { ask, id, token, seq: None, until_ms });
         vec![ChannelOutput::TakeSnapshot(token)]
     }
 
-    /// A snapshot that was begun with this token is taken.
+    /// Records that the snapshot started with `token` was taken.
     pub fn taken(&mut self, token: SnapshotToken, seq: u64) -> Vec<ChannelOutput> {
         for waiting in self.waiting.values_mut() {
-            // Later ones asked after it was begun; earlier ones are covered by it as well.
+            // The snapshot covers earlier requests too. Later ones arrived after it started.
             if waiting.token <= token && waiting.seq.is_none() {
                 waiting.seq = Some(seq);
             }
@@ -165,7 +164,7 @@ impl Channel {
         })
     }
 
-    /// A snapshot that was to be begun with this token is not taken.
+    /// Records that the snapshot for `token` failed.
     pub fn not_taken(&mut self, token: SnapshotToken, reason: &str) -> Vec<ChannelOutput> {
         self.release(|waiting| {
             let failed = waiting.token <= token && waiting.seq.is_none();
@@ -173,7 +172,7 @@ impl Channel {
         })
     }
 
-    /// All snapshots of this term up to this one are durable.
+    /// Records that all snapshots of this term up to `seq` are durable.
     pub fn durable(&mut self, seq: u64) -> Vec<ChannelOutput> {
         self.durable_seq = self.durable_seq.max(Some(seq));
         let durable = self.durable_seq;
@@ -183,7 +182,7 @@ impl Channel {
         })
     }
 
-    /// Time passes: whoever has waited too long is told so. To be called now and then.
+    /// Fails the requests that have timed out. Call it periodically.
     pub fn tick(&mut self, now_ms: u64) -> Vec<ChannelOutput> {
         self.release(|waiting| {
             let what = if waiting.seq.is_some() { "durable" } else { "taken" };
@@ -193,8 +192,8 @@ impl Channel {
         })
     }
 
-    /// Answers those for whom there is an answer, in the order in which they asked.
-    fn release(&mut self, mut answers: impl FnMut(&Waiting) -> Option<Value>) -> Vec<ChannelOutput> {
+    /// Sends the responses that `answers` returns, in request order.
+    fn release(&mut self, mut answers: impl FnMut(&Pending) -> Option<Value>) -> Vec<ChannelOutput> {
         let mut outputs = Vec::new();
         self.waiting.retain(|_, waiting| match answers(waiting) {
             Some(body) => {

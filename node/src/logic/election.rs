@@ -1,28 +1,28 @@
-//! Who takes over: the replaceable rule of P20.
+//! The pluggable rule that selects the next primary.
 
 use sustain_proto::NodeId;
 
 use super::moving::PRIORITY_FAVOURED;
 
-/// A node that stands in an election.
+/// A contender in an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stand {
-    /// Its static priority; greater is better.
+    /// Its static priority. Higher wins.
     pub priority: u32,
     /// Its id.
     pub node: NodeId,
-    /// Number of the newest snapshot that it has whole of what is to be restored; 0 if it has none.
+    /// Number of its newest complete snapshot on the branch to restore, or 0 if it has none.
     pub held_seq: u64,
 }
 
-/// Picks the next server among the nodes that stand. Every node that sees the same stands must pick the
-/// same one. *What* is restored is not the rule's to choose.
+/// Selects the next primary among the contenders. All nodes that see the same contenders must select the same one.
+/// The rule does not choose the snapshot.
 pub trait ElectionRule: Send + Sync {
-    /// The winner, or none if nobody stands.
+    /// The winner, or `None` if there are no contenders.
     fn pick(&self, stands: &[Stand]) -> Option<NodeId>;
 }
 
-/// The paper's rule: greatest static priority; of equals, the greatest node id.
+/// The paper's rule: the highest static priority wins, and the highest node ID breaks ties.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StaticPriority;
 
@@ -32,7 +32,7 @@ impl ElectionRule for StaticPriority {
     }
 }
 
-/// Whoever has the newest state already goes on soonest; of equals, as [`StaticPriority`] has it.
+/// Prefers the node with the newest snapshot, which resumes soonest. Ties are broken as in [`StaticPriority`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NewestFirst;
 
@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(StaticPriority.pick(&stands), Some(node(2)));
         assert_eq!(NewestFirst.pick(&stands), Some(node(3)));
         let chosen = holds(0, stand(PRIORITY_FAVOURED, 4));
-        assert_eq!(NewestFirst.pick(&[stands[0], chosen]), Some(node(4)), "its predecessor has chosen it");
+        assert_eq!(NewestFirst.pick(&[stands[0], chosen]), Some(node(4)), "the handover target wins");
         assert_eq!(NewestFirst.pick(&[]), None);
     }
 }

@@ -1,31 +1,31 @@
-//! What a service's state machine is told.
+//! The inputs of a service's state machine.
 
 use std::collections::BTreeSet;
 
 use sustain_proto::wire::{Ballot, Heartbeat, SnapshotSummary};
 use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 
-/// Something that happened.
+/// An input to the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// Time has passed. Sent at least every half heartbeat interval.
     Tick,
-    /// A server's heartbeat arrived.
+    /// A primary's heartbeat arrived.
     Heartbeat(Heartbeat),
-    /// A peer can be reached, or no longer.
+    /// A peer's reachability changed.
     Peer {
         /// The peer.
         node: NodeId,
-        /// Whether it answers.
+        /// Whether it responds.
         reachable: bool,
     },
-    /// These are all the other members of the cluster now: joined, and not removed.
+    /// The current set of other members.
     Members(BTreeSet<NodeId>),
-    /// A peer asks who would stand, since it misses this term's server.
+    /// A peer requested a ballot because it lost contact with a primary.
     Polled {
         /// The peer.
         from: NodeId,
-        /// The term that the peer misses; none if it never heard a server.
+        /// The term of the lost primary, or `None` if the peer never heard one.
         lost: Option<Term>,
     },
     /// A peer answered this node's poll.
@@ -34,17 +34,17 @@ pub enum Event {
         from: NodeId,
         /// The poll's number.
         round: u64,
-        /// Its answer; none if it could not be had.
+        /// Its ballot, or `None` if the request failed.
         ballot: Option<Ballot>,
     },
-    /// A peer takes over, or answers this node's own claim with the greatest term that it knows.
+    /// A peer is taking over, or answered this node's claim with the greatest term that it knows.
     Claimed {
         /// The term.
         term: Term,
-        /// Where it branched off; none if unknown or a service's first.
+        /// The point from which it continues. `None` if unknown, or for a service's first term.
         origin: Option<TermOrigin>,
     },
-    /// A peer was told of this node's claim, and knows of no greater term.
+    /// A peer received this node's claim and knows of no greater term.
     Acknowledged {
         /// The peer.
         from: NodeId,
@@ -53,22 +53,22 @@ pub enum Event {
     },
     /// The snapshots of the service in this node's own store, oldest first.
     Known(Vec<SnapshotSummary>),
-    /// Whether the key is here that the newest snapshot in this node's own store is sealed under. Without it the
-    /// service can't be run here.
+    /// Whether this node has the key of the newest snapshot in its store. Without it, the node cannot run the
+    /// service.
     Readable(bool),
-    /// What restoring the snapshot takes is in this node's store.
+    /// The data needed for the restore is in this node's store.
     Gathered {
         /// The term for which it was gathered.
         term: Term,
     },
-    /// It could not be gathered.
+    /// The snapshot could not be gathered.
     GatherFailed {
-        /// The term for which it was wanted.
+        /// The term of the takeover.
         term: Term,
         /// The snapshot.
         snapshot: SnapshotId,
     },
-    /// The VM is filled in and could start.
+    /// The VM is loaded and ready to start.
     Prepared {
         /// The term for which it was prepared.
         term: Term,
@@ -83,34 +83,34 @@ pub enum Event {
         /// The term.
         term: Term,
     },
-    /// The VM of this term is gone without having been told to.
+    /// The VM of this term exited unexpectedly.
     Exited {
         /// The term.
         term: Term,
     },
-    /// The VM of this term runs, and its service does not work (P17).
+    /// The VM of this term is running, but its service fails the health check.
     Silent {
         /// The term.
         term: Term,
     },
-    /// This node is to end: it takes nothing over from now on, and gives up a take-over that is under way.
+    /// This node is shutting down. It abandons any takeover in progress and starts no new one.
     Leaving,
-    /// The server of this term is going to hand the service over to this node.
+    /// The primary of this term will hand the service over to this node.
     Favoured {
         /// The term.
         term: Term,
     },
-    /// The service of this term stands still, and what the others need to go on is with them.
+    /// The VM of this term is paused, and the other nodes have the data needed to resume it.
     HandedOver {
         /// The term.
         term: Term,
     },
-    /// The others keep all that this node did as the server of this term: the greater one merges it.
+    /// The other nodes have stored everything from this node's term, for the winning primary to merge.
     Kept {
         /// The term.
         term: Term,
     },
-    /// The VM has been stopped, as told.
+    /// The VM was stopped as requested.
     Stopped,
     /// A snapshot was taken and committed to the node's own store.
     Taken {

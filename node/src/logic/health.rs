@@ -1,49 +1,49 @@
-//! Whether a service works, as far as its answers to probes tell (P17).
+//! The health of a service, derived from its probe results.
 //!
 //! ```text
-//!   begun ── first good answer ──▶ well ◀── good answer ── in doubt ── so many failures in a row ──▶ given up
-//!     │                             └── failure ──────────────▲                                         ▲
-//!     └── none in time ─────────────────────────────────────────────────────────────────────────────────┘
+//!   started ── first success ──▶ well ◀── success ── in doubt ── too many consecutive failures ──▶ sick
+//!      │                           └── failure ─────────▲                                           ▲
+//!      └── start timeout ───────────────────────────────────────────────────────────────────────────┘
 //! ```
 
-/// What follows from an answer.
+/// The conclusion from a probe result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The first good answer since the service was begun or restored.
+    /// The first success since the service was booted or restored.
     First,
-    /// A further one.
+    /// A later success.
     Well,
-    /// It has failed, and may do better.
+    /// The probe failed, but the service may recover.
     InDoubt,
-    /// It is to be given up.
+    /// The service has failed, and another node should take over.
     Sick,
 }
 
-/// The health of a service in one reign.
+/// The health of a service during one term.
 #[derive(Debug, Clone, Copy)]
 pub struct Health {
     since_ms: u64,
-    patience_ms: u64,
+    timeout_ms: u64,
     failures_max: u32,
-    /// Failures in a row, once it has answered.
+    /// Consecutive failures. `None` before the first success.
     failures: Option<u32>,
 }
 
 impl Health {
-    /// That of a service that begins now, and may take so long until its first good answer. After that it is given up
-    /// after so many failures in a row.
+    /// Tracks a service that starts now and has `timeout_ms` until its first success. After that, it fails after
+    /// `failures_max` consecutive failures.
     #[must_use]
-    pub const fn new(now_ms: u64, patience_ms: u64, failures_max: u32) -> Self {
-        Self { since_ms: now_ms, patience_ms, failures_max, failures: None }
+    pub const fn new(now_ms: u64, timeout_ms: u64, failures_max: u32) -> Self {
+        Self { since_ms: now_ms, timeout_ms, failures_max, failures: None }
     }
 
-    /// Whether it has answered yet.
+    /// Whether any probe has succeeded.
     #[must_use]
     pub const fn has_answered(&self) -> bool {
         self.failures.is_some()
     }
 
-    /// It was asked, and gave a good answer, or not.
+    /// Records a probe result.
     pub fn probed(&mut self, now_ms: u64, is_good: bool) -> Verdict {
         match (&mut self.failures, is_good) {
             (None, true) => {
@@ -54,7 +54,7 @@ impl Health {
                 *failures = 0;
                 Verdict::Well
             }
-            (None, false) if now_ms.saturating_sub(self.since_ms) < self.patience_ms => Verdict::InDoubt,
+            (None, false) if now_ms.saturating_sub(self.since_ms) < self.timeout_ms => Verdict::InDoubt,
             (None, false) => Verdict::Sick,
             (Some(failures), false) => {
                 *failures = failures.saturating_add(1);
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_given_up_after_failures_in_a_row_and_not_while_it_begins() {
+    fn consecutive_failures_count_only_after_startup() {
         let mut health = Health::new(1_000, 10_000, 3);
         assert_eq!([1_100, 5_000, 10_900].map(|now_ms| health.probed(now_ms, false)), [InDoubt; 3]);
         assert!(!health.has_answered());

@@ -1,15 +1,14 @@
-//! What is restored: the newest restorable snapshot of the failed server's lineage (P13, P14).
+//! Selects the snapshot to restore: the newest restorable one in the failed primary's lineage.
 
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Lineage, SnapshotId, Term};
 
-/// The newest snapshot that some reachable node holds whole, among those that the lost term's server
-/// descends from or took itself.
+/// The newest snapshot that a reachable node has completely, among the lost term's snapshots and their ancestors.
 ///
-/// `known` is what all reachable nodes say; `learnt` holds term records heard in heartbeats. When no
-/// server was ever heard (`lost` is none: the whole cluster was restarted), the lineage is that of the
-/// greatest term of which a snapshot is known. Of equally new ones (a rebase keeps the number), one
-/// that is known to be durable is preferred, then the greatest id, so that all nodes choose alike.
+/// `known` lists the snapshots of all reachable nodes, and `learnt` holds the term records from heartbeats. If no
+/// primary was ever heard (`lost` is `None`, as after a restart of the entire cluster), the lineage is that of the
+/// greatest term with a known snapshot. Among snapshots with the same number (a rebase keeps it), a durable one is
+/// preferred, then the greatest ID, so that all nodes make the same choice.
 #[must_use]
 pub fn newest_of_lineage(
     known: &[SnapshotSummary],
@@ -28,20 +27,20 @@ pub fn newest_of_lineage(
             .max_by_key(|summary| (summary.seq, summary.durable, summary.id))
             .copied()
     };
-    // A term record can be missing: its server died before any snapshot of it, or its heartbeats, came
-    // here. Its counter still says that it followed the greatest term known.
+    // A term record can be missing if its primary died before any of its snapshots or heartbeats arrived here. Its
+    // counter still shows that it followed the greatest known term.
     newest(head).or_else(|| newest(known.iter().map(|summary| summary.term).max()?))
 }
 
-/// The snapshots to be marked as durable because their line's server says so of this one: all that came before it
-/// in the line `line`, of which the durable state is a continuation.
+/// The snapshots to mark durable when the primary of the branch `line` reports one as durable: that snapshot and all
+/// of its ancestors.
 ///
-/// Of several with its own number (a rebase keeps it), only the named one is meant.
+/// Of several snapshots with its number (a rebase keeps it), only the named one is included.
 #[must_use]
 pub fn implied_durable(
     known: &[SnapshotSummary],
     learnt: &Lineage,
-    line: &Term,
+    branch: &Term,
     (named, named_seq): (SnapshotId, u64),
 ) -> Vec<SnapshotId> {
     let mut lineage = learnt.clone();
@@ -49,7 +48,8 @@ pub fn implied_durable(
         lineage.learn_term(summary.term, summary.origin);
     }
     let implied = |summary: &&SnapshotSummary| {
-        let before = summary.seq < named_seq && lineage.contains(line, named_seq, &summary.term, summary.seq);
+        let before =
+            summary.seq < named_seq && lineage.contains(branch, named_seq, &summary.term, summary.seq);
         !summary.durable && (before || summary.id == named)
     };
     known.iter().filter(implied).map(|summary| summary.id).collect()
@@ -86,15 +86,15 @@ mod tests {
         assert_eq!((chosen.term, chosen.seq), (ours, 5));
     }
 
-    /// Only those were marked that a heartbeat happened to name.
+    /// Regression: only the snapshots that a heartbeat happened to name were marked.
     #[test]
-    fn what_came_before_a_durable_snapshot_in_its_line_is_durable_too() {
+    fn ancestors_of_a_durable_snapshot_are_durable() {
         let (first, second) = (term(1, 1), term(2, 2));
         let origin = Some(TermOrigin { parent: first, seq: 3 });
         let known = [
             summary(first, None, 2, true),
             summary(first, None, 3, true),
-            // Past the fork: no part of the line.
+            // After the fork, so not on the branch.
             summary(first, None, 4, true),
             summary(second, origin, 4, true),
             summary(second, origin, 5, true),
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(implied, [0, 1, 3, 4].map(|at: usize| known[at].id));
         let marked = known.map(|summary| SnapshotSummary { durable: true, ..summary });
         assert_eq!(implied_durable(&marked, &Lineage::default(), &second, named), Vec::new());
-        // A new server has taken nothing yet, and names what its predecessor took.
+        // A new primary without snapshots names one of its predecessor's.
         let named = (known[0].id, 2);
         assert_eq!(implied_durable(&known[..2], &Lineage::default(), &second, named), [known[0].id]);
     }
@@ -118,13 +118,13 @@ mod tests {
         let mut learnt = Lineage::default();
         learnt.learn_term(second, Some(TermOrigin { parent: first, seq: 3 }));
         let known = [summary(first, None, 3, true), summary(first, None, 6, true)];
-        // The second server restored number 3, served, and died before its first snapshot: what the
-        // first server did after number 3 is on another branch.
+        // The second primary restored number 3, served, and died before its first snapshot. The first primary's
+        // snapshots after number 3 are on another branch.
         assert_eq!(newest_of_lineage(&known, &learnt, Some(second)).unwrap().seq, 3);
     }
 
     #[test]
-    fn what_nobody_holds_whole_is_passed_over() {
+    fn incomplete_snapshots_are_skipped() {
         let first = term(1, 1);
         let known = [summary(first, None, 3, true), summary(first, None, 4, false)];
         assert_eq!(newest_of_lineage(&known, &Lineage::default(), Some(first)).unwrap().seq, 3);

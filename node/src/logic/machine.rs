@@ -1,24 +1,26 @@
-//! The state machine of P2, for one service on one node.
+//! The failover state machine of one service on one node.
 //!
 //! ```text
-//!                 heartbeats stay out            won, nothing restorable was ever
-//!                 and nobody objects             stored, and this is the first server
+//!                 heartbeat timeout,             won, nothing was ever stored,
+//!                 and no veto                    and this is the first primary
 //!   ┌───────────┐ ─────────────────▶ ┌──────────┐ ─────────────────────────────┐
-//!   │ candidate │                    │ electing │                              ▼
+//!   │  standby  │                    │ electing │                              ▼
 //!   └───────────┘ ◀───────────────── └──────────┘ ──── won ───▶ ┌───────────┐ ┌───────────┐
-//!      ▲   another won, objection,     ▲  ▲  ▲                  │ gathering │▶│ restoring │
-//!      │   or a server is heard        │  │  │ can't be had     └───────────┘ └───────────┘
+//!      ▲   another won, a veto,        ▲  ▲  ▲                  │ gathering │▶│ restoring │
+//!      │   or a primary is heard       │  │  │ unavailable      └───────────┘ └───────────┘
 //!      │ stopped                       │  │  └──────────────────────┘ │  failed   │ │ runs
 //!   ┌──────────┐                       │  └───────────────────────────┼───────────┘ ▼
-//!   │ yielding │ ◀── another wins ─────┼──────────────────────────────┘       ┌────────┐
-//!   └──────────┘ ◀── another wins ─────┼───────────────────────────────────── │ server │
-//!                                      └────────────── VM exits ───────────── └────────┘
+//!   │ yielding │ ◀── another wins ─────┼──────────────────────────────┘       ┌─────────┐
+//!   └──────────┘ ◀── another wins ─────┼───────────────────────────────────── │ primary │
+//!                                      └────────────── VM exits ───────────── └─────────┘
 //! ```
+//!
+//! The standby is [`Role::Candidate`] and the primary is [`Role::Server`].
 //!
 //! When two primaries meet, `branches` decides which one continues. The other stops its VM, and its snapshots stay in
 //! the stores as a branch. If the service has state, it is *merging* before that: the VM pauses after a last snapshot
-//! until the other nodes have that, or the winner is lost. Time comes as an argument, in milliseconds of any
-//! monotonic clock.
+//! until the other nodes have that, or the winner is lost. Time is an argument, in milliseconds of any monotonic
+//! clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,36 +30,36 @@ use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
 use super::branches::Branches;
 use super::failures::Failures;
-use super::gaps::Gaps;
-use super::state::{Reign, is_legal};
+use super::jitter::Jitter;
+use super::state::{Leadership, is_legal};
 use super::view::Obstacle;
 use super::{Action, ElectionRule, Event, Role, State, Timing};
 
-/// What a machine is told once.
+/// The initial configuration of a [`Machine`].
 #[derive(Debug, Clone)]
 pub struct MachineConfig {
     /// The service.
     pub service: ServiceName,
     /// This node.
     pub node: NodeId,
-    /// All other members at the start (P41); [`Event::Members`] tells of changes.
+    /// All other members at startup. [`Event::Members`] reports changes.
     pub peers: BTreeSet<NodeId>,
-    /// This node's static priority (P20).
+    /// This node's static priority.
     pub priority: u32,
     /// Whether this node may and can run the service.
     pub eligible: bool,
-    /// Whether this node is the service's first server (P41).
+    /// Whether this node is the service's first primary.
     pub first: bool,
-    /// Whether serving changes the service's state. What a server did is then kept for a merge when it steps down
-    /// (P24).
+    /// Whether serving changes the service's state. If so, a primary that steps down preserves its branch for a
+    /// merge.
     pub changes: bool,
-    /// Whether there must not be two servers at once (P31, P32): `quorum.rs`.
+    /// Whether the service must never have two primaries at once. See `quorum.rs`.
     pub quorum: bool,
-    /// Waits and intervals.
+    /// Timeouts and intervals.
     pub timing: Timing,
 }
 
-/// The server that is followed.
+/// The primary that this node follows, and the time of its last heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Heard {
     pub(super) term: Term,
@@ -70,28 +72,28 @@ pub struct Machine {
     pub(super) rule: Box<dyn ElectionRule>,
     pub(super) state: State,
     pub(super) reachable: BTreeSet<NodeId>,
-    /// Who has said lately that it knows of no greater term than this node's own.
+    /// The peers that recently confirmed that they know of no greater term than this node's.
     pub(super) acknowledged: BTreeSet<NodeId>,
     pub(super) heard: Option<Heard>,
-    /// How irregularly that one is heard.
-    pub(super) gaps: Gaps,
-    /// The last term whose server has said itself that it serves no more.
-    pub(super) over: Option<Term>,
+    /// The jitter of that primary's heartbeats.
+    pub(super) jitter: Jitter,
+    /// The last term whose primary announced that it has stopped.
+    pub(super) stopped_term: Option<Term>,
     pub(super) greatest: Option<Term>,
     pub(super) lineage: Lineage,
     pub(super) known: Vec<SnapshotSummary>,
-    /// How often each snapshot could not be gathered since the last successful restore (P14).
+    /// The number of failures to gather each snapshot since the last successful restore.
     pub(super) fetch_failures: BTreeMap<SnapshotId, u32>,
     pub(super) branches: Branches,
     /// When this node last heard or was a primary, or else when it started.
     pub(super) primary_seen_ms: u64,
     pub(super) failures: Failures,
     pub(super) penalty_until_ms: u64,
-    /// The newest snapshot here can be opened here.
+    /// This node can decrypt its newest snapshot.
     pub(super) readable: bool,
-    /// This node is to end.
+    /// This node is shutting down.
     pub(super) leaving: bool,
-    /// The term whose server gives the service to this node.
+    /// The term whose primary is handing the service over to this node.
     pub(super) favoured: Option<Term>,
     pub(super) round: u64,
     pub(super) actions: Vec<Action>,
@@ -104,7 +106,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A machine that has just started, as a candidate.
+    /// Creates a machine that starts as a standby.
     #[must_use]
     pub fn new(config: MachineConfig, rule: Box<dyn ElectionRule>, now_ms: u64) -> Self {
         let patient_until_ms = now_ms + config.timing.quiet_ms;
@@ -115,8 +117,8 @@ impl Machine {
             reachable: BTreeSet::new(),
             acknowledged: BTreeSet::new(),
             heard: None,
-            gaps: Gaps::default(),
-            over: None,
+            jitter: Jitter::default(),
+            stopped_term: None,
             greatest: None,
             lineage: Lineage::default(),
             known: Vec::new(),
@@ -139,7 +141,7 @@ impl Machine {
         }
     }
 
-    /// Takes one event and says what to do. `random` is used for the nonces of terms only.
+    /// Handles one event and returns the resulting actions. `random` is used only for the nonces of terms.
     pub fn handle(&mut self, now_ms: u64, event: Event, random: &mut dyn RngCore) -> Vec<Action> {
         match event {
             Event::Tick => self.tick(now_ms, random),
@@ -148,7 +150,7 @@ impl Machine {
             Event::Members(peers) => self.members(now_ms, peers, random),
             Event::Polled { from, lost } => self.polled(now_ms, from, lost),
             Event::Ballot { from, round, ballot } => self.ballot_arrived(now_ms, from, round, ballot, random),
-            Event::Claimed { term, origin } => self.met(now_ms, term, origin),
+            Event::Claimed { term, origin } => self.observe_primary(now_ms, term, origin),
             Event::Acknowledged { from, term } => self.acknowledge(from, term),
             Event::Known(known) => self.learn(known),
             Event::Readable(readable) => self.readable = readable,
@@ -158,11 +160,11 @@ impl Machine {
             Event::Running { term } => self.running(now_ms, term),
             Event::StartFailed { term } => self.start_failed(now_ms, term),
             Event::Exited { term } => self.exited(now_ms, term),
-            Event::Silent { term } => self.silent(now_ms, term),
+            Event::Silent { term } => self.unhealthy(now_ms, term),
             Event::Leaving => self.leave(now_ms),
             Event::Favoured { term } => self.favour(now_ms, term),
             Event::HandedOver { term } => self.handed_over(now_ms, term),
-            Event::Kept { term } => self.end_merging(term, "the others have what this one did"),
+            Event::Kept { term } => self.end_merging(term, "the other nodes have stored this branch"),
             Event::Stopped => self.stopped(now_ms),
             Event::Taken { seq } => self.taken(seq),
             Event::Durable { snapshot, seq, level } => self.durable(snapshot, seq, level),
@@ -170,9 +172,9 @@ impl Machine {
         std::mem::take(&mut self.actions)
     }
 
-    /// How long a time that concerns the server's silence is, as irregular as its heartbeats are.
-    pub(super) fn patience_ms(&self, usual_ms: u64) -> u64 {
-        self.gaps.stretch(usual_ms, self.config.timing.suspect_ms)
+    /// Scales a heartbeat timeout by the observed jitter.
+    pub(super) fn adaptive_timeout_ms(&self, configured_ms: u64) -> u64 {
+        self.jitter.stretch(configured_ms, self.config.timing.suspect_ms)
     }
 
     /// Whether this node may and can run the service at all.
@@ -204,7 +206,7 @@ impl Machine {
         let gap_ms = now_ms.saturating_sub(self.ticked_ms);
         self.ticked_ms = now_ms;
         if gap_ms > timing.stall_ms {
-            // Heartbeats may wait unread in a queue: whoever was stalled itself accuses nobody.
+            // Heartbeats may be queued unread, so a node that stalled must not suspect the primary.
             if let Some(heard) = &mut self.heard {
                 heard.at_ms = now_ms;
             }
@@ -212,37 +214,40 @@ impl Machine {
         }
         self.tick_branches(now_ms, gap_ms);
         match &self.state {
-            // It would ask every few seconds for as long as the others are away.
+            // Without a majority, it would otherwise poll every few seconds for as long as the others are away.
             State::Candidate { .. } if !self.reaches_enough() => {}
             State::Candidate { patient_until_ms } if now_ms >= *patient_until_ms => match self.heard {
-                Some(heard) if now_ms.saturating_sub(heard.at_ms) <= self.patience_ms(timing.suspect_ms) => {}
-                Some(heard) => self.elect(now_ms, Some(heard.term), "the server's heartbeats stay out"),
-                None => self.elect(now_ms, None, "no server is heard"),
+                Some(heard)
+                    if now_ms.saturating_sub(heard.at_ms) <= self.adaptive_timeout_ms(timing.suspect_ms) => {}
+                Some(heard) => self.elect(now_ms, Some(heard.term), "heartbeat from primary timed out"),
+                None => self.elect(now_ms, None, "no primary found"),
             },
-            State::Electing { deadline_ms, .. } if now_ms >= *deadline_ms => self.count(now_ms, random),
-            State::Gathering(reign) | State::Restoring(reign) | State::Server(reign) => {
+            State::Electing { deadline_ms, .. } if now_ms >= *deadline_ms => {
+                self.count_ballots(now_ms, random)
+            }
+            State::Gathering(leadership) | State::Restoring(leadership) | State::Server(leadership) => {
                 if now_ms >= self.heartbeat_due_ms {
-                    let reign = *reign;
-                    self.beat(now_ms, &reign);
+                    let leadership = *leadership;
+                    self.send_heartbeat(now_ms, &leadership);
                 }
             }
-            State::Merging(reign) => {
-                let term = reign.term;
+            State::Merging(leadership) => {
+                let term = leadership.term;
                 self.await_merge(now_ms, term);
             }
             State::Candidate { .. } | State::Electing { .. } | State::Yielding => {}
         }
     }
 
-    pub(super) fn beat(&mut self, now_ms: u64, reign: &Reign) {
+    pub(super) fn send_heartbeat(&mut self, now_ms: u64, leadership: &Leadership) {
         self.heartbeat_due_ms = now_ms + self.config.timing.heartbeat_ms;
         self.primary_seen_ms = now_ms;
-        let before = self.watermark.take().filter(|heartbeat| heartbeat.term == reign.term);
+        let before = self.watermark.take().filter(|heartbeat| heartbeat.term == leadership.term);
         let heartbeat = before.unwrap_or_else(|| Heartbeat {
             service: self.config.service.clone(),
-            term: reign.term,
-            origin: reign.origin,
-            running_seq: reign.begun_seq(),
+            term: leadership.term,
+            origin: leadership.origin,
+            running_seq: leadership.begun_seq(),
             durable: None,
             level: 0,
         });
@@ -251,7 +256,7 @@ impl Machine {
         }
         self.watermark = Some(heartbeat.clone());
         self.actions.push(Action::Heartbeat(heartbeat));
-        self.ask_for_greater(reign);
+        self.request_acknowledgements(leadership);
     }
 
     fn learn(&mut self, known: Vec<SnapshotSummary>) {
@@ -263,31 +268,31 @@ impl Machine {
     }
 
     fn gathered(&mut self, term: Term) {
-        let State::Gathering(reign) = self.state else { return };
-        let Some(snapshot) = reign.parent.filter(|_| reign.term == term) else { return };
-        self.enter(State::Restoring(reign), Some(term), "the snapshot can be restored");
+        let State::Gathering(leadership) = self.state else { return };
+        let Some(snapshot) = leadership.parent.filter(|_| leadership.term == term) else { return };
+        self.enter(State::Restoring(leadership), Some(term), "the snapshot can be restored");
         self.actions.push(Action::Prepare { term, snapshot });
     }
 
     fn prepared(&mut self, now_ms: u64, term: Term) {
-        let State::Restoring(reign) = self.state else { return };
-        let Some(parent) = reign.parent.filter(|_| reign.term == term) else { return };
+        let State::Restoring(leadership) = self.state else { return };
+        let Some(parent) = leadership.parent.filter(|_| leadership.term == term) else { return };
         if self.greatest > Some(term) && !self.arbitrates() {
-            // Somebody else's claim came in between; its heartbeats will tell who it is.
+            // Another node's claim arrived in the meantime. Its heartbeats will identify it.
             self.enter(State::Yielding, self.greatest, "a greater term is known");
             self.actions.push(Action::Stop);
             return;
         }
-        self.beat(now_ms, &reign);
-        self.actions.push(Action::Resume { term, origin: reign.origin, parent });
+        self.send_heartbeat(now_ms, &leadership);
+        self.actions.push(Action::Resume { term, origin: leadership.origin, parent });
     }
 
     fn running(&mut self, now_ms: u64, term: Term) {
-        let State::Restoring(reign) = self.state else { return };
-        if reign.term == term {
+        let State::Restoring(leadership) = self.state else { return };
+        if leadership.term == term {
             self.fetch_failures.clear();
             self.failures.see(now_ms, term);
-            self.enter(State::Server(reign), Some(term), "the VM runs");
+            self.enter(State::Server(leadership), Some(term), "the VM is running");
             self.actions.push(Action::Follow { term: Some(term) });
         }
     }
@@ -295,7 +300,7 @@ impl Machine {
     fn stopped(&mut self, now_ms: u64) {
         if matches!(self.state, State::Yielding) {
             let patient_until_ms = now_ms + self.config.timing.claim_ms;
-            self.enter(State::Candidate { patient_until_ms }, self.greatest, "the VM is stopped");
+            self.enter(State::Candidate { patient_until_ms }, self.greatest, "the VM has stopped");
         }
     }
 

@@ -1,55 +1,56 @@
-//! Which state of another server a server merges next, and what it has merged (P24).
+//! Schedules the merges of other branches into the primary, and tracks which are complete.
 //!
 //! ```text
-//!   a head of another line ─▶ quiet for a while ─▶ joined into the running service ─▶ a snapshot of that is durable
-//!                                     ▲                          │ failed                                    = merged
-//!                                     └──────────────────────────┘
+//!   head of another branch ─▶ unchanged for a while ─▶ joined into the running service ─▶ in a durable snapshot
+//!                                      ▲                          │ failed                       = merged
+//!                                      └──────────────────────────┘
 //! ```
-//! Until the end everybody keeps the other head, so that whatever dies on the way, the next server begins again.
+//! All nodes retain the other head until the merge is durable, so the next primary can restart it after any failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Forks, Held, Lineage, SnapshotId, Stored, Term};
 
-/// How long a head must have been the last of its line. A server that meets another one ends with a last snapshot.
+/// How long a head must remain the last snapshot of its branch. A primary that steps down takes one more snapshot.
 const QUIET_MS: u64 = 2_000;
 
-/// The same where it is not known what was merged before: it may have been this very one, and what clients have deleted
-/// since then would come back. Others are asked meanwhile. A guess: a short cut may end by then.
+/// The same delay when the earlier merges are unknown. This head may be one of them, and merging it again would
+/// resurrect data that clients have since deleted. Other nodes are queried in the meantime. An estimate: a short
+/// partition may end by then.
 const UNSURE_MS: u64 = 20_000;
 
-/// First and longest pause after a merge that failed.
+/// The initial and the maximum delay after a failed merge.
 const RETRY_MS: (u64, u64) = (5_000, 300_000);
 
-/// A snapshot that nothing continues.
+/// A snapshot without descendants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// By what a rebase keeps of it.
+    /// Its term and number, which a rebase preserves.
     pub held: Held,
-    /// When it was taken, in milliseconds since 1970.
+    /// The time at which it was taken, in Unix milliseconds.
     pub time_ms: u64,
 }
 
 impl Head {
-    /// Notes that this one is merged into the state `into`. A store may tell too late: while a head is being joined its
-    /// line can grow, and the head is dropped for that. Returns whether it is news.
+    /// Records that this head is merged into `into`, and returns whether that is new. The store may report it too
+    /// late: the branch can grow while its head is being joined, and the head is then dropped.
     pub fn note_merge(&self, into: Held, forks: &mut Forks) -> bool {
         let as_stored = |held: Held, id, parents| {
             let Held { term, seq } = held;
             let summary = SnapshotSummary { id, term, origin: None, seq, durable: false, whole: true };
             Stored { summary, time_ms: self.time_ms, parents }
         };
-        // Only the merged one's id matters, and its time.
+        // Only the ID and time of the merged snapshot matter.
         let merged = as_stored(self.held, self.snapshot, Vec::new());
         let next = as_stored(into, SnapshotId::from_bytes([0; 32]), vec![self.snapshot; 2]);
         forks.learn(&[merged, next], &Lineage::default())
     }
 }
 
-/// The heads among these snapshots. Those up to one in `merged` were merged into others.
+/// The heads among `stored`. Snapshots in `merged`, and their ancestors, were merged into other branches.
 #[must_use]
 pub fn heads(stored: &[Stored], merged: &BTreeSet<Held>, learnt: &Lineage) -> Vec<Head> {
     let mut lineage = learnt.clone();
@@ -59,10 +60,10 @@ pub fn heads(stored: &[Stored], merged: &BTreeSet<Held>, learnt: &Lineage) -> Ve
     let newer: BTreeSet<Held> = others.chain(merged.iter().copied()).collect();
     let is_continued = |one: &Stored| {
         let held = one.held();
-        let goes_on = |newer: &Held| lineage.contains(&newer.term, newer.seq, &held.term, held.seq);
+        let continues = |newer: &Held| lineage.contains(&newer.term, newer.seq, &held.term, held.seq);
         parents.contains(&one.summary.id)
             || merged.contains(&held)
-            || newer.iter().any(|newer| *newer != held && goes_on(newer))
+            || newer.iter().any(|newer| *newer != held && continues(newer))
     };
     let heads = stored.iter().filter(|one| one.summary.whole && !is_continued(one));
     heads.map(|one| Head { snapshot: one.summary.id, held: one.held(), time_ms: one.time_ms }).collect()
@@ -72,27 +73,26 @@ pub fn heads(stored: &[Stored], merged: &BTreeSet<Held>, learnt: &Lineage) -> Ve
 enum Stage {
     #[default]
     Idle,
-    /// It is being joined.
+    /// The head is being joined.
     Joining(SnapshotId),
-    /// It is in the running service, and so in its snapshots from this number on.
+    /// The head is in the running service, and thus in its snapshots from this number on.
     Joined(Head, u64),
 }
 
-/// The merges of one server.
+/// The merges of one primary.
 #[derive(Debug, Default)]
 pub struct Merges {
-    /// Since when each head is known.
+    /// The time at which each head was first seen.
     seen: BTreeMap<SnapshotId, u64>,
     stage: Stage,
     merged: BTreeSet<Held>,
-    /// How often each head could not be joined, and when it is tried again: others are not kept waiting.
+    /// The failure count and retry time of each head, so that one failing head does not block the others.
     failed: BTreeMap<SnapshotId, (u32, u64)>,
     is_unsure: bool,
 }
 
 impl Merges {
-    /// Whether something was merged into this server's state of which it is not known what it was
-    /// ([`Forks::is_unsure`]).
+    /// Records whether this primary's state includes a merge of an unknown head ([`Forks::is_unsure`]).
     pub const fn note_unsure(&mut self, is_unsure: bool) {
         self.is_unsure = is_unsure;
     }
@@ -102,20 +102,20 @@ impl Merges {
         matches!(self.stage, Stage::Idle)
     }
 
-    /// All heads whose work is in a durable snapshot of this server's.
+    /// All heads whose changes are in a durable snapshot of this primary.
     #[must_use]
     pub const fn merged(&self) -> &BTreeSet<Held> {
         &self.merged
     }
 
-    /// Whether one of these heads, which are all there are now, is neither in the running service nor what it goes on
-    /// from.
+    /// Whether any of `heads`, the complete current set, is neither joined into the running service nor an ancestor
+    /// of it.
     #[must_use]
     pub fn lacks_any(&self, own: Term, lineage: &Lineage, heads: &[Head]) -> bool {
         self.lacking(own, lineage, heads).next().is_some()
     }
 
-    /// Those of them that the server of the term `own` neither has joined nor goes on from.
+    /// The heads that the primary of term `own` has neither joined nor descends from.
     pub fn lacking<'a>(
         &'a self,
         own: Term,
@@ -129,14 +129,14 @@ impl Merges {
         heads.iter().filter(move |head| joined != Some(head.held) && self.lacks(head.held, own, lineage))
     }
 
-    /// Whether this server, of the term `own`, neither goes on from a state nor has merged it.
+    /// Whether the primary of term `own` neither descends from `held` nor has merged it.
     fn lacks(&self, held: Held, own: Term, lineage: &Lineage) -> bool {
         let has = |of: Term, up_to: u64| lineage.contains(&of, up_to, &held.term, held.seq);
         !has(own, u64::MAX) && !self.merged.iter().any(|merged| has(merged.term, merged.seq))
     }
 
-    /// These are all heads of the service now. Returns the one to be joined now: that of the greatest term which this
-    /// server, of the term `own`, neither goes on from nor has merged.
+    /// Given all current heads, returns the one to join now: that of the greatest term which the primary of term
+    /// `own` neither descends from nor has merged.
     pub fn next(&mut self, now_ms: u64, own: Term, lineage: &Lineage, heads: &[Head]) -> Option<Head> {
         self.seen.retain(|snapshot, _| heads.iter().any(|head| head.snapshot == *snapshot));
         heads.iter().for_each(|head| _ = self.seen.entry(head.snapshot).or_insert(now_ms));
@@ -158,13 +158,13 @@ impl Merges {
         next
     }
 
-    /// A head is in the running service, and in its snapshots from this number on.
+    /// Records that a head is in the running service, and in its snapshots from `seq` on.
     pub fn joined(&mut self, head: Head, seq: u64) {
         self.stage = Stage::Joined(head, seq);
         self.failed.remove(&head.snapshot);
     }
 
-    /// A head could not be joined: it is tried again later.
+    /// Records that the current join failed, and schedules a retry.
     pub fn failed(&mut self, now_ms: u64) {
         if let Stage::Joining(head) = std::mem::take(&mut self.stage) {
             let (failures, retry_ms) = self.failed.entry(head).or_default();
@@ -174,26 +174,30 @@ impl Merges {
         }
     }
 
-    /// A head is given up instead of being joined. Its own merge, if there is one, must have been ended;
-    /// [`joined`](Self::joined) is next.
+    /// Abandons a head instead of joining it. Any merge of that head must have been stopped. Call
+    /// [`joined`](Self::joined) next.
     ///
     /// # Errors
-    /// Says why it can't be now.
+    /// The reason that the head cannot be abandoned now.
     pub fn give_up(&mut self, own: Term, lineage: &Lineage, head: &Head) -> Result<(), &'static str> {
         match &self.stage {
-            _ if !self.lacks(head.held, own, lineage) => return Err("the running service has what it has"),
-            Stage::Joining(other) if *other != head.snapshot => {
-                return Err("another one is being merged now");
+            _ if !self.lacks(head.held, own, lineage) => {
+                return Err("the running service already includes it");
             }
-            Stage::Joined(done, _) if done.snapshot == head.snapshot => return Err("it is given up already"),
-            Stage::Joined(..) => return Err("another one was just merged, and that is not durable yet"),
+            Stage::Joining(other) if *other != head.snapshot => {
+                return Err("another branch is being merged");
+            }
+            Stage::Joined(done, _) if done.snapshot == head.snapshot => {
+                return Err("it is already abandoned");
+            }
+            Stage::Joined(..) => return Err("another branch was just merged, and that is not durable yet"),
             Stage::Idle | Stage::Joining(_) => {}
         }
         self.stage = Stage::Joining(head.snapshot);
         Ok(())
     }
 
-    /// A snapshot of this server's is durable. Returns the head that is merged by that.
+    /// Records that snapshot `seq` of this primary is durable. Returns the head whose merge that completes.
     pub fn durable(&mut self, seq: u64) -> Option<Head> {
         let Stage::Joined(head, since) = self.stage else { return None };
         if seq < since {
@@ -219,7 +223,7 @@ mod tests {
         Head { snapshot: SnapshotId::from_bytes([seq; 32]), held: Held { term, seq: seq.into() }, time_ms: 0 }
     }
 
-    /// The first server, which went on to number 7, and the one that took over from its number 5.
+    /// The first primary, which continued to number 7, and a second that took over from its number 5.
     fn split() -> (Term, Term, Lineage) {
         let (first, second) = (term(1, 1), term(2, 2));
         let mut lineage = Lineage::default();
@@ -229,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nothing_continues_is_a_head() {
+    fn a_snapshot_without_descendants_is_a_head() {
         let (first, second, lineage) = split();
         let stored = |term, seq: u8, whole| {
             let Head { snapshot: id, .. } = head(term, seq);
@@ -251,17 +255,21 @@ mod tests {
         };
         assert_eq!(found(&[], &[]), [head(first, 7), head(second, 8)]);
         assert_eq!(found(&[7], &[]), [head(second, 8)], "it was merged into another one");
-        // The snapshot that says so is gone. What a user has deleted since must not come back by another merge.
-        assert_eq!(found(&[], &[7]), [head(second, 8)], "a server has said that it is merged");
-        assert_eq!(found(&[], &[6]), [head(first, 7), head(second, 8)], "it went on after that");
+        // The merging snapshot is gone. A second merge must not resurrect data that a user has deleted since.
+        assert_eq!(found(&[], &[7]), [head(second, 8)], "a primary reported it as merged");
+        assert_eq!(
+            found(&[], &[6]),
+            [head(first, 7), head(second, 8)],
+            "the branch continued after the merge"
+        );
     }
 
     #[test]
-    fn a_head_is_merged_when_it_is_quiet_and_what_it_became_is_durable() {
+    fn a_stable_head_is_merged_once_the_result_is_durable() {
         let (first, own, lineage) = split();
         let mut merges = Merges::default();
         assert_eq!(merges.next(0, own, &lineage, &[head(first, 6)]), None);
-        assert_eq!(merges.next(1_900, own, &lineage, &[head(first, 7)]), None, "its line has grown");
+        assert_eq!(merges.next(1_900, own, &lineage, &[head(first, 7)]), None, "its branch has grown");
         let all = [head(own, 9), head(first, 7)];
         assert!(merges.lacks_any(own, &lineage, &all) && !merges.lacks_any(own, &lineage, &all[..1]));
         assert_eq!(merges.next(3_900, own, &lineage, &all), Some(head(first, 7)));
@@ -269,35 +277,35 @@ mod tests {
         assert!(merges.lacks_any(own, &lineage, &all), "it is not in the running service yet");
         merges.joined(head(first, 7), 12);
         assert!(!merges.lacks_any(own, &lineage, &all));
-        assert_eq!(merges.durable(11), None, "that snapshot was begun before");
+        assert_eq!(merges.durable(11), None, "that snapshot started before the join");
         assert!(merges.merged().is_empty());
         assert_eq!(merges.durable(13), Some(head(first, 7)));
         assert_eq!(merges.merged(), &BTreeSet::from([Held { term: first, seq: 7 }]));
         assert!(!merges.lacks_any(own, &lineage, &all));
-        // It may be held for a while.
+        // The merged head may stay in the store for a while.
         assert_eq!(merges.next(19_900, own, &lineage, &all), None);
-        // The same server was alive after all, and comes with more.
+        // The other primary was still alive, and produced another snapshot.
         assert_eq!(merges.next(29_900, own, &lineage, &[head(first, 8)]), None);
         assert_eq!(merges.next(39_900, own, &lineage, &[head(first, 8)]), Some(head(first, 8)));
     }
 
     #[test]
-    fn a_head_that_is_given_up_is_merged_by_the_next_durable_snapshot() {
+    fn an_abandoned_head_counts_as_merged_at_the_next_durable_snapshot() {
         let (first, own, lineage) = split();
         let (mut merges, lost) = (Merges::default(), head(first, 7));
-        assert!(merges.give_up(own, &lineage, &head(first, 5)).is_err(), "this server goes on from it");
+        assert!(merges.give_up(own, &lineage, &head(first, 5)).is_err(), "this primary descends from it");
         assert_eq!(merges.give_up(own, &lineage, &lost), Ok(()));
-        assert!(merges.give_up(own, &lineage, &head(first, 8)).is_err(), "one after the other");
+        assert!(merges.give_up(own, &lineage, &head(first, 8)).is_err(), "one at a time");
         merges.joined(lost, 9);
         assert!(merges.give_up(own, &lineage, &head(first, 8)).is_err(), "the first is not durable yet");
         assert_eq!(merges.durable(9), Some(lost));
-        assert!(merges.give_up(own, &lineage, &lost).is_err(), "it is given up already");
-        // Its server was alive after all, and comes with more.
+        assert!(merges.give_up(own, &lineage, &lost).is_err(), "it is already abandoned");
+        // Its primary was still alive, and produced another snapshot.
         assert!(merges.lacks_any(own, &lineage, &[head(first, 8)]));
     }
 
     #[test]
-    fn what_this_server_goes_on_from_is_not_merged() {
+    fn ancestors_of_the_primary_are_not_merged() {
         let (first, own, lineage) = split();
         let mut merges = Merges::default();
         for now_ms in [0, 10_000] {
@@ -306,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_is_tried_again_at_growing_intervals() {
+    fn failed_merges_are_retried_with_backoff() {
         let (first, own, lineage) = split();
         let heads = [head(first, 7)];
         let mut merges = Merges::default();
@@ -322,9 +330,9 @@ mod tests {
         assert_eq!(tried_ms[last] - tried_ms[last - 1], RETRY_MS.1);
     }
 
-    /// A snapshot that no VM can live with, of a greater term than the others.
+    /// The failing snapshot has a greater term than the other head.
     #[test]
-    fn one_that_can_not_be_joined_does_not_keep_the_others_waiting() {
+    fn a_failing_head_does_not_block_the_others() {
         let (first, own, lineage) = split();
         let bad = term(1, 9);
         let heads = [head(first, 7), head(bad, 3)];

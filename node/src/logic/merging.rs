@@ -1,5 +1,5 @@
-//! A primary that has lost to another one (P24) pauses its VM until the other nodes have its last snapshot. The winner
-//! merges that, or it stays in the stores.
+//! A primary that has lost to another one pauses its VM until the other nodes have its last snapshot. The winner
+//! merges that snapshot, or it stays in the stores.
 
 use sustain_proto::Term;
 
@@ -9,11 +9,11 @@ use super::{Action, State};
 impl Machine {
     /// Ends this node's term and follows the winner.
     pub(super) fn step_down(&mut self, now_ms: u64, winner: Term, why: &'static str) {
-        let Some(reign) = self.state.reign().copied() else { return };
-        self.branches.ledger.note_defeat(reign.term, winner);
+        let Some(leadership) = self.state.reign().copied() else { return };
+        self.branches.ledger.note_defeat(leadership.term, winner);
         self.heard = Some(Heard { term: winner, at_ms: now_ms });
         if self.config.changes && matches!(self.state, State::Server(_)) {
-            self.enter(State::Merging(reign), Some(winner), why);
+            self.enter(State::Merging(leadership), Some(winner), why);
             self.actions.push(Action::StandStill);
         } else {
             self.enter(State::Yielding, Some(winner), why);
@@ -22,18 +22,18 @@ impl Machine {
         self.actions.push(Action::Follow { term: Some(winner) });
     }
 
-    /// Waits for as long as the other server is heard. If it is lost, whoever is elected next merges what is in the
-    /// stores: this node may be the one.
+    /// Waits for as long as the winner's heartbeats arrive. If they stop, the next primary, possibly this node,
+    /// merges what is in the stores.
     pub(super) fn await_merge(&mut self, now_ms: u64, term: Term) {
         let suspect_ms = self.config.timing.suspect_ms;
         if self.heard.is_none_or(|heard| now_ms.saturating_sub(heard.at_ms) > suspect_ms) {
-            self.end_merging(term, "the other server is lost");
+            self.end_merging(term, "the other primary was lost");
         }
     }
 
-    /// The VM of a reign that is over has stood still for long enough.
+    /// Stops the paused VM of a term that has ended.
     pub(super) fn end_merging(&mut self, term: Term, why: &'static str) {
-        if matches!(self.state, State::Merging(reign) if reign.term.run() == term.run()) {
+        if matches!(self.state, State::Merging(leadership) if leadership.term.run() == term.run()) {
             self.enter(State::Yielding, Some(term), why);
             self.actions.push(Action::Stop);
         }

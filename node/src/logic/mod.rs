@@ -1,33 +1,33 @@
-//! The decisions of a node, as pure logic: events and the time go in, actions come out.
+//! A node's decisions as pure logic: events and the time go in, and actions come out.
 //!
-//! Nothing here does I/O, reads a clock or makes its own randomness, so a whole cluster runs in one
-//! process from a seed. The daemon turns actions into I/O and I/O into events.
+//! This layer performs no I/O, reads no clock and generates no randomness, so an entire cluster can run in one
+//! process from a seed. The daemon turns actions into I/O, and I/O into events.
 
 mod action;
 pub(crate) mod branches;
 mod channel;
-mod company;
-mod count;
 mod durable;
 mod election;
 mod event;
 mod failures;
 mod following;
-mod gaps;
 mod handover;
 mod health;
 mod history;
+mod jitter;
 mod machine;
+mod membership;
 mod merges;
 mod merging;
 mod missing;
 mod moving;
-mod pace;
 mod quorum;
+mod rate_limit;
 mod state;
 mod succession;
 mod timing;
 mod view;
+mod voting;
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +42,7 @@ pub use history::{implied_durable, newest_of_lineage};
 pub use machine::{Machine, MachineConfig};
 pub use merges::{Head, Merges, heads};
 pub use missing::Missing;
-pub use pace::AskedPace;
+pub use rate_limit::AskedPace;
 pub use state::{Role, State};
 pub use timing::Timing;
 pub use view::Obstacle;

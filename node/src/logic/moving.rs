@@ -1,22 +1,22 @@
-//! A service that is to run on a certain node (P22): its server hands it over, and that node stands before all others.
+//! Moving a service to a specific node: the primary hands it over, and that node outranks all others in the election.
 
 use sustain_proto::Term;
 
 use super::machine::Machine;
 
-/// With what a node stands that its predecessor has chosen: no rule prefers another one.
+/// The election priority of a handover target. Every rule prefers it.
 pub(super) const PRIORITY_FAVOURED: u32 = u32::MAX;
 
 impl Machine {
-    /// The server of this term is going to hand the service over to this node, if it could take over now.
+    /// Accepts the handover from the primary of `term`, if this node could take over now.
     pub(super) fn favour(&mut self, now_ms: u64, term: Term) {
-        // One that is over is followed by nobody's choice.
+        // A term that has ended cannot choose its successor.
         if self.eligible(now_ms) && self.heard.is_some_and(|heard| heard.term == term) {
             self.favoured = Some(term);
         }
     }
 
-    /// With what this node stands in the election of now. It ends with the next term.
+    /// This node's priority in the current election. A handover preference ends with the next term.
     pub(super) fn priority(&self) -> u32 {
         let is_favoured = self.favoured.is_some() && self.favoured == self.heard.map(|heard| heard.term);
         match (is_favoured, self.branches.conditions.is_last_resort) {
@@ -26,7 +26,7 @@ impl Machine {
         }
     }
 
-    /// Whether the service of this term is to come to this node.
+    /// Whether the primary of `term` is handing the service over to this node.
     #[must_use]
     pub fn is_favoured(&self, term: Term) -> bool {
         self.favoured == Some(term)

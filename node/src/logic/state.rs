@@ -1,4 +1,4 @@
-//! The states of P2 (Fig. 1 of the paper).
+//! The states of the failover machine (Fig. 1 of the paper).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,24 +10,25 @@ use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Follows a server, or waits for one.
+    /// Standby: follows a primary, or waits for one.
     Candidate,
-    /// Misses the server and asks the others.
+    /// Has lost the primary and polls the other nodes.
     Electing,
     /// Has claimed the service and gathers the snapshot to restore.
     Gathering,
-    /// Fills and starts the VM.
+    /// Loads and starts the VM.
     Restoring,
-    /// Runs the VM.
+    /// Primary: runs the VM.
     Server,
-    /// A greater server was met, which is to merge what this one did: its VM stands still until the others have that.
+    /// Has lost to another primary, which will merge this branch. The VM is paused until the other nodes have the
+    /// branch.
     Merging,
-    /// Stops its VM because a greater server was met.
+    /// Has lost to another primary and is stopping its VM.
     Yielding,
 }
 
 impl Role {
-    /// The role's name as in status and logs.
+    /// The role's name in JSON and on the guest channel.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -42,18 +43,18 @@ impl Role {
     }
 }
 
-/// A reign that this node has claimed.
+/// A leadership that this node has claimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reign {
+pub struct Leadership {
     /// Its term.
     pub term: Term,
-    /// Where it branches off; none for a service's first start.
+    /// The point from which it continues. `None` for a service's first start.
     pub origin: Option<TermOrigin>,
-    /// The snapshot that it continues; none for a service's first start.
+    /// The snapshot that it continues. `None` for a service's first start.
     pub parent: Option<SnapshotId>,
 }
 
-impl Reign {
+impl Leadership {
     /// Number of the snapshot that it continues.
     #[must_use]
     pub fn begun_seq(&self) -> u64 {
@@ -61,41 +62,41 @@ impl Reign {
     }
 }
 
-/// A state and what belongs to it.
+/// A role with its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum State {
     /// See [`Role::Candidate`].
     Candidate {
-        /// No election is called before this time.
+        /// No election starts before this time.
         patient_until_ms: u64,
     },
     /// See [`Role::Electing`].
     Electing {
         /// The poll's number.
         round: u64,
-        /// The term that is missed.
+        /// The term of the lost primary.
         lost: Option<Term>,
         /// Reachable peers that have not answered yet.
         awaited: BTreeSet<NodeId>,
-        /// The answers.
+        /// The ballots received.
         ballots: BTreeMap<NodeId, Ballot>,
-        /// The count is made now, whoever is still awaited.
+        /// The time at which the ballots are counted, even if some are missing.
         deadline_ms: u64,
     },
     /// See [`Role::Gathering`].
-    Gathering(Reign),
+    Gathering(Leadership),
     /// See [`Role::Restoring`].
-    Restoring(Reign),
+    Restoring(Leadership),
     /// See [`Role::Server`].
-    Server(Reign),
+    Server(Leadership),
     /// See [`Role::Merging`].
-    Merging(Reign),
+    Merging(Leadership),
     /// See [`Role::Yielding`].
     Yielding,
 }
 
 impl State {
-    /// The role that this state is a case of.
+    /// The role of this state.
     #[must_use]
     pub const fn role(&self) -> Role {
         match self {
@@ -109,26 +110,28 @@ impl State {
         }
     }
 
-    /// The reign that this node has claimed, if it has.
+    /// The leadership that this node has claimed, if any.
     #[must_use]
-    pub const fn reign(&self) -> Option<&Reign> {
+    pub const fn reign(&self) -> Option<&Leadership> {
         match self {
-            Self::Gathering(reign) | Self::Restoring(reign) | Self::Server(reign) => Some(reign),
+            Self::Gathering(leadership) | Self::Restoring(leadership) | Self::Server(leadership) => {
+                Some(leadership)
+            }
             Self::Candidate { .. } | Self::Electing { .. } | Self::Merging(_) | Self::Yielding => None,
         }
     }
 
-    /// The reign whose snapshots this node answers for: also one that is over and not merged yet.
+    /// The leadership whose snapshots this node replicates, including one that has ended and awaits its merge.
     #[must_use]
-    pub const fn kept_reign(&self) -> Option<&Reign> {
+    pub const fn kept_reign(&self) -> Option<&Leadership> {
         match self {
-            Self::Merging(reign) => Some(reign),
+            Self::Merging(leadership) => Some(leadership),
             other => other.reign(),
         }
     }
 }
 
-/// Which role may follow which. The diagram is in `machine.rs`.
+/// Whether a role transition is allowed. The diagram is in `machine.rs`.
 #[must_use]
 pub(super) const fn is_legal(from: Role, to: Role) -> bool {
     use Role::{Candidate, Electing, Gathering, Merging, Restoring, Server, Yielding};

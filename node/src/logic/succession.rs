@@ -1,5 +1,5 @@
-//! What is restored and who may do it, when snapshots have failed: the newest one that is not known to fail on every
-//! node that could run it (P14).
+//! Chooses the snapshot to restore, and the nodes that may restore it, after failures: the newest snapshot that is
+//! not known to fail on every node that could run it.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use crate::limits::{FAILED_TRIES_MIN, FAILED_TRIES_UNHEARD_MIN};
 #[derive(Debug, Clone)]
 pub(super) struct Candidate {
     pub(super) stand: Stand,
-    /// Whether it stands now. One that has just failed pauses.
+    /// Whether it is a contender now. A node that has just failed backs off.
     pub(super) eligible: bool,
-    /// What failed there, and how often, as far as that is known here.
+    /// The snapshots known to have failed there, with their failure counts.
     pub(super) failed: Vec<(SnapshotId, u32)>,
 }
 
@@ -25,46 +25,46 @@ impl Candidate {
     }
 }
 
-/// Everything that an election decides from.
-pub(super) struct Field<'a> {
+/// The inputs of an election's decision.
+pub(super) struct Inputs<'a> {
     pub(super) known: &'a [SnapshotSummary],
     pub(super) lineage: &'a Lineage,
     pub(super) lost: Option<Term>,
     pub(super) candidates: &'a [Candidate],
-    /// Whether a node that can be reached gave no ballot: it may be one that has not tried.
+    /// Whether a reachable node sent no ballot. It may not have tried the snapshot.
     pub(super) unheard: bool,
 }
 
-/// What is to be restored.
+/// The result of the decision.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Choice {
     pub(super) snapshot: SnapshotSummary,
-    /// Newer ones that failed everywhere, newest first.
+    /// Newer snapshots that failed everywhere, newest first.
     pub(super) passed_over: Vec<SnapshotSummary>,
-    /// Who may restore it now. Empty while those who have not tried it pause.
+    /// The nodes that may restore it now. Empty while all that have not tried it are backing off.
     pub(super) stands: Vec<Stand>,
 }
 
-impl Field<'_> {
-    /// The newest snapshot that may live; none if there is nothing to restore.
+impl Inputs<'_> {
+    /// Chooses the newest snapshot that may work. `None` if there is nothing to restore.
     pub(super) fn choose(&self) -> Option<Choice> {
-        // Of all that are known: what is passed over must not change whose lineage is followed.
+        // Use all known snapshots, so that skipping one cannot change which lineage is followed.
         let head = self.lost.or_else(|| self.known.iter().map(|summary| summary.term).max());
-        let take_newest = |open: &mut Vec<SnapshotSummary>| {
-            let newest = newest_of_lineage(open, self.lineage, head)?;
-            open.retain(|summary| summary.id != newest.id);
+        let take_newest = |remaining: &mut Vec<SnapshotSummary>| {
+            let newest = newest_of_lineage(remaining, self.lineage, head)?;
+            remaining.retain(|summary| summary.id != newest.id);
             Some(newest)
         };
-        let mut open = self.known.to_vec();
+        let mut remaining = self.known.to_vec();
         let mut passed_over = Vec::new();
-        let mut snapshot = take_newest(&mut open)?;
+        let mut snapshot = take_newest(&mut remaining)?;
         while self.failed_everywhere(snapshot.id) {
             let mut older = None;
             for _ in 0..self.steps_back(&snapshot) {
-                let Some(next) = take_newest(&mut open) else { break };
+                let Some(next) = take_newest(&mut remaining) else { break };
                 older = Some(next);
             }
-            // The last one of all is tried for ever.
+            // The last remaining snapshot is retried indefinitely.
             let Some(older) = older.or_else(|| self.untried()) else { break };
             passed_over.push(std::mem::replace(&mut snapshot, older));
         }
@@ -72,8 +72,8 @@ impl Field<'_> {
         Some(Choice { snapshot, passed_over, stands })
     }
 
-    /// How much older the next one is. A service that had ceased to work was saved on and on, so each step back is
-    /// twice as long as the one before.
+    /// The number of snapshots to step back. A hung service may have been saved many times, so the step doubles after
+    /// each failure.
     fn steps_back(&self, failed: &SnapshotSummary) -> usize {
         let newer = self.known.iter().filter(|summary| summary.seq >= failed.seq);
         let all: BTreeSet<SnapshotId> = newer.map(|summary| summary.id).collect();
@@ -81,13 +81,14 @@ impl Field<'_> {
         1_usize.checked_shl(u32::try_from(steps.saturating_sub(1)).unwrap_or(u32::MAX)).unwrap_or(usize::MAX)
     }
 
-    /// The newest one that has not failed, of any line: a longer step may have passed it.
+    /// The newest snapshot of any branch that has not failed. A long step may have skipped it.
     fn untried(&self) -> Option<SnapshotSummary> {
-        let open = self.known.iter().filter(|summary| summary.whole && !self.failed_everywhere(summary.id));
-        open.max_by_key(|summary| (summary.seq, summary.durable, summary.id)).copied()
+        let remaining =
+            self.known.iter().filter(|summary| summary.whole && !self.failed_everywhere(summary.id));
+        remaining.max_by_key(|summary| (summary.seq, summary.durable, summary.id)).copied()
     }
 
-    /// Whoever has not failed with it stands for it; when all have, all do again.
+    /// The eligible nodes on which the snapshot has not failed, or all eligible nodes once it has failed on each.
     fn stands_for(&self, snapshot: SnapshotId) -> Vec<Stand> {
         let all_failed = self.candidates.iter().all(|candidate| candidate.tries(snapshot) > 0);
         let may =
@@ -95,8 +96,8 @@ impl Field<'_> {
         self.candidates.iter().filter(may).map(|candidate| candidate.stand).collect()
     }
 
-    /// Whether a snapshot is given up. Not while somebody has not tried it, nor after a single failure; and not when so
-    /// many have failed that the cause is hardly in the snapshots.
+    /// Whether to skip a snapshot. It is not skipped while a node has not tried it, after a single failure, or when
+    /// so many snapshots have failed that they are unlikely to be the cause.
     fn failed_everywhere(&self, snapshot: SnapshotId) -> bool {
         let mut tries = 0_u32;
         for candidate in self.candidates {
@@ -130,12 +131,12 @@ mod tests {
         Candidate { stand, eligible, failed }
     }
 
-    /// The chosen snapshot, those passed over, and the nodes that stand.
+    /// Returns the chosen snapshot, the skipped ones, and the contenders.
     fn choose(candidates: &[Candidate], unheard: bool) -> (u64, Vec<u64>, Vec<u8>) {
         let known: Vec<_> = (1..=20).map(snapshot).collect();
         let lineage = Lineage::default();
-        let field = Field { known: &known, lineage: &lineage, lost: None, candidates, unheard };
-        let choice = field.choose().unwrap();
+        let inputs = Inputs { known: &known, lineage: &lineage, lost: None, candidates, unheard };
+        let choice = inputs.choose().unwrap();
         let passed_over = choice.passed_over.iter().map(|summary| summary.seq).collect();
         let nodes = choice.stands.iter().map(|stand| stand.node.as_bytes()[0]).collect();
         (choice.snapshot.seq, passed_over, nodes)
@@ -145,30 +146,30 @@ mod tests {
     fn a_snapshot_that_failed_on_one_node_is_left_to_the_others() {
         let failed = candidate(1, true, &[(20, 1)]);
         assert_eq!(choose(&[failed, candidate(2, true, &[])], false), (20, vec![], vec![2]));
-        // However often it failed there, and though the other one pauses for another reason.
+        // This holds however often it failed there, and even if the other node is backing off for another reason.
         let failed = candidate(1, true, &[(20, 9)]);
         assert_eq!(choose(&[failed, candidate(2, false, &[])], false), (20, vec![], vec![]));
     }
 
     #[test]
-    fn one_that_failed_on_every_node_is_passed_over_for_the_next_older() {
+    fn a_snapshot_that_failed_on_every_node_is_skipped() {
         let candidates = [candidate(1, true, &[(20, 1), (19, 1)]), candidate(2, false, &[(20, 1)])];
         assert_eq!(choose(&candidates, false), (19, vec![20], vec![]));
         let candidates = [candidate(1, true, &[(20, 1)]), candidate(2, true, &[(20, 1)])];
         assert_eq!(choose(&candidates, false), (19, vec![20], vec![1, 2]));
-        // A third one that can be reached said nothing: it may not have tried.
+        // A third, reachable node sent no ballot, and may not have tried.
         assert_eq!(choose(&candidates, true), (20, vec![], vec![1, 2]));
     }
 
     #[test]
-    fn a_node_that_is_alone_tries_twice() {
+    fn a_lone_node_tries_twice() {
         assert_eq!(choose(&[candidate(1, true, &[(20, 1)])], false), (20, vec![], vec![1]));
         assert_eq!(choose(&[candidate(1, true, &[(20, 2)])], false), (19, vec![20], vec![1]));
     }
 
-    /// The service had hung for a minute, and was saved all the while.
+    /// The service hung for a minute and was saved throughout.
     #[test]
-    fn steps_back_grow_and_what_they_skip_comes_last() {
+    fn steps_back_double_and_skipped_snapshots_are_tried_last() {
         let failed = |seqs: &[u8]| seqs.iter().map(|seq| (*seq, 2)).collect::<Vec<_>>();
         let chosen = |seqs: &[u8]| choose(&[candidate(1, true, &failed(seqs))], false).0;
         assert_eq!(chosen(&[20, 19]), 17);
@@ -177,7 +178,8 @@ mod tests {
         assert_eq!(chosen(&[20, 19, 17, 13, 5, 1]), 18);
     }
 
-    /// If everything fails, it is not the snapshots: a broken QEMU must not cost all of the past.
+    /// If everything fails, the snapshots are not the cause: a broken QEMU must not roll the service back to its
+    /// start.
     #[test]
     fn so_many_failures_are_no_longer_blamed_on_the_snapshots() {
         let failed: Vec<_> = (5..=20).rev().map(|seq| (seq, 2)).collect();
@@ -187,12 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn the_last_one_of_all_is_tried_for_ever() {
+    fn the_last_snapshot_is_retried_indefinitely() {
         let (known, lineage) = ([snapshot(1)], Lineage::default());
         let candidates = [candidate(1, true, &[(1, 5)])];
-        let field =
-            Field { known: &known, lineage: &lineage, lost: None, candidates: &candidates, unheard: false };
-        let choice = field.choose().unwrap();
+        let inputs =
+            Inputs { known: &known, lineage: &lineage, lost: None, candidates: &candidates, unheard: false };
+        let choice = inputs.choose().unwrap();
         assert_eq!((choice.snapshot.seq, choice.stands.len()), (1, 1));
         assert!(choice.passed_over.is_empty());
     }

@@ -1,45 +1,45 @@
-//! The waits and intervals of a service's state machine.
+//! The timeouts and intervals of a service's state machine.
 
 use serde::{Deserialize, Serialize};
 
-/// Intervals and time-outs in milliseconds. The defaults suit a LAN.
+/// Intervals and timeouts in milliseconds. The defaults suit a LAN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Timing {
-    /// Between two heartbeats of a server (P16).
+    /// Interval between a primary's heartbeats.
     pub heartbeat_ms: u64,
-    /// A heartbeat that stays out for longer makes its server suspect: six intervals, so that a few
-    /// late ones in a row raise no false alarm.
+    /// The heartbeat timeout, after which the primary is suspected. Six intervals, so that a few late heartbeats
+    /// cause no false alarm.
     pub suspect_ms: u64,
-    /// A node that heard a heartbeat within this time objects to an election. Less than
-    /// `suspect_ms` by more than one interval: all candidates hear the last heartbeat at about the
-    /// same time, and none of them may veto the first that notices.
+    /// A node that received a heartbeat within this time vetoes an election. It is below `suspect_ms` by more than
+    /// one interval: all standbys receive the last heartbeat at about the same time, and none may veto the first that
+    /// notices.
     pub fresh_ms: u64,
-    /// How long an election waits for ballots of nodes that don't answer.
+    /// How long an election waits for missing ballots.
     pub poll_ms: u64,
     /// How long a loser waits for the winner's first heartbeat before it calls another election.
     pub claim_ms: u64,
-    /// How long a node that has just started listens for a server before it calls an election, unless
-    /// it reaches all nodes earlier.
+    /// How long a node listens for a primary at startup before it calls an election, unless it reaches all nodes
+    /// earlier.
     pub quiet_ms: u64,
-    /// How long a node that has just started, and hears no server, waits for a majority of the nodes
-    /// before it restores the newest state that it can find without them.
+    /// How long a starting node that hears no primary waits for a majority, before it restores the newest snapshot
+    /// that it can find without one.
     pub lonely_ms: u64,
-    /// A node whose own timer ran later than this was stalled, and suspects nobody until it has
-    /// listened for `suspect_ms` again.
+    /// A node whose timer is delayed by more than this has stalled. It suspects no primary until it has listened for
+    /// another `suspect_ms`.
     pub stall_ms: u64,
-    /// How long a node that failed to restore stands in no election.
+    /// How long a node stays out of elections after a failed restore.
     pub penalty_ms: u64,
 }
 
 impl Timing {
-    /// Whether nobody has changed anything.
+    /// Whether all values are the defaults.
     #[must_use]
     pub fn is_usual(&self) -> bool {
         *self == Self::default()
     }
 
-    /// For nodes that are near each other: a lost server is noticed within a second, unless heartbeats came late.
+    /// The profile for nearby nodes. It detects a lost primary within a second, unless heartbeats have been late.
     #[must_use]
     pub fn fast() -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! What others may know of a state machine: its answers to polls, and what status and clients are told.
+//! Read-only views of a state machine: its ballot, and the information for status and clients.
 
 use sustain_proto::wire::{Ballot, Heartbeat};
 use sustain_proto::{Lineage, NodeId, Term, TermOrigin, limits};
@@ -6,36 +6,36 @@ use sustain_proto::{Lineage, NodeId, Term, TermOrigin, limits};
 use super::machine::{Heard, Machine};
 use super::{Role, State};
 
-/// Why there is no server and this node makes none.
+/// The reason that there is no primary and this node does not take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Too few nodes answer: the newest state, or a healthy primary, may be elsewhere.
+    /// Too few nodes respond: the newest snapshot, or a healthy primary, may be elsewhere.
     TooFewAnswer {
-        /// Nodes that answered, this one too.
+        /// Number of nodes that responded, including this one.
         answered: usize,
-        /// All nodes.
+        /// Number of members.
         nodes: usize,
-        /// Whether it never does without.
+        /// Whether the node waits indefinitely, because the service requires a quorum.
         for_ever: bool,
     },
-    /// No snapshot is to be had, and the service's first start is another node's, or is not allowed now.
+    /// No snapshot is available, and the first start belongs to another node or is not allowed now.
     NothingToRestore,
-    /// No node that answers may and can run the service now.
+    /// No responding node is eligible to run the service now.
     NobodyStands,
 }
 
 impl Machine {
-    /// This node's answer to a poll (P20).
+    /// This node's response to a poll.
     #[must_use]
     pub fn ballot(&self, now_ms: u64) -> Ballot {
-        let fresh_ms = self.patience_ms(self.config.timing.fresh_ms);
+        let fresh_ms = self.adaptive_timeout_ms(self.config.timing.fresh_ms);
         let fresh = |heard: &Heard| now_ms.saturating_sub(heard.at_ms) <= fresh_ms;
         let first = self.known.len().saturating_sub(limits::CONTROL_SNAPSHOTS_MAX);
         Ballot {
             hears: self
                 .state
                 .reign()
-                .map(|reign| reign.term)
+                .map(|leadership| leadership.term)
                 .or_else(|| self.heard.filter(fresh).map(|heard| heard.term)),
             term_known: self.greatest,
             priority: self.priority(),
@@ -52,13 +52,13 @@ impl Machine {
         self.greatest
     }
 
-    /// Where a term branched off, if that is known.
+    /// The point from which a term continues, if known.
     #[must_use]
     pub fn origin(&self, term: &Term) -> Option<TermOrigin> {
         self.lineage.origin(term).flatten()
     }
 
-    /// Term records that were heard.
+    /// The known term records.
     #[must_use]
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
@@ -70,7 +70,7 @@ impl Machine {
         &self.state
     }
 
-    /// How many other nodes can be reached.
+    /// The number of reachable peers.
     #[must_use]
     pub fn reachable(&self) -> usize {
         self.reachable.len()
@@ -86,22 +86,22 @@ impl Machine {
         self.state.role()
     }
 
-    /// The term of the server that this node follows or is.
+    /// The term of the primary that this node follows or is.
     #[must_use]
     pub fn following(&self) -> Option<Term> {
         match &self.state {
-            State::Server(reign) => Some(reign.term),
+            State::Server(leadership) => Some(leadership.term),
             _ => self.heard.map(|heard| heard.term),
         }
     }
 
-    /// What clients may rely on, as last heard or as said by this node itself (P34).
+    /// The last heartbeat received or sent, which reports the durability that clients may rely on.
     #[must_use]
     pub fn watermark(&self) -> Option<&Heartbeat> {
         self.watermark.as_ref()
     }
 
-    /// Why there is no server, as the last election here found; none while there is one.
+    /// The reason that the last election here produced no primary. `None` while there is one.
     #[must_use]
     pub fn obstacle(&self) -> Option<Obstacle> {
         self.obstacle

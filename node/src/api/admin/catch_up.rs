@@ -1,4 +1,4 @@
-//! Before files are pushed or collected at a node that lacks what others have of the service: that comes here first.
+//! Fetches the snapshots that this node lacks before it pushes or collects files.
 
 use std::sync::Arc;
 
@@ -13,37 +13,37 @@ use crate::limits;
 use crate::ops::operations::{Failure, from_newest};
 use crate::replica::spread::mark_now;
 
-/// A node that has just started has not reached the others yet, and knows what was there when it ended.
-pub(super) async fn until_peers_answer(state: &AdminState) {
+/// Shortly after startup, waits for the peers: until they respond, the node knows only its state at shutdown.
+pub(super) async fn wait_for_peers(state: &AdminState) {
     let until = state.started + limits::PEERS_PATIENCE;
     while Instant::now() < until && state.cluster.peers().iter().any(|peer| !peer.reachable) {
         tokio::time::sleep(limits::PEERS_LOOK).await;
     }
 }
 
-/// Snapshots that the cluster keeps of a service in the line that has the newest, but for those that a rebase has
-/// replaced: these may be nowhere any more. The newest first, with the greatest term of all lines.
-async fn kept(state: &AdminState, service: &ServiceName) -> Option<(Term, Vec<SnapshotId>)> {
-    until_peers_answer(state).await;
-    // Where a peer has something newer than what is known here, its server's word of it is waited for.
+/// Returns the greatest term of all branches, and the replicated snapshots of the branch with the newest snapshot,
+/// newest first. Snapshots that a rebase replaced are omitted, because they may no longer exist anywhere.
+async fn replicated(state: &AdminState, service: &ServiceName) -> Option<(Term, Vec<SnapshotId>)> {
+    wait_for_peers(state).await;
+    // If a peer has something newer, this waits for the announcement from its primary.
     state.cluster.known_snapshots(service).await;
     let lines = state.cluster.lines(service).await;
-    let greatest = lines.iter().map(|line| line.term).max()?;
+    let greatest = lines.iter().map(|branch| branch.term).max()?;
     Some((greatest, newest_first(&lines).into_iter().map(|(id, _)| id).collect()))
 }
 
-/// What is left in the line that has the newest snapshot. That need not be the greatest one: who collects while another
-/// node pushes leads a line that the push is not in.
+/// The remaining snapshots of the branch with the newest snapshot. That need not be the greatest term: a node that
+/// collects while another pushes starts a branch without that push.
 fn newest_first(lines: &[LineView]) -> Vec<(SnapshotId, Held)> {
-    let left = |line: &LineView| {
-        let mut left = line.snapshots.clone();
-        left.retain(|(id, _)| !line.replaced.contains(id));
-        left.sort_unstable_by_key(|(_, held)| std::cmp::Reverse(*held));
-        left
+    let remaining = |branch: &LineView| {
+        let mut remaining = branch.snapshots.clone();
+        remaining.retain(|(id, _)| !branch.replaced.contains(id));
+        remaining.sort_unstable_by_key(|(_, held)| std::cmp::Reverse(*held));
+        remaining
     };
-    let all = lines.iter().map(|line| (left(line), line.term));
-    let newest = all.max_by_key(|(left, term)| (left.first().map(|(_, held)| *held), *term));
-    newest.map(|(left, _)| left).unwrap_or_default()
+    let all = lines.iter().map(|branch| (remaining(branch), branch.term));
+    let newest = all.max_by_key(|(remaining, term)| (remaining.first().map(|(_, held)| *held), *term));
+    newest.map(|(remaining, _)| remaining).unwrap_or_default()
 }
 
 async fn fetch(state: &AdminState, snapshot: SnapshotId) -> Result<(), Failure> {
@@ -51,26 +51,30 @@ async fn fetch(state: &AdminState, snapshot: SnapshotId) -> Result<(), Failure> 
     fetched.map(drop).map_err(|error| super::gather::failed(&error))
 }
 
-/// What a push continues: the newest snapshot of all, which comes here if need be. Where it can't be had the push
-/// begins a line of its own with a greater term, and the others' line is kept beside it.
+/// Determines the parent of a push: the newest snapshot in the cluster, which is fetched if necessary. If it is
+/// unavailable, the push starts a branch with a greater term, and the other branch is retained.
 pub(super) async fn before_push(state: &AdminState, service: &ServiceName) -> PushLineage {
     let node = state.cluster.node_id();
-    let newest = kept(state, service).await.and_then(|(term, kept)| Some((term, *kept.first()?)));
+    let newest =
+        replicated(state, service).await.and_then(|(term, replicated)| Some((term, *replicated.first()?)));
     let Some((term, snapshot)) = newest.filter(|(_, newest)| !state.store.has_snapshot(newest)) else {
         return from_newest(node);
     };
     let Err(failure) = fetch(state, snapshot).await else { return from_newest(node) };
-    tracing::warn!(%service, snapshot = %snapshot.short(), error = failure.error, "pushed beside the newest snapshot");
+    tracing::warn!(%service, snapshot = %snapshot.short(), error = failure.error, "the newest snapshot is unavailable; the push starts a new branch");
     let term = Term { counter: term.counter.saturating_add(1), node, nonce: rand::random() };
     PushLineage::Explicit { term, origin: None, parents: Vec::new(), seq: 1 }
 }
 
-/// A generation is collected as a whole: what it has comes here first.
+/// Fetches all snapshots of a service, because a generation is collected as a unit.
 pub(super) async fn before_collection(state: &AdminState, service: &ServiceName) -> Result<(), Failure> {
-    let kept = kept(state, service).await.map(|(_, kept)| kept).unwrap_or_default();
-    for snapshot in kept.into_iter().filter(|snapshot| !state.store.has_snapshot(snapshot)) {
+    let replicated = replicated(state, service).await.map(|(_, replicated)| replicated).unwrap_or_default();
+    for snapshot in replicated.into_iter().filter(|snapshot| !state.store.has_snapshot(snapshot)) {
         fetch(state, snapshot).await.map_err(|failure| {
-            let what = format!("{service} is collected when all of it is here: {}", failure.error);
+            let what = format!(
+                "{service} cannot be collected until all of its snapshots are here: {}",
+                failure.error
+            );
             Failure { error: what, ..failure }
         })?;
     }
@@ -94,7 +98,7 @@ mod tests {
         SnapshotId::of_manifest(&[number])
     }
 
-    fn line(term: Term, snapshots: &[(u8, Held)], replaced: &[u8]) -> LineView {
+    fn branch(term: Term, snapshots: &[(u8, Held)], replaced: &[u8]) -> LineView {
         LineView {
             term,
             server: term.node,
@@ -105,18 +109,18 @@ mod tests {
         }
     }
 
-    /// One node collected while another one pushed, and its line was the greater one. The next push, at a third node,
-    /// went on from what was collected, took the other push's number, and was not the latest.
+    /// Regression: one node collected while another pushed, and the collector's term was greater. The next push, on a
+    /// third node, continued the collected branch, reused the other push's number, and did not become the latest.
     #[test]
-    fn a_push_goes_on_from_the_newest_snapshot_and_not_from_the_greatest_line() {
+    fn a_push_continues_the_newest_snapshot_rather_than_the_greatest_term() {
         let (eighth, ninth) = (Held { term: term(8, 1), seq: 8 }, Held { term: term(9, 2), seq: 9 });
-        let collected = line(term(9, 7), &[(80, eighth)], &[]);
-        let pushed = line(term(9, 2), &[(8, eighth), (9, ninth)], &[]);
+        let collected = branch(term(9, 7), &[(80, eighth)], &[]);
+        let pushed = branch(term(9, 2), &[(8, eighth), (9, ninth)], &[]);
         assert_eq!(newest_first(&[collected.clone(), pushed]), [(id(9), ninth), (id(8), eighth)]);
-        // What both have is taken as the greater one has it, and what was replaced not at all.
-        let old = line(term(8, 1), &[(8, eighth)], &[]);
+        // A snapshot on both branches takes its ID from the greater term. Replaced snapshots are ignored.
+        let old = branch(term(8, 1), &[(8, eighth)], &[]);
         assert_eq!(newest_first(&[collected.clone(), old]), [(id(80), eighth)]);
-        let replaced = line(term(9, 2), &[(9, ninth)], &[9]);
+        let replaced = branch(term(9, 2), &[(9, ninth)], &[9]);
         assert_eq!(newest_first(&[collected, replaced]), [(id(80), eighth)]);
         assert_eq!(newest_first(&[]), []);
     }

@@ -1,4 +1,4 @@
-//! Gathering into a folder: a snapshot that is named, or the newest one that can be had whole (P14).
+//! The routes that restore a snapshot into a directory and report the progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use sustain_proto::{Held, ServiceName, SnapshotId};
 use sustain_store::{Progress, SnapshotInfo, SnapshotReader, error_chain};
 use tokio::sync::oneshot;
 
-use super::api::{GatherCall, GatherProgress, GatherQuery};
-use super::catch_up::until_peers_answer;
-use super::routes::{AdminState, Answer, Shared, blocking, body, query};
+use super::catch_up::wait_for_peers;
+use super::routes::{AdminState, ApiResult, Shared, blocking, body, query};
+use super::types::{GatherCall, GatherProgress, GatherQuery};
 use crate::limits;
 use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver};
 
-/// Gatherings that somebody watches, by the numbers that they were given.
+/// The gathers whose progress can be queried, by the number that the caller chose.
 #[derive(Debug, Default)]
 pub(crate) struct Gathers(Mutex<BTreeMap<u64, Arc<Watch>>>);
 
@@ -30,7 +30,7 @@ impl Gathers {
     }
 }
 
-/// How far one gathering is. As progress it is that of the fetching, or of a push.
+/// The progress of one gather. Its [`Progress`] implementation tracks the fetch phase, or a push.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     writing: AtomicBool,
@@ -70,7 +70,7 @@ impl Progress for Watch {
     }
 }
 
-/// The writing's progress, which is shown when all is fetched.
+/// Tracks the write phase, which is shown once the fetch is complete.
 struct Writing<'a>(&'a Watch);
 
 impl Progress for Writing<'_> {
@@ -87,7 +87,7 @@ impl Progress for Writing<'_> {
     }
 }
 
-/// A gathering, or a push, as long as its caller waits for it: who goes away has it stopped.
+/// A gather or push whose caller is waiting. Dropping it, when the caller disconnects, cancels the operation.
 pub(super) struct Call<'a> {
     gathers: &'a Gathers,
     number: Option<u64>,
@@ -112,11 +112,11 @@ impl Drop for Call<'_> {
     }
 }
 
-/// How far a gathering is that was given this number.
+/// Returns the progress of the gather with the given number.
 pub(super) async fn progress(
     State(state): Shared,
     call: Result<Query<GatherQuery>, QueryRejection>,
-) -> Answer<Option<GatherProgress>> {
+) -> ApiResult<Option<GatherProgress>> {
     let call = query(call)?;
     let watch = state.gathers.all().get(&call.watch).cloned();
     Ok(Json(watch.map(|watch| {
@@ -134,7 +134,7 @@ pub(super) async fn gather(
     State(state): Shared,
     view: Result<Query<CallerView>, QueryRejection>,
     call: Result<Json<GatherCall>, JsonRejection>,
-) -> Answer<GatherOutput> {
+) -> ApiResult<GatherOutput> {
     let call = body(call)?;
     let (view, to) = (query(view)?, call.to.clone());
     blocking(move || view.check([&to])).await?;
@@ -143,7 +143,7 @@ pub(super) async fn gather(
     let mut waiting = candidates(&state, &call.snapshot).await?.into_iter().peekable();
     let mut passed_over = Vec::new();
     while let Some(candidate) = waiting.next() {
-        let failure = match one(&state, candidate.id, &call, &watched.watch).await {
+        let failure = match gather_one(&state, candidate.id, &call, &watched.watch).await {
             Ok((report, mut output)) => {
                 output.bytes_fetched = report.bytes_fetched;
                 output.bytes_resumed = report.bytes_resumed;
@@ -154,11 +154,11 @@ pub(super) async fn gather(
             }
             Err(failure) => failure,
         };
-        // Whatever else there is would fail in the same way.
+        // After other kinds of failure, older snapshots would fail in the same way.
         if waiting.peek().is_none() || ![10, 12, 13].contains(&failure.exit_code) {
             return Err(failure);
         }
-        tracing::warn!(snapshot = %candidate.id, reason = failure.error, "passed over: an older snapshot is gathered");
+        tracing::warn!(snapshot = %candidate.id, reason = failure.error, "skipping this snapshot; gathering an older one");
         passed_over.push(PassedOver { snapshot: candidate.id, seq: candidate.seq, reason: failure.error });
     }
     Err(operations::resolve(&state.store, &call.snapshot)
@@ -166,8 +166,8 @@ pub(super) async fn gather(
         .unwrap_or_else(|| Failure::new(10, format!("there is no {}", call.snapshot))))
 }
 
-/// Fetches a snapshot and writes it into the folder: what has come while the rest is on its way, where that pays.
-async fn one(
+/// Fetches a snapshot and writes it to the directory, overlapping the two where that is faster.
+async fn gather_one(
     state: &AdminState,
     snapshot: SnapshotId,
     call: &GatherCall,
@@ -182,7 +182,7 @@ async fn one(
     let (store, to, watch) = (state.store.clone(), call.to.clone(), watch.clone());
     let replaces = call.force;
     let write = move || {
-        // A rebase may have renamed it meanwhile.
+        // A rebase may have changed its ID in the meantime.
         operations::with_snapshot(&store, &snapshot.to_string(), |snapshot| {
             operations::gather(&store, snapshot, &to, replaces, &Writing(&watch))
         })
@@ -190,8 +190,8 @@ async fn one(
     Ok((fetched, blocking(write).await?))
 }
 
-/// Fetches a snapshot, and writes it meanwhile. Where that was not done, or failed, it is left to be written from the
-/// store, which says what is wrong.
+/// Fetches a snapshot and writes it concurrently. If the write did not start or failed, the caller repeats it from
+/// the store, which reports the actual error.
 async fn fetch_and_write(
     state: &AdminState,
     snapshot: SnapshotId,
@@ -210,12 +210,12 @@ async fn fetch_and_write(
                 reader.restore_as_it_comes(target, &Writing(&watched), &wait)
             })
         };
-        // Whoever waits for it may have gone; then it is cancelled.
+        // If the receiver is gone, the operation is cancelled.
         let _ = sender.send(tokio::task::spawn_blocking(write));
     };
     let fetched = state.cluster.gather_and_read(snapshot, watch.clone(), opened).await;
     watch.writing.store(true, Ordering::Release);
-    // It ends soon where not all has come. Nobody else may write there before.
+    // The writer stops soon if the fetch was incomplete. Wait for it before anything else writes to the directory.
     let written = match receiver.await {
         Ok(writing) => writing.await.ok(),
         Err(_) => None,
@@ -234,67 +234,70 @@ pub(super) fn failed(error: &GatherError) -> Failure {
     Failure::new(exit_code, error_chain(error)).with_hint("`snapctl status` shows which nodes can be reached")
 }
 
-/// A snapshot that may be gathered.
+/// A snapshot that the gather may use.
 struct Candidate {
     id: SnapshotId,
     seq: Option<u64>,
 }
 
-/// What a text names: for `SERVICE@latest` what this node has of the service and its servers have kept by the cluster,
-/// the newest first; else a snapshot of the own store, or a full id that other nodes may know.
+/// Resolves a selector. `SERVICE@latest` yields all local and replicated snapshots of the service, newest first.
+/// Other selectors yield a local snapshot or an ID that other nodes may know.
 async fn candidates(state: &AdminState, selector: &str) -> Result<Vec<Candidate>, Failure> {
     if let Some(service) = selector.strip_suffix("@latest").and_then(|name| ServiceName::new(name).ok()) {
         return newest_first(state, &service).await;
     }
-    // Not by what is whole here: this node may hold fragments of what lies between.
+    // Do not count only the complete local snapshots: this node may have only fragments of some.
     if let Some(candidates) = nth_newest(state, selector).await {
         return Ok(candidates);
     }
-    let (store, asked) = (state.store.clone(), selector.to_owned());
-    let id = match blocking(move || operations::resolve(&store, &asked)).await {
+    let (store, requested) = (state.store.clone(), selector.to_owned());
+    let id = match blocking(move || operations::resolve(&store, &requested)).await {
         Ok(id) => id,
-        Err(failure) => elsewhere(state, selector, failure).await?,
+        Err(failure) => resolve_in_cluster(state, selector, failure).await?,
     };
     Ok(vec![Candidate { id, seq: None }])
 }
 
-/// The snapshot that an id names which this store can't find for this reason: one that the cluster keeps, or what a
-/// rebase has made of it.
-async fn elsewhere(state: &AdminState, selector: &str, failure: Failure) -> Result<SnapshotId, Failure> {
-    let listed = if failure.exit_code == 10 { begins_with(state, selector).await? } else { None };
+/// Resolves an ID that the local store does not know to a replicated snapshot, or to its new ID after a rebase.
+/// Returns `failure` if the selector is neither.
+async fn resolve_in_cluster(
+    state: &AdminState,
+    selector: &str,
+    failure: Failure,
+) -> Result<SnapshotId, Failure> {
+    let listed = if failure.exit_code == 10 { find_by_prefix(state, selector).await? } else { None };
     if let Some(id) = listed {
         return Ok(id);
     }
-    let asked: SnapshotId = selector.parse().map_err(|_| failure)?;
-    until_peers_answer(state).await;
-    Ok(state.cluster.renamed(asked).await.unwrap_or(asked))
+    let requested: SnapshotId = selector.parse().map_err(|_| failure)?;
+    wait_for_peers(state).await;
+    Ok(state.cluster.renamed(requested).await.unwrap_or(requested))
 }
 
-/// The snapshot whose id begins like this, of those that the cluster keeps and that are not whole here.
-async fn begins_with(state: &AdminState, beginning: &str) -> Result<Option<SnapshotId>, Failure> {
+/// Finds the replicated snapshot with this ID prefix, for snapshots that are not complete on this node.
+async fn find_by_prefix(state: &AdminState, prefix: &str) -> Result<Option<SnapshotId>, Failure> {
     let mut found = BTreeSet::new();
     for newest in state.cluster.keeping().await.into_iter().flat_map(|keeping| keeping.newest) {
         let lines = state.cluster.lines(&newest.level.service).await;
         let ids = lines.into_iter().flat_map(|line| line.snapshots).map(|(id, _)| id);
-        found.extend(ids.filter(|id| id.to_string().starts_with(beginning)));
+        found.extend(ids.filter(|id| id.to_string().starts_with(prefix)));
     }
     if found.len() > 1 {
-        let what = format!("{beginning} is the beginning of {} snapshots' ids", found.len());
-        return Err(Failure::new(2, what).with_hint("give more of its digits"));
+        let what = format!("the prefix {prefix} matches {} snapshots", found.len());
+        return Err(Failure::new(2, what).with_hint("give more digits of the ID"));
     }
     Ok(found.pop_first())
 }
 
-/// What `SERVICE@-1` and so on name among what this node and the others have: the forms in which a rebase has left that
-/// snapshot.
+/// Resolves `SERVICE@-N` across the cluster. Returns every ID that rebases have given that snapshot.
 async fn nth_newest(state: &AdminState, selector: &str) -> Option<Vec<Candidate>> {
     let (service, back) = selector.split_once("@-")?;
     let (service, back) = (ServiceName::new(service).ok()?, back.parse::<usize>().ok()?);
     let sorted = sorted(state, &service).await.ok()?;
     let all: BTreeSet<Held> = sorted.iter().map(|(_, held)| *held).collect();
     let wanted = all.into_iter().rev().nth(back)?;
-    let forms = sorted.into_iter().rev().filter(|(_, held)| *held == wanted);
-    Some(forms.map(|(id, held)| Candidate { id, seq: Some(held.seq) }).collect())
+    let versions = sorted.into_iter().rev().filter(|(_, held)| *held == wanted);
+    Some(versions.map(|(id, held)| Candidate { id, seq: Some(held.seq) }).collect())
 }
 
 async fn newest_first(state: &AdminState, service: &ServiceName) -> Result<Vec<Candidate>, Failure> {
@@ -302,14 +305,14 @@ async fn newest_first(state: &AdminState, service: &ServiceName) -> Result<Vec<C
     Ok(newest.map(|(id, held)| Candidate { id, seq: Some(held.seq) }).collect())
 }
 
-/// All that is known of a service, the oldest first.
+/// All known snapshots of a service, oldest first.
 async fn sorted(state: &AdminState, service: &ServiceName) -> Result<Vec<(SnapshotId, Held)>, Failure> {
     let (store, named) = (state.store.clone(), service.clone());
     let own = blocking(move || Ok(store.snapshots_known(&named))).await?;
     let held = |info: &SnapshotInfo| Held { term: info.term, seq: info.seq };
     let mut known: BTreeMap<SnapshotId, Held> =
         own.into_iter().map(|(info, _)| (info.id, held(&info))).collect();
-    until_peers_answer(state).await;
+    wait_for_peers(state).await;
     known.extend(state.cluster.known_snapshots(service).await);
     let mut sorted: Vec<_> = known.into_iter().collect();
     // A greater term wins.

@@ -5,8 +5,8 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::api::NodeStatus;
-use super::routes::{AdminState, Answer, Shared, node_status};
+use super::routes::{AdminState, ApiResult, Shared, node_status};
+use super::types::NodeStatus;
 use crate::failure::Failure;
 use crate::service::ServiceHealth;
 
@@ -34,7 +34,7 @@ pub(crate) async fn node_health(state: &AdminState) -> (NodeStatus, NodeHealth) 
     (status, NodeHealth { problems: Some(problems), services })
 }
 
-pub(super) async fn status(State(state): Shared) -> Answer<Value> {
+pub(super) async fn status(State(state): Shared) -> ApiResult<Value> {
     let (status, health) = node_health(&state).await;
     let failed = |error: serde_json::Error| Failure::new(1, error.to_string());
     let mut all = serde_json::to_value(status).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The route that gives up what a lost server did.
+//! The route that abandons an unmerged branch.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +7,39 @@ use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use sustain_proto::{Held, SnapshotId};
 
-use super::api::DeclareLostCall;
-use super::moving::{handle_of, server_of};
-use super::routes::{AdminState, Answer, Shared, blocking, body};
+use super::move_service::{handle_of, primary_of};
+use super::routes::{AdminState, ApiResult, Shared, blocking, body};
+use super::types::DeclareLostCall;
 use crate::failure::Failure;
 use crate::logic::Head;
 use crate::service::Loss;
 
-/// Shorter beginnings of ids are not looked for.
+/// Minimum length of an ID prefix.
 const ID_CHARS_MIN: usize = 4;
 
 pub(super) async fn declare(
     State(state): Shared,
     call: Result<Json<DeclareLostCall>, JsonRejection>,
-) -> Answer<Loss> {
+) -> ApiResult<Loss> {
     let call = body(call)?;
     let handle = handle_of(&state, &call.service)?;
-    let (server, name) = server_of(&state, handle).await?;
+    let (server, name) = primary_of(&state, handle).await?;
     if server != state.cluster.node_id() {
         let what = format!("{} runs on {name}", call.service);
-        return Err(Failure::new(11, what).with_hint("run it there: only the server gives something up"));
+        return Err(
+            Failure::new(11, what).with_hint("run the command there: only the primary can abandon a branch")
+        );
     }
-    let head = last_state(&state, &call).await?;
+    let head = find_head(&state, &call).await?;
     handle.declare_lost(head, "declared lost".to_owned()).await.map(Json).map_err(|reason| {
-        let what = format!("snapshot {} is not given up: {reason}", head.snapshot.short());
+        let what = format!("cannot abandon snapshot {}: {reason}", head.snapshot.short());
         Failure::new(11, what)
-            .with_hint(format!("`snapctl log {} --graph` shows what is not merged", call.service))
+            .with_hint(format!("`snapctl log {} --graph` shows the unmerged branches", call.service))
     })
 }
 
-/// The state that a text names, which must be the last one of its server.
-async fn last_state(state: &AdminState, call: &DeclareLostCall) -> Result<Head, Failure> {
+/// Resolves the requested snapshot, which must be the last one of its term.
+async fn find_head(state: &AdminState, call: &DeclareLostCall) -> Result<Head, Failure> {
     let (store, service) = (state.store.clone(), call.service.clone());
     let stored =
         blocking(move || store.snapshots(Some(&service)).map_err(|error| Failure::of(&error, error.kind())));
@@ -50,19 +52,19 @@ async fn last_state(state: &AdminState, call: &DeclareLostCall) -> Result<Head, 
     let (snapshot, held) = match named[..] {
         [(snapshot, held)] if call.snapshot.len() >= ID_CHARS_MIN => (*snapshot, *held),
         [] => {
-            let what = format!("no snapshot of {} is called {}", call.service, call.snapshot);
-            return Err(Failure::new(10, what).with_hint("`snapctl log` lists those that are here"));
+            let what = format!("no snapshot of {} matches {}", call.service, call.snapshot);
+            return Err(Failure::new(10, what).with_hint("`snapctl log` lists the snapshots on this node"));
         }
-        _ => return Err(Failure::new(2, format!("{} may be several snapshots", call.snapshot))),
+        _ => return Err(Failure::new(2, format!("the prefix {} is too short or ambiguous", call.snapshot))),
     };
     let last = known.iter().filter(|(_, other)| other.term == held.term).max_by_key(|(_, other)| other.seq);
     match last {
         Some((last, other)) if other.seq > held.seq => {
-            let what = format!("snapshot {} is not the last one of its server", snapshot.short());
-            Err(Failure::new(2, what).with_hint(format!("that is {}", last.short())))
+            let what = format!("snapshot {} is not the last one of its branch", snapshot.short());
+            Err(Failure::new(2, what).with_hint(format!("the last one is {}", last.short())))
         }
         _ => {
-            // Where the last one is nowhere, the store is to let go of the one before it.
+            // If the last snapshot is not stored here, the store must release the newest one that is.
             let here = stored.into_iter().filter(|(_, other)| other.term == held.term);
             let here = here.max_by_key(|(_, other)| other.seq).map_or(snapshot, |(id, _)| id);
             Ok(Head { snapshot: here, held, time_ms: 0 })

@@ -1,4 +1,4 @@
-//! The routes that change who belongs to the cluster.
+//! The routes that change the cluster's membership.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use sustain_gossip::{ErrorKind, MembershipError, Peer};
 use sustain_proto::NodeId;
 use sustain_store::error_chain;
 
-use super::api::{InviteCall, Invited, RemoveCall, Removed};
-use super::routes::{AdminState, Answer, Shared, body};
+use super::routes::{AdminState, ApiResult, Shared, body};
+use super::types::{InviteCall, Invited, RemoveCall, Removed};
 use crate::clock;
 use crate::failure::Failure;
 
-/// Makes an invitation.
+/// Creates an invitation.
 pub(super) async fn invite(
     State(state): Shared,
     call: Result<Json<InviteCall>, JsonRejection>,
-) -> Answer<Invited> {
+) -> ApiResult<Invited> {
     let InviteCall { holder, valid_ms } = body(call)?;
     if !holder && state.config.secret_file.is_none() {
-        return Err(Failure::new(2, "this node has no secret of the cluster to give").with_hint(
-            "invite with `--holder` a node that is to hold data only, or invite on a node with `secret-file`",
+        return Err(Failure::new(2, "this node has no cluster secret to share").with_hint(
+            "invite a storage-only node with `--holder`, or invite on a node that has a `secret-file`",
         ));
     }
     let token = state.cluster.invite(holder, Duration::from_millis(valid_ms)).await;
@@ -36,11 +36,11 @@ pub(super) async fn invite(
 pub(super) async fn remove(
     State(state): Shared,
     call: Result<Json<RemoveCall>, JsonRejection>,
-) -> Answer<Removed> {
+) -> ApiResult<Removed> {
     let RemoveCall { node, force, dry_run } = body(call)?;
     let peer = find(&state, &node)?;
     if !force {
-        object(&state, &peer).await?;
+        check_removable(&state, &peer).await?;
     }
     if !dry_run {
         state.cluster.remove(peer.id).await.map_err(|error| failure(&error))?;
@@ -48,46 +48,49 @@ pub(super) async fn remove(
     Ok(Json(Removed { id: peer.id, name: peer.name, address: peer.address.to_string() }))
 }
 
-/// Whether a text means a node: by its name, or by the beginning of its id.
+/// Whether `text` is the node's name, or a prefix of its ID of at least four characters.
 pub(super) fn is_named(text: &str, id: &NodeId, name: &str) -> bool {
     name == text || (text.len() >= 4 && id.to_string().starts_with(text))
 }
 
-/// The one node that a text names, by its name or by the beginning of its id.
+/// Finds the single peer that `text` names.
 fn find(state: &AdminState, text: &str) -> Result<Peer, Failure> {
     let own = state.cluster.node_id();
     if is_named(text, &own, &state.config.name) {
-        return Err(Failure::new(2, "a node can't remove itself: whom it has admitted would go with it")
-            .with_hint("run `snapctl remove` at another node, with that one's --config"));
+        return Err(Failure::new(
+            2,
+            "a node cannot remove itself: that would also remove the nodes it admitted",
+        )
+        .with_hint("run `snapctl remove` on another node, with that node's --config"));
     }
     let peers = state.cluster.peers().into_iter().map(|status| status.peer);
     let mut found: Vec<Peer> = peers.filter(|peer| is_named(text, &peer.id, &peer.name)).collect();
     match (found.pop(), found.len()) {
         (Some(peer), 0) => Ok(peer),
-        (Some(_), _) => Err(Failure::new(2, format!("several nodes are called {text}"))
-            .with_hint("name it by its id: `snapctl status --json` shows all of it")),
+        (Some(_), _) => Err(Failure::new(2, format!("several nodes match {text}"))
+            .with_hint("use the node's ID, which `snapctl status --json` shows in full")),
         (None, _) => {
-            let is_it =
+            let has_name =
                 |removed: &sustain_gossip::membership::RemovedNode| removed.name.as_deref() == Some(text);
-            let gone =
-                state.cluster.removed().into_iter().any(|(id, it)| is_it(&it) || id.to_string() == text);
-            let what = if gone { "was removed already" } else { "is no member of this cluster" };
+            let was_removed =
+                state.cluster.removed().into_iter().any(|(id, it)| has_name(&it) || id.to_string() == text);
+            let what = if was_removed { "was already removed" } else { "is not a member of this cluster" };
             Err(Failure::new(10, format!("{text} {what}")).with_hint("`snapctl status` lists the members"))
         }
     }
 }
 
-/// What speaks against removing a node, unless it is meant.
-async fn object(state: &AdminState, peer: &Peer) -> Result<(), Failure> {
+/// Refuses a removal that requires `--force`.
+async fn check_removable(state: &AdminState, peer: &Peer) -> Result<(), Failure> {
     if state.cluster.peers().len() == 1 {
         return Err(Failure::new(2, format!("{} is the last other node", peer.name))
-            .with_hint("`--force` removes it all the same; nothing is durable on a single node"));
+            .with_hint("`--force` removes it anyway; nothing is durable on a single node"));
     }
     for service in &state.services {
         let server = service.status().await.and_then(|status| status.server);
         if server == Some(peer.id) {
-            return Err(Failure::new(2, format!("{} is the server of {}", peer.name, service.name()))
-                .with_hint("`--force` removes it all the same: its VM ends, and another node takes over"));
+            return Err(Failure::new(2, format!("{} is the primary of {}", peer.name, service.name()))
+                .with_hint("`--force` removes it anyway: its VM stops, and another node takes over"));
         }
     }
     Ok(())

@@ -16,12 +16,12 @@ use sustain_proto::{Forks, NodeId, ServiceName};
 use sustain_store::{NoProgress, Pace, ServiceKeys, Store, VerifyReport};
 use tokio::time::Instant;
 
-use super::api::{
-    EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
-};
 use super::catch_up::before_push;
 use super::gather::{self, Gathers};
-use super::{copying, drill, health, losses, membership, moving, resolving, upkeep};
+use super::types::{
+    EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
+};
+use super::{copy, drill, health, losses, membership, move_service, resolve, upkeep};
 use crate::config::Config;
 use crate::events::{EventLog, NodeEvent};
 use crate::limits;
@@ -32,7 +32,7 @@ use crate::replica::retain::retain_files;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::{ServiceHandle, ServiceStatus};
 
-/// What the routes work on.
+/// The state shared by all routes.
 pub(crate) struct AdminState {
     pub(crate) config: Config,
     pub(crate) store: Store,
@@ -46,7 +46,7 @@ pub(crate) struct AdminState {
 }
 
 pub(super) type Shared = State<Arc<AdminState>>;
-pub(super) type Answer<T> = Result<Json<T>, Failure>;
+pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
 
 /// All routes.
 pub(super) fn router(state: Arc<AdminState>) -> Router {
@@ -63,9 +63,9 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
         .route("/v1/keys", get(keys))
         .route("/v1/invite", post(membership::invite))
         .route("/v1/remove", post(membership::remove))
-        .route("/v1/move", post(moving::move_service))
-        .route("/v1/copy", post(copying::copy))
-        .route("/v1/resolve", post(resolving::resolve))
+        .route("/v1/move", post(move_service::move_service))
+        .route("/v1/copy", post(copy::copy))
+        .route("/v1/resolve", post(resolve::resolve))
         .route("/v1/drill", post(drill::drill))
         .route("/v1/declare-lost", post(losses::declare))
         .route("/v1/log", get(log))
@@ -94,16 +94,16 @@ pub(super) fn query<T>(parsed: Result<Query<T>, QueryRejection>) -> Result<T, Fa
     parsed.map(|Query(call)| call).map_err(|error| Failure::new(2, error.body_text()))
 }
 
-/// Runs what blocks on a thread for it.
+/// Runs `work` on the blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Failure::new(1, error.to_string()))?
 }
 
-/// Does what changes pushed files in the store, and then has those services kept as they are by now. Who asked may have
-/// gone away meanwhile: what was begun here comes to its end all the same.
-pub(super) async fn changing<T: Send + 'static>(
+/// Runs an operation that changes pushed files, then updates the replication of the services that `changed` returns.
+/// Both steps complete even if the caller disconnects.
+pub(super) async fn change_files<T: Send + 'static>(
     state: &Arc<AdminState>,
     changed: impl FnOnce(&T) -> Vec<ServiceName> + Send + 'static,
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
@@ -119,8 +119,8 @@ pub(super) async fn changing<T: Send + 'static>(
     .await
 }
 
-/// Tries again for a while what the store is too busy for: the node itself may be letting go of an older generation.
-pub(super) fn patiently<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+/// Retries for a limited time while the store is busy, for example because the node is pruning an old generation.
+pub(super) fn retry_while_busy<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
     let began = std::time::Instant::now();
     loop {
         match work() {
@@ -174,22 +174,22 @@ pub(super) async fn node_status(state: &AdminState, services: Vec<ServiceStatus>
 async fn events(
     State(state): Shared,
     call: Result<Query<EventsQuery>, QueryRejection>,
-) -> Answer<Vec<NodeEvent>> {
+) -> ApiResult<Vec<NodeEvent>> {
     let call = query(call)?;
-    let patience = Duration::from_millis(call.wait_ms).min(limits::EVENTS_WAIT_MAX);
-    Ok(Json(state.events.wait_after(call.after, patience).await))
+    let timeout = Duration::from_millis(call.wait_ms).min(limits::EVENTS_WAIT_MAX);
+    Ok(Json(state.events.wait_after(call.after, timeout).await))
 }
 
-/// A service of the configuration is snapshotted and rebased by its server alone: files pushed in between would
-/// be restored as if they were its state.
-pub(super) fn refuse_sustained(
+/// Rejects an operation on a configured service. Only its primary may snapshot and rebase it: pushed files would be
+/// restored as if they were its state.
+pub(super) fn reject_configured_service(
     state: &AdminState,
     service: &ServiceName,
     what: &str,
     hint: &str,
 ) -> Result<(), Failure> {
     if state.config.services.iter().any(|known| known.name == *service) {
-        return Err(Failure::new(2, format!("{service} is a service of this cluster: its server {what}"))
+        return Err(Failure::new(2, format!("{service} is a service of this cluster: its primary {what}"))
             .with_hint(hint));
     }
     Ok(())
@@ -199,10 +199,10 @@ async fn push(
     State(state): Shared,
     view: Result<Query<CallerView>, QueryRejection>,
     call: Result<Json<PushCall>, JsonRejection>,
-) -> Answer<PushOutput> {
+) -> ApiResult<PushOutput> {
     let call = body(call)?;
     let hint = "push files under another service name";
-    refuse_sustained(&state, &call.service, "takes its snapshots", hint)?;
+    reject_configured_service(&state, &call.service, "takes its snapshots", hint)?;
     let (view, regions) = (query(view)?, call.regions.clone());
     blocking(move || view.check(regions.iter().flat_map(RegionFile::paths))).await?;
     let (store, service) = (state.store.clone(), call.service.clone());
@@ -214,70 +214,75 @@ async fn push(
             PushFiles { service: &call.service, regions: &call.regions, since: call.since.as_deref() };
         operations::push(&store, &files, &lineage, &*watch)
     };
-    changing(&state, |_| vec![service], || patiently(push)).await.map(Json)
+    change_files(&state, |_| vec![service], || retry_while_busy(push)).await.map(Json)
 }
 
-/// What to say of a service of which no snapshot is here, if the cluster keeps some.
-async fn elsewhere(state: &AdminState, service: &ServiceName) -> Option<Failure> {
+/// The error for a service with replicated snapshots but no complete one on this node.
+async fn not_local_failure(state: &AdminState, service: &ServiceName) -> Option<Failure> {
     let lines = state.cluster.lines(service).await;
-    let kept = lines.iter().map(|line| line.snapshots.len() as u64).sum::<u64>();
+    let replicated = lines.iter().map(|line| line.snapshots.len() as u64).sum::<u64>();
     let what = format!(
-        "no snapshot of {service} is here as a whole; the cluster keeps {}",
-        counted(kept, "snapshot", "snapshots")
+        "no snapshot of {service} is complete on this node; the cluster stores {}",
+        counted(replicated, "snapshot", "snapshots")
     );
     let peers = state.cluster.peers();
     let lost = |line: &&LineView| !peers.iter().any(|peer| peer.peer.id == line.server && peer.reachable);
-    if kept > 0 && lines.iter().all(|line| line.spread.is_empty() && lost(&line)) {
+    if replicated > 0 && lines.iter().all(|line| line.spread.is_empty() && lost(&line)) {
         let name = |id: &NodeId| {
             let peer = peers.iter().find(|peer| peer.peer.id == *id);
             peer.map_or_else(|| id.short(), |peer| peer.peer.name.clone())
         };
-        let servers: BTreeSet<String> = lines.iter().map(|line| name(&line.server)).collect();
-        let servers = servers.into_iter().collect::<Vec<_>>().join(", ");
-        let what = format!("{what}, which can't be had now: as far as is known only {servers} had all of it");
-        return Some(Failure::new(10, what).with_hint(format!("start {servers} again, if that can be done")));
+        let primaries: BTreeSet<String> = lines.iter().map(|line| name(&line.server)).collect();
+        let primaries = primaries.into_iter().collect::<Vec<_>>().join(", ");
+        let what = format!(
+            "{what}, currently unavailable: only {primaries} had all of the data, as far as is known"
+        );
+        return Some(Failure::new(10, what).with_hint(format!("restart {primaries}, if possible")));
     }
-    let hint = format!("`snapctl gather {service}@latest --to FOLDER` fetches the newest");
-    (kept > 0).then(|| Failure::new(10, what).with_hint(hint))
+    let hint = format!("`snapctl gather {service}@latest --to DIR` fetches the newest");
+    (replicated > 0).then(|| Failure::new(10, what).with_hint(hint))
 }
 
 async fn log(
     State(state): Shared,
     call: Result<Query<ServiceCall>, QueryRejection>,
-) -> Answer<Vec<LogEntry>> {
+) -> ApiResult<Vec<LogEntry>> {
     let call = query(call)?;
     let (store, node) = (state.store.clone(), state.cluster.node_id());
-    // The server of a service tells all nodes that have it in their configuration; of plain files the node that stored
-    // them hears at once, and the others some time after all have them.
-    let told = state.config.services.iter().any(|known| known.name == call.service);
+    // A primary announces durability to all nodes that configure the service. For pushed files, the node that stored
+    // them learns it immediately, and the others some time after all nodes have them.
+    let is_configured = state.config.services.iter().any(|known| known.name == call.service);
     let service = call.service.clone();
     let list = match blocking(move || log::log(&store, &call.service)).await {
         Err(failure) if failure.exit_code == 10 => {
-            return Err(elsewhere(&state, &service).await.unwrap_or(failure));
+            return Err(not_local_failure(&state, &service).await.unwrap_or(failure));
         }
         list => list?,
     };
-    let forks = match moving::handle_of(&state, &service) {
+    let forks = match move_service::handle_of(&state, &service) {
         Ok(handle) => handle.forks().await.unwrap_or_default(),
         Err(_) => Forks::default(),
     };
     let mergers = log::mergers(&list, &forks);
     let entry = |listed: Listed| {
         let info = &listed.info;
-        let is_told = told || info.durable || info.term.node == node;
+        let is_known = is_configured || info.durable || info.term.node == node;
         let merged_by = mergers.get(&info.id).copied();
-        LogEntry { durable: is_told.then_some(info.durable), merged_by, listed }
+        LogEntry { durable: is_known.then_some(info.durable), merged_by, listed }
     };
     Ok(Json(list.into_iter().map(entry).collect()))
 }
 
-async fn keys(State(state): Shared) -> Answer<Vec<ServiceKeys>> {
+async fn keys(State(state): Shared) -> ApiResult<Vec<ServiceKeys>> {
     let store = state.store.clone();
     blocking(move || Ok(store.all_keys())).await.map(Json)
 }
 
-/// Services go on beside it. Packs that are set aside are then sent again by other nodes.
-async fn verify(State(state): Shared, call: Result<Json<VerifyCall>, JsonRejection>) -> Answer<VerifyReport> {
+/// Verifies the store while services keep running. Other nodes then resend quarantined packs.
+async fn verify(
+    State(state): Shared,
+    call: Result<Json<VerifyCall>, JsonRejection>,
+) -> ApiResult<VerifyReport> {
     let (store, call) = (state.store.clone(), body(call)?);
     blocking(move || verify::verify(&store, &call, Pace::Behind, &NoProgress)).await.map(Json)
 }

@@ -11,11 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::routes::{AdminState, router};
 
-/// Binds the socket with mode 0600. A socket that a dead daemon left behind is replaced; one that a living
-/// daemon answers on is not.
+/// Binds the socket with mode 0600. Replaces a stale socket, but not one on which a daemon is listening.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     if UnixStream::connect(path).is_ok() {
-        return Err(io::Error::new(io::ErrorKind::AddrInUse, "another daemon answers on it"));
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, "another daemon is listening on it"));
     }
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -26,10 +25,10 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Answers until cancelled.
+/// Serves requests until cancelled.
 pub(crate) async fn serve(listener: UnixListener, state: Arc<AdminState>, cancel: CancellationToken) {
     let serving = axum::serve(listener, router(state)).with_graceful_shutdown(cancel.cancelled_owned());
     if let Err(error) = serving.await {
-        tracing::error!(%error, "the admin API has ended");
+        tracing::error!(%error, "the admin API failed");
     }
 }

@@ -1,4 +1,4 @@
-//! The routes that keep the store small.
+//! The routes for rebase, garbage collection and pins.
 
 use std::sync::Arc;
 
@@ -9,7 +9,9 @@ use sustain_proto::ServiceName;
 use sustain_store::{NamedPin, NoProgress, RebasePolicy};
 
 use super::catch_up::before_collection;
-use super::routes::{AdminState, Answer, Shared, blocking, body, changing, patiently, refuse_sustained};
+use super::routes::{
+    AdminState, ApiResult, Shared, blocking, body, change_files, reject_configured_service, retry_while_busy,
+};
 use crate::failure::Failure;
 use crate::ops::upkeep::{
     self, GcCall, GcOutput, Keep, Manner, PinCall, RebaseCall, RebaseOutput, UnpinCall,
@@ -18,27 +20,30 @@ use crate::ops::upkeep::{
 pub(super) async fn rebase(
     State(state): Shared,
     call: Result<Json<RebaseCall>, JsonRejection>,
-) -> Answer<RebaseOutput> {
+) -> ApiResult<RebaseOutput> {
     let call = body(call)?;
-    let hint = "`rebase-after` in its configuration says after how many snapshots";
-    refuse_sustained(&state, &call.service, "rebases it by itself", hint)?;
+    let hint = "`rebase-after` in its configuration sets the number of snapshots between rebases";
+    reject_configured_service(&state, &call.service, "rebases it automatically", hint)?;
     before_collection(&state, &call.service).await?;
     let (store, dry_run, service) = (state.store.clone(), call.dry_run, call.service.clone());
     let changed = move |output: &RebaseOutput| match output {
         RebaseOutput::Done(_) if !dry_run => vec![service],
         _ => Vec::new(),
     };
-    let rebase = move || patiently(|| upkeep::rebase(&store, &call, true, &NoProgress));
-    changing(&state, changed, rebase).await.map(Json)
+    let rebase = move || retry_while_busy(|| upkeep::rebase(&store, &call, true, &NoProgress));
+    change_files(&state, changed, rebase).await.map(Json)
 }
 
-/// Collects what was pushed as files. The services of the configuration are their servers'; what those would do can be
-/// asked for.
-pub(super) async fn gc(State(state): Shared, call: Result<Json<GcCall>, JsonRejection>) -> Answer<GcOutput> {
+/// Collects pushed files. Configured services are collected by their primaries; for those, only a dry run is allowed.
+pub(super) async fn gc(
+    State(state): Shared,
+    call: Result<Json<GcCall>, JsonRejection>,
+) -> ApiResult<GcOutput> {
     let call = body(call)?;
     if let (Some(service), false) = (&call.service, call.dry_run) {
-        let hint = "`--dry-run` says what its next rebase drops; `keep-last` and others in its configuration decide it";
-        refuse_sustained(&state, service, "collects it by itself", hint)?;
+        let hint = "`--dry-run` shows what its next rebase drops; the `keep-*` keys in its configuration control \
+             that";
+        reject_configured_service(&state, service, "collects it automatically", hint)?;
     }
     for service in services(&state, &call)? {
         if !state.config.services.iter().any(|known| known.name == service) {
@@ -50,7 +55,7 @@ pub(super) async fn gc(State(state): Shared, call: Result<Json<GcCall>, JsonReje
         let services = output.services.iter().filter(|_| !output.dry_run);
         services.map(|report| report.service.clone()).collect()
     };
-    changing(&state, changed, move || collect(&known, &call)).await.map(Json)
+    change_files(&state, changed, move || collect(&known, &call)).await.map(Json)
 }
 
 fn services(state: &AdminState, call: &GcCall) -> Result<Vec<ServiceName>, Failure> {
@@ -64,8 +69,8 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
     let store = &state.store;
     let mut output = GcOutput { dry_run: call.dry_run, ..GcOutput::default() };
     for service in services(state, call)? {
-        let sustained = state.config.services.iter().find(|known| known.name == service);
-        let rules = match sustained {
+        let configured = state.config.services.iter().find(|known| known.name == service);
+        let rules = match configured {
             Some(_) if call.service.is_none() => {
                 output.left_to_servers.push(service);
                 continue;
@@ -74,8 +79,10 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
             Some(known) => (call.keep.retention(), known.policy()),
             None => (call.keep.retention(), RebasePolicy::default()),
         };
-        let how = Manner { dry_run: call.dry_run, is_followed: true };
-        output.services.push(patiently(|| upkeep::collect(store, &service, rules, how, &NoProgress))?);
+        let options = Manner { dry_run: call.dry_run, is_followed: true };
+        output
+            .services
+            .push(retry_while_busy(|| upkeep::collect(store, &service, rules, options, &NoProgress))?);
     }
     Ok(output)
 }
@@ -83,17 +90,20 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
 pub(super) async fn pin(
     State(state): Shared,
     call: Result<Json<PinCall>, JsonRejection>,
-) -> Answer<NamedPin> {
+) -> ApiResult<NamedPin> {
     let (call, store) = (body(call)?, state.store.clone());
     blocking(move || upkeep::pin(&store, &call)).await.map(Json)
 }
 
-pub(super) async fn unpin(State(state): Shared, call: Result<Json<UnpinCall>, JsonRejection>) -> Answer<()> {
+pub(super) async fn unpin(
+    State(state): Shared,
+    call: Result<Json<UnpinCall>, JsonRejection>,
+) -> ApiResult<()> {
     let (call, store) = (body(call)?, state.store.clone());
     blocking(move || upkeep::unpin(&store, &call)).await.map(Json)
 }
 
-pub(super) async fn pins(State(state): Shared) -> Answer<Vec<NamedPin>> {
+pub(super) async fn pins(State(state): Shared) -> ApiResult<Vec<NamedPin>> {
     let store = state.store.clone();
     blocking(move || upkeep::pins(&store)).await.map(Json)
 }

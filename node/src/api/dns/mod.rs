@@ -1,5 +1,5 @@
-//! Every node can answer for a zone of the DNS, if its configuration says so: a service's name leads to the node that
-//! serves (P23). Whoever runs the parent zone points it at some of the nodes, and no server but theirs is needed.
+//! An optional authoritative DNS server, in which a service's name resolves to its primary. The parent zone delegates
+//! to some of the nodes; no other server is needed.
 
 mod zone;
 
@@ -16,32 +16,32 @@ use crate::limits;
 use crate::service::ServiceHandle;
 use zone::View;
 
-/// Answers until cancelled.
+/// Serves queries until cancelled.
 pub(crate) async fn serve(socket: UdpSocket, state: Arc<AdminState>, cancel: CancellationToken) {
     let Some(zone) = state.config.dns.as_ref().and_then(|dns| Name::new(&dns.zone).ok()) else { return };
     let mut datagram = [0; zone::QUERY_BYTES_MAX];
-    let mut seen: Option<(Instant, View)> = None;
+    let mut cached: Option<(Instant, View)> = None;
     loop {
         let received = tokio::select! {
             () = cancel.cancelled() => return,
             received = socket.recv_from(&mut datagram) => received,
         };
-        // What could not be sent to somebody before is told here, too.
+        // Errors from earlier sends are also reported here; ignore them.
         let Ok((bytes, from)) = received else { continue };
         let now = Instant::now();
-        let view = match seen.take().filter(|(at, _)| now - *at < limits::DNS_VIEW) {
+        let view = match cached.take().filter(|(at, _)| now - *at < limits::DNS_VIEW) {
             Some((at, view)) => (at, view),
-            None => (now, look(&state)),
+            None => (now, current_view(&state)),
         };
         if let Some(answer) = zone::answer(&zone, &view.1, &datagram[..bytes]) {
             let _ = socket.send_to(&answer, from).await;
         }
-        seen = Some(view);
+        cached = Some(view);
     }
 }
 
-/// What this node knows of who is where.
-fn look(state: &AdminState) -> View {
+/// The current addresses of the services and nodes, as known to this node.
+fn current_view(state: &AdminState) -> View {
     let Some(own) = state.config.own() else { return View::default() };
     let own = (own.name.clone(), own.address.ip());
     let peers = state.cluster.peers();
@@ -52,9 +52,9 @@ fn look(state: &AdminState) -> View {
     };
     let services =
         state.services.iter().map(|handle| (handle.name().to_string(), address_of(handle))).collect();
-    // Those that can be reached first: few are told as name servers.
-    let (near, far): (Vec<_>, Vec<_>) = peers.iter().partition(|status| status.reachable);
-    let others = near.into_iter().chain(far);
+    // Reachable nodes come first, because only the first few are listed as name servers.
+    let (reachable, unreachable): (Vec<_>, Vec<_>) = peers.iter().partition(|status| status.reachable);
+    let others = reachable.into_iter().chain(unreachable);
     let others = others.map(|status| (status.peer.name.clone(), status.peer.address.ip()));
     View { services, nodes: std::iter::once(own.clone()).chain(others).collect() }
 }

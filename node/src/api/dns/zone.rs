@@ -1,40 +1,39 @@
-//! Logic: what is answered to a question: an address for each service and for each node, under the zone's name.
+//! Logic: answers DNS queries with an address for each service and node in the zone.
 //!
-//! | asked for | answer |
+//! | query | answer |
 //! |---|---|
-//! | `SERVICE.ZONE` | the address of the node that serves; while nobody does, of the one that is asked |
+//! | `SERVICE.ZONE` | the address of the primary, or of the queried node while there is none |
 //! | `NODE.ZONE` | that node's address |
-//! | `ZONE` | SOA, and some of the nodes as name servers, each of which answers for the zone |
+//! | `ZONE` | SOA, and some of the nodes as authoritative name servers |
 //!
-//! The messages are those of RFC 1035 and, where the one who asks uses it, RFC 6891. What would take more than a plain
-//! datagram (512 bytes) is left out.
+//! Messages follow RFC 1035, and RFC 6891 if the client uses EDNS. A response that exceeds 512 bytes is truncated.
 
 use std::net::IpAddr;
 
 use simple_dns::rdata::{A, AAAA, NS, OPT, RData, SOA};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, TYPE};
 
-/// For how long an answer about a service counts, in seconds: another node may serve by then.
+/// TTL of a service's record in seconds. It is short because another node may take over.
 const SERVICE_TTL: u32 = 5;
-/// The same about a node.
+/// TTL of a node's record in seconds.
 const NODE_TTL: u32 = 60;
-/// Nodes that are told as name servers, at most.
+/// Maximum number of nodes listed as name servers.
 const SERVERS_MAX: usize = 4;
-/// What any resolver takes in one datagram.
+/// The datagram size that every resolver accepts.
 const ANSWER_BYTES_MAX: usize = 512;
-/// What this node takes in one, as it says to those who ask.
+/// The datagram size that this node accepts and advertises.
 pub(super) const QUERY_BYTES_MAX: usize = 1_232;
 
 /// Names and their addresses, as this node sees them now.
 #[derive(Debug, Clone, Default)]
 pub(super) struct View {
-    /// Where each service's clients are to go.
+    /// The address that each service's clients should use.
     pub(super) services: Vec<(String, IpAddr)>,
     /// The nodes, this one first.
     pub(super) nodes: Vec<(String, IpAddr)>,
 }
 
-/// The answer to a datagram; none to what asks nothing.
+/// Returns the response to a datagram, or `None` if it is not a query.
 pub(super) fn answer(zone: &Name<'_>, view: &View, datagram: &[u8]) -> Option<Vec<u8>> {
     let query = match Packet::parse(datagram) {
         Ok(query) => query,
@@ -75,7 +74,7 @@ pub(super) fn answer(zone: &Name<'_>, view: &View, datagram: &[u8]) -> Option<Ve
     reply.build_bytes_vec_compressed().ok()
 }
 
-/// What can't be read is answered by its number, unless it is an answer itself.
+/// Returns a format error with the ID of an unparsable datagram, unless the datagram is itself a response.
 fn malformed(datagram: &[u8]) -> Option<Vec<u8>> {
     let [high, low, flags, ..] = *datagram else { return None };
     let is_query = datagram.len() >= 12 && flags & 0x80 == 0;
@@ -174,7 +173,7 @@ mod tests {
         query
     }
 
-    /// The code, what is answered and what is told besides, as texts.
+    /// Returns the response code, the answers as text, and the number of authority records.
     fn ask(query: &Packet<'_>) -> (RCODE, Vec<String>, usize) {
         let zone = Name::new("home.example").unwrap();
         let bytes = answer(&zone, &view(), &query.build_bytes_vec().unwrap()).unwrap();
@@ -200,14 +199,14 @@ mod tests {
         assert_eq!(ask(&query("home.example", TYPE::SOA)), found("SOA"));
         let servers: Vec<String> = (1..=4).map(|node| format!("node-{node}.home.example")).collect();
         assert_eq!(ask(&query("home.example", TYPE::NS)), (RCODE::NoError, servers, 0));
-        // There is the name, and nothing of that kind; there is no such name; it is another's.
+        // A name without a record of that type, a nonexistent name, and a name outside the zone.
         assert_eq!(ask(&query("mail.home.example", TYPE::AAAA)), (RCODE::NoError, vec![], 1));
         assert_eq!(ask(&query("a.mail.home.example", TYPE::A)), (RCODE::NameError, vec![], 1));
         assert_eq!(ask(&query("mail.example", TYPE::A)), (RCODE::Refused, vec![], 0));
     }
 
     #[test]
-    fn who_speaks_of_later_things_is_told_what_is_spoken_here() {
+    fn unsupported_versions_and_opcodes_are_rejected() {
         let mut extended = query("mail.home.example", TYPE::A);
         let options = |version| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version };
         *extended.opt_mut() = Some(options(0));
@@ -219,9 +218,9 @@ mod tests {
         assert_eq!(ask(&update).0, RCODE::NotImplemented);
     }
 
-    /// Two servers would answer each other for ever.
+    /// Otherwise two servers could reply to each other forever.
     #[test]
-    fn answers_are_not_answered() {
+    fn responses_are_ignored() {
         let zone = Name::new("home.example").unwrap();
         let reply = query("mail.home.example", TYPE::A).into_reply().build_bytes_vec().unwrap();
         assert_eq!(answer(&zone, &view(), &reply), None);
@@ -230,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_datagram_harms(bytes in proptest::collection::vec(any::<u8>(), 0..80), flips in 0..40_usize) {
+        fn arbitrary_datagrams_get_a_bounded_response(bytes in proptest::collection::vec(any::<u8>(), 0..80), flips in 0..40_usize) {
             let zone = Name::new("home.example").unwrap();
             let mut asked = query("mail.home.example", TYPE::A).build_bytes_vec().unwrap();
             for (at, byte) in bytes.iter().enumerate().take(flips) {

@@ -1,4 +1,4 @@
-//! A listener that takes so many connections and no more: anybody may connect, and each takes a descriptor.
+//! A listener with a connection limit. The port is unauthenticated, and each connection uses a file descriptor.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,21 +14,21 @@ use tokio::time::{Instant, Sleep};
 
 use crate::limits;
 
-/// Further ones wait until one of them ends.
-pub(super) struct Few {
+/// Connections beyond the limit wait until one closes.
+pub(super) struct LimitedListener {
     listener: TcpListener,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-/// A connection, and its place. It ends when nothing has passed for long.
-pub(super) struct Placed {
+/// A connection that holds a permit, and fails after an idle timeout.
+pub(super) struct Connection {
     stream: TcpStream,
     idle: Pin<Box<Sleep>>,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Placed {
-    /// Notes that something has passed, or looks whether nothing has for too long.
+impl Connection {
+    /// Resets the idle timer after progress, and checks it otherwise.
     fn watch<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
             self.idle.as_mut().reset(Instant::now() + limits::HTTP_IDLE);
@@ -38,22 +38,22 @@ impl Placed {
     }
 }
 
-impl Few {
+impl LimitedListener {
     pub(super) fn new(listener: TcpListener) -> Self {
-        Self { listener, places: Arc::new(Semaphore::new(limits::HTTP_CONNECTIONS_MAX)) }
+        Self { listener, permits: Arc::new(Semaphore::new(limits::HTTP_CONNECTIONS_MAX)) }
     }
 }
 
-impl Listener for Few {
-    type Io = Placed;
+impl Listener for LimitedListener {
+    type Io = Connection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Placed, SocketAddr) {
-        // It is never closed.
-        let place = self.places.clone().acquire_owned().await.ok();
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
+        // The semaphore is never closed.
+        let permit = self.permits.clone().acquire_owned().await.ok();
         let (stream, address) = Listener::accept(&mut self.listener).await;
         let idle = Box::pin(tokio::time::sleep(limits::HTTP_IDLE));
-        (Placed { stream, idle, _place: place }, address)
+        (Connection { stream, idle, _permit: permit }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -61,7 +61,7 @@ impl Listener for Few {
     }
 }
 
-impl AsyncRead for Placed {
+impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -72,7 +72,7 @@ impl AsyncRead for Placed {
     }
 }
 
-impl AsyncWrite for Placed {
+impl AsyncWrite for Connection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

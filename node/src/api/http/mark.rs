@@ -1,11 +1,11 @@
-//! How a snapshot is named to clients: by its server's term and its number.
+//! Marks, which identify a snapshot to clients by its term and sequence number.
 
 use std::fmt;
 use std::str::FromStr;
 
 use sustain_proto::{Held, NodeId, Term};
 
-/// The text of a mark: `NUMBER-COUNTER-NONCE-NODE`, the nonce and the node in hexadecimal digits.
+/// A mark. Its text form is `NUMBER-COUNTER-NONCE-NODE`, with the nonce and the node in hexadecimal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark(pub(super) Held);
 
@@ -28,7 +28,7 @@ impl FromStr for Mark {
             let term = Term { counter: counter.parse().ok()?, node, nonce };
             Some(Self(Held { term, seq: seq.parse().ok()? })).filter(|_| parts.next().is_none())
         };
-        read().ok_or("no mark: it must be as `mark` gave it")
+        read().ok_or("invalid mark: use the text that `mark` returned")
     }
 }
 
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_read_as_it_was_written_and_nothing_else_is_one() {
+    fn marks_round_trip_and_invalid_text_is_rejected() {
         let term = Term { counter: 3, node: NodeId::from_bytes([0xab; 32]), nonce: u64::MAX };
         let mark = Mark(Held { term, seq: 17 });
         let text = mark.to_string();

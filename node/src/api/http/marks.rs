@@ -1,8 +1,9 @@
-//! Whether what a client did is safe (P34).
+//! Lets a client find out whether its write is durable.
 //!
-//! A client takes a mark, does something, and takes another one when it has its answer. If both are of one server,
-//! every snapshot from the second mark on has what was done; when that is durable, so is this. If the server is lost
-//! before, and another one goes on from an older state, the client is told that, and does it again.
+//! The client takes a mark, sends its request, and takes a second mark after the response. If both marks come from
+//! the same primary, every snapshot from the second mark on includes the write, so the write is durable once that
+//! snapshot is. If the primary fails first and a successor resumes from an older snapshot, the client is told so and
+//! retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,13 +29,13 @@ pub(super) struct Marked {
 
 #[derive(Deserialize)]
 pub(super) struct After {
-    /// The mark from before what was done.
+    /// The mark taken before the write.
     #[serde(default)]
     after: Option<String>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Patience {
+pub(super) struct Wait {
     /// How long to wait for a decision.
     #[serde(default)]
     wait_ms: u64,
@@ -55,13 +56,13 @@ pub(super) async fn mark(
     let handle = handle(&state, &service)?;
     let after = after.map(|text| read(&text)).transpose()?;
     let marked = match handle.status().await.and_then(|status| status.server) {
-        None => Err("there is no server now".to_owned()),
+        None => Err("there is currently no primary".to_owned()),
         Some(server) if server == state.cluster.node_id() => handle.mark().await,
         Some(server) => ask(&state, server, handle.name().clone()).await,
     };
     let mark = marked.map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")))?;
     if after.is_some_and(|after| after.term.run() != mark.term.run()) {
-        let what = "another server has taken over since that mark: do it again\n".to_owned();
+        let what = "another primary has taken over since that mark: retry the request\n".to_owned();
         return Err((StatusCode::CONFLICT, what));
     }
     Ok(Json(Marked { mark: Mark(mark).to_string() }))
@@ -74,7 +75,7 @@ fn read(text: &str) -> Result<Held, Refusal> {
 async fn ask(state: &AdminState, server: NodeId, service: ServiceName) -> Result<Held, String> {
     match state.cluster.request(server, Request::Mark { service }, limits::MARK_PATIENCE).await {
         Ok(Response::Mark(mark)) => Ok(mark),
-        Ok(_) => Err("the server answers something else".to_owned()),
+        Ok(_) => Err("the primary sent an unexpected response".to_owned()),
         Err(error) => Err(error_chain(&error)),
     }
 }
@@ -82,7 +83,7 @@ async fn ask(state: &AdminState, server: NodeId, service: ServiceName) -> Result
 pub(super) async fn fate(
     State(state): State<Arc<AdminState>>,
     Path((service, mark)): Path<(String, String)>,
-    Query(Patience { wait_ms }): Query<Patience>,
+    Query(Wait { wait_ms }): Query<Wait>,
 ) -> Result<Json<Fate>, Refusal> {
     let handle = handle(&state, &service)?;
     let mark = read(&mark)?;

@@ -1,12 +1,12 @@
-//! What anybody may ask a node over HTTP, if its configuration says where: whether what a client did is safe, and
-//! numbers for monitoring. Nothing can be changed here; the admin API is for that.
+//! The optional, unauthenticated HTTP API: durability checks for clients, and metrics. It is read-only; changes go
+//! through the admin API.
 //!
-//! | route | answer |
+//! | route | response |
 //! |---|---|
-//! | `GET /services/NAME/mark` | `{"mark": TEXT}`: stands for all that the service has done until now |
-//! | `GET /services/NAME/mark?after=TEXT` | the same, unless another server has taken over since that one: then 409 |
-//! | `GET /services/NAME/marks/TEXT?wait_ms=T` | what became of it: a [`Fate`](crate::Fate), as soon as it is decided |
-//! | `GET /metrics` | the node and its services, in the text format of Prometheus |
+//! | `GET /services/NAME/mark` | `{"mark": TEXT}`, which covers everything that the service has done so far |
+//! | `GET /services/NAME/mark?after=TEXT` | the same, or 409 if another primary has taken over since that mark |
+//! | `GET /services/NAME/marks/TEXT?wait_ms=T` | the mark's [`Fate`](crate::Fate), as soon as it is decided |
+//! | `GET /metrics` | metrics of the node and its services, in the Prometheus text format |
 
 mod connections;
 mod mark;
@@ -22,25 +22,25 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::AdminState;
 use crate::limits;
-use connections::Few;
+use connections::LimitedListener;
 
-/// Answers until cancelled.
+/// Serves requests until cancelled.
 pub(crate) async fn serve(listener: TcpListener, state: Arc<AdminState>, cancel: CancellationToken) {
     let routes = Router::new()
         .route("/services/{service}/mark", get(marks::mark))
         .route("/services/{service}/marks/{mark}", get(marks::fate))
         .route("/metrics", get(metrics::metrics))
         .with_state(state);
-    let serving =
-        axum::serve(Few::new(listener), routes).with_graceful_shutdown(cancel.clone().cancelled_owned());
-    let given_up = async {
+    let serving = axum::serve(LimitedListener::new(listener), routes)
+        .with_graceful_shutdown(cancel.clone().cancelled_owned());
+    let grace_expired = async {
         cancel.cancelled().await;
         tokio::time::sleep(limits::HTTP_GRACE).await;
     };
     tokio::select! {
         outcome = serving => if let Err(error) = outcome {
-            tracing::error!(%error, "HTTP has ended");
+            tracing::error!(%error, "the HTTP API failed");
         },
-        () = given_up => {}
+        () = grace_expired => {}
     }
 }

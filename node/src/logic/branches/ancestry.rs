@@ -11,10 +11,10 @@ use super::ledger::{Ledger, Run};
 /// off: one snapshot in transfer, one being taken, and the next.
 const IN_FLIGHT_SNAPSHOTS: u64 = 3;
 
-/// What a branch has served since a fork. Greater values have more to lose.
+/// The traffic that a branch has served since a fork. Greater values have more to lose.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Traffic {
-    /// It is more than what was in flight at the fork.
+    /// The traffic exceeds what was in flight at the fork.
     pub(super) is_sustained: bool,
     /// A snapshot after the fork was reported durable.
     pub(super) is_durable: bool,
@@ -80,7 +80,7 @@ impl Ledger {
         segments
     }
 
-    /// What the branch of `tip` has served since its fork from `other`.
+    /// The traffic that the branch of `tip` has served since its fork from `other`.
     pub(super) fn traffic(&self, tip: Held, other: Held) -> Traffic {
         let (mut traffic, mut is_durable) = (Traffic::default(), false);
         for Segment { record, start_seq, end_seq, has_fork } in self.beyond(tip, other) {

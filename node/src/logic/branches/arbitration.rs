@@ -79,7 +79,8 @@ impl Machine {
             return term >= heard.term;
         }
         // This node stopped vetoing elections at that age, so it accepts their outcome.
-        let is_late = now_ms.saturating_sub(heard.at_ms) > self.patience_ms(self.config.timing.fresh_ms);
+        let is_late =
+            now_ms.saturating_sub(heard.at_ms) > self.adaptive_timeout_ms(self.config.timing.fresh_ms);
         is_late && term > heard.term && !ledger.has_ended(term)
     }
 
@@ -89,7 +90,9 @@ impl Machine {
         arbitration.heartbeats.retain(|node, _| self.config.peers.contains(node));
         arbitration.open.take_if(|(_, deadline_ms)| now_ms >= *deadline_ms);
         let is_due = now_ms >= arbitration.retry_ms && self.arbitrates() && !self.is_switching();
-        let Some(own) = self.state.reign().map(|reign| reign.term).filter(|_| is_due) else { return };
+        let Some(own) = self.state.reign().map(|leadership| leadership.term).filter(|_| is_due) else {
+            return;
+        };
         // A rival that cannot hear this node has no current view here, and causes no hold.
         let answers = |term: &Term| {
             self.views(now_ms).any(|(node, view)| (node, view.primary) == (term.node, Some(*term)))
@@ -120,7 +123,9 @@ impl Machine {
         let is_current = arbitration.decided.get(&rival.node).is_none_or(|last| *last < (rival, attempt))
             && self.heard_primaries(now_ms).any(|term| term == rival);
         let is_free = self.arbitrates() && arbitration.open.is_none() && !self.is_switching();
-        let Some(own) = self.state.reign().map(|reign| reign.term).filter(|_| is_current && is_free) else {
+        let Some(own) =
+            self.state.reign().map(|leadership| leadership.term).filter(|_| is_current && is_free)
+        else {
             return (None, Vec::new());
         };
         let rank = |term: Term, other: Term, has_majority: bool, priority: u32| {
@@ -140,7 +145,7 @@ impl Machine {
         let arbitration = &mut self.branches.arbitration;
         let Some((own, _)) = arbitration.open.take_if(|_| attempt == arbitration.attempt) else { return };
         arbitration.retry_ms = now_ms + self.config.timing.heartbeat_ms;
-        let still_runs = self.state.reign().is_some_and(|reign| reign.term.run() == own.run());
+        let still_runs = self.state.reign().is_some_and(|leadership| leadership.term.run() == own.run());
         if let Some(winner) = winner.filter(|winner| winner.node != own.node && still_runs) {
             self.step_down(now_ms, winner, "the other primary's branch continues");
         }
@@ -160,14 +165,14 @@ impl Machine {
 
     pub(super) fn renewed(&mut self, now_ms: u64, term: Term, origin: Option<TermOrigin>) {
         self.learn_term(term, origin);
-        let (State::Server(reign) | State::Merging(reign)) = &mut self.state else { return };
-        if reign.term.run() != term.run() {
+        let (State::Server(leadership) | State::Merging(leadership)) = &mut self.state else { return };
+        if leadership.term.run() != term.run() {
             return;
         }
-        (reign.term, reign.origin) = (term, origin);
-        if let (State::Server(reign), Some(mark)) = (self.state.clone(), &mut self.watermark) {
+        (leadership.term, leadership.origin) = (term, origin);
+        if let (State::Server(leadership), Some(mark)) = (self.state.clone(), &mut self.watermark) {
             (mark.term, mark.origin) = (term, origin);
-            self.beat(now_ms, &reign);
+            self.send_heartbeat(now_ms, &leadership);
         }
     }
 }

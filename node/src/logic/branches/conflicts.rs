@@ -81,7 +81,9 @@ impl Machine {
 
     /// The branch that ends at `tip` was merged, resolved or declared lost.
     pub(crate) fn settle(&mut self, tip: Held) {
-        let Some(running) = self.state.reign().map(|reign| reign.term).or(self.following()) else { return };
+        let Some(running) = self.state.reign().map(|leadership| leadership.term).or(self.following()) else {
+            return;
+        };
         let ledger = &mut self.branches.ledger;
         if ledger.get(tip.term).settled_seq < tip.seq {
             for segment in ledger.beyond(tip, live(running)) {

@@ -19,7 +19,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// What is known about the run of a term.
+    /// The record of a term's run.
     pub(super) fn get(&self, term: Term) -> RunRecord {
         self.records.get(&term.run()).map_or(RunRecord::new(term), |(record, _)| *record)
     }

@@ -1,13 +1,13 @@
-//! Decides which branch of a service continues after a partition or a failure (docs/failover.md).
+//! Decides which branch of a service continues after a partition or a failure (`docs/design/failover.md`).
 //!
 //! | file | job |
 //! |---|---|
 //! | `ledger` | the replicated record of each run: origin, traffic, durability, verdicts |
-//! | `ancestry` | forks, and what a branch has served since its fork |
+//! | `ancestry` | forks, and the traffic that a branch has served since its fork |
 //! | `views` | polls the peers for their records and for the primary that they back |
 //! | `takeover` | whether an election may restore a snapshot, and from which branch |
 //! | `arbitration` | the protocol between two live primaries |
-//! | `switching` | a primary moves to a stored branch, by itself or at the operator's command |
+//! | `switching` | a primary moves to a stored branch, automatically or at the operator's command |
 //! | `conflicts` | branches with writes that the running service lacks |
 //!
 //! [`Event`] and [`Action`] are released and cannot grow, so this part of the machine has [`Input`] and [`Effect`].
@@ -32,7 +32,7 @@ pub(crate) use views::PeerAnswer;
 
 use super::{Action, Event, Machine};
 
-/// What the machine needs to know about a service in order to compare its branches.
+/// The properties of a service that the machine needs in order to compare its branches.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BranchSettings {
     /// A merge helper joins other branches into the running one.
@@ -55,7 +55,7 @@ pub(crate) struct Conditions {
     pub(crate) is_busy: bool,
 }
 
-/// Everything that the machine can be told.
+/// Any input to the machine.
 #[derive(Debug, Clone)]
 pub(crate) enum Input {
     Event(Event),
@@ -82,7 +82,7 @@ pub(crate) enum Input {
     },
 }
 
-/// What the driver is to do besides [`Action`]s.
+/// An instruction for the driver that is not an [`Action`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
     AskView {
@@ -94,7 +94,7 @@ pub(crate) enum Effect {
         to: NodeId,
         report: BranchReport,
     },
-    /// Have the running VM continue in this term.
+    /// Continue the running VM in this term.
     Renew(Term),
     /// Copy a snapshot into this node's store.
     Fetch(SnapshotId),
@@ -149,16 +149,20 @@ impl Machine {
 
     /// The VM has released output that snapshot `seq`, and at the earliest the next one, will cover.
     pub(crate) fn note_traffic(&mut self, seq: u64) {
-        let Some(reign) = self.state.reign() else { return };
+        let Some(leadership) = self.state.reign() else { return };
         let next_seq = self.watermark.as_ref().map_or(0, |mark| mark.running_seq).saturating_add(1);
-        self.branches.ledger.add(RunRecord { traffic_seq: seq.max(next_seq), ..RunRecord::new(reign.term) });
+        self.branches
+            .ledger
+            .add(RunRecord { traffic_seq: seq.max(next_seq), ..RunRecord::new(leadership.term) });
     }
 
     /// All traffic of this node's run up to snapshot `seq` is on record.
     pub(super) fn note_observed(&mut self, seq: u64) {
         let sees_all = self.branches.settings.is_some_and(|settings| settings.sees_all_output);
-        if let Some(reign) = self.state.kept_reign().filter(|_| sees_all) {
-            self.branches.ledger.add(RunRecord { observed_seq: Some(seq), ..RunRecord::new(reign.term) });
+        if let Some(leadership) = self.state.kept_reign().filter(|_| sees_all) {
+            self.branches
+                .ledger
+                .add(RunRecord { observed_seq: Some(seq), ..RunRecord::new(leadership.term) });
         }
     }
 
@@ -203,10 +207,10 @@ impl Machine {
 
     /// The term that this node has claimed, or that of the primary whose heartbeats arrive.
     pub(crate) fn live_primary(&self, now_ms: u64) -> Option<Term> {
-        let timeout_ms = self.patience_ms(self.config.timing.suspect_ms);
+        let timeout_ms = self.adaptive_timeout_ms(self.config.timing.suspect_ms);
         let heard = self.heard.filter(|heard| now_ms.saturating_sub(heard.at_ms) <= timeout_ms);
         let heard = heard.map(|heard| heard.term).filter(|term| !self.branches.ledger.has_ended(*term));
-        self.state.reign().map(|reign| reign.term).or(heard)
+        self.state.reign().map(|leadership| leadership.term).or(heard)
     }
 
     /// Runs at every tick; the previous one was `gap_ms` ago.

@@ -15,7 +15,7 @@ use crate::logic::{Action, Machine, Role};
 #[derive(Debug, Default)]
 pub(super) struct Switching {
     pending: Option<Switch>,
-    /// Since when a branch with durable writes has outranked the running one.
+    /// The time since which a branch with durable writes has outranked the running one.
     outranked_ms: Option<u64>,
     /// No automatic switch starts before then.
     retry_ms: u64,
@@ -30,7 +30,7 @@ struct Switch {
     resolves: Option<Vec<Held>>,
 }
 
-/// Why `snapctl resolve` cannot proceed.
+/// The reason that `snapctl resolve` cannot proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("the service is starting, moving or merging, or has two primaries")]
@@ -48,7 +48,9 @@ pub(crate) enum Refusal {
 impl Machine {
     pub(crate) fn is_switching(&self) -> bool {
         let pending = self.branches.switching.pending.as_ref();
-        pending.zip(self.state.reign()).is_some_and(|(switch, reign)| switch.from.run() == reign.term.run())
+        pending
+            .zip(self.state.reign())
+            .is_some_and(|(switch, leadership)| switch.from.run() == leadership.term.run())
     }
 
     /// The newest snapshot of each branch, here and on the peers.
@@ -123,7 +125,7 @@ impl Machine {
 
     fn begin_switch(&mut self, to: SnapshotSummary, resolves: Option<Vec<Held>>) {
         self.branches.switching.pending =
-            self.state.reign().map(|reign| Switch { from: reign.term, to, resolves });
+            self.state.reign().map(|leadership| Switch { from: leadership.term, to, resolves });
         self.branches.effects.push(Effect::Pause);
     }
 
@@ -175,7 +177,7 @@ impl Machine {
     }
 
     fn pin_and_settle(&mut self, tip: Held) {
-        let stored = self.state.reign().and_then(|reign| self.stored_part(tip, reign.term));
+        let stored = self.state.reign().and_then(|leadership| self.stored_part(tip, leadership.term));
         if let Some(stored) = stored {
             self.branches.ledger.add(RunRecord { pinned_seq: stored.seq, ..RunRecord::new(stored.term) });
         }

@@ -31,7 +31,7 @@ impl Machine {
         head.or(Some(best.term))
     }
 
-    /// Why the election must not restore `snapshot` yet, if so.
+    /// The reason that the election must not restore `snapshot` yet, if any.
     pub(crate) fn reason_to_wait(
         &mut self,
         now_ms: u64,
@@ -56,8 +56,9 @@ impl Machine {
         }
         // If the lost primary takes part in the election, a takeover cannot create a second one.
         let lost = lost?;
-        let has_stopped =
-            lost.node == self.config.node || self.over == Some(lost) || ballots.contains_key(&lost.node);
+        let has_stopped = lost.node == self.config.node
+            || self.stopped_term == Some(lost)
+            || ballots.contains_key(&lost.node);
         // Wire version 4 does not report waiting clients.
         let is_wanted = self.branches.conditions.has_waiting_client
             || self.views(now_ms).any(|(_, view)| view.has_waiting_client)
@@ -69,7 +70,7 @@ impl Machine {
         Some("fewer than half of the nodes answer, and no client is waiting")
     }
 
-    /// If a node that could take over has a snapshot that this one failed to fetch, this one stands aside.
+    /// Defers to any eligible node that has a snapshot which this one failed to fetch.
     pub(crate) fn defer_to_holder(&mut self, now_ms: u64, ballots: &BTreeMap<NodeId, Ballot>) {
         let mut held = ballots.values().filter(|ballot| ballot.eligible).flat_map(|ballot| &ballot.snapshots);
         if held.any(|summary| summary.whole && self.is_unrestorable(&summary.id)) {
@@ -78,9 +79,9 @@ impl Machine {
         }
     }
 
-    /// Gives up a takeover without holding the failure against the snapshot. The driver disqualifies the node.
+    /// Abandons a takeover without counting the failure against the snapshot. The driver disqualifies the node.
     pub(super) fn node_failed(&mut self, now_ms: u64, term: Term) {
-        if self.state.reign().is_some_and(|reign| reign.term == term) {
+        if self.state.reign().is_some_and(|leadership| leadership.term == term) {
             self.actions.push(Action::Stop);
             self.elect(now_ms, Some(term), "this node cannot run the service");
         }

@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     fn running(&self) -> &BTreeSet<usize> {
-        &self.history.in_vm[self.only_server()]
+        &self.history.in_vm[self.only_primary()]
     }
 
     fn acknowledged_lost(&self) -> usize {
@@ -48,7 +48,7 @@ impl Cluster {
 
     /// The conflicts as each node reports them. All must name the same branches.
     fn conflicts(&self) -> Vec<Vec<Divergence>> {
-        let running = self.machine(self.only_server()).following().unwrap();
+        let running = self.machine(self.only_primary()).following().unwrap();
         let all: Vec<_> = self
             .nodes
             .iter()
@@ -67,7 +67,7 @@ impl Cluster {
         let mut outcome = Err(Refusal::Unavailable(0));
         for _ in 0..20 {
             if matches!(outcome, Err(Refusal::Unavailable(_))) {
-                let primary = self.only_server();
+                let primary = self.only_primary();
                 outcome = self.nodes[primary].machine.as_mut().unwrap().resolve(self.now_ms, keep, false);
             }
             self.serve(&[], 150);
@@ -76,7 +76,7 @@ impl Cluster {
     }
 
     fn running_tip(&self) -> Held {
-        let (term, _, seq) = self.nodes[self.only_server()].vm.unwrap();
+        let (term, _, seq) = self.nodes[self.only_primary()].vm.unwrap();
         Held { term, seq }
     }
 
@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     /// Isolation, one-way loss or flapping. Returns whether clients were answered on both sides.
-    fn suffer_partition(&mut self, nodes: &[usize], duration_ms: u64) -> bool {
+    fn inject_partition(&mut self, nodes: &[usize], duration_ms: u64) -> bool {
         let (cut, rest) = nodes.split_at(self.random.random_range(1..=self.size / 2));
         let entries = [cut, rest, &[], nodes][self.random.random_range(0..4)];
         let (kind, first) = (self.random.random_range(0..3), self.history.acknowledged.len());
@@ -114,10 +114,10 @@ impl Cluster {
     }
 
     /// One random fault. Returns whether it excuses a missing durable write.
-    fn suffer_fault(&mut self) -> bool {
+    fn inject_fault(&mut self) -> bool {
         let mut nodes: Vec<usize> = (0..self.size).collect();
         nodes.shuffle(&mut self.random);
-        let (primary, duration_ms) = (self.only_server(), self.random.random_range(2_000..30_000));
+        let (primary, duration_ms) = (self.only_primary(), self.random.random_range(2_000..30_000));
         let victim = if self.random.random_bool(0.5) { primary } else { nodes[0] };
         let standby = *nodes.iter().find(|node| **node != primary).unwrap();
         let term = self.running_tip().term;
@@ -135,7 +135,7 @@ impl Cluster {
                 self.handle(primary, Event::HandedOver { term });
             }
             4 => nodes.iter().for_each(|node| self.kill(*node)),
-            _ => return self.suffer_partition(&nodes, duration_ms),
+            _ => return self.inject_partition(&nodes, duration_ms),
         }
         self.serve(&nodes, duration_ms);
         self.heal();
@@ -153,7 +153,7 @@ fn random_faults_lose_no_durable_write_outside_a_reported_conflict() {
             let all: Vec<usize> = (0..cluster.size).collect();
             for _ in 0..5 {
                 cluster.loss = 0.02;
-                let is_excused = cluster.suffer_fault();
+                let is_excused = cluster.inject_fault();
                 cluster.loss = 0.0;
                 cluster.serve(&cluster.history.entries.clone(), SETTLE_MS);
                 cluster.check_durable(is_excused);
@@ -178,7 +178,7 @@ fn an_idle_standby_that_was_offline_or_deaf_displaces_nothing() {
             cluster.nodes[1].is_deaf = is_deaf;
             cluster.partition([0, u8::from(!is_deaf), 0, 0, 0]);
             cluster.serve(&[0], offline_ms);
-            assert_eq!(cluster.servers().len() == 2, size == 2 || offline_ms > Timing::default().lonely_ms);
+            assert_eq!(cluster.primaries().len() == 2, size == 2 || offline_ms > Timing::default().lonely_ms);
             cluster.heal();
             cluster.serve(&[0], SETTLE_MS);
             assert_eq!((cluster.running_tip().term.run(), cluster.acknowledged_lost()), (run, 0));
@@ -192,9 +192,9 @@ fn a_minority_takes_over_for_a_client_at_any_of_its_nodes() {
     let mut cluster = Cluster::warmed_up(2, 5);
     (0..3).for_each(|node| cluster.kill(node));
     cluster.serve(&[], 20_000);
-    assert_eq!(cluster.servers(), BTreeSet::new());
+    assert_eq!(cluster.primaries(), BTreeSet::new());
     cluster.serve(&[4], 2_000);
-    assert_eq!((cluster.only_server(), cluster.acknowledged_lost()), (3, 0));
+    assert_eq!((cluster.only_primary(), cluster.acknowledged_lost()), (3, 0));
 }
 
 /// Three primaries meet, and one node crashes at each message in turn.
@@ -210,7 +210,7 @@ fn the_only_branch_with_traffic_continues_whichever_message_a_crash_interrupts()
                 cluster.run(4_000);
                 cluster.serve(&[client], 5_000);
                 cluster.serve(&[], 1_200);
-                assert_eq!(cluster.servers(), BTreeSet::from([0, 1, 4]));
+                assert_eq!(cluster.primaries(), BTreeSet::from([0, 1, 4]));
                 cluster.crash = Some((crash_at, victim));
                 cluster.heal();
                 cluster.serve(&[], 4_000);
@@ -260,7 +260,7 @@ fn conflict(sides: [u8; NODES], size: usize) -> Cluster {
 fn with_traffic_on_both_sides_the_majority_wins_and_then_the_priority() {
     for (sides, size, winner) in [([0, 1, 1, 0, 0], 3, 1), ([0, 0, 1, 0, 0], 3, 0), ([0, 0, 1, 1, 0], 4, 0)] {
         let cluster = conflict(sides, size);
-        assert_eq!((cluster.only_server(), cluster.conflicts()[0].len()), (winner, 1), "{sides:?}");
+        assert_eq!((cluster.only_primary(), cluster.conflicts()[0].len()), (winner, 1), "{sides:?}");
     }
 }
 
@@ -279,7 +279,7 @@ fn a_conflict_outlasts_restarts_until_it_is_resolved_either_way() {
     cluster.serve(&[0], 1_000);
     cluster.serve(&[], 1_200);
     let second = cluster.running().clone();
-    cluster.kill(cluster.only_server());
+    cluster.kill(cluster.only_primary());
     cluster.serve(&[], SETTLE_MS);
     assert_eq!((cluster.running(), &cluster.conflicts()[0]), (&second, &Vec::new()));
     assert_eq!(cluster.resolve(left), Ok(()));
@@ -295,7 +295,7 @@ fn a_standby_that_cannot_fetch_the_newest_snapshot_leaves_it_to_the_others() {
     cluster.serve(&[3], 13_000);
     cluster.kill(0);
     cluster.serve(&[3], SETTLE_MS);
-    assert_eq!(cluster.only_server(), 2);
+    assert_eq!(cluster.only_primary(), 2);
     cluster.check_durable(false);
 }
 
@@ -311,7 +311,7 @@ fn losing_more_nodes_than_promised_is_reported_as_a_rollback() {
     assert_eq!(cluster.resolve(cluster.running_tip()), Err(Refusal::Minority));
     cluster.start_all();
     cluster.serve(&[3], SETTLE_MS);
-    assert_eq!(cluster.only_server(), 3, "its clients' writes are not dropped without the operator");
+    assert_eq!(cluster.only_primary(), 3, "its clients' writes are not dropped without the operator");
     cluster.check_durable(true);
 }
 
@@ -346,7 +346,7 @@ fn the_greater_term_wins_while_a_member_is_outdated() {
     cluster.serve(&[0], 6_000);
     cluster.heal();
     cluster.serve(&[], SETTLE_MS);
-    assert_eq!(cluster.only_server(), 1);
+    assert_eq!(cluster.only_primary(), 1);
     assert_eq!(cluster.machine(2).divergences(cluster.running_tip().term).len(), 1);
 }
 

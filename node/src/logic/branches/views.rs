@@ -139,9 +139,9 @@ impl Machine {
     /// Whether the primary may report a snapshot as durable that `replicas` peers have stored. Peers store the
     /// snapshots of every branch, so this also takes as many peers that back no other primary.
     pub(crate) fn may_report_durable(&self, now_ms: u64, replicas: usize) -> bool {
-        let Some(reign) = self.state.reign() else { return false };
+        let Some(leadership) = self.state.reign() else { return false };
         let agrees = |(_, answer): &(NodeId, &PeerAnswer)| match answer {
-            PeerAnswer::View(view) => backs(view, reign.term),
+            PeerAnswer::View(view) => backs(view, leadership.term),
             PeerAnswer::StorageOnly | PeerAnswer::Outdated => true,
         };
         let agreeing = self.branches.views.current(now_ms).filter(agrees).count();

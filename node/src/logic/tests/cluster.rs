@@ -1,4 +1,4 @@
-//! Whole clusters in virtual time, from a seed: kills, restarts, partitions, lost messages.
+//! Seeded simulations of elections in virtual time, with kills, restarts, partitions and message loss.
 
 use std::collections::BTreeSet;
 
@@ -8,34 +8,34 @@ use super::sim::cluster::{Cluster, Delivery, NODES, Node, id};
 use crate::logic::*;
 
 #[test]
-fn the_first_server_starts_and_the_others_follow_it() {
+fn the_first_primary_boots_and_the_others_follow_it() {
     let mut cluster = Cluster::new(1);
     cluster.run(5_000);
-    assert_eq!(cluster.only_server(), 0);
+    assert_eq!(cluster.only_primary(), 0);
     for node in 1..NODES {
         assert_eq!(cluster.machine(node).following().unwrap().node, id(0));
     }
 }
 
 #[test]
-fn a_killed_server_is_replaced_from_its_newest_durable_snapshot_within_three_seconds() {
+fn a_killed_primary_is_replaced_from_its_newest_durable_snapshot_within_three_seconds() {
     for seed in 0..200 {
         let mut cluster = Cluster::new(seed);
         cluster.loss = 0.01;
         cluster.run(8_000 + seed);
-        assert_eq!(cluster.only_server(), 0, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 0, "seed {seed}");
         let durable_seq = cluster.durable_seq;
         assert!(durable_seq > 0, "seed {seed}");
         cluster.kill(0);
         cluster.run(3_000);
-        assert_eq!(cluster.only_server(), 1, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 1, "seed {seed}");
         assert_eq!(cluster.restored.len(), 1, "seed {seed}");
         assert!(cluster.restored[0].1 >= durable_seq, "seed {seed}");
     }
 }
 
 #[test]
-fn a_killed_server_that_returns_is_a_candidate_and_starts_no_second_vm() {
+fn a_killed_primary_returns_as_a_standby_and_starts_no_second_vm() {
     for seed in 0..100 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000);
@@ -44,21 +44,21 @@ fn a_killed_server_that_returns_is_a_candidate_and_starts_no_second_vm() {
         cluster.run(37 * seed);
         cluster.start(0);
         cluster.run(10_000);
-        cluster.only_server();
+        cluster.only_primary();
         assert_eq!(cluster.boots, 1, "seed {seed}");
     }
 }
 
-/// It went on listening for a server, as a node does that has just started, though it had heard one: when that was
-/// lost, the others elected it, and waited for it.
+/// Regression: a restarted node kept its startup delay after it had heard a primary. When that primary failed, the
+/// others elected this node and had to wait for it.
 #[test]
-fn a_node_that_has_just_returned_misses_the_server_as_soon_as_the_others_do() {
+fn a_restarted_node_detects_a_failure_as_soon_as_the_others() {
     for seed in 0..100 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000);
         cluster.kill(0);
         cluster.run(5_000);
-        assert_eq!(cluster.only_server(), 1, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 1, "seed {seed}");
         cluster.start(0);
         cluster.run(300 + 7 * seed);
         cluster.kill(1);
@@ -68,22 +68,22 @@ fn a_node_that_has_just_returned_misses_the_server_as_soon_as_the_others_do() {
     }
 }
 
-/// The others did not wait for its answer, and one of them was elected at the same time.
+/// Regression: the others did not wait for this node's ballot, and elected one of themselves at the same time.
 #[test]
-fn a_node_whose_vm_has_ended_goes_on_itself() {
+fn a_primary_whose_vm_exits_restores_it_itself() {
     for seed in 0..200 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 7 * seed);
         let (term, ..) = cluster.nodes[0].vm.take().unwrap();
         cluster.send(0, 1, Delivery::Event(Event::Exited { term }));
         cluster.run(5_000);
-        assert_eq!(cluster.only_server(), 0, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 0, "seed {seed}");
     }
 }
 
-/// A VM that ended as soon as it ran was restored again and again by the same node.
+/// Regression: the same node repeatedly restored a VM that exited as soon as it ran.
 #[test]
-fn a_vm_that_ends_at_once_is_tried_elsewhere_and_one_that_ran_a_while_goes_on_where_it_was() {
+fn a_vm_moves_to_another_node_only_if_it_exits_immediately() {
     let crash = |cluster: &mut Cluster, node: usize| {
         let (term, ..) = cluster.nodes[node].vm.take().unwrap();
         cluster.send(node, 1, Delivery::Event(Event::Exited { term }));
@@ -92,30 +92,30 @@ fn a_vm_that_ends_at_once_is_tried_elsewhere_and_one_that_ran_a_while_goes_on_wh
     cluster.run(8_000);
     crash(&mut cluster, 0);
     cluster.run(5_000);
-    assert_eq!(cluster.only_server(), 0, "it had taken snapshots");
+    assert_eq!(cluster.only_primary(), 0, "it had taken snapshots");
     crash(&mut cluster, 0);
-    // As soon as it runs again, and before a snapshot.
+    // Crash again as soon as it runs, before any snapshot.
     while cluster.nodes[0].vm.is_none() {
         cluster.run(1);
     }
     crash(&mut cluster, 0);
     cluster.run(5_000);
-    assert_eq!(cluster.only_server(), 1, "the other has better luck");
+    assert_eq!(cluster.only_primary(), 1, "another node tries next");
     cluster.run(40_000);
-    cluster.only_server();
+    cluster.only_primary();
 }
 
-/// The guest was saved while it shut down, and powered off 0.3 s after each restore: the service was down for ever,
-/// with all the older snapshots in the stores.
+/// Regression: a guest was saved while shutting down, and powered off 0.3 s after each restore. The service stayed
+/// down although all older snapshots were stored.
 #[test]
-fn a_snapshot_that_ends_its_vm_on_every_node_is_passed_over_and_stays_in_the_stores() {
+fn a_snapshot_whose_vm_exits_on_every_node_is_skipped_but_retained() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(seed);
         cluster.loss = 0.01;
         cluster.run(8_000 + 10 * seed);
         let doomed = cluster.doom(0..NODES);
         cluster.run(75_000);
-        cluster.only_server();
+        cluster.only_primary();
         assert!(cluster.restored.len() > NODES, "each has tried, seed {seed}");
         let tries = &cluster.restored[..NODES];
         assert!(tries.iter().all(|(_, seq)| *seq == doomed.seq), "seed {seed}: {tries:?}");
@@ -123,19 +123,19 @@ fn a_snapshot_that_ends_its_vm_on_every_node_is_passed_over_and_stays_in_the_sto
         assert_eq!(cluster.boots, 1, "seed {seed}");
         let holds = |node: &Node| node.store.iter().any(|summary| summary.id == doomed.id);
         assert!(cluster.nodes.iter().all(holds), "seed {seed}");
-        // It lives, and what failed is forgotten.
+        // The service is healthy, so the failures are forgotten.
         let ballots = (0..NODES).map(|node| cluster.machine(node).ballot(cluster.now_ms));
         assert!(ballots.into_iter().all(|ballot| ballot.failed.is_empty()), "seed {seed}");
     }
 }
 
-/// It had hung, and was saved for a minute before that was noticed: none of those states works, on no node.
+/// The service hung and was saved for a minute before that was detected. None of those snapshots works on any node.
 #[test]
-fn a_service_that_was_saved_while_it_hung_goes_on_from_before() {
+fn a_service_saved_while_hung_resumes_from_an_earlier_snapshot() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(seed);
         cluster.run(40_000 + 10 * seed);
-        let seq = cluster.sicken(25);
+        let seq = cluster.make_unhealthy(25);
         let healthy = seq - 25;
         let mut waited_ms = 0;
         while cluster.restored.last().is_none_or(|(_, seq)| *seq > healthy) {
@@ -145,32 +145,32 @@ fn a_service_that_was_saved_while_it_hung_goes_on_from_before() {
             assert!(waited_ms < 600_000, "seed {seed}: {tried:?}");
         }
         cluster.run(20_000);
-        cluster.only_server();
+        cluster.only_primary();
         let (_, restored) = *cluster.restored.last().unwrap();
         assert!(restored + 25 > healthy, "seed {seed}: {restored} of {healthy}");
         assert_eq!(cluster.boots, 1, "seed {seed}");
     }
 }
 
-/// The same where the restore itself fails, on a snapshot that is garbage.
+/// Here the restore itself fails, because the snapshot is corrupt.
 #[test]
-fn a_snapshot_that_no_node_can_restore_is_passed_over() {
+fn a_snapshot_that_no_node_can_restore_is_skipped() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(seed);
-        cluster.garbage = true;
+        cluster.is_corrupt = true;
         cluster.run(8_000 + 10 * seed);
         let doomed = cluster.doom(0..NODES);
         cluster.run(75_000);
-        cluster.only_server();
+        cluster.only_primary();
         assert!(cluster.passed_over.contains(&(doomed.id, doomed.seq - 1)), "seed {seed}");
         let seqs: Vec<_> = cluster.restored.iter().map(|(_, seq)| *seq).collect();
         assert_eq!(seqs, [doomed.seq - 1], "seed {seed}");
     }
 }
 
-/// A node that is alone tries twice, and goes on then.
+/// A lone node tries a snapshot twice before it skips it.
 #[test]
-fn a_lone_node_passes_over_a_snapshot_that_failed_twice_and_goes_on() {
+fn a_lone_node_skips_a_snapshot_that_failed_twice() {
     let mut cluster = Cluster::new(11);
     cluster.run(8_000);
     (1..NODES).for_each(|node| cluster.kill(node));
@@ -178,45 +178,45 @@ fn a_lone_node_passes_over_a_snapshot_that_failed_twice_and_goes_on() {
     let doomed = cluster.doom(0..NODES);
     cluster.run(Timing::default().penalty_ms - 2_000);
     assert_eq!(cluster.passed_over, []);
-    // It also waits for the others, who might know better.
+    // It also waits for the other nodes, which may have more information.
     cluster.run(Timing::default().lonely_ms + Timing::default().penalty_ms);
-    assert_eq!(cluster.only_server(), 0);
+    assert_eq!(cluster.only_primary(), 0);
     assert_eq!(cluster.passed_over, [(doomed.id, doomed.seq - 1)]);
     let seqs: Vec<_> = cluster.restored.iter().map(|(_, seq)| *seq).collect();
     assert_eq!(seqs, [doomed.seq, doomed.seq, doomed.seq - 1]);
 }
 
-/// However often it failed elsewhere, whoever has not tried comes first.
+/// A node that has not tried the snapshot comes first, however often it failed elsewhere.
 #[test]
-fn a_snapshot_that_lives_on_one_node_only_is_restored_there_and_nothing_is_lost() {
+fn a_snapshot_that_works_on_only_one_node_is_restored_there() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 10 * seed);
         let doomed = cluster.doom(0..NODES - 1);
         cluster.run(30_000);
-        assert_eq!(cluster.only_server(), NODES - 1, "seed {seed}");
+        assert_eq!(cluster.only_primary(), NODES - 1, "seed {seed}");
         assert_eq!(cluster.passed_over, [], "seed {seed}");
         assert!(cluster.restored.iter().all(|(_, seq)| *seq == doomed.seq), "seed {seed}");
     }
 }
 
 #[test]
-fn a_partition_has_a_server_on_each_side_and_one_after_it_heals() {
+fn a_partition_has_a_primary_on_each_side_and_one_after_it_heals() {
     for seed in 0..100 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 10 * seed);
         cluster.partition([0, 0, 1, 1, 1]);
         cluster.run(6_000);
-        assert_eq!(cluster.servers(), BTreeSet::from([0, 2]), "seed {seed}");
+        assert_eq!(cluster.primaries(), BTreeSet::from([0, 2]), "seed {seed}");
         cluster.partition([0; NODES]);
         cluster.run(4_000);
-        assert_eq!(cluster.only_server(), 2, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 2, "seed {seed}");
         assert_eq!(cluster.machine(0).role(), Role::Candidate, "seed {seed}");
     }
 }
 
 #[test]
-fn a_whole_cluster_that_lost_power_restores_and_never_boots_anew() {
+fn a_cluster_that_lost_power_restores_instead_of_booting() {
     let mut cluster = Cluster::new(3);
     cluster.run(8_000);
     let durable_seq = cluster.durable_seq;
@@ -224,13 +224,13 @@ fn a_whole_cluster_that_lost_power_restores_and_never_boots_anew() {
     cluster.run(1_000);
     (0..NODES).for_each(|node| cluster.start(node));
     cluster.run(8_000);
-    cluster.only_server();
+    cluster.only_primary();
     assert_eq!(cluster.boots, 1);
     assert!(cluster.restored[0].1 >= durable_seq);
 }
 
-/// A node with an old store came up some seconds before the others, restored its old state alone, and the
-/// others followed it back in time.
+/// Regression: a node with an old store started a few seconds before the others and restored its stale state alone.
+/// The others then followed it.
 #[test]
 fn a_stale_node_that_is_first_back_after_a_power_cut_waits_for_the_others() {
     for seed in 0..50 {
@@ -242,17 +242,17 @@ fn a_stale_node_that_is_first_back_after_a_power_cut_waits_for_the_others() {
         (1..NODES).for_each(|node| cluster.kill(node));
         cluster.start(0);
         cluster.run(6_000);
-        assert!(cluster.servers().is_empty(), "seed {seed}");
+        assert!(cluster.primaries().is_empty(), "seed {seed}");
         (1..NODES).for_each(|node| cluster.start(node));
         cluster.run(10_000);
-        cluster.only_server();
+        cluster.only_primary();
         assert!(cluster.restored.last().unwrap().1 >= durable_seq, "seed {seed}");
     }
 }
 
-/// What was restored was called durable at once, though nobody else might have it.
+/// Regression: the restored snapshot was reported durable immediately, although no other node might have it.
 #[test]
-fn a_successor_promises_what_was_durable_and_not_what_it_restores() {
+fn a_successor_does_not_report_the_restored_snapshot_as_durable() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000);
@@ -262,7 +262,7 @@ fn a_successor_promises_what_was_durable_and_not_what_it_restores() {
         let durable_seq = cluster.durable_seq;
         cluster.kill(0);
         cluster.serve(&[1], 6_000);
-        assert_eq!(cluster.only_server(), 1, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 1, "seed {seed}");
         assert!(cluster.restored[0].1 > durable_seq, "seed {seed}");
         let mark = cluster.machine(1).watermark().unwrap();
         assert_eq!(mark.durable.map(|durable| durable.1), Some(durable_seq), "seed {seed}");
@@ -270,129 +270,133 @@ fn a_successor_promises_what_was_durable_and_not_what_it_restores() {
     }
 }
 
-/// With enough nodes it is safe still, and how safe is counted among those that answer.
+/// With enough nodes the snapshot stays durable, and its level is counted among the nodes that respond.
 #[test]
-fn a_successor_counts_who_has_the_durable_state() {
+fn a_successor_counts_the_holders_of_the_durable_snapshot() {
     let mut cluster = Cluster::new(9);
     cluster.run(8_000);
     let durable_seq = cluster.durable_seq;
     cluster.kill(0);
-    while cluster.servers().is_empty() {
+    while cluster.primaries().is_empty() {
         cluster.run(1);
     }
     let mark = cluster.machine(1).watermark().unwrap();
     assert_eq!((mark.durable.unwrap().1, mark.level), (durable_seq, 2), "three others have it");
 }
 
-/// The same with the first server's disk replaced: nobody who could know better had answered, and it booted.
+/// Regression: the first primary, with a replaced disk, booted a new service before any node with a snapshot had
+/// responded.
 #[test]
-fn a_first_server_with_an_empty_store_does_not_boot_while_it_is_alone() {
+fn a_first_primary_with_an_empty_store_does_not_boot_alone() {
     let mut cluster = Cluster::new(6);
     cluster.run(8_000);
     (0..NODES).for_each(|node| cluster.kill(node));
     cluster.nodes[0].store.clear();
     cluster.start(0);
     cluster.run(6_000);
-    assert!(cluster.servers().is_empty());
+    assert!(cluster.primaries().is_empty());
     (1..NODES).for_each(|node| cluster.start(node));
     cluster.run(10_000);
-    cluster.only_server();
+    cluster.only_primary();
     assert_eq!(cluster.boots, 1);
 }
 
-/// Whoever waits in vain for the others serves all the same, from what it has.
+/// After the timeout, a lone node serves from the snapshots that it has.
 #[test]
-fn a_node_that_stays_alone_restores_in_the_end() {
+fn a_lone_node_restores_after_the_timeout() {
     let mut cluster = Cluster::new(7);
     cluster.run(8_000);
     (0..NODES).for_each(|node| cluster.kill(node));
     cluster.start(3);
     cluster.run(Timing::default().lonely_ms - 1_000);
-    assert!(cluster.servers().is_empty());
+    assert!(cluster.primaries().is_empty());
     cluster.run(6_000);
-    assert_eq!(cluster.only_server(), 3);
+    assert_eq!(cluster.only_primary(), 3);
 }
 
 #[test]
-fn without_the_first_server_a_new_service_waits() {
+fn a_new_service_waits_for_its_first_primary() {
     let mut cluster = Cluster::new(4);
     cluster.kill(0);
     cluster.run(20_000);
-    assert!(cluster.servers().is_empty());
+    assert!(cluster.primaries().is_empty());
     cluster.start(0);
     cluster.run(5_000);
-    assert_eq!(cluster.only_server(), 0);
+    assert_eq!(cluster.only_primary(), 0);
 }
 
 #[test]
-fn random_faults_end_with_one_server_once_they_stop() {
+fn random_faults_converge_to_one_primary() {
     for seed in 0..300 {
         let mut cluster = Cluster::new(seed);
         cluster.loss = 0.05;
         cluster.run(6_000);
-        cluster.suffer(12, 2, 4_000);
+        cluster.inject_faults(12, 2, 4_000);
         cluster.run(15_000);
-        cluster.only_server();
+        cluster.only_primary();
         assert_eq!(cluster.boots, 1, "seed {seed}");
     }
 }
 
 #[test]
-fn a_stalled_candidate_accuses_nobody() {
+fn a_stalled_standby_does_not_suspect_the_primary() {
     let mut cluster = Cluster::new(5);
     cluster.run(8_000);
     let now_ms = cluster.now_ms + 60_000;
     let machine = cluster.nodes[3].machine.as_mut().unwrap();
-    // A minute without a tick: the process was stopped, and its heartbeats wait unread.
+    // A minute without a tick: the process was stopped, and heartbeats are queued unread.
     let actions = machine.handle(now_ms, Event::Tick, &mut cluster.random);
     assert_eq!(actions, Vec::new());
     assert_eq!(machine.role(), Role::Candidate);
 }
 
-/// It would claim the service, gather all of the snapshot, and fail with it.
+/// Otherwise it would claim the service, gather the entire snapshot, and then fail.
 #[test]
-fn a_node_without_the_newest_snapshots_key_holds_and_is_never_elected() {
+fn a_node_without_the_key_stores_replicas_but_is_never_elected() {
     let mut cluster = Cluster::new(8);
     cluster.run(5_000);
     cluster.handle(1, Event::Readable(false));
     cluster.kill(0);
     cluster.run(4_000);
-    assert_eq!(cluster.only_server(), 2);
-    assert!(cluster.nodes[1].store.iter().any(|summary| summary.term.node == id(2)), "it holds all the same");
+    assert_eq!(cluster.only_primary(), 2);
+    assert!(
+        cluster.nodes[1].store.iter().any(|summary| summary.term.node == id(2)),
+        "it still stores replicas"
+    );
     cluster.kill(2);
     cluster.kill(3);
     cluster.kill(4);
     cluster.run(90_000);
-    assert!(cluster.servers().is_empty());
+    assert!(cluster.primaries().is_empty());
     assert_eq!(cluster.machine(1).obstacle(), Some(Obstacle::NobodyStands));
-    // The key is brought in.
+    // The key is installed.
     cluster.handle(1, Event::Readable(true));
     cluster.run(90_000);
-    assert_eq!(cluster.only_server(), 1);
+    assert_eq!(cluster.only_primary(), 1);
 }
 
-/// With two of five gone for good the rest is no majority for a cold start until the members say so.
+/// Two of five nodes are not a majority for a cold start until the other three are removed.
 #[test]
-fn who_was_removed_counts_for_no_majority() {
+fn removed_nodes_do_not_count_towards_a_majority() {
     let mut cluster = Cluster::new(3);
     cluster.run(8_000);
     (0..NODES).for_each(|node| cluster.kill(node));
     cluster.start(3);
     cluster.start(4);
-    // Well below the time after which a lonely node serves all the same.
+    // Well below the timeout after which a lone node serves anyway.
     cluster.run(20_000);
-    assert_eq!(cluster.servers(), BTreeSet::new(), "two of five do not know the newest state");
+    assert_eq!(cluster.primaries(), BTreeSet::new(), "two of five do not know the newest state");
     for node in [3, 4] {
         let others = [3, 4].into_iter().filter(|other| *other != node).map(id).collect();
         cluster.send(node, 1, Delivery::Event(Event::Members(others)));
     }
     cluster.run(5_000);
-    cluster.only_server();
+    cluster.only_primary();
 }
 
-/// An election that waits for a node that is removed meanwhile goes on without it.
+/// An election proceeds once a node that it awaits is removed.
 #[test]
-fn an_election_does_not_wait_for_one_that_was_removed() {
+fn an_election_does_not_wait_for_a_removed_node() {
     let timing = Timing::default();
     let config = MachineConfig {
         service: "mail".parse().unwrap(),
@@ -422,7 +426,7 @@ fn an_election_does_not_wait_for_one_that_was_removed() {
         snapshots: Vec::new(),
     };
     machine.handle(3, Event::Ballot { from: id(1), round: 1, ballot: Some(ballot) }, &mut random);
-    assert_eq!(machine.role(), Role::Electing, "another one is awaited");
+    assert_eq!(machine.role(), Role::Electing, "another ballot is awaited");
     machine.handle(4, Event::Members([id(1)].into()), &mut random);
-    assert_eq!(machine.role(), Role::Restoring, "it begins the service");
+    assert_eq!(machine.role(), Role::Restoring, "it boots the service");
 }

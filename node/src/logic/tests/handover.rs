@@ -1,48 +1,47 @@
-//! Servers that hand over before they end, in whole clusters in virtual time.
+//! Simulations of handovers in virtual time.
 
 use super::sim::cluster::{Cluster, NODES, id};
 use crate::logic::*;
 
 impl Cluster {
-    /// Saves the server's VM once more, has it stand still, and gives the service up. Returns its last snapshot's
-    /// number.
-    fn hand_over(&mut self) -> u64 {
-        let server = self.only_server();
-        self.handle(server, Event::Leaving);
-        self.give_up(server)
+    /// Shuts the primary down with a handover. Returns the number of its last snapshot.
+    fn handover(&mut self) -> u64 {
+        let primary = self.only_primary();
+        self.handle(primary, Event::Leaving);
+        self.step_down(primary)
     }
 
-    /// The same, for a certain node, and nobody leaves.
-    fn give_to(&mut self, node: usize) -> u64 {
-        let server = self.only_server();
-        let (term, ..) = self.nodes[server].vm.unwrap();
+    /// Hands over to `node` without shutting down.
+    fn move_to(&mut self, node: usize) -> u64 {
+        let primary = self.only_primary();
+        let (term, ..) = self.nodes[primary].vm.unwrap();
         self.handle(node, Event::Favoured { term });
-        self.give_up(server)
+        self.step_down(primary)
     }
 
-    fn give_up(&mut self, server: usize) -> u64 {
-        let (term, ..) = self.nodes[server].vm.unwrap();
-        self.take_snapshot(server, term);
-        let (_, _, seq) = self.nodes[server].vm.unwrap();
-        self.handle(server, Event::HandedOver { term });
+    fn step_down(&mut self, primary: usize) -> u64 {
+        let (term, ..) = self.nodes[primary].vm.unwrap();
+        self.take_snapshot(primary, term);
+        let (_, _, seq) = self.nodes[primary].vm.unwrap();
+        self.handle(primary, Event::HandedOver { term });
         seq
     }
 }
 
 #[test]
-fn a_server_that_leaves_is_followed_at_once_from_its_last_snapshot() {
+fn a_successor_resumes_promptly_from_the_last_snapshot() {
     for seed in 0..200 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 7 * seed);
-        let seq = cluster.hand_over();
+        let seq = cluster.handover();
         let began_ms = cluster.now_ms;
-        while cluster.servers().is_empty() {
+        while cluster.primaries().is_empty() {
             cluster.run(1);
         }
-        assert_eq!(*cluster.servers().first().unwrap(), 1, "seed {seed}");
+        assert_eq!(*cluster.primaries().first().unwrap(), 1, "seed {seed}");
         assert_eq!(cluster.restored.last().unwrap().1, seq, "seed {seed}: nothing is lost");
-        // Polls, claims and the restore take some 300 ms here; who is polled by another before the server has told it
-        // may object, and is asked again soon.
+        // Polls, claims and the restore take about 300 ms here. A node that is polled by a peer before it hears from
+        // the primary may veto, and is polled again soon.
         let outage_ms = cluster.now_ms - began_ms;
         assert!(outage_ms < 300 + Timing::default().fresh_ms, "seed {seed}: {outage_ms} ms");
         cluster.run(2_000);
@@ -51,76 +50,76 @@ fn a_server_that_leaves_is_followed_at_once_from_its_last_snapshot() {
     }
 }
 
-/// One node after the other is stopped and started again, the server each time.
+/// A rolling restart that stops the current primary each time.
 #[test]
-fn a_service_goes_round_the_cluster_without_losing_a_snapshot() {
+fn a_rolling_restart_loses_no_snapshot() {
     let mut cluster = Cluster::new(5);
     cluster.run(8_000);
     for _ in 0..2 * NODES {
-        let leaving = cluster.only_server();
-        let seq = cluster.hand_over();
+        let leaving = cluster.only_primary();
+        let seq = cluster.handover();
         cluster.run(1_500);
-        let next = cluster.only_server();
+        let next = cluster.only_primary();
         assert_ne!(next, leaving);
         assert_eq!(cluster.restored.last().unwrap().1, seq);
         cluster.kill(leaving);
         cluster.run(500);
         cluster.start(leaving);
         cluster.run(4_000);
-        assert_eq!(cluster.only_server(), next);
+        assert_eq!(cluster.only_primary(), next);
     }
     assert_eq!(cluster.boots, 1);
 }
 
 #[test]
-fn who_leaves_while_it_takes_over_leaves_that_to_the_next() {
+fn a_node_that_shuts_down_during_a_takeover_defers_to_the_next() {
     for pause_ms in [0, 60, 160, 240] {
         let mut cluster = Cluster::new(pause_ms);
         cluster.run(8_000);
-        cluster.hand_over();
+        cluster.handover();
         while !matches!(cluster.machine(1).role(), Role::Gathering) {
             cluster.run(1);
         }
         cluster.run(pause_ms);
-        assert!(cluster.servers().is_empty(), "after {pause_ms} ms");
+        assert!(cluster.primaries().is_empty(), "after {pause_ms} ms");
         cluster.handle(1, Event::Leaving);
         cluster.run(4_000);
-        assert_eq!(cluster.only_server(), 2, "after {pause_ms} ms");
+        assert_eq!(cluster.only_primary(), 2, "after {pause_ms} ms");
     }
 }
 
-/// To each node in turn, which has a lesser priority or a greater one.
+/// Moves to each node in turn, of both lower and higher priority.
 #[test]
-fn a_service_goes_to_the_node_that_it_is_given_to() {
+fn a_service_moves_to_the_chosen_node() {
     for seed in 0..200 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 7 * seed);
         for to in (0..NODES).rev() {
-            let seq = cluster.give_to(to);
+            let seq = cluster.move_to(to);
             cluster.run(3_000);
-            assert_eq!(cluster.only_server(), to, "seed {seed}");
+            assert_eq!(cluster.only_primary(), to, "seed {seed}");
             assert_eq!(cluster.restored.last().unwrap().1, seq, "seed {seed}: nothing is lost");
         }
-        // The favour ends with the term: after the next loss priorities count again.
-        cluster.give_to(3);
+        // The preference ends with the term: priorities apply again at the next failure.
+        cluster.move_to(3);
         cluster.run(3_000);
         cluster.kill(3);
         cluster.run(4_000);
-        assert_eq!(cluster.only_server(), 0, "seed {seed}");
+        assert_eq!(cluster.only_primary(), 0, "seed {seed}");
     }
 }
 
-/// The node that was to go on dies before it could.
+/// The handover target dies before it takes over.
 #[test]
-fn a_service_whose_next_node_is_lost_goes_on_elsewhere() {
+fn a_service_resumes_elsewhere_if_the_chosen_node_fails() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000);
-        let seq = cluster.give_to(4);
+        let seq = cluster.move_to(4);
         cluster.run(10 * seed);
         cluster.kill(4);
         cluster.run(8_000);
-        assert_ne!(cluster.only_server(), 4, "seed {seed}");
+        assert_ne!(cluster.only_primary(), 4, "seed {seed}");
         assert!(cluster.restored.last().unwrap().1 >= seq, "seed {seed}");
     }
 }

@@ -1,29 +1,30 @@
-//! Servers that worked apart, and what is left of both in the end (P24, P28): whole clusters in virtual time.
+//! Simulations of diverged primaries, which check the merged result.
 
 use super::sim::cluster::{Cluster, NODES};
 
-/// Nothing that any snapshot had is missing, except what clients deleted, and nothing of that is back.
+/// Checks that everything in any snapshot is present unless clients deleted it, and that no deleted item has
+/// returned.
 pub(crate) fn check(cluster: &Cluster, seed: u64) {
-    let server = cluster.only_server();
+    let primary = cluster.only_primary();
     let world = cluster.world.as_ref().unwrap();
-    let things = &world.content(server).things;
+    let items = &world.content(primary).items;
     let lost: Vec<u64> = world
         .ever
         .iter()
         .copied()
-        .filter(|one| !things.contains_key(one) && !world.deleted.contains(one))
+        .filter(|one| !items.contains_key(one) && !world.deleted.contains(one))
         .collect();
     assert!(lost.is_empty(), "seed {seed}: {lost:?} were lost");
     assert!(world.returned.is_empty(), "seed {seed}: {:?} came back", world.returned);
 }
 
-/// Lets so many faults happen to a cluster, each followed by at most so long a pause, and checks what is left. How many
-/// merges there were.
-pub(crate) fn suffer(mut cluster: Cluster, seed: u64, faults: usize, pause_ms: u64) -> usize {
+/// Injects `faults` faults, each followed by a pause of up to `pause_ms`, and checks the result. Returns the number
+/// of merges.
+pub(crate) fn inject_faults(mut cluster: Cluster, seed: u64, faults: usize, pause_ms: u64) -> usize {
     let run = std::panic::AssertUnwindSafe(move || {
         cluster.loss = 0.05;
         cluster.run(6_000);
-        cluster.suffer(faults, 3, pause_ms);
+        cluster.inject_faults(faults, 3, pause_ms);
         cluster.run(60_000);
         check(&cluster, seed);
         cluster.world.as_ref().unwrap().merges
@@ -32,27 +33,27 @@ pub(crate) fn suffer(mut cluster: Cluster, seed: u64, faults: usize, pause_ms: u
 }
 
 #[test]
-fn what_two_sides_of_a_cut_did_is_in_one_server_after_it() {
+fn both_sides_of_a_partition_are_merged_into_one_primary() {
     for seed in 0..200 {
         let mut cluster = Cluster::merging(seed);
         cluster.run(8_000);
         cluster.partition([0, 0, 1, 1, 1]);
         cluster.run(20_000 + 100 * seed);
-        assert_eq!(cluster.servers().len(), 2, "seed {seed}");
+        assert_eq!(cluster.primaries().len(), 2, "seed {seed}");
         cluster.partition([0; NODES]);
-        // A helper may fail, and is then tried again after a while.
+        // A helper may fail, and is then retried after a delay.
         cluster.run(60_000);
         check(&cluster, seed);
         assert_eq!(cluster.world.as_ref().unwrap().merges, 1, "seed {seed}");
     }
 }
 
-/// Servers are killed, cut off and brought back at any moment of a merge.
+/// Primaries are killed, isolated and restarted at any point of a merge.
 #[test]
-fn random_faults_lose_nothing_that_a_snapshot_had() {
+fn random_faults_lose_no_snapshotted_data() {
     let mut merges = 0;
     for seed in 0..400 {
-        merges += suffer(Cluster::merging(seed), seed, 15, 8_000);
+        merges += inject_faults(Cluster::merging(seed), seed, 15, 8_000);
     }
     assert!(merges > 400, "only {merges} merges");
 }

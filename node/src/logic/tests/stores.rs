@@ -1,5 +1,5 @@
-//! Servers that work apart, as in `merging_tests`, with a real store on each node: what a snapshot had is read back
-//! from it, servers rebase, which gives snapshots other ids, and the others follow as nodes do (P8–P10, P13, P24).
+//! Simulations of diverged primaries with a real store on each node. Snapshot contents are read back from the store,
+//! primaries rebase, which changes snapshot IDs, and the other nodes follow as real nodes do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,15 +12,15 @@ use sustain_store::{
     SnapshotInfo, Store, StoreOptions,
 };
 
-use super::merging::{check, suffer};
+use super::merging::{check, inject_faults};
 use super::sim::cluster::{Cluster, NODES, id};
 use super::sim::merges::Content;
 use crate::replica::follow::follow_rebase;
 use crate::replica::retain::stored;
 
-/// A server begins a new generation after so many snapshots.
+/// A primary rebases after this many snapshots.
 const REBASE_AFTER: u32 = 6;
-/// Its newest durable snapshot survives so many losses.
+/// The number of losses that its newest durable snapshot survives.
 const LEVEL: u32 = 1;
 
 /// A region, in memory.
@@ -38,9 +38,9 @@ impl RegionSource for Bytes<'_> {
     }
 }
 
-/// Where a snapshot is in its lineage.
+/// The position of a snapshot in its lineage.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     pub(crate) term: Term,
     pub(crate) origin: Option<TermOrigin>,
     pub(crate) seq: u64,
@@ -48,10 +48,10 @@ pub(crate) struct Place {
 
 /// The nodes' stores.
 pub(crate) struct Stores {
-    /// In memory, where there is such a place: nobody cuts the power here.
-    folders: Vec<tempfile::TempDir>,
+    /// In memory if possible, since these tests simulate no power failure.
+    directories: Vec<tempfile::TempDir>,
     open: Vec<Option<Store>>,
-    /// What each snapshot had, by what no rebase changes of it.
+    /// The contents of each snapshot, by term and number, which a rebase preserves.
     pushed: BTreeMap<Held, Vec<u8>>,
     durable: BTreeSet<Held>,
     since_rebase: [u32; NODES],
@@ -61,24 +61,30 @@ fn service() -> ServiceName {
     ServiceName::new("counter").unwrap()
 }
 
-fn things() -> RegionName {
-    RegionName::new("things").unwrap()
+fn items() -> RegionName {
+    RegionName::new("items").unwrap()
 }
 
 impl Stores {
     pub(crate) fn new() -> Self {
         let memory = Path::new("/dev/shm");
-        let folder = || tempfile::tempdir_in(memory).or_else(|_| tempfile::tempdir()).unwrap();
-        let folders = (0..NODES).map(|_| folder()).collect();
+        let directory = || tempfile::tempdir_in(memory).or_else(|_| tempfile::tempdir()).unwrap();
+        let directories = (0..NODES).map(|_| directory()).collect();
         let open = (0..NODES).map(|_| None).collect();
-        Self { folders, open, pushed: BTreeMap::new(), durable: BTreeSet::new(), since_rebase: [0; NODES] }
+        Self {
+            directories,
+            open,
+            pushed: BTreeMap::new(),
+            durable: BTreeSet::new(),
+            since_rebase: [0; NODES],
+        }
     }
 
-    /// A node starts, with what it had.
+    /// Opens a node's store with its previous contents.
     pub(crate) fn open(&mut self, node: usize) {
         let options =
             StoreOptions { key: KeySource::Given([3; 32]), create: true, ..StoreOptions::default() };
-        self.open[node] = Some(Store::open(self.folders[node].path(), options).unwrap());
+        self.open[node] = Some(Store::open(self.directories[node].path(), options).unwrap());
     }
 
     pub(crate) fn close(&mut self, node: usize) {
@@ -101,37 +107,37 @@ impl Stores {
         &mut self,
         node: usize,
         content: &Content,
-        Place { term, origin, seq }: Place,
+        Position { term, origin, seq }: Position,
         parents: Vec<SnapshotId>,
         time_ms: u64,
     ) -> SnapshotId {
         let mut bytes = serde_json::to_vec(content).unwrap();
-        // Several chunks, of which most do not change.
+        // Several chunks, most of which do not change.
         bytes.resize(bytes.len().next_multiple_of(4_096).max(200_000), b' ');
         let lineage = PushLineage::Explicit { term, origin, parents, seq };
         let request = PushRequest { service: service(), lineage, time_ms };
         let mut push = self.of(node).begin_push(request).unwrap();
-        push.ingest(&things(), &Bytes(&bytes)).unwrap();
+        push.ingest(&items(), &Bytes(&bytes)).unwrap();
         let id = push.commit().unwrap().snapshot;
         self.pushed.insert(Held { term, seq }, bytes);
         self.since_rebase[node] += 1;
         id
     }
 
-    /// What a snapshot has; none if it is not here any more.
+    /// The contents of a snapshot, or `None` if it is no longer here.
     pub(crate) fn content(&self, node: usize, id: SnapshotId) -> Option<Content> {
         let store = self.of(node);
         let id = store.resolve(&id.to_string()).ok()?;
         let (manifest, _) = store.manifest(id).ok()?;
-        let folder = tempfile::tempdir_in(self.folders[node].path()).unwrap();
-        store.restore(id, &DirectoryTarget::new(folder.path().to_owned()), &NoProgress).unwrap();
-        let bytes = std::fs::read(folder.path().join("things")).unwrap();
+        let directory = tempfile::tempdir_in(self.directories[node].path()).unwrap();
+        store.restore(id, &DirectoryTarget::new(directory.path().to_owned()), &NoProgress).unwrap();
+        let bytes = std::fs::read(directory.path().join("items")).unwrap();
         let held = Held { term: manifest.term, seq: manifest.seq };
         assert!(bytes == self.pushed[&held], "a restore yields what was pushed: {held:?}");
         Some(serde_json::from_slice(&bytes).unwrap())
     }
 
-    /// A snapshot is fetched, and what follows from that is done. False if it is not there any more.
+    /// Copies a snapshot and follows any rebase. Returns false if the source no longer has it.
     pub(crate) fn copy(&mut self, from: usize, to: usize, id: SnapshotId) -> bool {
         let (from, to) = (self.of(from), self.of(to));
         if to.has_snapshot(&id) {
@@ -151,13 +157,13 @@ impl Stores {
         true
     }
 
-    /// The others have heard that a snapshot is durable, with all that came before it in its line.
+    /// Records that a snapshot and its predecessors in its term are durable.
     pub(crate) fn is_durable(&mut self, node: usize, held: Held) {
         self.durable.insert(held);
         self.mark(node);
     }
 
-    /// Marks what is here and durable.
+    /// Marks the node's durable snapshots.
     fn mark(&self, node: usize) {
         let is_durable = |info: &SnapshotInfo| {
             let same_line = |held: &&Held| held.term == info.term && held.seq >= info.seq;
@@ -169,8 +175,8 @@ impl Stores {
         follow_rebase(self.of(node), &service());
     }
 
-    /// Begins a new generation with the newest durable snapshot of a line, if it is time. The ids that snapshots had,
-    /// and have now.
+    /// Rebases onto the newest durable snapshot of a term, if that is due. Returns the old and new ID of each
+    /// snapshot.
     pub(crate) fn rebase(&mut self, node: usize, term: Term) -> Vec<(SnapshotId, SnapshotId)> {
         if self.since_rebase[node] < REBASE_AFTER {
             return Vec::new();
@@ -183,8 +189,8 @@ impl Stores {
         prepared.commit(Duration::ZERO).unwrap().kept
     }
 
-    /// Fetches what another node has and this one lacks. What a rebase here has done away with does not come back, but
-    /// for what is here in no form.
+    /// Fetches the snapshots that `other` has and `node` lacks. A snapshot that a local rebase replaced is fetched
+    /// again only if no version of it is here.
     pub(crate) fn fetch(&mut self, node: usize, other: usize, is_needed: impl Fn(&Stored) -> bool) {
         let (here, there) = (self.infos(node), self.infos(other));
         let age = |info: &SnapshotInfo| (info.term, info.seq, info.came_from.len());
@@ -205,30 +211,30 @@ impl Stores {
     }
 }
 
-pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
+pub(crate) fn seeds(default: u64) -> std::ops::Range<u64> {
     let set = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match set("SUSTAIN_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..set("SUSTAIN_SEEDS").unwrap_or(usual),
+        None => 0..set("SUSTAIN_SEEDS").unwrap_or(default),
     }
 }
 
-/// With `SUSTAIN_SEEDS` as many clusters (`make sim`), with `SUSTAIN_SEED` one of them again.
+/// `SUSTAIN_SEEDS` sets the number of clusters (`make sim`), and `SUSTAIN_SEED` replays one.
 #[test]
-fn what_two_servers_did_is_joined_from_real_stores() {
-    let suffer = |seed| suffer(Cluster::storing(seed), seed, 10, 6_000);
+fn branches_are_merged_from_real_stores() {
+    let inject_faults = |seed| inject_faults(Cluster::storing(seed), seed, 10, 6_000);
     let (seeds, threads) = (seeds(4), std::thread::available_parallelism().map_or(1, usize::from));
     let merges = std::thread::scope(|scope| {
-        let of = |first: usize| seeds.clone().skip(first).step_by(threads).map(suffer).sum::<usize>();
+        let of = |first: usize| seeds.clone().skip(first).step_by(threads).map(inject_faults).sum::<usize>();
         let running: Vec<_> = (0..threads).map(|first| scope.spawn(move || of(first))).collect();
         running.into_iter().map(|thread| thread.join().unwrap()).sum::<usize>()
     });
     assert!(merges > 0 || seeds.end - seeds.start == 1);
 }
 
-/// By whatever ids they go.
+/// Snapshot IDs may differ between the nodes.
 #[test]
-fn a_cut_cluster_ends_with_one_generation_everywhere() {
+fn a_healed_partition_ends_with_one_generation() {
     let mut cluster = Cluster::storing(1);
     cluster.run(12_000);
     cluster.partition([0, 0, 1, 1, 1]);
@@ -236,25 +242,25 @@ fn a_cut_cluster_ends_with_one_generation_everywhere() {
     cluster.partition([0; NODES]);
     cluster.run(60_000);
     check(&cluster, 1);
-    let server = cluster.only_server();
+    let primary = cluster.only_primary();
     let stores = cluster.world.as_ref().unwrap().stores.as_ref().unwrap();
     let bases = |node: usize| -> BTreeSet<SnapshotId> {
         stores.infos(node).iter().map(|info| info.base.unwrap_or(info.id)).collect()
     };
-    assert!(bases(server).len() == 1, "{:?}", bases(server));
-    assert!((0..NODES).all(|node| stores.infos(node).iter().any(|info| info.term.node == id(server))));
+    assert!(bases(primary).len() == 1, "{:?}", bases(primary));
+    assert!((0..NODES).all(|node| stores.infos(node).iter().any(|info| info.term.node == id(primary))));
 }
 
-/// Nobody looked again at what a busy store had kept, so that a snapshot was listed in its old and its new form.
+/// Regression: pruning was not retried after the store was busy, so a snapshot was listed under its old and new IDs.
 #[test]
-fn an_older_generation_goes_though_the_store_is_busy_when_the_new_one_comes() {
+fn an_old_generation_is_pruned_even_if_the_store_was_busy() {
     let mut stores = Stores::new();
     (0..2).for_each(|node| stores.open(node));
     let term = Term { counter: 1, node: id(0), nonce: 0 };
     let mut newest = None;
     for seq in 1..=u64::from(REBASE_AFTER) {
-        let place = Place { term, origin: None, seq };
-        newest = Some(stores.push(0, &Content::default(), place, newest.into_iter().collect(), seq));
+        let position = Position { term, origin: None, seq };
+        newest = Some(stores.push(0, &Content::default(), position, newest.into_iter().collect(), seq));
         assert!(stores.copy(0, 1, newest.unwrap()));
     }
     (0..2).for_each(|node| stores.is_durable(node, Held { term, seq: REBASE_AFTER.into() }));

@@ -1,4 +1,4 @@
-//! Carries out a machine's actions in the simulated cluster: messages, VMs and snapshots.
+//! Executes a machine's actions in the simulated cluster: messages, VMs and snapshots.
 
 use rand::RngCore;
 use sustain_proto::wire::SnapshotSummary;
@@ -6,7 +6,7 @@ use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::cluster::{Cluster, Delivery, NODES, id};
 use crate::logic::branches::Input;
-use crate::logic::tests::stores::Place;
+use crate::logic::tests::stores::Position;
 use crate::logic::{Action, Event};
 
 impl Cluster {
@@ -40,7 +40,7 @@ impl Cluster {
             Action::Gather { term, snapshot } => self.gather(node, term, snapshot),
             Action::Prepare { term, snapshot } => {
                 let is_gone = self.world.as_mut().is_some_and(|world| !world.prepare(node, snapshot));
-                let failed = is_gone || self.garbage && self.is_doomed(node, snapshot);
+                let failed = is_gone || self.is_corrupt && self.is_doomed(node, snapshot);
                 let event = if failed { Event::StartFailed { term } } else { Event::Prepared { term } };
                 self.send(node, 100, Delivery::Event(event));
             }
@@ -63,7 +63,7 @@ impl Cluster {
                 }
                 self.send(node, 30, Delivery::Event(Event::Stopped));
             }
-            Action::StandStill => self.stand_still(node),
+            Action::StandStill => self.pause_for_merge(node),
             Action::Follow { .. } | Action::Changed { .. } => {}
         }
     }
@@ -98,11 +98,11 @@ impl Cluster {
         let held =
             |other: usize| Some((other, *self.nodes[other].store.iter().find(|one| one.id == snapshot)?));
         let found = (0..NODES).rev().filter(|other| self.reaches(node, *other)).find_map(held);
-        found.map(|(holder, summary)| self.keep(node, holder, summary)).is_some()
+        found.map(|(holder, summary)| self.store_snapshot(node, holder, summary)).is_some()
     }
 
     pub(crate) fn take_snapshot(&mut self, node: usize, term: Term) {
-        if self.world.as_ref().is_some_and(|world| world.stands_still(node)) {
+        if self.world.as_ref().is_some_and(|world| world.is_paused(node)) {
             return;
         }
         let Some((running, origin, seq)) = self.nodes[node].vm.as_mut().filter(|vm| vm.0 == term) else {
@@ -111,21 +111,21 @@ impl Cluster {
         *seq += 1;
         let mut bytes = [0; 32];
         self.random.fill_bytes(&mut bytes);
-        let place = Place { term: *running, origin: *origin, seq: *seq };
+        let position = Position { term: *running, origin: *origin, seq: *seq };
         let mut id = SnapshotId::from_bytes(bytes);
         if let Some(world) = &mut self.world {
-            id = world.snapshot(node, (id, place), self.now_ms, &mut self.random);
+            id = world.snapshot(node, (id, position), self.now_ms, &mut self.random);
         }
-        let Place { term, origin, seq } = place;
+        let Position { term, origin, seq } = position;
         let summary = SnapshotSummary { id, term, origin, seq, durable: false, whole: true };
         self.history.in_snapshot.insert(id, self.history.in_vm[node].clone());
-        self.keep(node, node, summary);
+        self.store_snapshot(node, node, summary);
         self.handle(node, Event::Taken { seq: summary.seq });
         let mut copies = 0;
         for other in (0..NODES).filter(|other| *other != node) {
             if self.reaches(node, other) && !self.nodes[other].is_full {
                 copies += 1;
-                self.keep(other, node, summary);
+                self.store_snapshot(other, node, summary);
             }
         }
         let replicas = (self.size - 1).min(2);
@@ -142,8 +142,8 @@ impl Cluster {
         self.relist(node);
     }
 
-    /// A node has a snapshot from now on, which it gets from another one unless it has taken it itself.
-    fn keep(&mut self, node: usize, from: usize, summary: SnapshotSummary) {
+    /// Stores a snapshot on `node`, copying it from `from` unless the node took it itself.
+    fn store_snapshot(&mut self, node: usize, from: usize, summary: SnapshotSummary) {
         if let Some(stores) = self.world.as_mut().and_then(|world| world.stores.as_mut()) {
             let _ = from == node || stores.copy(from, node, summary.id);
             return self.relist(node);

@@ -9,10 +9,10 @@ use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 use super::cluster::{Cluster, Delivery, NODES, id};
 use crate::logic::branches::{Conditions, Effect, Input, PeerAnswer};
 
-/// Between two writes.
+/// Interval between writes.
 const WRITE_MS: u64 = 150;
 
-/// What the clients know, and what the service holds. None of it comes from the machine's records.
+/// The clients' observations and the service's contents, independent of the machine's records.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// The nodes that clients connect to.
@@ -29,7 +29,7 @@ fn index(node: NodeId) -> usize {
 }
 
 impl Cluster {
-    /// Runs for so long, with clients that write through these nodes.
+    /// Runs for `duration_ms`, with clients that write through the nodes in `entries`.
     pub(crate) fn serve(&mut self, entries: &[usize], duration_ms: u64) {
         self.history.entries = entries.to_vec();
         for _ in 0..duration_ms.div_ceil(WRITE_MS) {

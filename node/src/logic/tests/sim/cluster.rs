@@ -1,5 +1,5 @@
-//! A whole cluster of machines in virtual time, from a seed: messages that take a while and get lost, nodes that are
-//! killed and return, partitions, and VMs that take snapshots.
+//! A seeded simulation of a cluster in virtual time: delayed and lost messages, kills and restarts, partitions, and
+//! VMs that take snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::logic::*;
 
 pub(crate) const NODES: usize = 5;
 
-/// How long probes take to find out whether a node can be reached, and the most that it may take.
+/// The usual and the maximum time that probes take to detect a change of reachability.
 const FOUND_MS: u64 = 500;
 const NOTICED_MS: u64 = 2 * FOUND_MS;
 
@@ -31,7 +31,7 @@ pub(crate) enum Delivery {
     Claim { from: usize, term: Term, origin: Option<TermOrigin> },
     Snapshot(Term),
     PowerOff(Term),
-    Look,
+    Replicate,
     Joined { term: Term, head: Head, since_ms: u64 },
 }
 
@@ -41,8 +41,8 @@ pub(crate) struct Node {
     /// Survives a kill, like a disk.
     pub(crate) store: Vec<SnapshotSummary>,
     pub(crate) vm: Option<(Term, Option<TermOrigin>, u64)>,
-    /// Messages for an earlier life don't arrive.
-    life: u64,
+    /// Messages for an earlier incarnation are dropped.
+    incarnation: u64,
     /// The run records on its disk.
     runs: Vec<RunRecord>,
     frozen_until_ms: u64,
@@ -50,7 +50,7 @@ pub(crate) struct Node {
     pub(crate) is_deaf: bool,
     /// It stores no snapshots of other nodes.
     pub(crate) is_full: bool,
-    /// It has found that out, by a takeover that failed.
+    /// It has detected that through a failed takeover.
     pub(crate) knows_full: bool,
     /// It speaks wire version 4.
     pub(crate) is_outdated: bool,
@@ -67,19 +67,19 @@ pub(crate) struct Cluster {
     pub(crate) boots: usize,
     pub(crate) durable_seq: u64,
     pub(crate) restored: Vec<(Term, u64)>,
-    /// Snapshots with which a VM ends soon after its restore, on these nodes.
+    /// Snapshots whose VM exits soon after a restore, and the nodes on which it does.
     pub(crate) doomed: BTreeMap<SnapshotId, BTreeSet<usize>>,
-    /// Their VM can't even be restored.
-    pub(crate) garbage: bool,
+    /// Those snapshots cannot even be restored.
+    pub(crate) is_corrupt: bool,
     pub(crate) passed_over: Vec<(SnapshotId, u64)>,
-    /// There must not be two servers at once: that is checked at each event.
+    /// The service must never have two primaries, which is checked at every event.
     quorum: bool,
-    /// What the service holds, where it can be merged.
+    /// The service's contents, if it has a merge helper.
     pub(crate) world: Option<World>,
     /// The number of members; the other nodes never start.
     pub(crate) size: usize,
     pub(crate) history: History,
-    /// After so many further messages of an arbitration, this node is killed.
+    /// A countdown of arbitration messages, and the node to kill when it ends.
     pub(crate) crash: Option<(usize, usize)>,
 }
 
@@ -96,18 +96,18 @@ impl Cluster {
         Self::with(seed, None, false, size)
     }
 
-    /// One whose service is merged.
+    /// A cluster whose service has a merge helper.
     pub(crate) fn merging(seed: u64) -> Self {
         Self::with(seed, Some(World::default()), false, NODES)
     }
 
-    /// The same, with a real store on each node.
+    /// Like [`Self::merging`], with a real store on each node.
     pub(crate) fn storing(seed: u64) -> Self {
         Self::with(seed, Some(World::storing()), false, NODES)
     }
 
-    /// One whose service must not have two servers.
-    pub(crate) fn with_one_server(seed: u64) -> Self {
+    /// A cluster whose service must never have two primaries.
+    pub(crate) fn with_quorum(seed: u64) -> Self {
         Self::with(seed, None, true, NODES)
     }
 
@@ -124,7 +124,7 @@ impl Cluster {
             durable_seq: 0,
             restored: Vec::new(),
             doomed: BTreeMap::new(),
-            garbage: false,
+            is_corrupt: false,
             passed_over: Vec::new(),
             quorum,
             world,
@@ -158,7 +158,7 @@ impl Cluster {
         let settings = BranchSettings {
             has_helper: self.world.is_some(),
             sees_all_output: true,
-            incarnation: self.nodes[node].life,
+            incarnation: self.nodes[node].incarnation,
         };
         if !self.nodes[node].is_outdated {
             machine.track_branches(settings, self.nodes[node].runs.clone());
@@ -166,12 +166,12 @@ impl Cluster {
         let known = Event::Known(self.nodes[node].store.clone());
         assert!(machine.handle(self.now_ms, known, &mut self.random).is_empty());
         self.nodes[node].machine = Some(machine);
-        self.nodes[node].life += 1;
+        self.nodes[node].incarnation += 1;
         self.send(node, 1, Delivery::Event(Event::Tick));
         if self.world.is_some() {
-            self.send(node, 100, Delivery::Look);
+            self.send(node, 100, Delivery::Replicate);
         }
-        self.tell_reachable();
+        self.report_reachability();
     }
 
     pub(crate) fn kill(&mut self, node: usize) {
@@ -179,21 +179,21 @@ impl Cluster {
             self.nodes[node].runs = machine.runs();
         }
         self.nodes[node].vm = None;
-        self.nodes[node].life += 1;
+        self.nodes[node].incarnation += 1;
         if let Some(world) = &mut self.world {
             world.kill(node);
         }
-        self.tell_reachable();
+        self.report_reachability();
     }
 
     pub(crate) fn partition(&mut self, side: [u8; NODES]) {
         self.side = side;
-        self.tell_reachable();
+        self.report_reachability();
     }
 
     pub(crate) fn freeze(&mut self, node: usize, duration_ms: u64) {
         self.nodes[node].frozen_until_ms = self.now_ms + duration_ms;
-        self.tell_reachable();
+        self.report_reachability();
     }
 
     /// Whether two nodes run and can exchange messages.
@@ -204,8 +204,8 @@ impl Cluster {
         works(&self.nodes[node]) && works(&self.nodes[other]) && self.side[node] == self.side[other]
     }
 
-    /// What probes would find, a while later.
-    fn tell_reachable(&mut self) {
+    /// Schedules the probes' results.
+    fn report_reachability(&mut self) {
         for node in 0..NODES {
             for other in (0..NODES).filter(|other| *other != node) {
                 let reachable = self.reaches(node, other);
@@ -216,10 +216,10 @@ impl Cluster {
 
     pub(crate) fn send(&mut self, to: usize, after_ms: u64, delivery: Delivery) {
         self.sent += 1;
-        self.queue.insert((self.now_ms + after_ms, self.sent), (to, self.nodes[to].life, delivery));
+        self.queue.insert((self.now_ms + after_ms, self.sent), (to, self.nodes[to].incarnation, delivery));
     }
 
-    /// Over the network: delayed, and lost at times.
+    /// Sends over the network, with a delay and possible loss.
     pub(crate) fn transmit(&mut self, from: usize, to: usize, delivery: Delivery) {
         let delay_ms = self.random.random_range(1..20);
         if self.side[from] == self.side[to] && !self.nodes[to].is_deaf && !self.random.random_bool(self.loss)
@@ -235,12 +235,12 @@ impl Cluster {
                 break;
             }
             self.now_ms = entry.key().0;
-            let (node, life, delivery) = entry.remove();
+            let (node, incarnation, delivery) = entry.remove();
             self.count_down_to_crash(&delivery);
             let frozen_ms = self.nodes[node].frozen_until_ms.saturating_sub(self.now_ms);
-            if self.nodes[node].life == life && frozen_ms > 0 {
+            if self.nodes[node].incarnation == incarnation && frozen_ms > 0 {
                 self.send(node, frozen_ms, delivery);
-            } else if self.nodes[node].life == life && self.nodes[node].machine.is_some() {
+            } else if self.nodes[node].incarnation == incarnation && self.nodes[node].machine.is_some() {
                 self.deliver(node, delivery);
                 assert!(!self.quorum || self.serving().len() < 2, "two serve at {} ms", self.now_ms);
             }
@@ -302,7 +302,7 @@ impl Cluster {
                 }
             }
             Delivery::PowerOff(term) => self.power_off(node, term),
-            Delivery::Look => self.look(node),
+            Delivery::Replicate => self.replicate(node),
             Delivery::Joined { term, head, since_ms } => self.join(node, term, head, since_ms),
         }
     }
@@ -325,21 +325,21 @@ impl Cluster {
         effects.into_iter().for_each(|effect| self.effect(node, effect));
     }
 
-    pub(crate) fn servers(&self) -> BTreeSet<usize> {
+    pub(crate) fn primaries(&self) -> BTreeSet<usize> {
         (0..NODES).filter(|node| self.nodes[*node].vm.is_some()).collect()
     }
 
-    /// Servers whose clients are served.
+    /// The primaries that serve clients.
     pub(crate) fn serving(&self) -> Vec<usize> {
         let serves = |node: &usize| self.nodes[*node].machine.as_ref().is_some_and(Machine::serves);
         (0..NODES).filter(serves).collect()
     }
 
-    pub(crate) fn only_server(&self) -> usize {
-        let servers = self.servers();
-        assert_eq!(servers.len(), 1, "servers at {} ms: {servers:?}", self.now_ms);
-        let server = *servers.first().unwrap();
-        assert_eq!(self.machine(server).role(), Role::Server);
-        server
+    pub(crate) fn only_primary(&self) -> usize {
+        let primaries = self.primaries();
+        assert_eq!(primaries.len(), 1, "primaries at {} ms: {primaries:?}", self.now_ms);
+        let primary = *primaries.first().unwrap();
+        assert_eq!(self.machine(primary).role(), Role::Server);
+        primary
     }
 }

@@ -8,9 +8,9 @@ use super::cluster::{Cluster, NODES};
 use crate::logic::*;
 
 impl Cluster {
-    /// So many faults, each with a pause of up to that many milliseconds after it. Nodes are killed
-    /// and start again, the network is cut into so many parts and healed. In the end everything is up.
-    pub(crate) fn suffer(&mut self, faults: usize, parts: u8, pause_ms_max: u64) {
+    /// Injects `faults` faults, each followed by a pause of up to `pause_ms_max`: kills, restarts, partitions into up
+    /// to `parts` sides, and healing. Afterwards all nodes are up and connected.
+    pub(crate) fn inject_faults(&mut self, faults: usize, parts: u8, pause_ms_max: u64) {
         // With a client waiting at every node, minorities take over too.
         self.history.entries = (0..NODES).collect();
         for _ in 0..faults {
@@ -47,24 +47,24 @@ impl Cluster {
         }
     }
 
-    /// Has the newest snapshot end its VM on these nodes, and the VM of now too.
+    /// Makes the newest snapshot's VM exit on these nodes, and stops the running VM.
     pub(crate) fn doom(&mut self, nodes: impl IntoIterator<Item = usize>) -> SnapshotSummary {
-        let server = self.only_server();
-        let newest = *self.nodes[server].store.last().unwrap();
+        let primary = self.only_primary();
+        let newest = *self.nodes[primary].store.last().unwrap();
         self.doomed.insert(newest.id, nodes.into_iter().collect());
-        let term = self.nodes[server].vm.as_ref().unwrap().0;
-        self.power_off(server, term);
+        let term = self.nodes[primary].vm.as_ref().unwrap().0;
+        self.power_off(primary, term);
         newest
     }
 
-    /// The service has not worked since so many snapshots. Returns the newest one's number.
-    pub(crate) fn sicken(&mut self, snapshots: u64) -> u64 {
-        let server = self.only_server();
-        let newest = self.nodes[server].store.last().unwrap().seq;
-        let sick = self.nodes[server].store.iter().filter(|summary| summary.seq + snapshots > newest);
-        self.doomed.extend(sick.map(|summary| (summary.id, (0..NODES).collect())));
-        let term = self.nodes[server].vm.as_ref().unwrap().0;
-        self.handle(server, Event::Silent { term });
+    /// Makes the service unhealthy in its last `snapshots` snapshots. Returns the number of the newest.
+    pub(crate) fn make_unhealthy(&mut self, snapshots: u64) -> u64 {
+        let primary = self.only_primary();
+        let newest = self.nodes[primary].store.last().unwrap().seq;
+        let unhealthy = self.nodes[primary].store.iter().filter(|summary| summary.seq + snapshots > newest);
+        self.doomed.extend(unhealthy.map(|summary| (summary.id, (0..NODES).collect())));
+        let term = self.nodes[primary].vm.as_ref().unwrap().0;
+        self.handle(primary, Event::Silent { term });
         newest
     }
 }

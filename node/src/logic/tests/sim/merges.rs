@@ -1,5 +1,5 @@
-//! What services hold, in the simulated cluster: things that clients add and delete, snapshots of that, and merges.
-//! Every node's store survives kills; what others have comes bit by bit, and what is needed no more goes.
+//! The contents of a simulated service: items that clients add and delete, their snapshots, and merges. Each node's
+//! store survives kills, replicates gradually, and prunes unneeded snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,20 @@ use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Forks, Held, SnapshotId, Stored, Term};
 
 use super::cluster::{Cluster, Delivery, NODES};
-use crate::logic::tests::stores::{Place, Stores};
+use crate::logic::tests::stores::{Position, Stores};
 use crate::logic::*;
 
-/// Between two looks of a node at what others have.
-const LOOK_MS: u64 = 300;
+/// Interval between a node's replication rounds.
+const REPLICATE_MS: u64 = 300;
 
-/// What a service holds.
+/// The contents of a service.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Content {
-    /// By name, when each thing came to this state.
-    pub(crate) things: BTreeMap<u64, u64>,
-    /// Those of them that came by merges.
+    /// The time at which each item entered this state.
+    pub(crate) items: BTreeMap<u64, u64>,
+    /// The items that arrived through merges.
     merged: BTreeSet<u64>,
-    /// What was deleted in this state's past.
+    /// The items deleted in this state's history.
     deleted: BTreeSet<u64>,
 }
 
@@ -32,13 +32,13 @@ struct Vm {
     content: Content,
     /// Its last snapshot.
     parent: Option<SnapshotId>,
-    /// What was merged into it since its last snapshot.
+    /// The head merged into it since its last snapshot.
     merged: Option<SnapshotId>,
-    /// It stands still after its last snapshot.
+    /// Its last snapshot, if it is paused after it.
     last: Option<Held>,
 }
 
-/// A snapshot, as every node that has it knows it.
+/// A snapshot's data, identical on every node that has it.
 #[derive(Debug)]
 struct Taken {
     content: Content,
@@ -49,7 +49,7 @@ struct Taken {
     is_durable: bool,
 }
 
-/// What a node has besides its snapshots. The merges are forgotten with its process.
+/// A node's merge state. `merges` is lost when its process exits.
 #[derive(Debug, Default)]
 struct Merger {
     merged: BTreeSet<Held>,
@@ -59,38 +59,39 @@ struct Merger {
 
 #[derive(Default)]
 pub(crate) struct World {
-    /// Real ones, if snapshots are kept in such.
+    /// Real stores, if the simulation uses them.
     pub(crate) stores: Option<Stores>,
-    /// All that any snapshot ever had.
+    /// Every item that was ever in a snapshot.
     pub(crate) ever: BTreeSet<u64>,
     vms: BTreeMap<usize, Vm>,
-    /// What nodes have read to start a VM with: it counts for that though its snapshot may go before the VM runs.
+    /// The contents that each node has loaded to start a VM. They stay valid if the snapshot is pruned before it
+    /// runs.
     prepared: BTreeMap<usize, Content>,
     taken: BTreeMap<SnapshotId, Taken>,
     mergers: [Merger; NODES],
-    last_thing: u64,
-    /// All that clients have deleted anywhere.
+    last_item: u64,
+    /// Every item that clients have deleted on any branch.
     pub(crate) deleted: BTreeSet<u64>,
-    /// What a merge brought back that had been deleted.
+    /// Deleted items that a merge resurrected.
     pub(crate) returned: BTreeSet<u64>,
-    /// Merges that are durable.
+    /// The number of durable merges.
     pub(crate) merges: usize,
 }
 
 impl World {
-    /// One with a real store on each node.
+    /// A world with a real store on each node.
     pub(crate) fn storing() -> Self {
         Self { stores: Some(Stores::new()), ..Self::default() }
     }
 
-    /// A process ends, and what it remembered.
+    /// Kills a node's process, discarding its volatile state.
     pub(crate) fn kill(&mut self, node: usize) {
         self.vms.remove(&node);
         self.stores.iter_mut().for_each(|stores| stores.close(node));
         self.mergers[node].merges = None;
     }
 
-    /// Reads a snapshot to start a VM with. False if it has gone.
+    /// Loads a snapshot to start a VM. Returns false if it no longer exists.
     pub(crate) fn prepare(&mut self, node: usize, snapshot: SnapshotId) -> bool {
         let content = self.content_of(node, snapshot);
         content.map(|content| self.prepared.insert(node, content)).is_some()
@@ -101,7 +102,7 @@ impl World {
         self.vms.insert(node, Vm { content, parent, ..Vm::default() });
     }
 
-    /// What a snapshot has, as the node reads it; none if it has gone.
+    /// The contents of a snapshot as the node reads them, or `None` if it no longer exists.
     fn content_of(&self, node: usize, id: SnapshotId) -> Option<Content> {
         match &self.stores {
             Some(stores) => stores.content(node, id),
@@ -113,32 +114,31 @@ impl World {
         self.vms.remove(&node);
     }
 
-    pub(crate) fn stands_still(&self, node: usize) -> bool {
+    pub(crate) fn is_paused(&self, node: usize) -> bool {
         self.vms.get(&node).is_some_and(|vm| vm.last.is_some())
     }
 
-    /// Clients add something, and delete something, and then a snapshot is taken. Its id is this one, unless a real
-    /// store gives it another.
+    /// Adds an item, possibly deletes one, and takes a snapshot. Its ID is `id` unless a real store assigns another.
     pub(crate) fn snapshot(
         &mut self,
         node: usize,
-        (id, place): (SnapshotId, Place),
+        (id, position): (SnapshotId, Position),
         now_ms: u64,
         random: &mut StdRng,
     ) -> SnapshotId {
         let Some(vm) = self.vms.get_mut(&node) else { return id };
-        self.last_thing += 1;
-        vm.content.things.insert(self.last_thing, now_ms);
+        self.last_item += 1;
+        vm.content.items.insert(self.last_item, now_ms);
         if random.random_bool(0.2) {
-            let thing = vm.content.things.keys().copied().choose(random).unwrap_or_default();
-            vm.content.things.remove(&thing);
-            vm.content.deleted.insert(thing);
-            self.deleted.insert(thing);
+            let item = vm.content.items.keys().copied().choose(random).unwrap_or_default();
+            vm.content.items.remove(&item);
+            vm.content.deleted.insert(item);
+            self.deleted.insert(item);
         }
-        self.ever.extend(vm.content.things.keys());
+        self.ever.extend(vm.content.items.keys());
         if let Some(stores) = &mut self.stores {
             let parents = vm.parent.into_iter().chain(vm.merged.take()).collect();
-            let id = stores.push(node, &vm.content, place, parents, now_ms);
+            let id = stores.push(node, &vm.content, position, parents, now_ms);
             vm.parent = Some(id);
             return id;
         }
@@ -153,7 +153,7 @@ impl World {
         id
     }
 
-    /// A server begins a new generation, if it is time.
+    /// Rebases on a primary, if that is due.
     pub(crate) fn rebase(&mut self, node: usize, term: Term) {
         let (Some(stores), Some(vm)) = (&mut self.stores, self.vms.get_mut(&node)) else { return };
         let renamed = stores.rebase(node, term);
@@ -162,7 +162,7 @@ impl World {
             .map(|old| renamed.iter().find(|(before, _)| *before == old).map_or(old, |(_, now)| *now));
     }
 
-    /// What a node's store says of these.
+    /// The metadata of these snapshots in a node's store.
     fn stored(&self, node: usize, store: &[SnapshotSummary]) -> Vec<Stored> {
         if let Some(stores) = &self.stores {
             return stores.list(node);
@@ -182,8 +182,8 @@ impl World {
 }
 
 impl Cluster {
-    /// The VM of a server that was replaced takes a last snapshot and stands still.
-    pub(crate) fn stand_still(&mut self, node: usize) {
+    /// Takes the last snapshot of a replaced primary, and pauses its VM.
+    pub(crate) fn pause_for_merge(&mut self, node: usize) {
         let Some((term, ..)) = self.nodes[node].vm else { return };
         self.take_snapshot(node, term);
         if self.world.is_none() {
@@ -194,7 +194,7 @@ impl Cluster {
         vm.last = Some(Held { term, seq });
     }
 
-    /// A snapshot is on enough nodes.
+    /// Records that a snapshot is durable.
     pub(crate) fn is_durable(&mut self, node: usize, summary: &SnapshotSummary) {
         let Some(world) = &mut self.world else { return };
         if let Some(taken) = world.taken.get_mut(&summary.id) {
@@ -213,10 +213,10 @@ impl Cluster {
         }
     }
 
-    /// A node gets what another one has that it lacks, lets go of what is needed no more, and does what follows from
-    /// it.
-    pub(crate) fn look(&mut self, node: usize) {
-        self.send(node, LOOK_MS, Delivery::Look);
+    /// One replication round: the node copies what it lacks from a peer, prunes unneeded snapshots, and continues
+    /// merging.
+    pub(crate) fn replicate(&mut self, node: usize) {
+        self.send(node, REPLICATE_MS, Delivery::Replicate);
         self.learn_forks(node);
         let others: Vec<usize> =
             (0..NODES).filter(|other| *other != node && self.reaches(node, *other)).collect();
@@ -252,11 +252,11 @@ impl Cluster {
         store.sort_by_key(|summary| (summary.term, summary.seq));
         self.nodes[node].store.clone_from(&store);
         self.handle(node, Event::Known(store));
-        self.go_on_merging(node);
+        self.continue_merging(node);
     }
 
-    /// Notes where lines parted, as far as its own store says so: a rebase may do away with that before anybody else
-    /// can be reached.
+    /// Records the forks that the node's own store shows, because a rebase may remove them before any peer is
+    /// reachable.
     fn learn_forks(&mut self, node: usize) {
         let lineage = self.machine(node).lineage().clone();
         let Some(world) = &mut self.world else { return };
@@ -264,7 +264,8 @@ impl Cluster {
         world.mergers[node].forks.learn(&stored, &lineage);
     }
 
-    /// The same with real stores: what was merged is not fetched, and the rest goes with its generation.
+    /// A replication round with real stores. Merged snapshots are not fetched; the rest is pruned with its
+    /// generation.
     fn fetch(&mut self, node: usize, other: usize) {
         let mut lineage = self.machine(node).lineage().clone();
         let Some(World { stores: Some(stores), mergers, .. }) = &mut self.world else { return };
@@ -279,10 +280,10 @@ impl Cluster {
         };
         stores.fetch(node, other, |one| !is_merged(one));
         self.relist(node);
-        self.go_on_merging(node);
+        self.continue_merging(node);
     }
 
-    /// A node looks at what its real store has now.
+    /// Reports the current contents of a node's real store to its machine.
     pub(crate) fn relist(&mut self, node: usize) {
         let Some(World { stores: Some(stores), .. }) = &self.world else { return };
         let known: Vec<SnapshotSummary> = stores.list(node).into_iter().map(|one| one.summary).collect();
@@ -290,17 +291,17 @@ impl Cluster {
         self.handle(node, Event::Known(known));
     }
 
-    fn go_on_merging(&mut self, node: usize) {
+    fn continue_merging(&mut self, node: usize) {
         let (now_ms, machine) = (self.now_ms, self.nodes[node].machine.as_ref().unwrap());
         let lineage = machine.lineage().clone();
-        let (role, term) = (machine.role(), machine.state().reign().map(|reign| reign.term));
+        let (role, term) = (machine.role(), machine.state().reign().map(|leadership| leadership.term));
         let Some(world) = &mut self.world else { return };
         let stored = world.stored(node, &self.nodes[node].store);
         let merger = &mut world.mergers[node];
         let lineage = merger.forks.lineage(&lineage);
         if role == Role::Merging {
             let last = world.vms.get(&node).and_then(|vm| vm.last);
-            // Another line has merged it, or goes on from it.
+            // Another branch has merged it or descends from it.
             let others = stored.iter().map(Stored::held);
             let others = others.filter(|held| last.is_some_and(|last| last.term != held.term));
             let others: Vec<Held> = merger.merged.iter().copied().chain(others).collect();
@@ -327,34 +328,35 @@ impl Cluster {
         }
     }
 
-    /// The helper has told what a head had, or has failed.
+    /// Completes the helper's merge of a head, or fails it.
     pub(crate) fn join(&mut self, node: usize, term: Term, head: Head, since_ms: u64) {
         let fails = self.random.random_bool(0.1);
-        let is_server = self.machine(node).role() == Role::Server;
+        let is_primary = self.machine(node).role() == Role::Server;
         let (now_ms, Some(world)) = (self.now_ms, &mut self.world) else { return };
         let merger = &mut world.mergers[node];
-        let Some((_, merges)) = merger.merges.as_mut().filter(|(of, _)| *of == term && is_server) else {
+        let Some((_, merges)) = merger.merges.as_mut().filter(|(of, _)| *of == term && is_primary) else {
             return;
         };
         if fails {
             return merges.failed(now_ms);
         }
         let Some(theirs) = world.content_of(node, head.snapshot) else {
-            // A rebase has given it another id: it is tried again by that.
+            // A rebase changed its ID; the merge is retried under the new one.
             return world.mergers[node].merges.iter_mut().for_each(|(_, merges)| merges.failed(now_ms));
         };
         let merger = &mut world.mergers[node];
         let Some((_, merges)) = merger.merges.as_mut() else { return };
         let Some(vm) = world.vms.get_mut(&node) else { return };
-        let told = theirs.things.iter().filter(|(_, came_ms)| **came_ms > since_ms);
-        for (thing, _) in told {
-            // Two servers may merge a third one apart from each other. What both got by that has two times.
-            if vm.content.deleted.contains(thing) && !theirs.merged.contains(thing) {
-                world.returned.insert(*thing);
+        let exported = theirs.items.iter().filter(|(_, came_ms)| **came_ms > since_ms);
+        for (item, _) in exported {
+            // Two primaries may merge a third branch independently. The items that both gained that way have two
+            // times.
+            if vm.content.deleted.contains(item) && !theirs.merged.contains(item) {
+                world.returned.insert(*item);
             }
-            if !vm.content.things.contains_key(thing) {
-                vm.content.things.insert(*thing, now_ms);
-                vm.content.merged.insert(*thing);
+            if !vm.content.items.contains_key(item) {
+                vm.content.items.insert(*item, now_ms);
+                vm.content.merged.insert(*item);
             }
         }
         vm.merged = Some(head.snapshot);

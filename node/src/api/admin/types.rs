@@ -1,4 +1,4 @@
-//! Requests and answers of the admin API.
+//! Request and response types of the admin API.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::ops::operations::RegionFile;
 use crate::replica::scrub::ScrubStatus;
 use crate::service::ServiceStatus;
 
-/// A push of files.
+/// A request to create a snapshot from files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PushCall {
@@ -22,49 +22,49 @@ pub struct PushCall {
     pub service: ServiceName,
     /// The regions. The daemon opens the files itself, so paths must be absolute.
     pub regions: Vec<RegionFile>,
-    /// The snapshot that the lists of changes count from, as `GatherCall` names one. If it is not the service's newest,
-    /// the push is refused.
+    /// The snapshot that the lists of changes are relative to, in the syntax of [`GatherCall::snapshot`]. The push is
+    /// refused unless it is the service's newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
 
-/// A gather into a folder.
+/// A request to restore a snapshot into a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatherCall {
-    /// A full id, the beginning of one, or `SERVICE@-1` and so on; `SERVICE@latest` is the newest that can be had
-    /// whole.
+    /// An ID, an ID prefix or `SERVICE@-N`. `SERVICE@latest` selects the newest snapshot that is completely
+    /// available.
     pub snapshot: String,
-    /// The folder, as an absolute path.
+    /// The absolute path of the directory.
     pub to: PathBuf,
-    /// Whether other files in it that have the regions' names are replaced.
+    /// Whether to replace existing files that have the regions' names.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
-    /// A number by which it is asked for while it goes on, which nobody else has: any random one.
+    /// A unique number, chosen at random, by which the caller can query the progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watch: Option<u64>,
 }
 
-/// Which gathering is asked for.
+/// A query for the progress of a gather.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct GatherQuery {
-    /// Its number.
+    /// The value of [`GatherCall::watch`].
     pub(super) watch: u64,
 }
 
-/// How far a gathering is.
+/// The progress of a gather.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatherProgress {
-    /// `fetch` while packs come from other nodes, `write` while files are written.
+    /// The phase: `fetch` while packs arrive from other nodes, `write` while files are written.
     pub doing: String,
-    /// Bytes of that which are done.
+    /// Bytes completed in this phase.
     pub bytes: u64,
-    /// Bytes of that in all.
+    /// Total bytes of this phase.
     pub bytes_total: u64,
 }
 
-/// A call that concerns a service.
+/// A request that names only a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceCall {
@@ -72,76 +72,76 @@ pub struct ServiceCall {
     pub service: ServiceName,
 }
 
-/// What a lost server did and nobody is going to merge.
+/// A request to abandon an unmerged branch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeclareLostCall {
     /// The service.
     pub service: ServiceName,
-    /// The id of that server's last snapshot, or the beginning of it.
+    /// The ID or ID prefix of the branch's last snapshot.
     pub snapshot: String,
 }
 
-/// A service that is to run on another node.
+/// A request to move a service to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MoveCall {
     /// The service.
     pub service: ServiceName,
-    /// The node's name, or the beginning of its id.
+    /// The node's name or ID prefix.
     pub to: String,
 }
 
-/// A service that is on its way to another node, or is there already.
+/// A move that has started, or was unnecessary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moving {
     /// The service.
     pub service: ServiceName,
-    /// The name of the node that had it.
+    /// The name of the old primary.
     pub from: String,
-    /// The name of the node that gets it.
+    /// The name of the new primary.
     pub to: String,
-    /// That node.
+    /// The ID of the new primary.
     pub id: NodeId,
 }
 
-/// Copies of a service that are to begin or to end.
+/// A request to start or stop copies of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CopyCall {
     /// The service.
     pub service: ServiceName,
-    /// The name of the node, or the beginning of its id; all that have one if they are to end and none is named.
+    /// The node's name or ID prefix. When stopping, `None` means all nodes with a copy.
     #[serde(default)]
     pub node: Option<String>,
-    /// Whether it is to end.
+    /// Whether to stop the copy instead of starting it.
     #[serde(default)]
     pub is_to_end: bool,
 }
 
-/// Copies that are beginning or ending.
+/// Copies that are starting or stopping.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copying {
     /// The service.
     pub service: ServiceName,
-    /// Where.
+    /// The affected nodes.
     pub nodes: Vec<CopyNode>,
 }
 
 /// A node with a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyNode {
-    /// The node.
+    /// The node's ID.
     pub id: NodeId,
     /// Its name.
     pub name: String,
 }
 
-/// Which events are wanted.
+/// A query for events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EventsQuery {
-    /// Those with greater numbers.
+    /// Return only events with a higher number.
     pub after: u64,
     /// How long to wait for the first one.
     pub wait_ms: u64,
@@ -150,16 +150,16 @@ pub struct EventsQuery {
 /// A snapshot in a node's log.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LogEntry {
-    /// The snapshot, and what is wrong with it.
+    /// The snapshot and its problem, if any.
     pub(super) listed: Listed,
-    /// Whether enough other nodes have it; none if nobody tells this node.
+    /// Whether enough other nodes have it. `None` if this node is not informed of that.
     pub(super) durable: Option<bool>,
-    /// If it was merged into another line: the first snapshot there that is listed.
+    /// If it was merged into another branch, the first listed snapshot of that branch that includes it.
     pub(super) merged_by: Option<SnapshotId>,
 }
 
 impl Serialize for LogEntry {
-    /// As the snapshot, except for what this node can't know.
+    /// Serializes the snapshot, with a null `durable` if this node cannot know it.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut value = serde_json::to_value(&self.listed).map_err(S::Error::custom)?;
         value["durable"] = self.durable.into();
@@ -175,45 +175,45 @@ pub struct PeerView {
     pub name: String,
     /// Its id.
     pub id: NodeId,
-    /// Where it listens.
+    /// Its cluster address.
     pub address: String,
     /// Its priority.
     pub priority: u32,
-    /// Whether it answers probes; if not, it is on the lost list (P3, P15).
+    /// Whether it responds to probes. Otherwise it is listed as lost.
     pub reachable: bool,
     /// Whether it is a neighbour in the overlay.
     pub neighbour: bool,
     /// Its failure domain; empty if it has none.
     #[serde(default)]
     pub domain: String,
-    /// How it stands by what all nodes tell one another.
+    /// Its health according to the gossip protocol.
     pub health: Health,
-    /// For how long that has been so.
+    /// Time since its health last changed.
     pub health_for_ms: u64,
-    /// For how long it has been reachable, or lost.
+    /// Time since its reachability last changed.
     pub for_ms: u64,
-    /// From the last answered probe to its answer.
+    /// The round-trip time of the last answered probe.
     pub rtt_ms: Option<u64>,
-    /// Why it does not hold all that it is to hold of this node's snapshots, if it says so.
+    /// The reason it gives for not storing all of its share of this node's snapshots, if any.
     #[serde(default)]
     pub refuses: Option<String>,
-    /// That this node has shut it out.
+    /// The ban that this node has imposed on it, if any.
     #[serde(default)]
     pub shut_out: Option<ShutOutView>,
-    /// Whether it lacks what it says that it holds, or has something else: audits by this node say so.
+    /// Whether this node's audits found that data it claims to store is missing or wrong.
     #[serde(default)]
     pub fails_audits: bool,
-    /// What keeps the two from talking, where that is known.
+    /// The reason that the two nodes cannot communicate, if known.
     #[serde(default)]
     pub obstacle: Option<String>,
 }
 
-/// A node that misbehaves, and is shut out for a while.
+/// A temporary ban of a misbehaving node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShutOutView {
-    /// What it does.
+    /// The reason for the ban.
     pub reason: String,
-    /// For how much longer.
+    /// The remaining time.
     pub left_ms: u64,
 }
 
@@ -222,17 +222,17 @@ pub struct ShutOutView {
 pub struct RemovedView {
     /// Its id.
     pub id: NodeId,
-    /// What it was called, where that is known.
+    /// Its name, if known.
     pub name: Option<String>,
-    /// Who removed it.
+    /// The node that removed it.
     pub by: NodeId,
 }
 
-/// An invitation is asked for.
+/// A request for an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InviteCall {
-    /// For a node that is to hold data only, and gets no secret.
+    /// Whether to invite a storage-only node, which receives no secret.
     pub holder: bool,
     /// How long it is valid.
     pub valid_ms: u64,
@@ -241,26 +241,26 @@ pub struct InviteCall {
 /// An invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invited {
-    /// What the new node needs to join.
+    /// The token with which the new node joins.
     pub token: String,
     /// When it expires, by this node's clock.
     pub expires_ms: u64,
-    /// For a node that is to hold data only.
+    /// Whether it is for a storage-only node.
     pub holder: bool,
-    /// Where the new node calls.
+    /// The addresses that the new node connects to.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// A node is to be removed.
+/// A request to remove a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveCall {
-    /// Its name, or the beginning of its id.
+    /// Its name or ID prefix.
     pub node: String,
-    /// Also if it is a server, or the last other node.
+    /// Remove it even if it is a primary or the last other node.
     #[serde(default)]
     pub force: bool,
-    /// Only says which one it is.
+    /// Only identify the node.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -272,7 +272,7 @@ pub struct Removed {
     pub id: NodeId,
     /// Its name.
     pub name: String,
-    /// Where it listened.
+    /// Its last address.
     pub address: String,
 }
 
@@ -285,7 +285,7 @@ pub struct NodeStatus {
     pub name: String,
     /// The node's id.
     pub id: NodeId,
-    /// Where it listens.
+    /// Its cluster address.
     pub address: String,
     /// Its failure domain; empty if it has none.
     #[serde(default)]
@@ -296,15 +296,15 @@ pub struct NodeStatus {
     pub pid: u32,
     /// The other nodes.
     pub peers: Vec<PeerView>,
-    /// Nodes that were removed, as far as this one has heard.
+    /// The removed nodes that this node knows of.
     #[serde(default)]
     pub removed: Vec<RemovedView>,
-    /// What it holds of what the cluster stores; none if that can't be said now.
+    /// Its replication status. `None` if that is currently unavailable.
     #[serde(default)]
     pub keeping: Option<KeepingStatus>,
     /// The services.
     pub services: Vec<ServiceStatus>,
-    /// How the scrubbing of its store stands.
+    /// The scrub status of its store.
     #[serde(default)]
     pub scrub: ScrubStatus,
 }

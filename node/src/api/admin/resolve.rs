@@ -11,12 +11,12 @@ use sustain_proto::{Held, PinName, ServiceName, SnapshotId, Term};
 use sustain_store::{ReadError, error_chain};
 use tokio::time::{Instant, sleep};
 
-use super::moving::{handle_of, server_of};
-use super::routes::{AdminState, Answer, Shared, blocking, body};
+use super::move_service::{handle_of, primary_of};
+use super::routes::{AdminState, ApiResult, Shared, blocking, body};
 use crate::failure::Failure;
 use crate::service::{ServiceHandle, printable};
 
-/// How long a busy primary is asked again, and how long it may take for its last snapshot.
+/// How long to retry while the primary is busy, and how long it may take for its last snapshot.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY: Duration = Duration::from_millis(250);
@@ -72,7 +72,7 @@ pub struct PinnedBranch {
 pub(super) async fn resolve(
     State(state): Shared,
     call: Result<Json<ResolveCall>, JsonRejection>,
-) -> Answer<Resolved> {
+) -> ApiResult<Resolved> {
     let ResolveCall { service, keep, force } = body(call)?;
     let handle = handle_of(&state, &service)?;
     let (named, keep) = find(&state, &service, keep).await?;
@@ -128,7 +128,7 @@ async fn ask_primary(state: &AdminState, handle: &ServiceHandle, call: Call) -> 
             .with_hint("`snapctl status` shows the running branch and the conflicts")
     };
     loop {
-        let (primary, _) = server_of(state, handle).await?;
+        let (primary, _) = primary_of(state, handle).await?;
         let reply = if primary == state.cluster.node_id() {
             tokio::time::timeout(TIMEOUT, handle.call(call.clone())).await.map_err(|error| error.to_string())
         } else {

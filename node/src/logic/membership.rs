@@ -1,4 +1,4 @@
-//! The other nodes: who belongs to the cluster, and who can be reached.
+//! Tracks the cluster's members and their reachability.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +19,12 @@ impl Machine {
             self.reachable.remove(&node);
             self.bound_level();
         }
-        self.doubt();
-        self.listen_no_longer(now_ms);
+        self.prune_acknowledgements();
+        self.end_startup_delay(now_ms);
     }
 
-    /// Everybody who could know of a server can be asked: no need to listen any longer.
-    fn listen_no_longer(&mut self, now_ms: u64) {
+    /// Ends the startup delay once every node that could know of a primary can be polled.
+    fn end_startup_delay(&mut self, now_ms: u64) {
         if self.starting && self.reachable == self.config.peers {
             self.starting = false;
             if let State::Candidate { patient_until_ms } = &mut self.state {
@@ -33,18 +33,18 @@ impl Machine {
         }
     }
 
-    /// Who is gone counts no longer: not for majorities, and not in an election that is under way.
+    /// Updates the members. Removed nodes no longer count towards majorities or the current election.
     pub(super) fn members(&mut self, now_ms: u64, peers: BTreeSet<NodeId>, random: &mut dyn RngCore) {
         self.reachable.retain(|node| peers.contains(node));
         self.config.peers = peers;
         self.bound_level();
-        self.doubt();
-        self.listen_no_longer(now_ms);
+        self.prune_acknowledgements();
+        self.end_startup_delay(now_ms);
         let State::Electing { awaited, ballots, .. } = &mut self.state else { return };
         awaited.retain(|node| self.config.peers.contains(node));
         ballots.retain(|node, _| self.config.peers.contains(node));
         if awaited.is_empty() {
-            self.count(now_ms, random);
+            self.count_ballots(now_ms, random);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Elections: asking, counting, claiming.
+//! Elections: polling, counting ballots and claiming the service.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use sustain_proto::wire::{Ballot, RunRecord, SnapshotSummary};
 use sustain_proto::{NodeId, Term, TermOrigin};
 
 use super::machine::Machine;
-use super::state::Reign;
-use super::succession::{Candidate, Choice, Field};
+use super::state::Leadership;
+use super::succession::{Candidate, Choice, Inputs};
 use super::view::Obstacle;
 use super::{Action, Stand, State};
 
 impl Machine {
-    /// Asks everyone. Allowed from any state but yielding.
+    /// Starts an election and polls all nodes. Allowed from any state except yielding.
     pub(super) fn elect(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
         self.enter_election(now_ms, lost, why);
         self.actions.push(Action::Poll { round: self.round, lost });
@@ -22,8 +22,8 @@ impl Machine {
     pub(super) fn enter_election(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
         self.round += 1;
         let mut awaited = self.reachable.clone();
-        // One that says itself that it serves no more can answer, and may be the one to go on.
-        if let Some(lost) = lost.filter(|lost| self.over != Some(*lost)) {
+        // A primary that announced its own stop can vote, and may win.
+        if let Some(lost) = lost.filter(|lost| self.stopped_term != Some(*lost)) {
             awaited.remove(&lost.node);
         }
         let state = State::Electing {
@@ -53,12 +53,12 @@ impl Machine {
             ballots.insert(from, ballot);
         }
         if awaited.is_empty() {
-            self.count(now_ms, random);
+            self.count_ballots(now_ms, random);
         }
     }
 
-    /// Decides the election with the ballots that are there.
-    pub(super) fn count(&mut self, now_ms: u64, random: &mut dyn RngCore) {
+    /// Decides the election with the ballots received so far.
+    pub(super) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn RngCore) {
         let State::Electing { lost, ballots, .. } = &mut self.state else { return };
         let (lost, ballots) = (*lost, std::mem::take(ballots));
         for ballot in ballots.values() {
@@ -67,19 +67,19 @@ impl Machine {
                 self.learn_term(summary.term, summary.origin);
             }
         }
-        if self.objected(lost.or(self.greatest), &ballots) {
-            // Soon again: the last heartbeats of a dead server grow stale quickly.
+        if self.is_vetoed(lost.or(self.greatest), &ballots) {
+            // Retry soon: the last heartbeats of a dead primary go stale quickly.
             let patient_until_ms = now_ms + self.config.timing.fresh_ms / 2;
-            self.enter(State::Candidate { patient_until_ms }, lost, "another node hears a server");
+            self.enter(State::Candidate { patient_until_ms }, lost, "another node still hears a primary");
             return;
         }
-        if (lost.is_none() || self.config.quorum) && !self.enough(now_ms, ballots.len()) {
+        if (lost.is_none() || self.config.quorum) && !self.has_enough_voters(now_ms, ballots.len()) {
             self.obstacle = Some(Obstacle::TooFewAnswer {
                 answered: ballots.len() + 1,
                 nodes: self.config.peers.len() + 1,
                 for_ever: self.config.quorum,
             });
-            self.back_off(now_ms, "too few nodes answer to know the newest state");
+            self.back_off(now_ms, "too few nodes respond to determine the newest snapshot");
             return;
         }
         self.defer_to_holder(now_ms, &ballots);
@@ -105,7 +105,7 @@ impl Machine {
             }
             Some(_) => {
                 self.obstacle = None;
-                self.back_off(now_ms, "another node is to take over");
+                self.back_off(now_ms, "another node will take over");
             }
             None => {
                 self.obstacle = Some(Obstacle::NobodyStands);
@@ -114,7 +114,7 @@ impl Machine {
         }
     }
 
-    /// What is restored, and by whom.
+    /// Chooses the snapshot to restore, and the nodes that may restore it.
     fn choose(
         &self,
         now_ms: u64,
@@ -141,7 +141,7 @@ impl Machine {
         }
         let unheard = self.reachable.iter().any(|peer| !ballots.contains_key(peer));
         let (lineage, lost) = (&self.lineage, self.branch_to_restore(known, lost));
-        let mut choice = Field { known, lineage, lost, candidates: &candidates, unheard }.choose()?;
+        let mut choice = Inputs { known, lineage, lost, candidates: &candidates, unheard }.choose()?;
         for stand in &mut choice.stands {
             let held = ballots.get(&stand.node).map_or(&self.known, |ballot| &ballot.snapshots);
             stand.held_seq = self.newest_held(held, &choice.snapshot);
@@ -149,16 +149,16 @@ impl Machine {
         Some(choice)
     }
 
-    /// The number of the newest of these snapshots that is, or came before, the one that is to be restored.
+    /// The number of the newest snapshot in `held` that is `chosen` or an ancestor of it.
     fn newest_held(&self, held: &[SnapshotSummary], chosen: &SnapshotSummary) -> u64 {
         let came_before =
             |one: &&SnapshotSummary| self.lineage.contains(&chosen.term, chosen.seq, &one.term, one.seq);
         held.iter().filter(|one| one.whole).filter(came_before).map(|one| one.seq).max().unwrap_or(0)
     }
 
-    /// Whether a voter hears the missed server, or a later one; after a restart, the greatest one known. A
-    /// voter that hears this very node is mistaken: it no longer serves, or it would not ask.
-    fn objected(&self, lost: Option<Term>, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
+    /// Whether a voter still hears the lost primary or a later one; after a restart, `lost` is the greatest known
+    /// term. A voter that hears this node is out of date: this node would not poll if it still served.
+    fn is_vetoed(&self, lost: Option<Term>, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
         // With arbitration any live primary counts, whatever its term.
         let lost = lost.filter(|_| !self.arbitrates());
         ballots
@@ -167,13 +167,13 @@ impl Machine {
             .any(|hears| hears.node != self.config.node && lost.is_none_or(|lost| hears >= lost))
     }
 
-    /// Whether a node that has heard no server since it started may decide alone what the newest state is.
-    /// A durable snapshot is on several nodes, of which a majority has at least one; whoever waits for
-    /// others in vain serves in the end all the same, if two servers do no harm.
-    fn enough(&self, now_ms: u64, answered: usize) -> bool {
+    /// Whether a node that has heard no primary since startup may determine the newest snapshot. A durable snapshot
+    /// is on several nodes, and a majority includes at least one of them. After a timeout the node proceeds without a
+    /// majority, if the service tolerates two primaries.
+    fn has_enough_voters(&self, now_ms: u64, answered: usize) -> bool {
         let waited_ms = now_ms.saturating_sub(self.started_ms);
-        let is_patient = self.config.quorum || waited_ms < self.config.timing.lonely_ms;
-        self.is_majority(answered) || !is_patient
+        let needs_majority = self.config.quorum || waited_ms < self.config.timing.lonely_ms;
+        self.is_majority(answered) || !needs_majority
     }
 
     fn all_known(&self, ballots: &BTreeMap<NodeId, Ballot>) -> Vec<SnapshotSummary> {
@@ -182,8 +182,8 @@ impl Machine {
         all.filter(|summary| !self.is_unrestorable(&summary.id)).copied().collect()
     }
 
-    /// Nothing can be restored: the first server boots the service, unless states exist somewhere that
-    /// are merely out of reach.
+    /// Handles the case that nothing can be restored. The first primary boots the service, unless snapshots exist and
+    /// are merely unavailable.
     fn start_first(
         &mut self,
         now_ms: u64,
@@ -215,27 +215,27 @@ impl Machine {
         let counter = self.greatest.map_or(0, |greatest| greatest.counter).saturating_add(1);
         let term = Term { counter, node: self.config.node, nonce: random.next_u64() };
         let origin = from.map(|summary| TermOrigin { parent: summary.term, seq: summary.seq });
-        let reign = Reign { term, origin, parent: from.map(|summary| summary.id) };
+        let leadership = Leadership { term, origin, parent: from.map(|summary| summary.id) };
         self.learn_term(term, origin);
         self.acknowledged.clear();
-        self.watermark = Some(self.first_watermark(&reign, ballots));
+        self.watermark = Some(self.first_watermark(&leadership, ballots));
         self.heard = None;
         self.obstacle = None;
         match from {
             Some(summary) => {
-                self.enter(State::Gathering(reign), Some(term), "elected");
+                self.enter(State::Gathering(leadership), Some(term), "elected");
                 self.actions.push(Action::Claim { term, origin });
                 self.actions.push(Action::Gather { term, snapshot: summary.id });
             }
             None => {
-                self.enter(State::Restoring(reign), Some(term), "the first server of a new service");
+                self.enter(State::Restoring(leadership), Some(term), "first start of a new service");
                 self.actions.push(Action::Claim { term, origin });
                 self.actions.push(Action::Boot { term });
             }
         }
         self.actions.push(Action::Follow { term: None });
-        self.note_observed(reign.begun_seq());
-        self.beat(now_ms, &reign);
+        self.note_observed(leadership.begun_seq());
+        self.send_heartbeat(now_ms, &leadership);
         term
     }
 }

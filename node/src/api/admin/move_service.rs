@@ -1,4 +1,4 @@
-//! The route that has a service run on another node (P22).
+//! The route that moves a service to another node.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
 
-use super::api::{MoveCall, Moving};
 use super::membership::is_named;
-use super::routes::{AdminState, Answer, Shared, body};
+use super::routes::{AdminState, ApiResult, Shared, body};
+use super::types::{MoveCall, Moving};
 use crate::failure::Failure;
 use crate::limits;
 use crate::service::ServiceHandle;
 
-/// A service of this node's configuration.
+/// Finds a service in this node's configuration.
 pub(super) fn handle_of<'a>(
     state: &'a AdminState,
     service: &ServiceName,
@@ -27,33 +27,33 @@ pub(super) fn handle_of<'a>(
     })
 }
 
-/// Who serves a service now, as far as this node knows.
-pub(super) async fn server_of(
+/// The ID and name of the service's current primary, as known to this node.
+pub(super) async fn primary_of(
     state: &AdminState,
     handle: &ServiceHandle,
 ) -> Result<(NodeId, String), Failure> {
     let Some(server) = handle.status().await.and_then(|status| status.server) else {
-        let what = format!("{} has no server now", handle.name());
-        return Err(Failure::new(11, what).with_hint("`snapctl status` says why"));
+        let what = format!("{} currently has no primary", handle.name());
+        return Err(Failure::new(11, what).with_hint("`snapctl status` shows the reason"));
     };
     let peers = state.cluster.peers().into_iter().map(|status| status.peer);
     let name = peers.into_iter().find(|peer| peer.id == server).map(|peer| peer.name);
     Ok((server, name.unwrap_or_else(|| state.config.name.clone())))
 }
 
-/// Begins to hand a service over. Whoever serves it is told by this node.
+/// Starts a handover, forwarding the request to the primary if necessary.
 pub(super) async fn move_service(
     State(state): Shared,
     call: Result<Json<MoveCall>, JsonRejection>,
-) -> Answer<Moving> {
+) -> ApiResult<Moving> {
     let MoveCall { service, to } = body(call)?;
     let (id, to) = find(&state, &to)?;
     let handle = handle_of(&state, &service)?;
-    let (server, from) = server_of(&state, handle).await?;
+    let (server, from) = primary_of(&state, handle).await?;
     let mut peers = state.cluster.peers().into_iter();
     if peers.any(|status| status.peer.id == id && !status.reachable) {
-        let what = format!("{to} can't be reached: {service} stays on {from}");
-        return Err(Failure::new(12, what).with_hint("`snapctl status` says who can"));
+        let what = format!("{to} is unreachable: {service} stays on {from}");
+        return Err(Failure::new(12, what).with_hint("`snapctl status` shows the reachable nodes"));
     }
     let moving = Moving { service: service.clone(), from, to, id };
     let agreed = if server == id {
@@ -64,19 +64,19 @@ pub(super) async fn move_service(
         let timeout = Duration::from_millis(limits::MOVE_PATIENCE_MS);
         match state.cluster.request(server, Request::Move { service, to: id }, timeout).await {
             Ok(Response::Agreed) => Ok(()),
-            Ok(_) => Err("it answered something else".to_owned()),
+            Ok(_) => Err("the node sent an unexpected response".to_owned()),
             Err(error) => Err(error_chain(&error)),
         }
     };
-    let stays = |reason| {
-        let what = format!("{} is not moved from {}: {reason}", moving.service, moving.from);
-        Failure::new(11, what).with_hint("`snapctl status` says who serves it now")
+    let refused = |reason| {
+        let what = format!("cannot move {} from {}: {reason}", moving.service, moving.from);
+        Failure::new(11, what).with_hint("`snapctl status` shows the current primary")
     };
-    agreed.map_err(stays)?;
+    agreed.map_err(refused)?;
     Ok(Json(moving))
 }
 
-/// The member that a text names, which may be this node.
+/// Finds the member that `text` names, which may be this node.
 pub(super) fn find(state: &AdminState, text: &str) -> Result<(NodeId, String), Failure> {
     let own = (state.cluster.node_id(), state.config.name.clone());
     let peers = state.cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name));
@@ -84,8 +84,8 @@ pub(super) fn find(state: &AdminState, text: &str) -> Result<(NodeId, String), F
         peers.chain([own]).filter(|(id, name)| is_named(text, id, name)).collect();
     let failure = match (found.pop(), found.len()) {
         (Some(node), 0) => return Ok(node),
-        (Some(_), _) => Failure::new(2, format!("several nodes are called {text}")),
-        (None, _) => Failure::new(10, format!("{text} is no member of this cluster")),
+        (Some(_), _) => Failure::new(2, format!("several nodes match {text}")),
+        (None, _) => Failure::new(10, format!("{text} is not a member of this cluster")),
     };
     Err(failure.with_hint("`snapctl status` lists the members"))
 }
