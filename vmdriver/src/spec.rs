@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_possible() {
+    fn the_defaults_are_valid() {
         spec().validate().unwrap();
         let mut spec = spec();
         spec.cpu = "qemu64,+sse4.2,hv-passthrough=off".into();
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn something_must_be_there_to_start_from() {
+    fn a_kernel_or_a_disk_is_required() {
         assert_eq!(refused(|s| s.kernel = None), SpecError::NothingToBoot);
         let mut spec = spec();
         spec.kernel = None;
@@ -324,8 +324,11 @@ mod tests {
         for bytes in [0, 1 << 20, (256 << 20) + 1, u64::MAX] {
             assert!(matches!(refused(|s| s.memory_bytes = bytes), SpecError::Memory { .. }), "{bytes}");
         }
-        let said = refused(|s| s.memory_bytes = 4 << 20).to_string();
-        assert!(said.starts_with("memory of 4.0 MiB is invalid"), "sizes must be human-readable: {said}");
+        let message = refused(|s| s.memory_bytes = 4 << 20).to_string();
+        assert!(
+            message.starts_with("memory of 4.0 MiB is invalid"),
+            "sizes must be human-readable: {message}"
+        );
         for cpus in [0, u32::MAX] {
             assert!(matches!(refused(|s| s.cpus = cpus), SpecError::Cpus { .. }), "{cpus}");
         }

@@ -46,12 +46,12 @@ static ON_LOAD: extern "C" fn() = on_load;
 
 extern "C" fn on_load() {
     if let Some(text) = std::env::var_os(VARIABLE) {
-        text.to_str().and_then(announced);
+        text.to_str().and_then(store_announcement);
     }
 }
 
 /// Parses and stores the value of [`VARIABLE`].
-fn announced(text: &str) -> Option<()> {
+fn store_announcement(text: &str) -> Option<()> {
     let mut parts = text.splitn(4, ':');
     let mut number = || parts.next()?.parse::<u64>().ok();
     let (bytes, device, inode) = (number()?, number()?, number()?);
@@ -83,7 +83,7 @@ pub unsafe extern "C" fn mmap(
     let is_candidate = flags & libc::MAP_SHARED != 0 && descriptor >= 0 && offset == 0;
     if result != -1 && is_candidate && bytes as u64 == BYTES.load(SeqCst) {
         let errno = libc::errno();
-        look_at(mapped, bytes, descriptor);
+        track_if_announced(mapped, bytes, descriptor);
         libc::set_errno(errno);
     }
     mapped
@@ -108,7 +108,7 @@ pub unsafe extern "C" fn mmap64(
 }
 
 /// If the mapping is of the announced file, write-protects it and reports to the driver. Does so at most once.
-fn look_at(mapped: *mut c_void, bytes: usize, descriptor: c_int) {
+fn track_if_announced(mapped: *mut c_void, bytes: usize, descriptor: c_int) {
     // SAFETY: the caller of mmap holds this descriptor open, and it is never closed here.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
     let Ok(metadata) = file.metadata() else { return };

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_survives_its_way() {
+    fn a_report_round_trips() {
         for step in [Step::Done, Step::Open, Step::Features, Step::Register, Step::Protect] {
             let report = Report { step, errno: 38, address: 0x7fff_0123_4567_8000, bytes: 3 << 33 };
             assert_eq!(Report::from_bytes(&report.to_bytes()), Some(report));
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_report_is_not_taken_for_one() {
+    fn an_invalid_report_is_rejected() {
         let good = Report { step: Step::Done, errno: 0, address: 4_096, bytes: 4_096 }.to_bytes();
         for (at, value) in [(0, b'x'), (7, b'2'), (8, 5), (11, 1)] {
             let mut bad = good;

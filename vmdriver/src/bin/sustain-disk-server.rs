@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let Some(folder) = std::env::args_os().nth(1) else { return ExitCode::from(2) };
-    match sustain_vmdriver::disk::serve(folder.as_ref()) {
+    let Some(dir) = std::env::args_os().nth(1) else { return ExitCode::from(2) };
+    match sustain_vmdriver::disk::serve(dir.as_ref()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             use std::io::Write;

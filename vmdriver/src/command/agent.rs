@@ -13,11 +13,11 @@ use crate::sys::temp_file::nameless_file;
 
 /// A [`GuestAgent`] that calls the user's `run-in-guest` program.
 #[derive(Debug)]
-pub(super) struct Beside {
+pub(super) struct RunInGuest {
     pub(super) call: Call,
 }
 
-impl GuestAgent for Beside {
+impl GuestAgent for RunInGuest {
     fn run(
         &self,
         command: &GuestCommand,
@@ -25,7 +25,7 @@ impl GuestAgent for Beside {
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError> {
         command.validate()?;
-        let mut file = nameless_file(&self.call.folder).map_err(|source| GuestError::Input { source })?;
+        let mut file = nameless_file(&self.call.dir).map_err(|source| GuestError::Input { source })?;
         let copied = io::copy(&mut input.take(limits::COMMAND_INPUT_BYTES_MAX + 1), &mut file);
         let input_bytes = copied.map_err(|source| GuestError::Input { source })?;
         if input_bytes > limits::COMMAND_INPUT_BYTES_MAX {

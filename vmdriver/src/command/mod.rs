@@ -70,12 +70,12 @@ impl VmDriver for CommandDriver {
         let programs = self.programs(spec)?;
         let failed = |source| CheckError::Program { service: spec.service.clone(), source };
         // No directories are set up: a check must not touch those of a running service.
-        let said = match programs.call(Verb::Check) {
+        let stdout = match programs.call(Verb::Check) {
             Some(call) => call.run(limits::COMMAND_CHECK_TIMEOUT).map_err(failed)?.stdout,
             None => Vec::new(),
         };
-        let said = String::from_utf8_lossy(&said);
-        let line: String = said.lines().next().unwrap_or_default().chars().take(200).collect();
+        let stdout = String::from_utf8_lossy(&stdout);
+        let line: String = stdout.lines().next().unwrap_or_default().chars().take(200).collect();
         Ok(CheckReport {
             qemu: self.settings.folder.clone(),
             qemu_version: if line.is_empty() { "user-supplied programs".to_owned() } else { line },
@@ -88,12 +88,12 @@ impl VmDriver for CommandDriver {
     }
 
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let programs = self.programs(spec)?.with_folders(run_dir)?.with_ports(&spec.forwards)?;
+        let programs = self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.forwards)?;
         Ok(Box::new(CommandVm::start(programs, false)?))
     }
 
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let programs = self.programs(spec)?.with_folders(run_dir)?.with_ports(&spec.forwards)?;
+        let programs = self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.forwards)?;
         Ok(Box::new(PreparedCommand::new(programs)?))
     }
 }

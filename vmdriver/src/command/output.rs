@@ -21,9 +21,9 @@ impl Output {
     }
 
     /// Waits for data and reads it. Returns the number of bytes, 0 on timeout, or `None` at end of file.
-    pub(super) fn read(&mut self, buffer: &mut [u8], patience: Duration) -> io::Result<Option<usize>> {
+    pub(super) fn read(&mut self, buffer: &mut [u8], timeout: Duration) -> io::Result<Option<usize>> {
         let Some(pipe) = &mut self.pipe else { return Ok(None) };
-        let timeout = Timespec::try_from(patience).map_err(io::Error::other)?;
+        let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
         let mut descriptors = [PollFd::new(pipe, PollFlags::IN)];
         match poll(&mut descriptors, Some(&timeout)) {
             Ok(0) | Err(rustix::io::Errno::INTR) => return Ok(Some(0)),

@@ -3,7 +3,7 @@
 use sustain_store::RestoreTarget;
 
 use super::programs::{Programs, Verb};
-use super::regions::FolderTarget;
+use super::regions::DirTarget;
 use super::vm::CommandVm;
 use crate::driver::{PreparedVm, Vm};
 use crate::error::{ProgramError, StartError};
@@ -12,12 +12,12 @@ use crate::error::{ProgramError, StartError};
 #[derive(Debug)]
 pub(super) struct PreparedCommand {
     programs: Programs,
-    target: FolderTarget,
+    target: DirTarget,
 }
 
 impl PreparedCommand {
     pub(super) fn new(programs: Programs) -> Result<Self, ProgramError> {
-        let target = FolderTarget::new(programs.snapshot_folder()?.to_owned());
+        let target = DirTarget::new(programs.snapshot_dir()?.to_owned());
         Ok(Self { programs, target })
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use sustain_proto::ServiceName;
 
 use super::CommandSettings;
-use super::job::{Call, bare};
+use super::job::{Call, minimal_call};
 use crate::error::ProgramError;
 use crate::spec::PortForward;
 use crate::sys::host;
@@ -70,21 +70,21 @@ impl Verb {
 pub(crate) struct Programs {
     settings: CommandSettings,
     service: ServiceName,
-    folders: Option<Arc<Folders>>,
+    dirs: Option<Arc<Dirs>>,
     forwards: Vec<PortForward>,
     /// See [`Call`].
-    kept: Arc<AtomicBool>,
+    output_held: Arc<AtomicBool>,
 }
 
 /// The directories of one run of a service. Dropping this removes the state and snapshot directories.
 #[derive(Debug)]
-struct Folders {
+struct Dirs {
     run: PathBuf,
     state: PathBuf,
     snapshot: PathBuf,
 }
 
-impl Folders {
+impl Dirs {
     fn new(run: PathBuf) -> Self {
         Self { state: run.join("state"), snapshot: run.join("snapshot"), run }
     }
@@ -94,10 +94,10 @@ impl Folders {
     }
 }
 
-impl Drop for Folders {
+impl Drop for Dirs {
     fn drop(&mut self) {
         if let Err(error) = self.remove_state() {
-            tracing::warn!(folder = %self.run.display(), %error, "cannot remove the service's state");
+            tracing::warn!(dir = %self.run.display(), %error, "cannot remove the service's state");
         }
     }
 }
@@ -105,7 +105,7 @@ impl Drop for Folders {
 /// Removes the service state that a killed node left in `run_dir`.
 pub(crate) fn remove_left_behind(run_dir: &Path) -> std::io::Result<()> {
     // Dropping would also remove it, but would not return the error.
-    Folders::new(run_dir.to_owned()).remove_state()
+    Dirs::new(run_dir.to_owned()).remove_state()
 }
 
 impl Programs {
@@ -118,23 +118,23 @@ impl Programs {
             }
         }
         let (settings, service) = (settings.clone(), service.clone());
-        Ok(Self { settings, service, folders: None, forwards: Vec::new(), kept: Arc::default() })
+        Ok(Self { settings, service, dirs: None, forwards: Vec::new(), output_held: Arc::default() })
     }
 
     /// Recreates the directories, empty and private to this user. State from an earlier run is discarded: a service
     /// starts either from scratch or from a snapshot.
-    pub(super) fn with_folders(mut self, run_dir: &Path) -> Result<Self, ProgramError> {
+    pub(super) fn with_dirs(mut self, run_dir: &Path) -> Result<Self, ProgramError> {
         let failed = |doing, path: &Path| {
             let path = path.to_owned();
             move |source| ProgramError::Folder { doing, path, source }
         };
         let run = std::path::absolute(run_dir).map_err(failed("resolve", run_dir))?;
-        let folders = Folders::new(run);
-        fs::create_dir_all(&folders.run).map_err(failed("create", &folders.run))?;
-        for folder in [&folders.state, &folders.snapshot] {
-            empty(folder).map_err(failed("empty", folder))?;
+        let dirs = Dirs::new(run);
+        fs::create_dir_all(&dirs.run).map_err(failed("create", &dirs.run))?;
+        for dir in [&dirs.state, &dirs.snapshot] {
+            empty(dir).map_err(failed("empty", dir))?;
         }
-        self.folders = Some(Arc::new(folders));
+        self.dirs = Some(Arc::new(dirs));
         Ok(self)
     }
 
@@ -169,21 +169,21 @@ impl Programs {
     }
 
     /// The directory for snapshot files.
-    pub(super) fn snapshot_folder(&self) -> Result<&Path, ProgramError> {
-        self.folders.as_ref().map(|folders| folders.snapshot.as_path()).ok_or(ProgramError::Incomplete)
+    pub(super) fn snapshot_dir(&self) -> Result<&Path, ProgramError> {
+        self.dirs.as_ref().map(|dirs| dirs.snapshot.as_path()).ok_or(ProgramError::Incomplete)
     }
 
     /// Empties the snapshot directory.
-    pub(super) fn empty_snapshot_folder(&self) -> Result<(), ProgramError> {
-        let path = self.snapshot_folder()?;
+    pub(super) fn empty_snapshot_dir(&self) -> Result<(), ProgramError> {
+        let path = self.snapshot_dir()?;
         let failed = |source| ProgramError::Folder { doing: "empty", path: path.to_owned(), source };
         empty(path).map_err(failed)
     }
 
     /// Recreates the snapshot directory if a program removed it or replaced it with a symlink.
-    pub(super) fn ready_snapshot_folder(&self) -> Result<(), ProgramError> {
-        let is_folder = fs::symlink_metadata(self.snapshot_folder()?).is_ok_and(|found| found.is_dir());
-        if is_folder { Ok(()) } else { self.empty_snapshot_folder() }
+    pub(super) fn ensure_snapshot_dir(&self) -> Result<(), ProgramError> {
+        let is_dir = fs::symlink_metadata(self.snapshot_dir()?).is_ok_and(|found| found.is_dir());
+        if is_dir { Ok(()) } else { self.empty_snapshot_dir() }
     }
 
     /// Builds the call for a verb. Returns `None` if the program is absent.
@@ -192,16 +192,16 @@ impl Programs {
         if !host::is_program(&program) {
             return None;
         }
-        let mut call = bare(&program, self.folders.as_ref().map_or(&self.settings.folder, |it| &it.run))
+        let mut call = minimal_call(&program, self.dirs.as_ref().map_or(&self.settings.folder, |it| &it.run))
             .with("SUSTAIN_CONTRACT", CONTRACT_VERSION)
             .with("SUSTAIN_SERVICE", self.service.as_str());
-        call.kept = Arc::clone(&self.kept);
-        if let Some(folders) = &self.folders {
-            call = call.with("SUSTAIN_RUN", &folders.run).with("SUSTAIN_STATE", &folders.state);
+        call.output_held = Arc::clone(&self.output_held);
+        if let Some(dirs) = &self.dirs {
+            call = call.with("SUSTAIN_RUN", &dirs.run).with("SUSTAIN_STATE", &dirs.state);
             if matches!(verb, Verb::Snapshot | Verb::Restore) {
-                call = call.with("SUSTAIN_SNAPSHOT", &folders.snapshot);
+                call = call.with("SUSTAIN_SNAPSHOT", &dirs.snapshot);
             }
-            call.log = Some((folders.run.clone(), format!("{}.log", verb.as_str())));
+            call.log = Some((dirs.run.clone(), format!("{}.log", verb.as_str())));
         }
         for (position, forward) in self.forwards.iter().enumerate() {
             if position == 0 {
@@ -218,16 +218,16 @@ fn text(address: SocketAddr) -> OsString {
 }
 
 /// Replaces whatever is at the path with an empty directory of mode 0700.
-fn empty(folder: &Path) -> std::io::Result<()> {
-    remove(folder)?;
-    fs::DirBuilder::new().mode(0o700).create(folder)
+fn empty(dir: &Path) -> std::io::Result<()> {
+    remove(dir)?;
+    fs::DirBuilder::new().mode(0o700).create(dir)
 }
 
 /// Removes whatever is at the path, without following a symlink.
-fn remove(folder: &Path) -> std::io::Result<()> {
-    match fs::symlink_metadata(folder) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(folder),
-        Ok(_) => fs::remove_file(folder),
+fn remove(dir: &Path) -> std::io::Result<()> {
+    match fs::symlink_metadata(dir) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(dir),
+        Ok(_) => fs::remove_file(dir),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }

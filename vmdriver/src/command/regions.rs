@@ -58,12 +58,11 @@ impl RegionFile {
 
 /// Opens the files in a snapshot directory, sorted by name. Accepts only regular files with valid region names,
 /// because a symlink could expose an unrelated host file.
-pub(super) fn list(folder: &Path) -> Result<Vec<RegionFile>, ProgramError> {
-    let unreadable =
-        |source: io::Error| ProgramError::Folder { doing: "read", path: folder.to_owned(), source };
+pub(super) fn list(dir: &Path) -> Result<Vec<RegionFile>, ProgramError> {
+    let unreadable = |source: io::Error| ProgramError::Folder { doing: "read", path: dir.to_owned(), source };
     // Hold the directory open, so that all entries come from the same directory.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let held = rustix::fs::open(folder, flags, Mode::empty()).map_err(|error| unreadable(error.into()))?;
+    let held = rustix::fs::open(dir, flags, Mode::empty()).map_err(|error| unreadable(error.into()))?;
     let mut regions = Vec::new();
     let mut found = 0;
     for entry in fs::read_dir(format!("/proc/self/fd/{}", held.as_raw_fd())).map_err(unreadable)? {
@@ -74,23 +73,23 @@ pub(super) fn list(folder: &Path) -> Result<Vec<RegionFile>, ProgramError> {
         }
         let name = entry.file_name().to_string_lossy().parse::<RegionName>();
         let name = name.map_err(|error| ProgramError::Region {
-            path: folder.join(entry.file_name()),
+            path: dir.join(entry.file_name()),
             reason: error.to_string(),
         })?;
-        regions.push(RegionFile::open(name, entry.path()).map_err(|error| named(error, folder))?);
+        regions.push(RegionFile::open(name, entry.path()).map_err(|error| named(error, dir))?);
     }
     if found == 0 || found > REGIONS_MAX {
-        return Err(ProgramError::Regions { path: folder.to_owned(), found, max: REGIONS_MAX });
+        return Err(ProgramError::Regions { path: dir.to_owned(), found, max: REGIONS_MAX });
     }
     regions.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(regions)
 }
 
 /// Replaces the /proc path in an error with the path that the user knows.
-fn named(error: ProgramError, folder: &Path) -> ProgramError {
+fn named(error: ProgramError, dir: &Path) -> ProgramError {
     match error {
         ProgramError::Region { path, reason } => {
-            ProgramError::Region { path: folder.join(path.file_name().unwrap_or_default()), reason }
+            ProgramError::Region { path: dir.join(path.file_name().unwrap_or_default()), reason }
         }
         other => other,
     }
@@ -108,33 +107,33 @@ fn open(path: &Path) -> io::Result<File> {
 
 /// The identity and change time of every file in a directory. Two values are equal if no file was touched.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Marks(BTreeMap<OsString, (u64, u64, i64, i64)>);
+pub(super) struct DirStamp(BTreeMap<OsString, (u64, u64, i64, i64)>);
 
-impl Marks {
-    pub(super) fn of(folder: &Path) -> Result<Self, ProgramError> {
-        let unreadable = |source| ProgramError::Folder { doing: "read", path: folder.to_owned(), source };
-        let mut marks = BTreeMap::new();
+impl DirStamp {
+    pub(super) fn of(dir: &Path) -> Result<Self, ProgramError> {
+        let unreadable = |source| ProgramError::Folder { doing: "read", path: dir.to_owned(), source };
+        let mut stamps = BTreeMap::new();
         // One entry beyond the limit is enough to detect an excess.
-        for entry in fs::read_dir(folder).map_err(unreadable)?.take(REGIONS_MAX + 1) {
+        for entry in fs::read_dir(dir).map_err(unreadable)?.take(REGIONS_MAX + 1) {
             let entry = entry.map_err(unreadable)?;
             let found = entry.metadata().map_err(unreadable)?;
-            marks.insert(entry.file_name(), (found.ino(), found.len(), found.ctime(), found.ctime_nsec()));
+            stamps.insert(entry.file_name(), (found.ino(), found.len(), found.ctime(), found.ctime_nsec()));
         }
-        Ok(Self(marks))
+        Ok(Self(stamps))
     }
 }
 
 /// The directory that a snapshot is restored into.
 #[derive(Debug)]
-pub(super) struct FolderTarget {
-    folder: PathBuf,
+pub(super) struct DirTarget {
+    dir: PathBuf,
     complete: AtomicBool,
 }
 
-impl FolderTarget {
+impl DirTarget {
     /// The directory must exist and be empty.
-    pub(super) fn new(folder: PathBuf) -> Self {
-        Self { folder, complete: AtomicBool::new(false) }
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, complete: AtomicBool::new(false) }
     }
 
     /// Whether all regions have been restored.
@@ -143,11 +142,11 @@ impl FolderTarget {
     }
 }
 
-impl RestoreTarget for FolderTarget {
+impl RestoreTarget for DirTarget {
     fn open(&self, region: &Region) -> io::Result<Option<File>> {
         self.complete.store(false, Ordering::Release);
         // The files are never synced: if this host fails, the snapshot is restored on another.
-        let path = self.folder.join(region.name.as_str());
+        let path = self.dir.join(region.name.as_str());
         File::options().read(true).write(true).create(true).truncate(true).open(path).map(Some)
     }
 
@@ -166,27 +165,27 @@ mod tests {
     use super::*;
 
     fn refusal(make: impl FnOnce(&Path)) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("state"), b"good").unwrap();
-        make(folder.path());
-        list(folder.path()).unwrap_err().to_string()
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("state"), b"good").unwrap();
+        make(dir.path());
+        list(dir.path()).unwrap_err().to_string()
     }
 
     #[test]
-    fn only_plain_files_with_names_of_regions_are_taken() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(list(folder.path()).unwrap_err().to_string().contains("left 0 files"));
-        fs::write(folder.path().join("state"), b"bytes").unwrap();
-        fs::write(folder.path().join("empty"), b"").unwrap();
-        let sizes: Vec<_> = list(folder.path())
+    fn only_regular_files_with_valid_region_names_are_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(list(dir.path()).unwrap_err().to_string().contains("left 0 files"));
+        fs::write(dir.path().join("state"), b"bytes").unwrap();
+        fs::write(dir.path().join("empty"), b"").unwrap();
+        let sizes: Vec<_> = list(dir.path())
             .unwrap()
             .iter()
             .map(|file| (file.name.to_string(), file.source.bytes()))
             .collect();
         assert_eq!(sizes, [("empty".to_owned(), 0), ("state".to_owned(), 5)]);
 
-        let link = folder.path().join("linked");
-        std::os::unix::fs::symlink(folder.path(), &link).unwrap();
+        let link = dir.path().join("linked");
+        std::os::unix::fs::symlink(dir.path(), &link).unwrap();
         assert!(list(&link).is_err(), "a symlink to a directory is rejected");
         fs::remove_file(link).unwrap();
         assert!(refusal(|at| fs::write(at.join("State"), b"").unwrap()).contains("'S' is not allowed"));
@@ -203,9 +202,9 @@ mod tests {
             |at: &Path| (0..REGIONS_MAX).for_each(|n| fs::write(at.join(format!("r{n}")), b"").unwrap());
         assert!(refusal(many).contains("left 33 files"));
         let large = |at: &Path| File::create(at.join("large")).unwrap().set_len(REGION_BYTES_MAX + 1);
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // Not every file system supports files that large.
-        if large(folder.path()).is_ok() {
+        if large(dir.path()).is_ok() {
             assert!(refusal(|at| large(at).unwrap()).contains("at most"));
         }
     }

@@ -29,25 +29,25 @@ pub(super) enum StreamError {
 impl Call {
     /// Runs the program to completion, whatever its exit code, and copies its standard output to `output`. A slow
     /// writer blocks the program. The process group is always killed afterwards.
-    pub(super) fn stream(&self, patience: Duration, output: &mut dyn Write) -> Result<Streamed, StreamError> {
+    pub(super) fn stream(&self, timeout: Duration, output: &mut dyn Write) -> Result<Streamed, StreamError> {
         let failed =
             |source| StreamError::Program(ProgramError::Start { path: self.program.clone(), source });
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let (pipe, theirs) = pipe().map_err(failed)?;
         let mut pipe = Output::new(pipe).map_err(failed)?;
         let job = self.launch(theirs, true).map_err(failed)?;
         let mut output_bytes = 0;
         let report = loop {
-            let came = hand_over(&mut pipe, limits::COMMAND_LOOK_INTERVAL, output)?;
-            output_bytes += came.unwrap_or_default() as u64;
-            let all_here = came.is_none();
-            let ended = if all_here { job.wait(left(deadline)) } else { job.exited() };
+            let copied = copy_part(&mut pipe, limits::COMMAND_LOOK_INTERVAL, output)?;
+            output_bytes += copied.unwrap_or_default() as u64;
+            let at_end = copied.is_none();
+            let ended = if at_end { job.wait(left(deadline)) } else { job.exited() };
             match ended {
                 Some(report) => break report,
                 None if Instant::now() < deadline => {}
                 None => {
                     let path = self.program.clone();
-                    return Err(StreamError::Program(ProgramError::TimedOut { path, patience }));
+                    return Err(StreamError::Program(ProgramError::TimedOut { path, patience: timeout }));
                 }
             }
         };
@@ -55,10 +55,10 @@ impl Call {
         // Kills group members that still hold the pipe open.
         drop(job);
         let mut failure = None;
-        self.take_rest(&mut |patience| match hand_over(&mut pipe, patience, output) {
-            Ok(came) => {
-                output_bytes += came.unwrap_or_default() as u64;
-                came
+        self.drain(&mut |timeout| match copy_part(&mut pipe, timeout, output) {
+            Ok(copied) => {
+                output_bytes += copied.unwrap_or_default() as u64;
+                copied
             }
             Err(error) => {
                 failure = Some(error);
@@ -74,14 +74,14 @@ fn left(until: Instant) -> Duration {
 }
 
 /// Copies one read from the pipe. Returns the number of bytes, or `None` at end of file.
-fn hand_over(
+fn copy_part(
     pipe: &mut Output,
-    patience: Duration,
+    timeout: Duration,
     output: &mut dyn Write,
 ) -> Result<Option<usize>, StreamError> {
     let mut part = vec![0; COMMAND_PART_BYTES];
     // Treat a read error as end of file.
-    let Some(bytes) = pipe.read(&mut part, patience).ok().flatten() else { return Ok(None) };
+    let Some(bytes) = pipe.read(&mut part, timeout).ok().flatten() else { return Ok(None) };
     output.write_all(&part[..bytes]).map_err(StreamError::Output)?;
     Ok(Some(bytes))
 }

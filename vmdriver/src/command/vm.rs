@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::agent::Beside;
+use super::agent::RunInGuest;
 use super::job::{Call, Finished, Job};
 use super::programs::{Programs, Verb};
-use super::regions::{self, Marks, RegionFile};
+use super::regions::{self, DirStamp, RegionFile};
 use crate::driver::{GuestAgent, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, milliseconds};
 use crate::error::{GuestError, ProgramError, SnapshotError, StopError};
 use crate::limits;
@@ -24,7 +24,7 @@ pub(super) struct CommandVm {
     /// When the files of the last snapshot were listed.
     listed: Option<Instant>,
     /// Whether the service stays paused after its next snapshot.
-    stays: bool,
+    stay_paused: bool,
 }
 
 impl CommandVm {
@@ -36,7 +36,7 @@ impl CommandVm {
             call = call.with("SUSTAIN_RESTORED", "1");
         }
         let job = call.start()?;
-        let vm = Self { programs, job, asked: Instant::now(), failures: 0, listed: None, stays: false };
+        let vm = Self { programs, job, asked: Instant::now(), failures: 0, listed: None, stay_paused: false };
         vm.wait_until_alive()?;
         tracing::info!(service = %vm.programs.service(), pid = vm.job.pid(), restored, "service started");
         Ok(vm)
@@ -48,8 +48,8 @@ impl CommandVm {
     }
 
     fn wait_until_alive(&self) -> Result<(), ProgramError> {
-        let patience = self.programs.settings().start_timeout;
-        let deadline = Instant::now() + patience;
+        let timeout = self.programs.settings().start_timeout;
+        let deadline = Instant::now() + timeout;
         let Some(alive) = self.call(Verb::Alive) else { return Ok(()) };
         loop {
             let last = alive.run(limits::COMMAND_ALIVE_TIMEOUT);
@@ -60,7 +60,7 @@ impl CommandVm {
             match last {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(ProgramError::NotAlive { patience, last: error.to_string() });
+                    return Err(ProgramError::NotAlive { patience: timeout, last: error.to_string() });
                 }
                 Err(_) => self.job.wait(limits::COMMAND_ALIVE_RETRY),
             };
@@ -69,7 +69,7 @@ impl CommandVm {
 
     /// Calls `alive` if it is due, and returns whether it has failed too many times in a row.
     fn is_hung(&mut self) -> bool {
-        if self.stays || self.asked.elapsed() < self.programs.settings().alive_interval {
+        if self.stay_paused || self.asked.elapsed() < self.programs.settings().alive_interval {
             return false;
         }
         let Some(alive) = self.call(Verb::Alive) else { return false };
@@ -90,30 +90,30 @@ impl CommandVm {
     ) -> Result<Vec<RegionFile>, ProgramError> {
         let path = self.programs.settings().folder.join(Verb::Snapshot.as_str());
         let mut call = self.call(Verb::Snapshot).ok_or(ProgramError::Missing { path })?;
-        if self.stays {
+        if self.stay_paused {
             call = call.with("SUSTAIN_LAST", "1");
         }
-        self.programs.ready_snapshot_folder()?;
-        let folder = self.programs.snapshot_folder()?;
+        self.programs.ensure_snapshot_dir()?;
+        let dir = self.programs.snapshot_dir()?;
         // New files must get a different timestamp from those of the last snapshot.
         if let Some(listed) = self.listed {
             std::thread::sleep(limits::FILE_TIME_GRAIN.saturating_sub(listed.elapsed()));
         }
-        let before = Marks::of(folder)?;
+        let before = DirStamp::of(dir)?;
         let started = Instant::now();
-        let mut pointless = || {
+        let mut abort = || {
             let gone = |report| ProgramError::Gone { report: Box::new(report) };
             self.job.exited().map(gone).or_else(|| sink.is_cancelled().then_some(ProgramError::Cancelled))
         };
-        let finished = call.run_unless(self.programs.settings().snapshot_timeout, &mut pointless)?;
+        let finished = call.run_unless(self.programs.settings().snapshot_timeout, &mut abort)?;
         // Without the keywords, assume that the service was paused for the entire call.
         let paused = finished.paused.unwrap_or(started);
         let resumed = finished.resumed.unwrap_or_else(Instant::now);
         timings.pause_ms = milliseconds(resumed.saturating_duration_since(paused));
         timings.stop_ms = milliseconds(paused.saturating_duration_since(started));
-        let files = regions::list(folder)?;
-        if Marks::of(folder)? == before {
-            return Err(ProgramError::Untouched { path: folder.to_owned() });
+        let files = regions::list(dir)?;
+        if DirStamp::of(dir)? == before {
+            return Err(ProgramError::Untouched { path: dir.to_owned() });
         }
         Ok(files)
     }
@@ -152,16 +152,16 @@ impl Vm for CommandVm {
             Ok(files) => files,
             Err(error) => {
                 // The program may have been killed while the service was paused.
-                if let Err(error) = self.job.go_on() {
+                if let Err(error) = self.job.resume() {
                     tracing::error!(service = %self.programs.service(), %error, "cannot resume the service");
                 }
-                self.programs.empty_snapshot_folder()?;
+                self.programs.empty_snapshot_dir()?;
                 return Err(error.into());
             }
         };
-        if self.stays {
+        if self.stay_paused {
             // The program may or may not have left the service paused.
-            self.job.stand_still().map_err(|source| ProgramError::Signal { source })?;
+            self.job.pause().map_err(|source| ProgramError::Signal { source })?;
         }
         self.listed = Some(Instant::now());
         let started = Instant::now();
@@ -175,9 +175,9 @@ impl Vm for CommandVm {
     }
 
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
-        self.stays = stay;
+        self.stay_paused = stay;
         if !stay {
-            self.job.go_on().map_err(|source| ProgramError::Signal { source })?;
+            self.job.resume().map_err(|source| ProgramError::Signal { source })?;
         }
         Ok(())
     }
@@ -187,14 +187,14 @@ impl Vm for CommandVm {
 
     fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
         let call = self.call(Verb::RunInGuest).ok_or(GuestError::Unsupported)?;
-        Ok(Arc::new(Beside { call }))
+        Ok(Arc::new(RunInGuest { call }))
     }
 
     fn stop(self: Box<Self>) -> Result<(), StopError> {
         let pid = self.job.pid();
         let failed = |source| StopError::Kill { pid, source };
         // A service that has been paused since its last snapshot needs no clean shutdown.
-        let stop = self.call(Verb::Stop).filter(|_| !self.stays);
+        let stop = self.call(Verb::Stop).filter(|_| !self.stay_paused);
         if let (Some(stop), None) = (stop, self.job.exited()) {
             match stop.run(limits::QUIT_TIMEOUT) {
                 // Give the service time to exit.
@@ -228,7 +228,7 @@ mod tests {
 
     /// Regression: "Too many open files" on the node counted as three failures, and a healthy service was killed.
     #[test]
-    fn only_an_answer_of_alive_is_held_against_the_service() {
+    fn a_failure_to_start_alive_is_not_counted() {
         let path = std::path::PathBuf::from("alive");
         let unstarted = ProgramError::Start { path: path.clone(), source: rustix::io::Errno::MFILE.into() };
         assert_eq!(failures_after(2, &Err(unstarted)), 2);

@@ -75,28 +75,28 @@ pub struct Disk {
     /// Ranges changed up to the last freeze that are not in a committed snapshot. `None` means the entire disk.
     uncommitted: Option<Vec<Range<u64>>>,
     /// A frozen layer that has not been released, possibly because its snapshot failed.
-    untaken: Option<u64>,
+    unreleased: Option<u64>,
     // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
     _blocks: Option<Server>,
-    folder: Folder,
+    dir: OwnedDir,
 }
 
 /// A directory that is removed on drop.
 #[derive(Debug)]
-struct Folder(PathBuf);
+struct OwnedDir(PathBuf);
 
-impl Drop for Folder {
+impl Drop for OwnedDir {
     fn drop(&mut self) {
-        if let Err(error) = remove_folder(&self.0) {
-            tracing::warn!(folder = %self.0.display(), %error, "cannot remove the disk's files");
+        if let Err(error) = remove_dir(&self.0) {
+            tracing::warn!(dir = %self.0.display(), %error, "cannot remove the disk's files");
         }
     }
 }
 
 /// Removes a directory if it exists.
-pub(crate) fn remove_folder(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
@@ -104,10 +104,7 @@ pub(crate) fn remove_folder(folder: &Path) -> io::Result<()> {
 
 impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disk")
-            .field("folder", &self.folder)
-            .field("bytes", &self.bytes)
-            .finish_non_exhaustive()
+        f.debug_struct("Disk").field("folder", &self.dir).field("bytes", &self.bytes).finish_non_exhaustive()
     }
 }
 
@@ -142,9 +139,9 @@ impl Disk {
     ///
     /// # Errors
     /// If the image, the directory or the server program is unusable.
-    pub fn create(folder: &Path, origin: DiskOrigin, options: &DiskOptions) -> Result<Self, DiskError> {
-        let socket = folder.join(NBD_SOCKET);
-        for path in [&socket, &folder.join(BLOCK_SOCKET)] {
+    pub fn create(dir: &Path, origin: DiskOrigin, options: &DiskOptions) -> Result<Self, DiskError> {
+        let socket = dir.join(NBD_SOCKET);
+        for path in [&socket, &dir.join(BLOCK_SOCKET)] {
             if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
                 return Err(DiskError::SocketPath { path: path.clone(), max: SOCKET_PATH_BYTES_MAX });
             }
@@ -153,15 +150,15 @@ impl Disk {
         if bytes == 0 || bytes > DISK_BYTES_MAX {
             return Err(DiskError::Size { found: bytes, max: DISK_BYTES_MAX });
         }
-        let failed = |source| DiskError::Folder { folder: folder.to_owned(), source };
-        let kept = Folder(folder.to_owned());
+        let failed = |source| DiskError::Folder { folder: dir.to_owned(), source };
+        let kept = OwnedDir(dir.to_owned());
         let listener =
-            make(folder, &socket, &Description::new(bytes, kind, options.syncs)).map_err(failed)?;
-        let blocks = source.clone().map(|source| Server::start(&folder.join(BLOCK_SOCKET), source));
+            create_files(dir, &socket, &Description::new(bytes, kind, options.syncs)).map_err(failed)?;
+        let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), source));
         let blocks = blocks.transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
-        command_line.push(folder.into());
-        let supervisor = Supervisor::start(Plan { command_line, listener, folder: folder.to_owned() })
+        command_line.push(dir.into());
+        let supervisor = Supervisor::start(Plan { command_line, listener, dir: dir.to_owned() })
             .map_err(|source| DiskError::Start { source })?;
         // A restored disk starts with no changes relative to its snapshot.
         let uncommitted = source.is_some().then(Vec::new);
@@ -172,10 +169,10 @@ impl Disk {
             image,
             active: 1,
             uncommitted,
-            untaken: None,
+            unreleased: None,
             supervisor,
             _blocks: blocks,
-            folder: kept,
+            dir: kept,
         })
     }
 
@@ -224,7 +221,7 @@ impl Disk {
     /// If the disk server does not respond.
     pub fn status(&self) -> Result<DiskStatus, DiskError> {
         let doing = "report its status";
-        match self.supervisor.ask(&Request::Status, CONTROL_TIMEOUT) {
+        match self.supervisor.request(&Request::Status, CONTROL_TIMEOUT) {
             Ok(Reply::Status(status)) => Ok(status),
             other => Err(unexpected(doing, other)),
         }
@@ -236,7 +233,7 @@ impl Disk {
     /// # Errors
     /// If the disk server does not respond.
     pub fn hurry(&self) -> Result<(), DiskError> {
-        match self.supervisor.ask(&Request::Hurry, CONTROL_TIMEOUT) {
+        match self.supervisor.request(&Request::Hurry, CONTROL_TIMEOUT) {
             Ok(Reply::Done) => Ok(()),
             other => Err(unexpected("shorten its read timeout", other)),
         }
@@ -250,10 +247,10 @@ impl Disk {
     /// server may have frozen the layer; the next freeze detects that.
     pub fn freeze(&mut self) -> Result<u64, DiskError> {
         let layer = self.active;
-        match self.supervisor.ask(&Request::Freeze { layer }, FREEZE_TIMEOUT) {
+        match self.supervisor.request(&Request::Freeze { layer }, FREEZE_TIMEOUT) {
             Ok(Reply::Frozen { active }) => {
                 self.active = active;
-                self.untaken = Some(layer);
+                self.unreleased = Some(layer);
                 Ok(layer)
             }
             Ok(Reply::Busy) => Err(DiskError::Busy),
@@ -266,7 +263,7 @@ impl Disk {
     /// # Errors
     /// If its files cannot be read.
     pub fn frozen(&mut self, layer: u64) -> Result<FrozenDisk, DiskError> {
-        match FrozenSource::open(&self.folder.0, layer, self.source.as_ref()) {
+        match FrozenSource::open(&self.dir.0, layer, self.source.as_ref()) {
             Ok(source) => {
                 self.uncommitted = self.uncommitted.take().map(|ranges| union(&ranges, &source.changed()));
                 Ok(FrozenDisk { source, changed: self.uncommitted.clone() })
@@ -281,13 +278,13 @@ impl Disk {
 
     /// Releases a frozen layer for folding. Its changed ranges are remembered until [`Disk::committed`].
     pub fn taken(&mut self, layer: u64) {
-        self.untaken = None;
+        self.unreleased = None;
         self.supervisor.fold(layer);
     }
 
     /// Records the changes of a layer whose snapshot failed, and releases it. Call it before the next freeze.
     pub fn settle(&mut self) {
-        if let Some(layer) = self.untaken {
+        if let Some(layer) = self.unreleased {
             if let Err(error) = self.frozen(layer) {
                 tracing::warn!(%error, "the next snapshot will include the entire disk");
             }
@@ -339,15 +336,15 @@ fn describe(origin: DiskOrigin) -> Result<Described, DiskError> {
     }
 }
 
-fn make(folder: &Path, socket: &Path, description: &Description) -> io::Result<UnixListener> {
-    remove_folder(folder)?;
-    fs::create_dir_all(folder)?;
+fn create_files(dir: &Path, socket: &Path, description: &Description) -> io::Result<UnixListener> {
+    remove_dir(dir)?;
+    fs::create_dir_all(dir)?;
     // Access to the socket grants write access to the disk.
-    fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
-    Stack::create(folder, description.disk_bytes)?;
+    fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+    Stack::create(dir, description.disk_bytes)?;
     if description.base == BaseKind::Lazy {
-        Layer::create(folder, CACHE, cache_geometry(description.disk_bytes), true)?;
+        Layer::create(dir, CACHE, cache_geometry(description.disk_bytes), true)?;
     }
-    description.save(folder)?;
+    description.save(dir)?;
     UnixListener::bind(socket)
 }

@@ -28,7 +28,7 @@ pub use crate::driver::{BlockSource, ChunkContent, Unavailable};
 pub use crate::error::DiskError;
 pub use blocks::SnapshotBlocks;
 pub use control::message::DiskStatus;
-pub(crate) use handle::remove_folder;
+pub(crate) use handle::remove_dir;
 pub use handle::{Disk, DiskOptions, DiskOrigin, FrozenDisk};
 pub use image::convert::raw_image;
 #[cfg(any(test, feature = "testing"))]

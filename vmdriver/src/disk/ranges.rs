@@ -25,7 +25,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_union_has_what_either_has(
+        fn a_union_covers_exactly_both_inputs(
             one in prop::collection::vec((0_u64..60, 0_u64..9), 0..8),
             other in prop::collection::vec((0_u64..60, 0_u64..9), 0..8),
         ) {

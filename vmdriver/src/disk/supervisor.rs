@@ -24,7 +24,7 @@ use crate::sys::process::{Launch, Process};
 pub(crate) struct Supervisor {
     shared: Arc<Shared>,
     /// Held from a request until its reply.
-    asking: Mutex<()>,
+    requesting: Mutex<()>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -44,7 +44,7 @@ struct State {
     prefetch: bool,
     restarts: u64,
     /// The exit status or start error of the last server.
-    last_words: Option<String>,
+    last_exit: Option<String>,
     stopping: bool,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Plan {
     pub(crate) command_line: Vec<OsString>,
     pub(crate) listener: UnixListener,
     /// The directory for its log.
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 impl Supervisor {
@@ -65,16 +65,16 @@ impl Supervisor {
         let thread = std::thread::Builder::new()
             .name("disk-supervisor".into())
             .spawn(move || supervise(&plan, &kept, first))?;
-        Ok(Self { shared, asking: Mutex::new(()), thread: Some(thread) })
+        Ok(Self { shared, requesting: Mutex::new(()), thread: Some(thread) })
     }
 
     /// Sends a request. If the server exits meanwhile, the request is repeated after the restart.
     ///
     /// # Errors
     /// If no reply arrives within the timeout.
-    pub(crate) fn ask(&self, request: &Request, timeout: Duration) -> io::Result<Reply> {
+    pub(crate) fn request(&self, request: &Request, timeout: Duration) -> io::Result<Reply> {
         let deadline = Instant::now() + timeout;
-        let _asking = self.asking.lock().unwrap_or_else(PoisonError::into_inner);
+        let _requesting = self.requesting.lock().unwrap_or_else(PoisonError::into_inner);
         let mut failed: Option<u32> = None;
         loop {
             let (control, pid) = self.connection(failed, deadline)?;
@@ -101,8 +101,8 @@ impl Supervisor {
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                let words = state.last_words.clone().unwrap_or_else(|| "no response".to_owned());
-                return Err(io::Error::new(io::ErrorKind::TimedOut, words));
+                let reason = state.last_exit.clone().unwrap_or_else(|| "no response".to_owned());
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
             let waited = self.shared.changed.wait_timeout(state, left);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -113,7 +113,7 @@ impl Supervisor {
     pub(crate) fn fold(&self, layer: u64) {
         self.shared.lock().fold_to = layer;
         // On failure, the next server receives the request when it starts.
-        if let Err(error) = self.ask(&Request::Fold { layer }, CONTROL_TIMEOUT) {
+        if let Err(error) = self.request(&Request::Fold { layer }, CONTROL_TIMEOUT) {
             tracing::warn!(%error, "cannot ask the disk server to fold");
         }
     }
@@ -122,7 +122,7 @@ impl Supervisor {
     pub(crate) fn prefetch(&self) {
         self.shared.lock().prefetch = true;
         // On failure, the next server receives the request when it starts.
-        if let Err(error) = self.ask(&Request::Prefetch, CONTROL_TIMEOUT) {
+        if let Err(error) = self.request(&Request::Prefetch, CONTROL_TIMEOUT) {
             tracing::warn!(%error, "cannot ask the disk server to prefetch");
         }
     }
@@ -176,18 +176,18 @@ impl Running {
             stdin: OwnedFd::from(plan.listener.try_clone()?),
             stdout: theirs.into(),
             // Each server starts a new log. The exit report contains the end of the previous one.
-            console: ConsoleFile::create(&plan.folder).ok(),
+            console: ConsoleFile::create(&plan.dir).ok(),
         };
         let process = Process::start(launch)?;
         ours.set_read_timeout(Some(CONTROL_TIMEOUT))?;
         ours.set_write_timeout(Some(CONTROL_TIMEOUT))?;
-        let mut told = vec![Request::Hello { version: CONTROL_VERSION }];
+        let mut requests = vec![Request::Hello { version: CONTROL_VERSION }];
         {
             let state = shared.lock();
-            told.push(Request::Fold { layer: state.fold_to });
-            told.extend(state.prefetch.then_some(Request::Prefetch));
+            requests.push(Request::Fold { layer: state.fold_to });
+            requests.extend(state.prefetch.then_some(Request::Prefetch));
         }
-        for request in &told {
+        for request in &requests {
             match exchange(&ours, request) {
                 Ok(Reply::Done) => {}
                 Ok(reply) => return Err(io::Error::other(format!("unexpected reply {reply:?}"))),
@@ -208,7 +208,7 @@ impl Running {
 
 fn supervise(plan: &Plan, shared: &Shared, first: Running) {
     let mut running = Some(first);
-    let mut pause = RESTART_PAUSE_MIN;
+    let mut backoff = RESTART_PAUSE_MIN;
     loop {
         if let Some(Running { process, since }) = running.take() {
             let report = watch(&process, shared);
@@ -218,21 +218,21 @@ fn supervise(plan: &Plan, shared: &Shared, first: Running) {
                 return;
             }
             tracing::error!(pid = process.pid(), %report, "the disk server exited; restarting it");
-            state.last_words = Some(report);
+            state.last_exit = Some(report);
             state.restarts += 1;
             if since.elapsed() > RESTART_SETTLED {
-                pause = RESTART_PAUSE_MIN;
+                backoff = RESTART_PAUSE_MIN;
             }
         }
-        if wait_for_stop(shared, pause) {
+        if wait_for_stop(shared, backoff) {
             return;
         }
-        pause = (pause * 2).min(RESTART_PAUSE_MAX);
+        backoff = (backoff * 2).min(RESTART_PAUSE_MAX);
         match Running::start(plan, shared) {
             Ok(started) => running = Some(started),
             Err(error) => {
                 tracing::error!(%error, "cannot restart the disk server");
-                shared.lock().last_words = Some(error.to_string());
+                shared.lock().last_exit = Some(error.to_string());
             }
         }
     }
@@ -253,8 +253,8 @@ fn watch(process: &Process, shared: &Shared) -> String {
 }
 
 /// Sleeps unless shutdown begins. Returns whether it has begun.
-fn wait_for_stop(shared: &Shared, pause: Duration) -> bool {
-    let deadline = Instant::now() + pause;
+fn wait_for_stop(shared: &Shared, backoff: Duration) -> bool {
+    let deadline = Instant::now() + backoff;
     let mut state = shared.lock();
     loop {
         let left = deadline.saturating_duration_since(Instant::now());

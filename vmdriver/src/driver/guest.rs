@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_program_can_be_given_is_refused_before_the_guest_is_asked() {
+    fn invalid_commands_are_rejected_without_a_guest() {
         let command = |program: &str, argument: &str, name: &str| GuestCommand {
             program: program.to_owned(),
             arguments: vec![argument.to_owned()],

@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     fn link() -> (ChannelLink, UnixStream, mpsc::Receiver<ChannelInput>) {
         let (stream, guest) = UnixStream::pair().unwrap();
@@ -132,36 +132,36 @@ mod tests {
     }
 
     #[test]
-    fn lines_go_both_ways_until_the_guest_ends() {
+    fn lines_flow_both_ways_until_the_guest_exits() {
         let (link, mut guest, inputs) = link();
         guest.write_all(b"\n{\"ask\":\"status\"}\n").unwrap();
-        let line = inputs.recv_timeout(PATIENCE).unwrap();
+        let line = inputs.recv_timeout(TIMEOUT).unwrap();
         assert_eq!(line, ChannelInput::Line(b"{\"ask\":\"status\"}".to_vec()));
         assert!(link.send("{\"role\":\"server\"}"));
         let mut answer = String::new();
         BufReader::new(guest.try_clone().unwrap()).read_line(&mut answer).unwrap();
         assert_eq!(answer, "{\"role\":\"server\"}\n");
         guest.write_all(&[b'x'; CHANNEL_LINE_BYTES_MAX + 1]).unwrap();
-        assert_eq!(inputs.recv_timeout(PATIENCE).unwrap(), ChannelInput::TooLong);
+        assert_eq!(inputs.recv_timeout(TIMEOUT).unwrap(), ChannelInput::TooLong);
         drop(guest);
-        assert_eq!(inputs.recv_timeout(PATIENCE).unwrap(), ChannelInput::Closed);
+        assert_eq!(inputs.recv_timeout(TIMEOUT).unwrap(), ChannelInput::Closed);
     }
 
     #[test]
-    fn a_guest_that_does_not_read_blocks_nobody() {
+    fn a_guest_that_does_not_read_never_blocks_the_sender() {
         let (link, guest, _inputs) = link();
         let line = "x".repeat(CHANNEL_LINE_BYTES_MAX);
         let started = Instant::now();
         let mut sent = 0;
         while link.send(&line) {
             sent += 1;
-            assert!(started.elapsed() < PATIENCE, "{sent} lines were accepted without a reader");
+            assert!(started.elapsed() < TIMEOUT, "{sent} lines were accepted without a reader");
         }
         assert!(sent >= CHANNEL_LINES_WAITING_MAX);
         // A partly written line does not block closing the link either.
         let started = Instant::now();
         drop(link);
-        assert!(started.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
         drop(guest);
     }
 }

@@ -61,28 +61,28 @@ struct Waking<'a> {
 impl Waking<'_> {
     fn all(mut self, report: &mut WakeReport) {
         let started = Instant::now();
-        report.entropy = WakeStep::of(self.stir(), started);
+        report.entropy = WakeStep::of(self.add_entropy(), started);
         let started = Instant::now();
         report.clock = WakeStep::of(self.set_clock(report), started);
         self.deadline += started.elapsed();
         // After the clock, because an interpreter takes seconds to start while the disk is fetched from peers.
-        let reseeded = shell(self.connection, RESEED, &[], self.patience());
+        let reseeded = shell(self.connection, RESEED, &[], self.timeout());
         report.entropy_at_once = reseeded.is_ok_and(|outcome| outcome.code == Some(0));
         let started = Instant::now();
         report.host_name = WakeStep::of(self.read_host_name(report), started);
     }
 
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         // The connection treats zero as an expired timeout.
         self.deadline.saturating_duration_since(Instant::now()).min(AGENT_ANSWER_TIMEOUT)
     }
 
-    fn stir(&mut self) -> Result<(), Box<dyn Error + Send + Sync>> {
+    fn add_entropy(&mut self) -> Result<(), Box<dyn Error + Send + Sync>> {
         let mut bytes = [0; RANDOM_BYTES];
         File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-        let file = GuestFile::open(self.connection, "/dev/urandom", "w", self.patience())?;
-        let written = file.write(self.connection, &bytes, self.patience());
-        file.close(self.connection, self.patience())?;
+        let file = GuestFile::open(self.connection, "/dev/urandom", "w", self.timeout())?;
+        let written = file.write(self.connection, &bytes, self.timeout());
+        file.close(self.connection, self.timeout())?;
         Ok(written?)
     }
 
@@ -95,16 +95,16 @@ impl Waking<'_> {
     }
 
     fn read_host_name(&mut self, report: &mut WakeReport) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let answer = self.connection.call("guest-get-host-name", &json!({}), self.patience())?;
+        let answer = self.connection.call("guest-get-host-name", &json!({}), self.timeout())?;
         let name = answer["host-name"].as_str().ok_or("guest-get-host-name returned no name")?;
         let name: String = name.chars().filter(|c| !c.is_control()).take(HOST_NAME_CHARS_MAX).collect();
         report.host_name_found = Some(name.clone());
         // Without this file there is no expected name.
-        let Ok(file) = GuestFile::open(self.connection, "/etc/hostname", "r", self.patience()) else {
+        let Ok(file) = GuestFile::open(self.connection, "/etc/hostname", "r", self.timeout()) else {
             return Ok(());
         };
-        let read = file.read(self.connection, self.patience());
-        file.close(self.connection, self.patience())?;
+        let read = file.read(self.connection, self.timeout());
+        file.close(self.connection, self.timeout())?;
         let configured = String::from_utf8_lossy(&read?).trim().to_owned();
         if configured.is_empty() || configured == name {
             return Ok(());

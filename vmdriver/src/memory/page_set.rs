@@ -134,7 +134,7 @@ mod tests {
     const BYTES: u64 = 3 << 20;
 
     #[test]
-    fn a_set_is_what_was_put_in() {
+    fn a_set_contains_the_inserted_pages() {
         let mut set = PageSet::empty(BYTES);
         assert_eq!((set.pages(), set.chunk_ranges()), (0, vec![]));
         set.insert(1..2);

@@ -35,9 +35,9 @@ pub(crate) struct GuestMemory {
     /// Pages written since the last committed snapshot. The sets below are subsets.
     unsaved: PageSet,
     /// Pages reported by the last scan.
-    late: PageSet,
+    scanned: PageSet,
     /// Pages staged for the current snapshot, which the sink receives after the pause.
-    rest: PageSet,
+    staged: PageSet,
     /// Whether the last snapshot included all of `unsaved`.
     taken: bool,
 }
@@ -51,8 +51,8 @@ impl GuestMemory {
             file,
             tracker,
             staging: Staging::new(bytes, limits::staging_bytes_max(bytes), run_dir),
-            late: empty(),
-            rest: empty(),
+            scanned: empty(),
+            staged: empty(),
             unsaved,
             taken: false,
         }
@@ -66,11 +66,11 @@ impl GuestMemory {
         }
     }
 
-    fn look(&mut self) -> Result<(), SnapshotError> {
-        self.late.clear();
-        match self.tracker.look(&mut self.late) {
+    fn scan(&mut self) -> Result<(), SnapshotError> {
+        self.scanned.clear();
+        match self.tracker.scan(&mut self.scanned) {
             Ok(()) => {
-                self.unsaved.join(&self.late);
+                self.unsaved.join(&self.scanned);
                 Ok(())
             }
             Err(source) => {
@@ -81,9 +81,9 @@ impl GuestMemory {
         }
     }
 
-    fn stage_late(&mut self) -> Result<(), SnapshotError> {
-        self.rest.join(&self.late);
-        let staged = self.staging.stage(&self.file, &self.late);
+    fn stage_scanned(&mut self) -> Result<(), SnapshotError> {
+        self.staged.join(&self.scanned);
+        let staged = self.staging.stage(&self.file, &self.scanned);
         staged.map_err(|source| SnapshotError::MemoryFile { doing: "copy the guest's memory", source })
     }
 
@@ -94,44 +94,44 @@ impl GuestMemory {
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
         self.taken = false;
-        self.rest.clear();
+        self.staged.clear();
         self.staging.clear(limits::STAGING_KEPT_BYTES);
         if scope == SnapshotScope::Whole {
             self.unsaved.fill();
         }
-        self.look()?;
-        if self.tracker.is_still() {
+        self.scan()?;
+        if self.tracker.is_stable() {
             return Ok(());
         }
         let staged_max = limits::staging_bytes_max(self.unsaved.bytes()) / CHUNK_BYTES;
-        self.late.clone_from(&self.unsaved);
+        self.scanned.clone_from(&self.unsaved);
         if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
-            self.look()?;
+            self.scan()?;
         }
         for _ in 0..DIRECT_ROUNDS_MAX {
-            if self.late.chunk_count() <= staged_max {
+            if self.scanned.chunk_count() <= staged_max {
                 break;
             }
-            offer(sink, REGION_RAM, self.tracker.source(), Some(&self.late.chunk_ranges()))?;
-            self.look()?;
+            offer(sink, REGION_RAM, self.tracker.source(), Some(&self.scanned.chunk_ranges()))?;
+            self.scan()?;
         }
         for _ in 0..STAGE_ROUNDS_MAX {
-            self.stage_late()?;
-            self.look()?;
-            if self.late.pages() <= STAGE_PAGES_FEW {
+            self.stage_scanned()?;
+            self.scan()?;
+            if self.scanned.pages() <= STAGE_PAGES_FEW {
                 break;
             }
         }
-        self.stage_late()?;
+        self.stage_scanned()?;
         self.staging.reserve(PAUSE_RESERVE_CHUNKS);
         Ok(())
     }
 
     /// Copies the remaining dirty pages while the guest is paused.
     pub(crate) fn in_pause(&mut self) -> Result<(), SnapshotError> {
-        self.look()?;
-        if self.tracker.is_still() { Ok(()) } else { self.stage_late() }
+        self.scan()?;
+        if self.tracker.is_stable() { Ok(()) } else { self.stage_scanned() }
     }
 
     /// Passes the remaining data to the sink after the guest has resumed.
@@ -140,9 +140,9 @@ impl GuestMemory {
         scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
-        if !self.tracker.is_still() {
+        if !self.tracker.is_stable() {
             // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
-            offer(sink, REGION_RAM, &self.staging, Some(&self.rest.chunk_ranges()))?;
+            offer(sink, REGION_RAM, &self.staging, Some(&self.staged.chunk_ranges()))?;
         } else if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
         } else {
@@ -153,7 +153,7 @@ impl GuestMemory {
     }
 
     /// Reads all memory, for tests to compare with.
-    pub(crate) fn read_whole(&self) -> Result<Vec<u8>, SnapshotError> {
+    pub(crate) fn read_all(&self) -> Result<Vec<u8>, SnapshotError> {
         let mut bytes = vec![0; usize::try_from(self.unsaved.bytes()).unwrap_or(usize::MAX)];
         let read = self.file.read_exact_at(&mut bytes, 0);
         read.map_err(|source| SnapshotError::MemoryFile { doing: "copy all of the guest's memory", source })?;

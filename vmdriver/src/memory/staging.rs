@@ -24,26 +24,26 @@ const ABSENT: u32 = u32::MAX;
 #[derive(Debug)]
 pub(crate) struct Staging {
     /// The slot of each chunk of memory, or [`ABSENT`].
-    places: Vec<u32>,
+    slots: Vec<u32>,
     buffer: Vec<u8>,
     used: usize,
     /// Number of slots in the buffer. Higher slots are in the file.
     buffered_max: usize,
-    folder: PathBuf,
+    dir: PathBuf,
     file: Option<File>,
     memory_bytes: u64,
 }
 
 impl Staging {
     /// Creates an empty staging area. Data beyond `buffer_bytes_max` spills to a file in `dir`.
-    pub(crate) fn new(memory_bytes: u64, buffer_bytes_max: u64, folder: &Path) -> Self {
+    pub(crate) fn new(memory_bytes: u64, buffer_bytes_max: u64, dir: &Path) -> Self {
         let chunks = |bytes: u64| usize::try_from(bytes / CHUNK_BYTES).unwrap_or(usize::MAX);
         Self {
-            places: vec![ABSENT; chunks(memory_bytes)],
+            slots: vec![ABSENT; chunks(memory_bytes)],
             buffer: Vec::new(),
             used: 0,
             buffered_max: chunks(buffer_bytes_max),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             file: None,
             memory_bytes,
         }
@@ -51,7 +51,7 @@ impl Staging {
 
     /// Discards all chunks, and keeps up to `keep_bytes` of the buffer allocated.
     pub(crate) fn clear(&mut self, keep_bytes: usize) {
-        self.places.fill(ABSENT);
+        self.slots.fill(ABSENT);
         self.used = 0;
         self.file = None;
         if self.buffer.len() > keep_bytes {
@@ -62,8 +62,8 @@ impl Staging {
 
     /// Allocates and touches space for this many more chunks, so that copies during the pause cause no page faults.
     pub(crate) fn reserve(&mut self, chunks: u64) {
-        let places = self.used.saturating_add(usize::try_from(chunks).unwrap_or(usize::MAX));
-        let bytes = places.min(self.buffered_max) * CHUNK;
+        let slots = self.used.saturating_add(usize::try_from(chunks).unwrap_or(usize::MAX));
+        let bytes = slots.min(self.buffered_max) * CHUNK;
         if bytes > self.buffer.len() {
             // Fill with a non-zero value, because the allocator provides zeros lazily.
             self.buffer.resize(bytes, 0xff);
@@ -74,29 +74,29 @@ impl Staging {
     pub(crate) fn stage(&mut self, memory: &File, pages: &PageSet) -> io::Result<()> {
         for (chunk, mask) in pages.chunks() {
             let position = usize::try_from(chunk).unwrap_or(usize::MAX);
-            let Some(place) = self.places.get_mut(position) else {
+            let Some(slot) = self.slots.get_mut(position) else {
                 return Err(io::Error::other(format!("the memory has no chunk {chunk}")));
             };
-            let (is_new, at) = (*place == ABSENT, chunk * CHUNK_BYTES);
+            let (is_new, at) = (*slot == ABSENT, chunk * CHUNK_BYTES);
             if is_new {
-                *place = u32::try_from(self.used).map_err(io::Error::other)?;
+                *slot = u32::try_from(self.used).map_err(io::Error::other)?;
                 self.used += 1;
             }
-            let place = *place as usize;
-            let whole = std::iter::once(0..CHUNK_BYTES).filter(|_| is_new);
+            let slot = *slot as usize;
+            let full = std::iter::once(0..CHUNK_BYTES).filter(|_| is_new);
             let pages = runs(mask).filter(|_| !is_new);
-            for run in whole.chain(pages) {
-                self.copy(memory, at, place, run)?;
+            for run in full.chain(pages) {
+                self.copy(memory, at, slot, run)?;
             }
         }
         Ok(())
     }
 
     /// Copies part of the chunk at offset `at` to its slot.
-    fn copy(&mut self, memory: &File, at: u64, place: usize, part: Range<u64>) -> io::Result<()> {
+    fn copy(&mut self, memory: &File, at: u64, slot: usize, part: Range<u64>) -> io::Result<()> {
         let (from, to) = (part.start as usize, part.end as usize);
-        if place < self.buffered_max {
-            let start = place * CHUNK;
+        if slot < self.buffered_max {
+            let start = slot * CHUNK;
             if self.buffer.len() < start + CHUNK {
                 self.buffer.resize(start + CHUNK, 0xff);
             }
@@ -106,15 +106,15 @@ impl Staging {
         memory.read_exact_at(&mut bytes, at + part.start)?;
         let file = match self.file.take() {
             Some(file) => file,
-            None => unnamed_file(&self.folder)?,
+            None => unnamed_file(&self.dir)?,
         };
-        let written = file.write_all_at(&bytes, self.file_offset(place) + part.start);
+        let written = file.write_all_at(&bytes, self.file_offset(slot) + part.start);
         self.file = Some(file);
         written
     }
 
-    fn file_offset(&self, place: usize) -> u64 {
-        (place - self.buffered_max) as u64 * CHUNK_BYTES
+    fn file_offset(&self, slot: usize) -> u64 {
+        (slot - self.buffered_max) as u64 * CHUNK_BYTES
     }
 
     /// Reads from one staged chunk. The range must not cross a chunk boundary.
@@ -122,21 +122,21 @@ impl Staging {
         let position = usize::try_from(offset / CHUNK_BYTES).unwrap_or(usize::MAX);
         let within = offset % CHUNK_BYTES;
         let missing = || io::Error::other(format!("byte {offset} of the memory was not staged"));
-        let place = self.places.get(position).filter(|place| **place != ABSENT).ok_or_else(missing)?;
-        let place = *place as usize;
-        if place >= self.buffered_max {
+        let slot = self.slots.get(position).filter(|slot| **slot != ABSENT).ok_or_else(missing)?;
+        let slot = *slot as usize;
+        if slot >= self.buffered_max {
             let file = self.file.as_ref().ok_or_else(missing)?;
-            return file.read_exact_at(buf, self.file_offset(place) + within);
+            return file.read_exact_at(buf, self.file_offset(slot) + within);
         }
-        let start = place * CHUNK + within as usize;
+        let start = slot * CHUNK + within as usize;
         buf.copy_from_slice(self.buffer.get(start..start + buf.len()).ok_or_else(missing)?);
         Ok(())
     }
 }
 
 /// Creates an unlinked file.
-fn unnamed_file(folder: &Path) -> io::Result<File> {
-    let path = folder.join(format!("staging.{}", std::process::id()));
+fn unnamed_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join(format!("staging.{}", std::process::id()));
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
     std::fs::remove_file(&path)?;
     Ok(file)
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_staged_chunk_is_whole_and_later_only_its_pages_are_copied() {
+    fn a_chunk_is_staged_in_full_once_and_then_page_by_page() {
         let memory = memory_file::create_sized("test", BYTES).unwrap();
         memory.write_all_at(&[1; 3 * CHUNK], 0).unwrap();
         let mut staging = Staging::new(BYTES, BYTES, Path::new("/nowhere"));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_staged_is_not_made_up() {
+    fn reading_an_unstaged_chunk_fails() {
         let memory = memory_file::create_sized("test", BYTES).unwrap();
         let mut staging = Staging::new(BYTES, BYTES, Path::new("/nowhere"));
         staging.stage(&memory, &pages(&[0..1])).unwrap();
@@ -211,8 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_for_memory_goes_to_a_file_and_reads_the_same() {
-        let folder = tempfile::tempdir().unwrap();
+    fn chunks_beyond_the_buffer_spill_to_a_file() {
+        let dir = tempfile::tempdir().unwrap();
         let memory = memory_file::create_sized("test", BYTES).unwrap();
         let fill = |add: u64| {
             for page in 0..BYTES / PAGE_BYTES {
@@ -225,7 +225,7 @@ mod tests {
             memory.read_exact_at(&mut all, 0).unwrap();
             assert!(copy == all);
         };
-        let mut staging = Staging::new(BYTES, 3 * CHUNK_BYTES, folder.path());
+        let mut staging = Staging::new(BYTES, 3 * CHUNK_BYTES, dir.path());
         let mut all = PageSet::empty(BYTES);
         all.fill();
         for add in 0..2 {
@@ -241,6 +241,6 @@ mod tests {
             compare(&staging);
         }
         assert_eq!(staging.buffer.len(), 3 * CHUNK);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the file is unlinked");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the file is unlinked");
     }
 }

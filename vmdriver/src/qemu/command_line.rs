@@ -236,13 +236,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_guest_that_may_reaches_the_outside() {
+    fn outbound_connections_are_blocked_by_default() {
         assert!(network(&spec()).starts_with("user,id=net0,restrict=on,"));
         assert!(network(&VmSpec { outbound: true, ..spec() }).starts_with("user,id=net0,restrict=off,"));
     }
 
     #[test]
-    fn a_disk_waits_for_its_server_and_stops_the_vm_at_errors() {
+    fn a_disk_reconnects_and_pauses_the_vm_on_errors() {
         let socket = Path::new("/run/a,b/nbd.sock");
         let line = text(arguments(&spec(), &qemu(), Accel::Tcg, Origin::Boot, Some(socket)));
         let at = line.iter().rposition(|argument| argument == "-blockdev").unwrap();

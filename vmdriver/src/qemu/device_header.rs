@@ -68,7 +68,7 @@ pub(crate) struct Mismatch {
 pub(crate) enum HeaderError {
     /// The magic number is missing.
     #[error("it does not start with a device state header")]
-    NotOurs,
+    BadMagic,
     /// The format version is unsupported.
     #[error("it has format version {found}, but this program reads version {VERSION}")]
     Version {
@@ -77,16 +77,16 @@ pub(crate) enum HeaderError {
     },
     /// The description is truncated, too long or not valid JSON.
     #[error("its machine description is corrupt")]
-    Damaged,
+    Corrupt,
 }
 
 impl MachineDescription {
     /// Encodes the header. QEMU's stream follows it.
     pub(crate) fn to_header(&self) -> Result<Vec<u8>, HeaderError> {
-        let text = serde_json::to_vec(self).map_err(|_| HeaderError::Damaged)?;
-        let bytes = u32::try_from(text.len()).map_err(|_| HeaderError::Damaged)?;
+        let text = serde_json::to_vec(self).map_err(|_| HeaderError::Corrupt)?;
+        let bytes = u32::try_from(text.len()).map_err(|_| HeaderError::Corrupt)?;
         if FIXED_BYTES + text.len() > DEVICE_HEADER_BYTES_MAX {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         Ok([MAGIC.as_slice(), &VERSION.to_le_bytes(), &bytes.to_le_bytes(), &text].concat())
     }
@@ -96,18 +96,18 @@ impl MachineDescription {
     pub(crate) fn from_header(bytes: &[u8]) -> Result<(Self, u64), HeaderError> {
         let number = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
         if bytes.get(..8) != Some(&MAGIC) {
-            return Err(HeaderError::NotOurs);
+            return Err(HeaderError::BadMagic);
         }
         match number(8) {
             Some(VERSION) => {}
             Some(found) => return Err(HeaderError::Version { found }),
-            None => return Err(HeaderError::Damaged),
+            None => return Err(HeaderError::Corrupt),
         }
         let length =
-            number(12).and_then(|length| usize::try_from(length).ok()).ok_or(HeaderError::Damaged)?;
+            number(12).and_then(|length| usize::try_from(length).ok()).ok_or(HeaderError::Corrupt)?;
         let end = FIXED_BYTES.checked_add(length).filter(|end| *end <= DEVICE_HEADER_BYTES_MAX);
-        let text = end.and_then(|end| bytes.get(FIXED_BYTES..end)).ok_or(HeaderError::Damaged)?;
-        let description = serde_json::from_slice(text).map_err(|_| HeaderError::Damaged)?;
+        let text = end.and_then(|end| bytes.get(FIXED_BYTES..end)).ok_or(HeaderError::Corrupt)?;
+        let description = serde_json::from_slice(text).map_err(|_| HeaderError::Corrupt)?;
         Ok((description, (FIXED_BYTES + length) as u64))
     }
 
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_survives_its_way_and_says_where_the_stream_begins() {
+    fn a_header_round_trips_and_locates_the_stream() {
         let mut region = description().to_header().unwrap();
         let end = region.len() as u64;
         region.extend(b"QEVM...");
@@ -181,24 +181,24 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_header_is_refused_by_name() {
+    fn invalid_headers_get_specific_errors() {
         let good = description().to_header().unwrap();
         let read = |bytes: &[u8]| MachineDescription::from_header(bytes).unwrap_err();
-        assert_eq!(read(b""), HeaderError::NotOurs);
-        assert_eq!(read(b"QEVM\0\0\0\x03 and so on, as QEMU writes it"), HeaderError::NotOurs);
+        assert_eq!(read(b""), HeaderError::BadMagic);
+        assert_eq!(read(b"QEVM\0\0\0\x03 and so on, as QEMU writes it"), HeaderError::BadMagic);
         let mut other = good.clone();
         other[8] = 9;
         assert_eq!(read(&other).to_string(), "it has format version 9, but this program reads version 1");
         for length in 8..good.len() {
-            assert_eq!(read(&good[..length]), HeaderError::Damaged, "{length} bytes");
+            assert_eq!(read(&good[..length]), HeaderError::Corrupt, "{length} bytes");
         }
         let mut long = good;
         long[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(read(&long), HeaderError::Damaged);
+        assert_eq!(read(&long), HeaderError::Corrupt);
     }
 
     #[test]
-    fn another_machine_is_refused_and_another_version_of_qemu_is_not() {
+    fn the_machine_must_match_but_the_qemu_version_may_differ() {
         type Change = fn(&mut MachineDescription);
         let changes: [(&str, Change); 5] = [
             ("machine type", |m| m.machine = "pc-q35-8.0".into()),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_processor_may_have_more_features_and_not_fewer() {
+    fn a_cpu_may_have_more_features_but_not_fewer() {
         let mut here = description().features;
         assert_eq!(description().check_features(&here), Ok(()));
         here[0].bits = 0b1111;

@@ -56,7 +56,7 @@ impl StateFile {
     }
 
     /// Passes the file to QEMU.
-    pub(crate) fn hand_over(&self, qmp: &mut Client) -> Result<(), QmpError> {
+    pub(crate) fn send_to(&self, qmp: &mut Client) -> Result<(), QmpError> {
         let arguments = json!({ "fdset-id": DESCRIPTOR_SET });
         qmp.execute_with("add-fd", arguments, self.writing.as_fd(), QMP_COMMAND_TIMEOUT).map(drop)
     }

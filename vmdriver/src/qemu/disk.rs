@@ -8,14 +8,14 @@ use std::time::Instant;
 use sustain_proto::RegionName;
 
 use crate::disk::image::inspect::inspect_image;
-use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, raw_image, remove_folder};
+use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, raw_image, remove_dir};
 use crate::driver::{BlockSource, REGION_DISK, SnapshotScope, SnapshotSink};
 use crate::error::{DiskError, SnapshotError, StartError};
 use crate::limits::{DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL};
 use crate::spec::VmSpec;
 
 /// The disk's directory, inside the VM's.
-const FOLDER: &str = "disk";
+const DISK_DIR: &str = "disk";
 /// The directory for converted images.
 const IMAGES: &str = "images";
 
@@ -28,15 +28,15 @@ pub(crate) fn for_boot(
     let Some(disk) = &spec.disk else { return Ok(None) };
     let failed = |source| StartError::Disk { source };
     let service = &spec.service;
-    let mut told = 0.0;
+    let mut logged = 0.0;
     let mut progress = |percent: f64| {
-        if percent >= told + 10.0 {
-            told = percent;
+        if percent >= logged + 10.0 {
+            logged = percent;
             tracing::info!(%service, percent, "converting the disk image");
         }
     };
     let image = raw_image(&disk.image, &run_dir.join(IMAGES), &mut progress).map_err(failed)?;
-    Disk::create(&run_dir.join(FOLDER), DiskOrigin::Image(image), options).map(Some).map_err(failed)
+    Disk::create(&run_dir.join(DISK_DIR), DiskOrigin::Image(image), options).map(Some).map_err(failed)
 }
 
 /// Why the VM cannot currently boot from its image. A restore does not need the image.
@@ -51,13 +51,13 @@ pub(crate) fn for_restore(
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Disk, StartError> {
-    Disk::create(&run_dir.join(FOLDER), DiskOrigin::Blocks(source), options)
+    Disk::create(&run_dir.join(DISK_DIR), DiskOrigin::Blocks(source), options)
         .map_err(|source| StartError::Disk { source })
 }
 
 /// Removes the disk that a killed node left in `run_dir`.
 pub(crate) fn remove_left_behind(run_dir: &Path) -> io::Result<()> {
-    remove_folder(&run_dir.join(FOLDER))
+    remove_dir(&run_dir.join(DISK_DIR))
 }
 
 /// Checks that the disk can be frozen, to avoid a pointless pause.
@@ -65,13 +65,17 @@ pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
     disk.settle();
     disk.check_image().map_err(|source| SnapshotError::Disk { source })?;
     let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
-    if status.frozen.len() >= FROZEN_LAYERS_MAX { Err(SnapshotError::Busy) } else { still(disk).map(drop) }
+    if status.frozen.len() >= FROZEN_LAYERS_MAX {
+        Err(SnapshotError::Busy)
+    } else {
+        wait_for_reads(disk).map(drop)
+    }
 }
 
 /// Waits until no read is waiting for a chunk of a restored disk. QEMU completes a pause only after all disk
 /// requests, so the guest would stay paused until the chunk arrives. If reads never cease, only those slower than a
 /// successful fetch fail the snapshot.
-fn still(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
+fn wait_for_reads(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
     let began = Instant::now();
     loop {
         let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
@@ -86,7 +90,7 @@ fn still(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
 
 /// Called just before the pause. Waits for pending reads like [`check`], and shortens the timeout of new ones.
 pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
-    let status = still(disk)?;
+    let status = wait_for_reads(disk)?;
     if status.chunks_here < status.chunks {
         disk.hurry().map_err(|source| SnapshotError::Disk { source })?;
     }
@@ -144,10 +148,10 @@ mod tests {
 
     /// Regression: a node without the image never ran for election, although a restore does not need the image.
     #[test]
-    fn a_node_without_the_image_can_restore_and_says_that_it_can_not_boot() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_node_without_the_image_can_restore_and_reports_that_it_cannot_boot() {
+        let dir = tempfile::tempdir().unwrap();
         let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/proc/self/exe");
-        let image = folder.path().join("image");
+        let image = dir.path().join("image");
         spec.accel = Accel::Tcg;
         spec.disk = Some(DiskSpec { image: image.clone() });
         let check = || QemuDriver::new().comparing().check(&spec).unwrap().boot_problem;

@@ -70,7 +70,7 @@ struct Checked {
 }
 
 impl QemuDriver {
-    fn look(&self, spec: &VmSpec, boots: bool) -> Result<Checked, CheckError> {
+    fn check_host(&self, spec: &VmSpec, boots: bool) -> Result<Checked, CheckError> {
         spec.validate().map_err(|source| CheckError::Spec { service: spec.service.clone(), source })?;
         host::check_guest_files(spec, boots)?;
         let qemu = host::find_qemu(spec)?;
@@ -108,7 +108,7 @@ fn choose_accel(spec: &VmSpec, qemu: &Path) -> Result<Accel, CheckError> {
 
 impl VmDriver for QemuDriver {
     fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
-        let Checked { qemu, accel, memory_available_bytes, tracking, .. } = self.look(spec, false)?;
+        let Checked { qemu, accel, memory_available_bytes, tracking, .. } = self.check_host(spec, false)?;
         let qemu_version = host::qemu_version(&qemu)?;
         let tracking = Some(tracking);
         let boot_problem = disk::boot_problem(spec);
@@ -116,7 +116,7 @@ impl VmDriver for QemuDriver {
     }
 
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let Checked { qemu, features, accel, .. } = self.look(spec, true)?;
+        let Checked { qemu, features, accel, .. } = self.check_host(spec, true)?;
         let bytes = spec.memory_bytes;
         let memory = memory_file::create_sized("sustain-ram", bytes)
             .map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })?;
@@ -147,7 +147,7 @@ impl VmDriver for QemuDriver {
     }
 
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let Checked { qemu, features, accel, .. } = self.look(spec, false)?;
+        let Checked { qemu, features, accel, .. } = self.check_host(spec, false)?;
         let (spec, run_dir, settings) = (spec.clone(), run_dir.to_owned(), self.settings);
         let plan = Plan { spec, qemu, features, settings, accel, run_dir };
         Ok(Box::new(PreparedQemu::new(plan, self.disk.clone())?))

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn picked_ports_are_found_and_given_ones_left() {
+    fn assigned_ports_are_resolved_and_fixed_ones_kept() {
         let wanted =
             [forward("127.0.0.1:9000", 8080), forward("0.0.0.0:0", 25), forward("127.0.0.1:0", 8080)];
         let expected =
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_not_in_the_table_is_not_invented() {
+    fn a_port_missing_from_the_table_is_an_error() {
         assert_eq!(resolve(&[forward("127.0.0.1:0", 81)], TABLE), None);
         assert_eq!(resolve(&[forward("127.0.0.1:0", 25)], TABLE), None);
         assert_eq!(

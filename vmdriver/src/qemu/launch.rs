@@ -19,8 +19,8 @@ use crate::guest::Guest;
 use crate::limits;
 use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
-use crate::memory::tracking::{self, Announcement};
-use crate::qmp::{Client, ending};
+use crate::memory::tracking::{self, Preload};
+use crate::qmp::{Client, exit_report};
 use crate::spec::{Accel, PortForward, VmSpec};
 use crate::sys::console::ConsoleFile;
 use crate::sys::process::{Launch, Process};
@@ -52,7 +52,7 @@ pub(crate) struct Plan {
 pub(crate) struct Launched {
     process: Process,
     control: UnixStream,
-    announcement: Option<Announcement>,
+    preload: Option<Preload>,
     origin: Origin,
     memory: File,
     /// Declared after `process`, so that it is dropped after QEMU exits.
@@ -75,19 +75,19 @@ impl Plan {
         let socket = disk.as_ref().map(Disk::socket);
         line.extend(command_line::arguments(&self.spec, &self.features, self.accel, origin, socket));
         tracing::debug!(command_line = ?line, "starting QEMU");
-        let announcement = self.announce(&memory);
-        if let Some(announcement) = &announcement {
-            line = announcement.wrap(line);
+        let preload = self.preload(&memory);
+        if let Some(preload) = &preload {
+            line = preload.wrap(line);
         }
         let stdin = memory.try_clone().map_err(spawn_failed)?.into();
         let launch = Launch { command_line: line, stdin, stdout: theirs.into(), console: Some(console) };
         let process = Process::start(launch).map_err(spawn_failed)?;
-        Ok(Launched { process, control, announcement, origin, memory, disk })
+        Ok(Launched { process, control, preload, origin, memory, disk })
     }
 
     /// Waits for QEMU and configures it. The guest stays paused. For a restore, memory must be filled by now.
     pub(crate) fn join(&self, launched: Launched) -> Result<(Machine, GuestMemory), StartError> {
-        let Launched { process, control, announcement, origin, memory, disk } = launched;
+        let Launched { process, control, preload, origin, memory, disk } = launched;
         let doing = "starting";
         let explain = |source| start_failure(&process, doing, source);
         let mut qmp = Client::connect(control, limits::QEMU_START_TIMEOUT).map_err(explain)?;
@@ -96,7 +96,7 @@ impl Plan {
         let memory_failed =
             |what| move |source| StartError::MemoryFile { what, bytes: self.spec.memory_bytes, source };
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
-        state_file.hand_over(&mut qmp).map_err(explain)?;
+        state_file.send_to(&mut qmp).map_err(explain)?;
         let forwards = find_forwards(&mut qmp, &self.spec.forwards).map_err(explain)?;
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
         // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
@@ -104,17 +104,17 @@ impl Plan {
         if origin == Origin::Boot {
             unsaved.fill();
         }
-        let tracker = tracking::choose(announcement, process.pid(), &memory, &mut unsaved)
+        let tracker = tracking::choose(preload, process.pid(), &memory, &mut unsaved)
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &self.run_dir);
         Ok((Machine { spec: self.spec.clone(), process, qmp, forwards, state_file, disk, guest }, memory))
     }
 
-    fn announce(&self, memory: &File) -> Option<Announcement> {
+    fn preload(&self, memory: &File) -> Option<Preload> {
         if self.settings.compare || probe::tracking::obstacle(&self.qemu, &self.features).is_some() {
             return None;
         }
-        Announcement::new(memory).map_err(|obstacle| obstacle.warn_once()).ok()
+        Preload::new(memory).map_err(|obstacle| obstacle.warn_once()).ok()
     }
 
     /// Describes the planned machine, without its CPU features.
@@ -163,7 +163,7 @@ fn find_forwards(qmp: &mut Client, wanted: &[PortForward]) -> Result<Vec<PortFor
 
 /// Converts a QMP error during startup.
 pub(crate) fn start_failure(process: &Process, doing: &'static str, source: QmpError) -> StartError {
-    match ending(process, &source) {
+    match exit_report(process, &source) {
         Some(report) => StartError::Exited { doing, report },
         None => StartError::Qmp { doing, source },
     }

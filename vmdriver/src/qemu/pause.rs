@@ -10,16 +10,16 @@ use crate::limits::QMP_COMMAND_TIMEOUT;
 use crate::qmp::{Client, Event, Pending};
 
 /// A guard for a paused guest. Dropping it resumes the guest, so that not even a panic leaves a service paused.
-pub(crate) struct Standstill<'a> {
+pub(crate) struct Pause<'a> {
     qmp: &'a mut Client,
     paused: &'a mut bool,
     saving: Option<Pending>,
-    stays: bool,
+    stay_paused: bool,
     /// The start of the pause, by QEMU's clock.
     pub(crate) since: Duration,
 }
 
-impl<'a> Standstill<'a> {
+impl<'a> Pause<'a> {
     /// Pauses the guest and makes QEMU save the device state while the caller copies memory. The two commands are
     /// pipelined, so that QEMU does not wait between them.
     ///
@@ -28,21 +28,20 @@ impl<'a> Standstill<'a> {
     pub(crate) fn begin(qmp: &'a mut Client, paused: &'a mut bool) -> Result<Self, SnapshotError> {
         let failed = |source| SnapshotError::Qmp { doing: "pausing the guest", source };
         // Create the guard before sending, so that the guest is resumed even if the response is lost.
-        let mut standstill = Self { qmp, paused, saving: None, stays: false, since: Duration::ZERO };
-        *standstill.paused = true;
-        let qmp = &mut *standstill.qmp;
+        let mut pause = Self { qmp, paused, saving: None, stay_paused: false, since: Duration::ZERO };
+        *pause.paused = true;
+        let qmp = &mut *pause.qmp;
         let stopping = qmp.begin("stop", &json!({}), QMP_COMMAND_TIMEOUT).map_err(failed)?;
-        standstill.saving = Some(device_state::begin_save(qmp).map_err(failed)?);
+        pause.saving = Some(device_state::begin_save(qmp).map_err(failed)?);
         // The STOP event precedes the completion of pending disk requests; the response follows it.
-        standstill.qmp.finish(stopping).map_err(failed)?;
-        if standstill.qmp.has_event(Event::stops_for_disk) {
+        pause.qmp.finish(stopping).map_err(failed)?;
+        if pause.qmp.has_event(Event::stops_for_disk) {
             // QEMU keeps the failed request and retries it on resume.
             return Err(SnapshotError::Unreachable);
         }
-        let stopped =
-            standstill.qmp.wait_for_event("STOP", QMP_COMMAND_TIMEOUT, |event| event.name == "STOP");
-        standstill.since = stopped.map_err(failed)?.at;
-        Ok(standstill)
+        let stopped = pause.qmp.wait_for_event("STOP", QMP_COMMAND_TIMEOUT, |event| event.name == "STOP");
+        pause.since = stopped.map_err(failed)?.at;
+        Ok(pause)
     }
 
     /// Waits until the device state is saved.
@@ -54,7 +53,7 @@ impl<'a> Standstill<'a> {
 
     /// Leaves the guest paused. Returns the start of the pause, by QEMU's clock.
     pub(crate) fn stay(mut self) -> Duration {
-        self.stays = true;
+        self.stay_paused = true;
         self.since
     }
 
@@ -66,9 +65,9 @@ impl<'a> Standstill<'a> {
     }
 }
 
-impl Drop for Standstill<'_> {
+impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        if *self.paused && !self.stays {
+        if *self.paused && !self.stay_paused {
             match resume(self.qmp) {
                 Ok(_) => *self.paused = false,
                 Err(error) => tracing::error!(%error, "cannot resume the VM after a failed snapshot"),

@@ -29,7 +29,7 @@ use crate::disk::DiskOptions;
 use crate::driver::{BlockSource, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
 use crate::error::StartError;
 use crate::limits::{self, DEVICE_HEADER_BYTES_MAX};
-use crate::qmp::ending;
+use crate::qmp::exit_report;
 use crate::sys::memory_file;
 
 /// One region's memory file.
@@ -260,7 +260,7 @@ fn load_failure(machine: &Machine, failure: LoadFailure) -> StartError {
         LoadFailure::Refused(reason) => {
             StartError::Load { reason: format!("{reason}; output: {}", machine.process.tail()) }
         }
-        LoadFailure::Qmp(source) => match ending(&machine.process, &source) {
+        LoadFailure::Qmp(source) => match exit_report(&machine.process, &source) {
             Some(report) if report.signal.is_none() => StartError::Load { reason: report.to_string() },
             Some(report) => StartError::Exited { doing: "loading the device state", report },
             None => StartError::Qmp { doing: "loading the device state", source },

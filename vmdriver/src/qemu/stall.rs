@@ -13,14 +13,14 @@ pub(crate) struct Stall {
     /// When to resume the VM, if it is stalled.
     due: Option<Duration>,
     /// When it was last resumed, and after what delay.
-    went_on: Option<Duration>,
-    pause: Duration,
+    resumed_at: Option<Duration>,
+    backoff: Duration,
 }
 
 impl Stall {
     /// The initial state, without errors.
     pub(crate) fn none() -> Self {
-        Self { due: None, went_on: None, pause: IO_RETRY_MIN }
+        Self { due: None, resumed_at: None, backoff: IO_RETRY_MIN }
     }
 
     /// Records that a disk error paused the VM.
@@ -29,13 +29,13 @@ impl Stall {
             // Several requests can fail together; only the first counts.
             return;
         }
-        let is_new = self.went_on.is_none_or(|at| now.saturating_sub(at) > 2 * IO_RETRY_MAX);
-        self.pause = if is_new { IO_RETRY_MIN } else { (2 * self.pause).min(IO_RETRY_MAX) };
-        self.due = Some(now + self.pause);
+        let is_new = self.resumed_at.is_none_or(|at| now.saturating_sub(at) > 2 * IO_RETRY_MAX);
+        self.backoff = if is_new { IO_RETRY_MIN } else { (2 * self.backoff).min(IO_RETRY_MAX) };
+        self.due = Some(now + self.backoff);
     }
 
     /// Whether a disk error has paused the VM.
-    pub(crate) fn stands(&self) -> bool {
+    pub(crate) fn is_stalled(&self) -> bool {
         self.due.is_some()
     }
 
@@ -45,9 +45,9 @@ impl Stall {
     }
 
     /// Records that the VM was resumed.
-    pub(crate) fn goes_on(&mut self, now: Duration) {
+    pub(crate) fn resumed(&mut self, now: Duration) {
         self.due = None;
-        self.went_on = Some(now);
+        self.resumed_at = Some(now);
     }
 }
 
@@ -56,24 +56,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_while_it_fails_and_begin_anew_after_it_went_well() {
+    fn the_backoff_grows_with_failures_and_resets_after_success() {
         let mut stall = Stall::none();
         let mut now = Duration::ZERO;
-        let mut pauses = Vec::new();
+        let mut backoffs = Vec::new();
         for _ in 0..8 {
             stall.stopped(now);
             stall.stopped(now + Duration::from_millis(1));
-            assert!(stall.stands() && !stall.is_due(now));
+            assert!(stall.is_stalled() && !stall.is_due(now));
             let begun = now;
             while !stall.is_due(now) {
                 now += Duration::from_millis(250);
             }
-            pauses.push((now - begun).as_millis());
-            stall.goes_on(now);
-            assert!(!stall.stands());
+            backoffs.push((now - begun).as_millis());
+            stall.resumed(now);
+            assert!(!stall.is_stalled());
             now += Duration::from_secs(2);
         }
-        assert_eq!(pauses, [250, 500, 1_000, 2_000, 4_000, 5_000, 5_000, 5_000]);
+        assert_eq!(backoffs, [250, 500, 1_000, 2_000, 4_000, 5_000, 5_000, 5_000]);
         now += 3 * IO_RETRY_MAX;
         stall.stopped(now);
         assert!(stall.is_due(now + IO_RETRY_MIN));

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::device_header::MachineDescription;
 use super::disk;
 use super::launch::Machine;
-use super::pause::{Standstill, resume};
+use super::pause::{Pause, resume};
 use super::stall::Stall;
 use crate::driver::{
     ChannelEnd, GuestAgent, REGION_DEVICE, ResumeTimings, SnapshotScope, SnapshotSink, SnapshotTimings, Vm,
@@ -18,7 +18,7 @@ use crate::driver::{
 use crate::error::{GuestError, QmpError, SnapshotError, StopError};
 use crate::limits;
 use crate::memory::precopy::{GuestMemory, RegionBytes, offer};
-use crate::qmp::{ENDING_TIMEOUT, Watch, ending};
+use crate::qmp::{EXIT_TIMEOUT, Watchdog, exit_report};
 use crate::spec::PortForward;
 
 /// The region in which a test driver passes all memory as of the pause.
@@ -33,13 +33,13 @@ pub(crate) struct QemuVm {
     paused: bool,
     /// Whether a disk error has paused it.
     stall: Stall,
-    born: Instant,
+    created: Instant,
     /// Whether it stays paused after its next snapshot.
-    stays: bool,
+    stay_paused: bool,
     /// Whether each pause copies all memory, so that a test can compare.
     witness: bool,
     resumed: Option<ResumeTimings>,
-    watch: Watch,
+    watchdog: Watchdog,
 }
 
 /// The results of a pause: the frozen disk layer and the witness copy of memory, where applicable.
@@ -67,9 +67,20 @@ impl QemuVm {
         description: MachineDescription,
         witness: bool,
     ) -> Self {
-        let (stall, born, watch) = (Stall::none(), Instant::now(), Watch::new());
-        let (paused, stays) = (false, false);
-        Self { machine, memory, description, paused, stays, stall, born, witness, resumed: None, watch }
+        let (stall, created, watchdog) = (Stall::none(), Instant::now(), Watchdog::new());
+        let (paused, stay_paused) = (false, false);
+        Self {
+            machine,
+            memory,
+            description,
+            paused,
+            stay_paused,
+            stall,
+            created,
+            witness,
+            resumed: None,
+            watchdog,
+        }
     }
 
     /// Attaches the timings of the restore.
@@ -79,11 +90,11 @@ impl QemuVm {
 
     /// Processes QEMU's pending events.
     fn note_events(&mut self) -> Result<(), QmpError> {
-        let now = self.born.elapsed();
+        let now = self.created.elapsed();
         for event in self.machine.qmp.take_events()? {
             match event.name.as_str() {
                 _ if event.stops_for_disk() => {
-                    if !self.stall.stands() {
+                    if !self.stall.is_stalled() {
                         tracing::warn!(service = %self.machine.spec.service, "the VM is paused, waiting for its disk");
                     }
                     self.stall.stopped(now);
@@ -99,14 +110,14 @@ impl QemuVm {
 
     fn update_clock(&mut self) {
         let Machine { guest, qmp, spec, .. } = &mut self.machine;
-        guest.update_clock(qmp, &spec.service, self.paused || self.stall.stands());
+        guest.update_clock(qmp, &spec.service, self.paused || self.stall.is_stalled());
     }
 
     /// Resumes a VM that a disk error paused, once its backoff has elapsed.
-    fn go_on_after_stall(&mut self) -> Result<(), QmpError> {
-        let now = self.born.elapsed();
+    fn resume_after_stall(&mut self) -> Result<(), QmpError> {
+        let now = self.created.elapsed();
         if self.stall.is_due(now) {
-            self.stall.goes_on(now);
+            self.stall.resumed(now);
             self.machine.qmp.execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)?;
             // If the retried request fails, QEMU sends another event.
             self.note_events()?;
@@ -122,7 +133,7 @@ impl QemuVm {
         let mut timings = SnapshotTimings::default();
         // Drain old events, so that the STOP event awaited below belongs to this snapshot.
         self.note_events().map_err(|source| SnapshotError::Qmp { doing: "reporting events", source })?;
-        if self.stall.stands() {
+        if self.stall.is_stalled() {
             return Err(SnapshotError::Stalled);
         }
         if let Some(disk) = &mut self.machine.disk {
@@ -162,8 +173,8 @@ impl QemuVm {
     /// Pauses the guest, captures the last changes and resumes it.
     fn pause(&mut self, timings: &mut SnapshotTimings) -> Result<InPause, SnapshotError> {
         let started = Instant::now();
-        let mut standstill = Standstill::begin(&mut self.machine.qmp, &mut self.paused)?;
-        let stopped_at = standstill.since;
+        let mut pause = Pause::begin(&mut self.machine.qmp, &mut self.paused)?;
+        let stopped_at = pause.since;
         let stopped = Instant::now();
         // During the pause, so that the history has no reading from after the snapshot.
         self.description.clock = self.machine.guest.clock.history();
@@ -171,13 +182,13 @@ impl QemuVm {
         let copied = Instant::now();
         let frozen = taken.and_then(|()| self.machine.disk.as_mut().map(disk::freeze).transpose());
         let froze = Instant::now();
-        let taken = standstill.finish_save().and(frozen);
+        let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();
-        let taken = taken
-            .and_then(|frozen| Ok((frozen, self.witness.then(|| self.memory.read_whole()).transpose()?)));
+        let taken =
+            taken.and_then(|frozen| Ok((frozen, self.witness.then(|| self.memory.read_all()).transpose()?)));
         let resuming = Instant::now();
         // Resume before checking the result. The guest stays paused only after a successful final snapshot.
-        let resumed = if self.stays && taken.is_ok() { Ok(standstill.stay()) } else { standstill.end() };
+        let resumed = if self.stay_paused && taken.is_ok() { Ok(pause.stay()) } else { pause.end() };
         timings.stop_ms = milliseconds(stopped - started);
         timings.memory_ms = milliseconds(copied - stopped);
         timings.freeze_ms = milliseconds(froze - copied);
@@ -209,9 +220,9 @@ impl Vm for QemuVm {
             return VmState::Exited(report);
         }
         // Check liveness first, because the response also delivers the events of a QEMU that was unresponsive.
-        let hung = self.watch.hung(&mut self.machine.qmp);
-        if let Err(error) = self.note_events().and_then(|()| self.go_on_after_stall()) {
-            if let Some(report) = ending(&self.machine.process, &error) {
+        let hung = self.watchdog.hung(&mut self.machine.qmp);
+        if let Err(error) = self.note_events().and_then(|()| self.resume_after_stall()) {
+            if let Some(report) = exit_report(&self.machine.process, &error) {
                 return VmState::Exited(*report);
             }
             tracing::warn!(%error, "the VM's control connection failed, but its process is running");
@@ -219,7 +230,7 @@ impl Vm for QemuVm {
         if let Some(silent) = hung {
             return VmState::Hung { silent };
         }
-        if self.stall.stands() {
+        if self.stall.is_stalled() {
             return VmState::Stalled;
         }
         if self.paused { VmState::Paused } else { VmState::Running }
@@ -231,16 +242,16 @@ impl Vm for QemuVm {
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
         self.try_snapshot(scope, sink).map_err(|error| match error {
-            SnapshotError::Qmp { doing, source } => match ending(&self.machine.process, &source) {
+            SnapshotError::Qmp { doing, source } => match exit_report(&self.machine.process, &source) {
                 Some(report) => SnapshotError::Exited { doing, report },
                 None => SnapshotError::Qmp { doing, source },
             },
-            SnapshotError::Resume { source } => match ending(&self.machine.process, &source) {
+            SnapshotError::Resume { source } => match exit_report(&self.machine.process, &source) {
                 Some(report) => SnapshotError::Exited { doing: "resuming the guest", report },
                 None => SnapshotError::Resume { source },
             },
             // Scanning fails if the process has exited.
-            SnapshotError::Track { source } => match self.machine.process.wait(ENDING_TIMEOUT) {
+            SnapshotError::Track { source } => match self.machine.process.wait(EXIT_TIMEOUT) {
                 Some(report) => {
                     SnapshotError::Exited { doing: "taking a snapshot", report: Box::new(report) }
                 }
@@ -251,7 +262,7 @@ impl Vm for QemuVm {
     }
 
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
-        self.stays = stay;
+        self.stay_paused = stay;
         if self.paused && !stay {
             resume(&mut self.machine.qmp)?;
             self.paused = false;

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_four_kinds_are_told_apart() {
+    fn all_four_message_kinds_are_parsed() {
         let version = r#"{"qemu":{"micro":22,"minor":2,"major":7},"package":"x"}"#;
         let greeting = format!(r#"{{"QMP":{{"version":{version},"capabilities":["oob"]}}}}"#);
         assert_eq!(parse(greeting.as_bytes()).unwrap(), Message::Greeting { version: (7, 2, 22) });
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_fields_are_passed_over() {
+    fn invalid_fields_are_ignored() {
         for stamp in [
             r#"{"seconds":-1,"microseconds":-1}"#,
             r#"{"seconds":1,"microseconds":1000000}"#,

@@ -14,16 +14,16 @@ use crate::sys::process::Process;
 
 pub(crate) use client::{Client, Pending};
 pub(crate) use message::Event;
-pub(crate) use watchdog::Watch;
+pub(crate) use watchdog::Watchdog;
 
 /// How long QEMU may take to exit after closing its control connection.
-pub(crate) const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns QEMU's exit status if its exit caused this error.
-pub(crate) fn ending(process: &Process, error: &QmpError) -> Option<Box<ExitReport>> {
-    let patience = match error {
-        QmpError::Closed | QmpError::Io { .. } => ENDING_TIMEOUT,
+pub(crate) fn exit_report(process: &Process, error: &QmpError) -> Option<Box<ExitReport>> {
+    let timeout = match error {
+        QmpError::Closed | QmpError::Io { .. } => EXIT_TIMEOUT,
         _ => Duration::ZERO,
     };
-    process.wait(patience).map(Box::new)
+    process.wait(timeout).map(Box::new)
 }

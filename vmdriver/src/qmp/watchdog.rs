@@ -14,27 +14,27 @@ use crate::limits::{QMP_WATCH_INTERVAL, QMP_WATCH_TIMEOUT};
 
 /// Sends periodic liveness checks.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    asked: Instant,
+pub(crate) struct Watchdog {
+    checked: Instant,
 }
 
-impl Watch {
+impl Watchdog {
     /// Starts watching a QEMU that has just responded.
     pub(crate) fn new() -> Self {
-        Self { asked: Instant::now() }
+        Self { checked: Instant::now() }
     }
 
     /// Returns how long QEMU has been unresponsive, if it counts as hung. Sends a check if one is due or the last
     /// command timed out.
     pub(crate) fn hung(&mut self, qmp: &mut Client) -> Option<Duration> {
-        let before = qmp.silent();
-        if before.is_none() && self.asked.elapsed() < QMP_WATCH_INTERVAL {
+        let before = qmp.unresponsive();
+        if before.is_none() && self.checked.elapsed() < QMP_WATCH_INTERVAL {
             return None;
         }
-        let asked = qmp.execute("query-status", json!({}), QMP_WATCH_TIMEOUT);
-        self.asked = Instant::now();
+        let checked = qmp.execute("query-status", json!({}), QMP_WATCH_TIMEOUT);
+        self.checked = Instant::now();
         // An error response proves liveness, and an exit is detected through the process handle.
-        match (asked, before) {
+        match (checked, before) {
             (Err(QmpError::Timeout { timeout, .. }), Some(before)) => Some(before + timeout),
             _ => None,
         }

@@ -43,28 +43,28 @@ impl Version {
 
 /// A cgroup's directory, and the root of the visible part of its hierarchy.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct Cgroup {
     version: Version,
     top: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 /// Bytes available under this process's cgroups, or `None` if they set no limit.
 pub(crate) fn memory_left() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    places(&groups, &mounts).iter().filter_map(left_at).min()
+    cgroups(&groups, &mounts).iter().filter_map(left_at).min()
 }
 
 /// The minimum available across the cgroup and its ancestors.
-fn left_at(place: &Place) -> Option<u64> {
-    let above = place.folder.ancestors().take_while(|folder| folder.starts_with(&place.top));
-    above.take(CGROUP_DEPTH_MAX).filter_map(|folder| left_in(place.version, folder)).min()
+fn left_at(cgroup: &Cgroup) -> Option<u64> {
+    let above = cgroup.dir.ancestors().take_while(|dir| dir.starts_with(&cgroup.top));
+    above.take(CGROUP_DEPTH_MAX).filter_map(|dir| left_in(cgroup.version, dir)).min()
 }
 
-fn left_in(version: Version, folder: &Path) -> Option<u64> {
+fn left_in(version: Version, dir: &Path) -> Option<u64> {
     // The root cgroup and cgroups without the memory controller lack these files.
-    let read = |name: &str| fs::read_to_string(folder.join(name)).ok();
+    let read = |name: &str| fs::read_to_string(dir.join(name)).ok();
     let limit = version.limits().iter().filter_map(|name| parse_bytes(&read(name)?)).min()?;
     let used = parse_bytes(&read(version.usage())?)?;
     let reclaimable = parse_stat(&read("memory.stat").unwrap_or_default(), version.reclaimable());
@@ -88,8 +88,8 @@ fn parse_stat(text: &str, names: [&str; 2]) -> u64 {
 }
 
 /// Locates a process's memory cgroups from its `/proc/PID/cgroup` and `/proc/PID/mountinfo`.
-fn places(groups: &str, mounts: &str) -> Vec<Place> {
-    let mut places = Vec::new();
+fn cgroups(groups: &str, mounts: &str) -> Vec<Cgroup> {
+    let mut cgroups = Vec::new();
     for line in groups.lines() {
         // The format is id:controllers:path. Id 0 without controllers denotes version 2.
         let mut fields = line.splitn(3, ':');
@@ -102,13 +102,13 @@ fn places(groups: &str, mounts: &str) -> Vec<Place> {
             _ if controllers.split(',').any(|controller| controller == "memory") => Version::V1,
             _ => continue,
         };
-        places.extend(mounts.lines().find_map(|mount| place(version, Path::new(path), mount)));
+        cgroups.extend(mounts.lines().find_map(|mount| cgroup(version, Path::new(path), mount)));
     }
-    places
+    cgroups
 }
 
 /// Resolves a cgroup path under a mount, if the mount belongs to its hierarchy.
-fn place(version: Version, path: &Path, mount: &str) -> Option<Place> {
+fn cgroup(version: Version, path: &Path, mount: &str) -> Option<Cgroup> {
     // Two numbers, device, root, mount point, options, optional fields; then, after a dash, type, source, options.
     let (before, after) = mount.split_once(" - ")?;
     let mut before = before.split(' ').skip(3);
@@ -123,11 +123,11 @@ fn place(version: Version, path: &Path, mount: &str) -> Option<Place> {
         return None;
     }
     // In a container, the mount may start at the container's cgroup, or the path may lie outside the visible part.
-    let folder = match path.strip_prefix(&root) {
+    let dir = match path.strip_prefix(&root) {
         Ok(rest) if !rest.starts_with("..") => point.join(rest),
         _ => point.clone(),
     };
-    Some(Place { version, top: point, folder })
+    Some(Cgroup { version, top: point, dir })
 }
 
 /// Decodes the octal escapes of `mountinfo`, such as `\040` for a space.
@@ -145,33 +145,33 @@ mod tests {
 35 31 0:32 /docker/ab /sys/fs/cgroup/memory\\040x ro - cgroup cgroup rw,memory
 38 31 0:41 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw";
 
-    fn place_of(version: Version, top: &str, folder: &str) -> Place {
-        Place { version, top: top.into(), folder: folder.into() }
+    fn cgroup_at(version: Version, top: &str, dir: &str) -> Cgroup {
+        Cgroup { version, top: top.into(), dir: dir.into() }
     }
 
     #[test]
     fn the_groups_of_both_versions_are_found_by_their_mounts() {
         let unit = "0::/system.slice/sustain.service\n";
-        let found = place_of(Version::V2, "/sys/fs/cgroup", "/sys/fs/cgroup/system.slice/sustain.service");
-        assert_eq!(places(unit, V2), [found]);
+        let found = cgroup_at(Version::V2, "/sys/fs/cgroup", "/sys/fs/cgroup/system.slice/sustain.service");
+        assert_eq!(cgroups(unit, V2), [found]);
         // A version 1 container sees its own subtree, and both versions are mounted.
         let both = "4:cpu,memory:/docker/ab/unit\n3:cpuset:/\n0::/\n";
         let memory = "/sys/fs/cgroup/memory x";
-        let first = place_of(Version::V1, memory, "/sys/fs/cgroup/memory x/unit");
-        let second = place_of(Version::V2, "/sys/fs/cgroup/unified", "/sys/fs/cgroup/unified");
-        assert_eq!(places(both, V1), [first, second]);
+        let first = cgroup_at(Version::V1, memory, "/sys/fs/cgroup/memory x/unit");
+        let second = cgroup_at(Version::V2, "/sys/fs/cgroup/unified", "/sys/fs/cgroup/unified");
+        assert_eq!(cgroups(both, V1), [first, second]);
         // A path outside the mount falls back to the mount point.
-        let elsewhere = places("4:memory:/other\n0::/../beside\n", V1);
-        let tops: Vec<_> = elsewhere.iter().map(|place| place.folder.clone()).collect();
+        let elsewhere = cgroups("4:memory:/other\n0::/../beside\n", V1);
+        let tops: Vec<_> = elsewhere.iter().map(|cgroup| cgroup.dir.clone()).collect();
         assert_eq!(tops, [memory, "/sys/fs/cgroup/unified"].map(PathBuf::from));
         for nonsense in ["", "0::", "4:memory", "x:y:/z", "0:memory2:/"] {
-            assert_eq!(places(nonsense, V2).len(), usize::from(nonsense == "0::"), "{nonsense}");
-            assert_eq!(places(unit, nonsense), []);
+            assert_eq!(cgroups(nonsense, V2).len(), usize::from(nonsense == "0::"), "{nonsense}");
+            assert_eq!(cgroups(unit, nonsense), []);
         }
     }
 
     #[test]
-    fn what_is_used_counts_but_for_copies_of_files() {
+    fn page_cache_does_not_count_as_used() {
         assert_eq!(parse_bytes("max\n"), None);
         assert_eq!(parse_bytes("1073741824\n"), Some(1 << 30));
         let stat =
@@ -184,25 +184,25 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_of_a_group_and_those_above_it_counts() {
+    fn the_tightest_limit_among_ancestors_applies() {
         let top = tempfile::tempdir().unwrap();
         let slice = top.path().join("slice");
         let unit = slice.join("unit");
         fs::create_dir_all(&unit).unwrap();
-        let write = |folder: &Path, name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
-        let place = Place { version: Version::V2, top: top.path().to_owned(), folder: unit.clone() };
-        assert_eq!(left_at(&place), None, "no limit anywhere");
+        let write = |dir: &Path, name: &str, text: &str| fs::write(dir.join(name), text).unwrap();
+        let cgroup = Cgroup { version: Version::V2, top: top.path().to_owned(), dir: unit.clone() };
+        assert_eq!(left_at(&cgroup), None, "no limit anywhere");
         write(&unit, "memory.max", "max\n");
         write(&unit, "memory.high", "max\n");
         write(&unit, "memory.current", "500\n");
-        assert_eq!(left_at(&place), None);
+        assert_eq!(left_at(&cgroup), None);
         write(&slice, "memory.max", "2000\n");
         write(&slice, "memory.current", "1500\n");
         write(&slice, "memory.stat", "inactive_file 100\nactive_file 1\n");
-        assert_eq!(left_at(&place), Some(601));
+        assert_eq!(left_at(&cgroup), Some(601));
         write(&unit, "memory.high", "1000\n");
-        assert_eq!(left_at(&place), Some(500));
-        let old = Place { version: Version::V1, ..place };
+        assert_eq!(left_at(&cgroup), Some(500));
+        let old = Cgroup { version: Version::V1, ..cgroup };
         write(&unit, "memory.limit_in_bytes", "9223372036854771712\n");
         write(&unit, "memory.usage_in_bytes", "4096\n");
         assert!(left_at(&old).is_some_and(|left| left > 1 << 62), "version 1 reports no limit as a huge one");

@@ -99,8 +99,8 @@ mod tests {
 
     #[test]
     fn the_log_stays_bounded_and_the_tail_is_the_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let console = ConsoleFile::create(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let console = ConsoleFile::create(dir.path()).unwrap();
         let tail = Tail::default();
         let mut text = Vec::new();
         for number in 0..300_000 {
@@ -108,11 +108,11 @@ mod tests {
         }
         assert!(text.len() as u64 > 3 * CONSOLE_FILE_BYTES_MAX);
         pump(text.as_slice(), Some(console), &tail);
-        let new = fs::read(folder.path().join("console.log")).unwrap();
-        let old = fs::read(folder.path().join("console.log.1")).unwrap();
+        let new = fs::read(dir.path().join("console.log")).unwrap();
+        let old = fs::read(dir.path().join("console.log.1")).unwrap();
         assert!(new.len() as u64 <= CONSOLE_FILE_BYTES_MAX && old.len() as u64 <= CONSOLE_FILE_BYTES_MAX);
         assert!(text.ends_with(&[old, new].concat()), "the two files are the end of the output");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
         assert!(tail.text().ends_with("line 299998 | line 299999"), "{}", tail.text());
     }
 

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_memory_is_read_from_its_line() {
+    fn available_memory_is_parsed_from_meminfo() {
         let text = "MemTotal:       24683692 kB\nMemFree:        1 kB\nMemAvailable:   24345 kB\n";
         assert_eq!(parse_available(text), Some(24_345 * 1_024));
         for other in ["", "MemAvailable: 12", "MemAvailable: x kB", "MemAvailable: 99999999999999999999 kB"] {

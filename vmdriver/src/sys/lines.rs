@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_out_whole_however_the_bytes_come_in() {
+    fn lines_are_reassembled_from_any_split() {
         let text = b"{\"a\":1}\r\n\r\n\n{\"b\":2}\n{\"c\"";
         for step in 1..=text.len() {
             let mut lines = Lines::new(100);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_is_said_once_and_costs_no_memory() {
+    fn an_oversized_line_is_reported_once_and_not_buffered() {
         for step in [1, 3, 50] {
             let mut lines = Lines::new(8);
             let mut found = Vec::new();

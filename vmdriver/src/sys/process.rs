@@ -52,7 +52,7 @@ pub(crate) struct Launch {
 
 /// The exit status, once the process has exited.
 #[derive(Debug, Default)]
-struct Ending {
+struct Exit {
     status: Mutex<Option<ExitStatus>>,
     changed: Condvar,
 }
@@ -63,7 +63,7 @@ pub(crate) struct Process {
     pid: u32,
     /// A pidfd, which stays valid even if the process id is reused.
     descriptor: OwnedFd,
-    ending: Arc<Ending>,
+    exit: Arc<Exit>,
     tail: Tail,
     thread: Option<JoinHandle<()>>,
 }
@@ -74,11 +74,10 @@ impl Process {
     /// # Errors
     /// If a thread or process cannot be created, or `setpriv` is missing.
     pub(crate) fn start(launch: Launch) -> io::Result<Self> {
-        let ending = Arc::new(Ending::default());
+        let exit = Arc::new(Exit::default());
         let tail = Tail::default();
         let (started, result) = mpsc::sync_channel(1);
-        let supervisor =
-            Supervisor { ending: Arc::clone(&ending), tail: tail.clone(), console: launch.console };
+        let supervisor = Supervisor { exit: Arc::clone(&exit), tail: tail.clone(), console: launch.console };
         let command_line = launch.command_line;
         let (stdin, stdout) = (launch.stdin, launch.stdout);
         let thread = std::thread::Builder::new().name("vm-supervisor".into()).spawn(move || {
@@ -87,7 +86,7 @@ impl Process {
         })?;
         let (pid, descriptor) =
             result.recv().map_err(|_| io::Error::other("the supervisor thread exited"))??;
-        Ok(Self { pid, descriptor, ending, tail, thread: Some(thread) })
+        Ok(Self { pid, descriptor, exit, tail, thread: Some(thread) })
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -96,14 +95,14 @@ impl Process {
 
     /// The exit status, if the process has exited.
     pub(crate) fn exited(&self) -> Option<ExitReport> {
-        let status = *self.ending.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let status = *self.exit.status.lock().unwrap_or_else(PoisonError::into_inner);
         status.map(|status| self.report(status))
     }
 
     /// Waits for the process to exit.
     pub(crate) fn wait(&self, timeout: Duration) -> Option<ExitReport> {
         let deadline = Instant::now() + timeout;
-        let mut status = self.ending.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.exit.status.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             if let Some(status) = *status {
                 return Some(self.report(status));
@@ -112,7 +111,7 @@ impl Process {
             if left.is_zero() {
                 return None;
             }
-            let waited = self.ending.changed.wait_timeout(status, left);
+            let waited = self.exit.changed.wait_timeout(status, left);
             status = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
@@ -163,7 +162,7 @@ fn spawn(command_line: &[OsString], stdin: OwnedFd, stdout: OwnedFd) -> io::Resu
 
 /// The part that runs on the child's thread.
 struct Supervisor {
-    ending: Arc<Ending>,
+    exit: Arc<Exit>,
     tail: Tail,
     console: Option<ConsoleFile>,
 }
@@ -201,8 +200,8 @@ impl Supervisor {
         }
         match ended {
             Ok(status) => {
-                *self.ending.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
-                self.ending.changed.notify_all();
+                *self.exit.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+                self.exit.changed.notify_all();
             }
             Err(error) => tracing::error!(pid = child.id(), %error, "cannot wait for a child process"),
         }
@@ -212,8 +211,8 @@ impl Supervisor {
 /// Waits for the exit and kills the rest of the process group, because a wrapper script may not wait for QEMU.
 fn end_of(child: &mut Child) -> io::Result<ExitStatus> {
     let group = pid_of(child)?;
-    let only_look = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-    while let Err(Errno::INTR) = waitid(WaitId::Pid(group), only_look) {}
+    let no_reap = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    while let Err(Errno::INTR) = waitid(WaitId::Pid(group), no_reap) {}
     // The child is not reaped yet, so the group id cannot have been reused.
     if let Err(error) = kill_process_group(group, Signal::KILL) {
         tracing::debug!(pid = child.id(), %error, "the process group is already empty");
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ending_is_seen_with_its_code_and_last_words() {
+    fn an_exit_reports_its_code_and_last_output() {
         let process = start("echo out of luck >&2; exit 7");
         let report = process.wait(Duration::from_secs(10)).unwrap();
         assert_eq!((report.code, report.signal), (Some(7), None));
@@ -334,7 +333,7 @@ mod tests {
 
     /// Regression: a service manager stopped node and guest together, losing all changes since the last snapshot.
     #[test]
-    fn signals_that_ask_the_node_to_end_do_not_reach_its_children() {
+    fn termination_signals_are_blocked_in_children() {
         let process = start("exec sleep 600");
         let status = format!("/proc/{}/status", process.pid());
         let blocked = || {
@@ -354,19 +353,19 @@ mod tests {
     }
 
     #[test]
-    fn dropping_the_handle_ends_the_process() {
+    fn dropping_the_handle_kills_the_process() {
         let process = start("exec sleep 600");
         assert_eq!(process.wait(Duration::from_millis(20)), None);
-        let folder = format!("/proc/{}", process.pid());
-        assert!(std::path::Path::new(&folder).exists());
+        let dir = format!("/proc/{}", process.pid());
+        assert!(std::path::Path::new(&dir).exists());
         drop(process);
-        assert!(!std::path::Path::new(&folder).exists(), "the process is killed and reaped");
+        assert!(!std::path::Path::new(&dir).exists(), "the process is killed and reaped");
     }
 
     #[test]
-    fn what_a_process_left_behind_ends_with_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("pid");
+    fn children_are_killed_with_the_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("pid");
         let process = start(&format!("sleep 600 & echo $! > {0}.new; mv {0}.new {0}; wait", file.display()));
         let deadline = Instant::now() + Duration::from_secs(20);
         while !file.exists() {
@@ -385,7 +384,7 @@ mod tests {
 
     /// Regression: each snapshot by such a program leaked a thread.
     #[test]
-    fn an_output_that_something_keeps_open_is_let_go() {
+    fn reading_stops_even_if_the_output_stays_open() {
         let mut child = Command::new("sleep").arg("600").stderr(Stdio::piped()).spawn().unwrap();
         let pumping = pump_aside(child.stderr.take().unwrap(), None, &Tail::default());
         let Pumping { done, _stop: stop } = pumping;
@@ -397,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_of_another_parent_is_not_started() {
+    fn nothing_starts_if_the_parent_has_changed() {
         let output =
             Command::new("/bin/sh").args(["-c", STARTER, "sh", "1", "echo", "started"]).output().unwrap();
         assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(1), b"".as_slice()));

@@ -18,27 +18,27 @@ const SLACK_BYTES: u64 = 32 << 10;
 /// A reserve in one directory. Its file is unlinked, so the space is freed when the process exits. All methods block.
 #[derive(Debug)]
 pub struct SpaceReserve {
-    folder: PathBuf,
+    dir: PathBuf,
     file: Mutex<Option<(File, u64)>>,
 }
 
 impl SpaceReserve {
     /// An empty reserve.
     #[must_use]
-    pub const fn new(folder: PathBuf) -> Self {
-        Self { folder, file: Mutex::new(None) }
+    pub const fn new(dir: PathBuf) -> Self {
+        Self { dir, file: Mutex::new(None) }
     }
 
     /// The directory.
     #[must_use]
     pub fn folder(&self) -> &Path {
-        &self.folder
+        &self.dir
     }
 
     /// The space that this process can still use in the directory, or `None` if the file system does not report it.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
-        let found = rustix::fs::statvfs(&self.folder).ok().filter(|found| found.f_blocks > 0)?;
+        let found = rustix::fs::statvfs(&self.dir).ok().filter(|found| found.f_blocks > 0)?;
         let blocks = if rustix::process::geteuid().is_root() { found.f_bfree } else { found.f_bavail };
         let has_inodes = found.f_files == 0 || found.f_ffree > 0;
         Some(if has_inodes { blocks.saturating_mul(found.f_frsize) } else { 0 })
@@ -53,11 +53,11 @@ impl SpaceReserve {
         if bytes <= held_bytes {
             return;
         }
-        let file = held.take().map_or_else(|| nameless_file(&self.folder), |(file, _)| Ok(file));
+        let file = held.take().map_or_else(|| nameless_file(&self.dir), |(file, _)| Ok(file));
         *held = file.ok().map(|file| {
             // The size is recorded even so, which keeps a file system without `fallocate` from repeating this.
             if let Err(error) = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-                tracing::warn!(folder = %self.folder.display(), %error, "cannot reserve disk space");
+                tracing::warn!(dir = %self.dir.display(), %error, "cannot reserve disk space");
             }
             (file, bytes)
         });
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn only_a_full_disk_draws_on_the_reserve_and_only_until_it_is_empty() {
-        let folder = tempfile::tempdir().unwrap();
-        let reserve = SpaceReserve::new(folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = SpaceReserve::new(dir.path().to_owned());
         reserve.grow(3 * SLACK_BYTES);
         for (kind, expected) in [(io::ErrorKind::Other, 1), (io::ErrorKind::StorageFull, 4)] {
             let mut tries = 0;

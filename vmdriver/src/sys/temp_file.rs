@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 ///
 /// # Errors
 /// If the file cannot be created or unlinked.
-pub fn nameless_file(folder: &Path) -> io::Result<File> {
+pub fn nameless_file(dir: &Path) -> io::Result<File> {
     static FILES: AtomicU64 = AtomicU64::new(0);
     let number = FILES.fetch_add(1, Ordering::Relaxed);
-    let path = folder.join(format!("nameless.{}.{number}", std::process::id()));
+    let path = dir.join(format!("nameless.{}.{number}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)

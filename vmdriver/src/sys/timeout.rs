@@ -15,20 +15,20 @@ const COUNTED_MAX: Duration = Duration::from_millis(500);
 
 /// The remaining time of a wait.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct ActiveTimeout {
     left: Cell<Duration>,
-    looked: Cell<Instant>,
+    checked: Cell<Instant>,
 }
 
-impl Patience {
+impl ActiveTimeout {
     /// Starts the timeout.
     pub(crate) fn new(timeout: Duration, now: Instant) -> Self {
-        Self { left: Cell::new(timeout), looked: Cell::new(now) }
+        Self { left: Cell::new(timeout), checked: Cell::new(now) }
     }
 
     /// Returns the remaining time. Must be called at least once per [`STEP`].
     pub(crate) fn left(&self, now: Instant) -> Duration {
-        let passed = now.saturating_duration_since(self.looked.replace(now)).min(COUNTED_MAX);
+        let passed = now.saturating_duration_since(self.checked.replace(now)).min(COUNTED_MAX);
         self.left.set(self.left.get().saturating_sub(passed));
         self.left.get()
     }
@@ -39,18 +39,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_host_costs_little_of_a_wait_and_time_passes_all_the_same() {
+    fn a_host_stall_counts_as_one_short_step() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let patience = Patience::new(Duration::from_secs(10), start);
-        assert_eq!(patience.left(at(250)), Duration::from_millis(9_750));
+        let timeout = ActiveTimeout::new(Duration::from_secs(10), start);
+        assert_eq!(timeout.left(at(250)), Duration::from_millis(9_750));
         // A stall of one hour.
-        assert_eq!(patience.left(at(3_600_250)), Duration::from_millis(9_250));
+        assert_eq!(timeout.left(at(3_600_250)), Duration::from_millis(9_250));
         for step in 1..=37 {
-            assert!(patience.left(at(3_600_250 + step * 250)) > Duration::ZERO || step == 37);
+            assert!(timeout.left(at(3_600_250 + step * 250)) > Duration::ZERO || step == 37);
         }
-        assert_eq!(patience.left(at(3_600_250 + 37 * 250)), Duration::ZERO);
+        assert_eq!(timeout.left(at(3_600_250 + 37 * 250)), Duration::ZERO);
         // An earlier instant counts as no elapsed time.
-        assert_eq!(patience.left(start), Duration::ZERO);
+        assert_eq!(timeout.left(start), Duration::ZERO);
     }
 }

@@ -49,13 +49,13 @@ pub(crate) struct Call {
     /// The complete environment.
     pub(super) environment: Vec<(String, OsString)>,
     /// The working directory.
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     /// The file to use as standard input.
     pub(super) input: PathBuf,
     /// The directory and name of the log file for standard error.
     pub(super) log: Option<(PathBuf, String)>,
     /// Whether a process that left the group has held an output pipe open. Shared by all calls of a service.
-    pub(super) kept: Arc<AtomicBool>,
+    pub(super) output_held: Arc<AtomicBool>,
 }
 
 /// The output of a successful program.
@@ -84,7 +84,7 @@ impl Call {
 
     fn command_line(&self, answers: bool) -> Vec<OsString> {
         let mut line: Vec<OsString> = ["/bin/sh", "-c", STARTER, "sh"].map(OsString::from).to_vec();
-        line.extend([self.folder.clone().into(), self.input.clone().into()]);
+        line.extend([self.dir.clone().into(), self.input.clone().into()]);
         line.push(if answers { "answer" } else { "log" }.into());
         // Do not leak the node's environment.
         line.extend(["env".into(), "-i".into()]);
@@ -101,7 +101,7 @@ impl Call {
 
     pub(super) fn launch(&self, stdout: OwnedFd, answers: bool) -> io::Result<Job> {
         let console = match &self.log {
-            Some((folder, name)) => Some(ConsoleFile::create_named(folder, name)?),
+            Some((dir, name)) => Some(ConsoleFile::create_named(dir, name)?),
             None => None,
         };
         let (watched, alive) = pipe()?;
@@ -117,38 +117,38 @@ impl Call {
     }
 
     /// Runs the program to completion. Its process group is always killed afterwards.
-    pub(super) fn run(&self, patience: Duration) -> Result<Finished, ProgramError> {
-        self.run_unless(patience, &mut || None)
+    pub(super) fn run(&self, timeout: Duration) -> Result<Finished, ProgramError> {
+        self.run_unless(timeout, &mut || None)
     }
 
     /// Like [`Call::run`], but aborts as soon as `abort` returns an error.
     pub(super) fn run_unless(
         &self,
-        patience: Duration,
-        pointless: &mut dyn FnMut() -> Option<ProgramError>,
+        timeout: Duration,
+        abort: &mut dyn FnMut() -> Option<ProgramError>,
     ) -> Result<Finished, ProgramError> {
         let failed = |source| ProgramError::Start { path: self.program.clone(), source };
         let (output, theirs) = pipe().map_err(failed)?;
         let mut output = Output::new(output).map_err(failed)?;
         let job = self.launch(theirs, true).map_err(failed)?;
-        let deadline = Instant::now() + patience;
-        let mut answer = Answer::default();
+        let deadline = Instant::now() + timeout;
+        let mut captured = Captured::default();
         let report = loop {
-            let all_here = answer.take(&mut output, limits::COMMAND_LOOK_INTERVAL).is_none();
-            let ended = if all_here { job.wait(limits::COMMAND_LOOK_INTERVAL) } else { job.exited() };
+            let at_end = captured.take(&mut output, limits::COMMAND_LOOK_INTERVAL).is_none();
+            let ended = if at_end { job.wait(limits::COMMAND_LOOK_INTERVAL) } else { job.exited() };
             if let Some(report) = ended {
                 break report;
             }
             if Instant::now() >= deadline {
-                return Err(ProgramError::TimedOut { path: self.program.clone(), patience });
+                return Err(ProgramError::TimedOut { path: self.program.clone(), patience: timeout });
             }
-            if let Some(error) = pointless() {
+            if let Some(error) = abort() {
                 return Err(error);
             }
         };
         drop(job);
-        self.take_rest(&mut |patience| answer.take(&mut output, patience));
-        let Answer { stdout, paused, resumed, .. } = answer;
+        self.drain(&mut |timeout| captured.take(&mut output, timeout));
+        let Captured { stdout, paused, resumed, .. } = captured;
         if report.code == Some(0) {
             return Ok(Finished { stdout, paused, resumed });
         }
@@ -157,15 +157,18 @@ impl Call {
 
     /// Drains a pipe after the program and its group have exited. Only a process that left the group can still hold
     /// it open. The first such case waits for the timeout and logs a warning; later calls do not wait.
-    pub(super) fn take_rest(&self, take: &mut dyn FnMut(Duration) -> Option<usize>) {
-        let patience =
-            if self.kept.load(Ordering::Relaxed) { Duration::ZERO } else { limits::OUTPUT_END_TIMEOUT };
-        let end = Instant::now() + patience;
-        let mut room = limits::COMMAND_OUTPUT_BYTES_MAX;
+    pub(super) fn drain(&self, take: &mut dyn FnMut(Duration) -> Option<usize>) {
+        let timeout = if self.output_held.load(Ordering::Relaxed) {
+            Duration::ZERO
+        } else {
+            limits::OUTPUT_END_TIMEOUT
+        };
+        let end = Instant::now() + timeout;
+        let mut space = limits::COMMAND_OUTPUT_BYTES_MAX;
         while let Some(bytes) = take(end.saturating_duration_since(Instant::now())) {
-            room = room.saturating_sub(bytes);
-            if room == 0 || (bytes == 0 && Instant::now() >= end) {
-                if !self.kept.swap(true, Ordering::Relaxed) {
+            space = space.saturating_sub(bytes);
+            if space == 0 || (bytes == 0 && Instant::now() >= end) {
+                if !self.output_held.swap(true, Ordering::Relaxed) {
                     let program = self.program.display();
                     tracing::warn!(%program, "a process that left the program's group is holding its output open");
                 }
@@ -186,8 +189,8 @@ impl Job {
     }
 
     /// Waits for the program to exit.
-    pub(super) fn wait(&self, patience: Duration) -> Option<ExitReport> {
-        self.process.wait(patience)
+    pub(super) fn wait(&self, timeout: Duration) -> Option<ExitReport> {
+        self.process.wait(timeout)
     }
 
     /// The last lines of standard error.
@@ -196,12 +199,12 @@ impl Job {
     }
 
     /// Pauses the process group.
-    pub(super) fn stand_still(&self) -> io::Result<()> {
+    pub(super) fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
     }
 
     /// Resumes the process group.
-    pub(super) fn go_on(&self) -> io::Result<()> {
+    pub(super) fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
@@ -238,7 +241,7 @@ pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 #[derive(Debug, Default)]
-struct Answer {
+struct Captured {
     stdout: Vec<u8>,
     paused: Option<Instant>,
     resumed: Option<Instant>,
@@ -246,20 +249,20 @@ struct Answer {
     line: Vec<u8>,
 }
 
-impl Answer {
+impl Captured {
     /// Waits for output and records it. Returns the number of bytes read, or `None` at end of file.
-    fn take(&mut self, output: &mut Output, patience: Duration) -> Option<usize> {
+    fn take(&mut self, output: &mut Output, timeout: Duration) -> Option<usize> {
         let mut buffer = [0_u8; 8 * 1024];
         // Treat a read error as end of file.
-        let bytes = output.read(&mut buffer, patience).ok().flatten()?;
+        let bytes = output.read(&mut buffer, timeout).ok().flatten()?;
         self.note(&buffer[..bytes], Instant::now());
         Some(bytes)
     }
 
     /// Stores the start of the output, and the times of the `paused` and `resumed` lines.
     fn note(&mut self, bytes: &[u8], now: Instant) {
-        let room = limits::COMMAND_OUTPUT_BYTES_MAX.saturating_sub(self.stdout.len());
-        self.stdout.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let space = limits::COMMAND_OUTPUT_BYTES_MAX.saturating_sub(self.stdout.len());
+        self.stdout.extend_from_slice(&bytes[..bytes.len().min(space)]);
         for byte in bytes {
             if *byte != b'\n' {
                 // A longer line cannot be a keyword.
@@ -284,16 +287,16 @@ pub(super) fn inherited(name: &str) -> Option<(String, OsString)> {
 }
 
 /// A call with no arguments, no log and a minimal environment.
-pub(super) fn bare(program: &Path, folder: &Path) -> Call {
+pub(super) fn minimal_call(program: &Path, dir: &Path) -> Call {
     let environment = ["PATH", "HOME"].into_iter().filter_map(inherited).collect();
     Call {
         program: program.to_owned(),
         arguments: Vec::new(),
         environment,
-        folder: folder.to_owned(),
+        dir: dir.to_owned(),
         input: PathBuf::from(OsStr::new("/dev/null")),
         log: None,
-        kept: Arc::default(),
+        output_held: Arc::default(),
     }
 }
 

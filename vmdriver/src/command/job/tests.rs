@@ -3,12 +3,12 @@
 use super::*;
 
 fn shell(script: &str) -> Call {
-    let mut call = bare(Path::new("/bin/sh"), Path::new("/"));
+    let mut call = minimal_call(Path::new("/bin/sh"), Path::new("/"));
     call.arguments = ["-c", script].map(OsString::from).to_vec();
     call
 }
 
-fn is_there(pid: &str) -> bool {
+fn is_running(pid: &str) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid.trim()));
     status.is_ok_and(|text| !text.contains("State:\tZ"))
 }
@@ -22,7 +22,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
-fn an_answer_has_its_words_and_their_times_and_a_bound() {
+fn output_is_bounded_and_keywords_are_timestamped() {
     let finished =
         shell("echo paused; sleep 0.05; echo resumed; echo more").run(Duration::from_secs(20)).unwrap();
     assert_eq!(finished.stdout, b"paused\nresumed\nmore\n");
@@ -32,86 +32,90 @@ fn an_answer_has_its_words_and_their_times_and_a_bound() {
 }
 
 #[test]
-fn only_what_is_given_is_in_the_environment_and_standard_input_is_empty() {
+fn the_environment_is_minimal_and_standard_input_is_empty() {
     let call = shell("env; cat").with("SUSTAIN_SERVICE", "with space");
-    let said = String::from_utf8(call.run(Duration::from_secs(20)).unwrap().stdout).unwrap();
-    assert!(said.contains("SUSTAIN_SERVICE=with space\n"), "{said}");
+    let stdout = String::from_utf8(call.run(Duration::from_secs(20)).unwrap().stdout).unwrap();
+    assert!(stdout.contains("SUSTAIN_SERVICE=with space\n"), "{stdout}");
     // Cargo sets plenty of these for a test.
-    assert!(!said.contains("CARGO"), "{said}");
+    assert!(!stdout.contains("CARGO"), "{stdout}");
 }
 
 #[test]
-fn a_failure_and_a_program_that_takes_too_long_are_named() {
+fn failures_and_timeouts_are_reported() {
     let error = shell("echo out of luck >&2; exit 3").run(Duration::from_secs(20)).unwrap_err();
     assert_eq!(error.to_string(), "/bin/sh failed: exit code 3; output: out of luck");
     let error = shell("sleep 600").run(Duration::from_millis(100)).unwrap_err();
     assert!(matches!(error, ProgramError::TimedOut { .. }), "{error}");
-    let missing = bare(Path::new("/nowhere/start"), Path::new("/")).run(Duration::from_secs(20));
+    let missing = minimal_call(Path::new("/nowhere/start"), Path::new("/")).run(Duration::from_secs(20));
     assert!(matches!(missing, Err(ProgramError::Failed { .. })));
 }
 
 /// An orphaned child would hold the output open and outlive the program.
 #[test]
-fn children_end_with_their_program_however_it_ends() {
+fn children_are_killed_with_their_program() {
     let finished = shell("sleep 600 & echo $!").run(Duration::from_secs(20)).unwrap();
     let child = String::from_utf8(finished.stdout).unwrap();
-    wait_until("the child of an exited program is killed", || !is_there(&child));
+    wait_until("the child of an exited program is killed", || !is_running(&child));
 
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("child");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("child");
     let script = format!("sleep 600 & echo $! > {0}.new; mv {0}.new {0}; wait", file.display());
     let job = shell(&script).start().unwrap();
     wait_until("the child's start", || file.exists());
     let child = std::fs::read_to_string(&file).unwrap();
-    assert!(is_there(&child));
+    assert!(is_running(&child));
     drop(job);
-    wait_until("the child of a dropped job is killed", || !is_there(&child));
+    wait_until("the child of a dropped job is killed", || !is_running(&child));
 }
 
 #[test]
-fn a_group_that_stands_still_goes_on_when_told_and_dies_when_dropped() {
+fn a_paused_group_can_be_resumed_and_is_killed_on_drop() {
     let job = shell("sleep 600").start().unwrap();
-    let stands = |job: &Job| {
+    let is_paused = |job: &Job| {
         let status = std::fs::read_to_string(format!("/proc/{}/status", job.pid())).unwrap_or_default();
         status.contains("State:\tT")
     };
     job.signal(Signal::STOP).unwrap();
-    wait_until("the group pauses", || stands(&job));
-    job.go_on().unwrap();
-    wait_until("the group resumes", || !stands(&job));
+    wait_until("the group pauses", || is_paused(&job));
+    job.resume().unwrap();
+    wait_until("the group resumes", || !is_paused(&job));
     job.signal(Signal::STOP).unwrap();
     let pid = job.pid().to_string();
     drop(job);
-    assert!(!is_there(&pid));
+    assert!(!is_running(&pid));
 }
 
 /// Regression: each snapshot by such a program leaked a thread and a descriptor, and took an extra second.
 #[test]
-fn a_child_that_left_the_group_and_keeps_the_output_holds_up_one_call_only() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("child");
+fn an_escaped_child_that_holds_the_output_delays_only_one_call() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("child");
     // The child must leave the group before the program exits, because the group is killed then.
     let script =
         "setsid sh -c 'echo $$ > FILE; exec sleep 600' & until [ -s FILE ]; do sleep 0.01; done; echo paused";
     let call = shell(&script.replace("FILE", &file.display().to_string()));
     let finished = call.run(Duration::from_secs(20)).unwrap();
     assert_eq!(finished.stdout, b"paused\n");
-    assert!(call.kept.load(Ordering::Relaxed), "the open pipe is detected, so later calls do not wait");
+    assert!(
+        call.output_held.load(Ordering::Relaxed),
+        "the open pipe is detected, so later calls do not wait"
+    );
     let child = std::fs::read_to_string(&file).unwrap();
-    assert!(is_there(&child));
+    assert!(is_running(&child));
     let again = shell("echo paused; echo resumed");
-    let finished = Call { kept: Arc::clone(&call.kept), ..again }.run(Duration::from_secs(20)).unwrap();
+    let finished =
+        Call { output_held: Arc::clone(&call.output_held), ..again }.run(Duration::from_secs(20)).unwrap();
     assert!(finished.resumed.is_some(), "all output is still read");
     assert!(std::process::Command::new("kill").args(["-KILL", child.trim()]).status().unwrap().success());
 }
 
 #[test]
-fn a_wait_ends_when_it_has_become_pointless() {
+fn a_call_can_be_aborted() {
     let began = Instant::now();
-    let mut looks = 0;
+    let mut polls = 0;
     let ended = shell("sleep 600").run_unless(Duration::from_secs(600), &mut || {
-        looks += 1;
-        (looks == 2).then_some(ProgramError::Cancelled)
+        polls += 1;
+        (polls == 2).then_some(ProgramError::Cancelled)
     });
     assert!(matches!(ended, Err(ProgramError::Cancelled)), "{ended:?}");
     assert!(began.elapsed() < Duration::from_secs(60));

@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
 use super::wire::{self, Head};
-use crate::disk::storage::read_timeout::ReadPatience;
+use crate::disk::storage::read_timeout::ReadTimeout;
 use crate::driver::{BlockSource, ChunkContent, Unavailable};
 use crate::limits::{BLOCK_CONNECTIONS_IDLE_MAX, BLOCK_READ_TIMEOUT, DEMAND_LOOK_INTERVAL};
 
@@ -20,14 +20,14 @@ pub(crate) struct Client {
     socket: PathBuf,
     disk_bytes: u64,
     idle: Mutex<Vec<UnixStream>>,
-    patience: Arc<ReadPatience>,
+    timeout: Arc<ReadTimeout>,
 }
 
 impl Client {
     /// Creates a client for this socket. A read fails when its timeout expires, even if the node is still working on
     /// it.
-    pub(crate) fn new(socket: PathBuf, disk_bytes: u64, patience: Arc<ReadPatience>) -> Self {
-        Self { socket, disk_bytes, idle: Mutex::new(Vec::new()), patience }
+    pub(crate) fn new(socket: PathBuf, disk_bytes: u64, timeout: Arc<ReadTimeout>) -> Self {
+        Self { socket, disk_bytes, idle: Mutex::new(Vec::new()), timeout }
     }
 
     fn connect(&self) -> io::Result<UnixStream> {
@@ -75,11 +75,11 @@ impl Client {
         let since = Instant::now();
         loop {
             let mut ready = [PollFd::new(stream, PollFlags::IN)];
-            let look = Timespec { tv_sec: 0, tv_nsec: DEMAND_LOOK_INTERVAL.subsec_nanos().into() };
-            if retry_on_intr(|| poll(&mut ready, Some(&look)))? > 0 {
+            let interval = Timespec { tv_sec: 0, tv_nsec: DEMAND_LOOK_INTERVAL.subsec_nanos().into() };
+            if retry_on_intr(|| poll(&mut ready, Some(&interval)))? > 0 {
                 return Ok(());
             }
-            if self.patience.is_over(since, Instant::now()) {
+            if self.timeout.is_over(since, Instant::now()) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
         }

@@ -9,7 +9,7 @@ use sustain_store::{ChunkRead, ReadError, SnapshotReader};
 use crate::driver::{BlockSource, ChunkContent, REGION_DISK, Unavailable};
 
 /// Refetches an unreadable pack.
-type Mend = dyn Fn(PackId) -> Result<(), Unavailable> + Send + Sync;
+type Repair = dyn Fn(PackId) -> Result<(), Unavailable> + Send + Sync;
 
 /// The disk of a snapshot that is complete in the local store. The snapshot stays pinned while this exists.
 pub struct SnapshotBlocks {
@@ -17,7 +17,7 @@ pub struct SnapshotBlocks {
     region: RegionName,
     bytes: u64,
     /// Locked so that one pack is repaired at a time.
-    mend: Option<Mutex<Box<Mend>>>,
+    repair: Option<Mutex<Box<Repair>>>,
 }
 
 impl fmt::Debug for SnapshotBlocks {
@@ -31,13 +31,16 @@ impl SnapshotBlocks {
     #[must_use]
     pub fn new(reader: SnapshotReader) -> Option<Self> {
         let region = reader.regions().iter().find(|region| region.name.as_str() == REGION_DISK)?.clone();
-        Some(Self { reader, region: region.name, bytes: region.bytes, mend: None })
+        Some(Self { reader, region: region.name, bytes: region.bytes, repair: None })
     }
 
     /// Sets a function that repairs a missing or corrupt pack. If it succeeds, the read is retried.
     #[must_use]
-    pub fn mended_by(self, mend: impl Fn(PackId) -> Result<(), Unavailable> + Send + Sync + 'static) -> Self {
-        Self { mend: Some(Mutex::new(Box::new(mend))), ..self }
+    pub fn mended_by(
+        self,
+        repair: impl Fn(PackId) -> Result<(), Unavailable> + Send + Sync + 'static,
+    ) -> Self {
+        Self { repair: Some(Mutex::new(Box::new(repair))), ..self }
     }
 
     fn read(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, ReadError> {
@@ -58,14 +61,14 @@ impl BlockSource for SnapshotBlocks {
             Ok(content) => return Ok(content),
             Err(error) => error,
         };
-        let Some(mend) = &self.mend else { return Err(unavailable(&error)) };
-        let mend = mend.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(repair) = &self.repair else { return Err(unavailable(&error)) };
+        let repair = repair.lock().unwrap_or_else(PoisonError::into_inner);
         // Another reader may have repaired the pack meanwhile.
         if let Ok(content) = self.read(chunk, buffer) {
             return Ok(content);
         }
         for pack in self.reader.packs_of(&self.region, chunk) {
-            mend(pack.id)?;
+            repair(pack.id)?;
         }
         self.read(chunk, buffer).map_err(|error| unavailable(&error))
     }

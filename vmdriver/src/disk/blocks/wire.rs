@@ -101,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_said_is_understood_and_nothing_else(head in any::<[u8; 5]>(), small in any::<bool>()) {
+        fn only_valid_reply_headers_are_accepted(head in any::<[u8; 5]>(), small in any::<bool>()) {
             let head = if small { [head[0] % 5, head[1], 0, 0, 0] } else { head };
             match parse_head(head, 9) {
                 Some(Head::Zero) => prop_assert_eq!(head, [0; 5]),
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_reason_is_cut() {
+    fn a_long_reason_is_truncated() {
         let bytes = reply(Err(Unavailable::new("x".repeat(1 << 20))), &[]);
         assert_eq!(bytes.len(), REPLY_HEAD_BYTES + BLOCK_REASON_BYTES_MAX);
         let head = bytes[..REPLY_HEAD_BYTES].try_into().unwrap();

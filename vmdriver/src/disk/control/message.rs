@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_refused_by_both_sides() {
+    fn oversized_messages_are_rejected_by_both_sides() {
         assert_eq!(encode(&Reply::Refused { reason: "x".repeat(1 << 20) }), None);
         assert_eq!(length([0xff; 4]), None);
         assert!(serde_json::from_slice::<Request>(br#"{"unheard-of":1}"#).is_err());

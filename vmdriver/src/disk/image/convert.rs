@@ -134,13 +134,13 @@ mod tests {
 
     /// Regression: the deadline was checked only after output, so a hung `qemu-img` blocked the VM's thread forever.
     #[test]
-    fn a_conversion_that_says_nothing_more_is_given_up() {
+    fn a_silent_conversion_times_out() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         theirs.write_all(b"    (12.50/100%)\r").unwrap();
-        let mut told = 0.0;
+        let mut reported = 0.0;
         let far = Instant::now() + Duration::from_secs(600);
-        let silent = report(&ours, &mut |percent| told = percent, far, Duration::from_millis(50));
-        assert!((told - 12.5_f64).abs() < 0.01 && silent.is_err(), "{told} {silent:?}");
+        let silent = report(&ours, &mut |percent| reported = percent, far, Duration::from_millis(50));
+        assert!((reported - 12.5_f64).abs() < 0.01 && silent.is_err(), "{reported} {silent:?}");
         // The deadline also applies while output continues.
         theirs.write_all(b"    (13.00/100%)\r").unwrap();
         assert!(report(&ours, &mut |_| (), Instant::now(), Duration::from_secs(600)).is_err());

@@ -166,8 +166,8 @@ fn ask_qemu_img(file: &File, path: &Path) -> Result<u64, ImageError> {
     line.push(format!("--cpu={}", limits::IMAGE_INFO_TIMEOUT.as_secs()).into());
     line.extend(["qemu-img", "info", "--force-share", "--output=json", QCOW2_ON_STDIN].map(OsString::from));
     let input = file.try_clone().map_err(failed)?;
-    let said = run_with_input(&line, input, limits::IMAGE_INFO_TIMEOUT).map_err(failed)?;
-    let answer: Answer = serde_json::from_str(&said).map_err(|error| failed(io::Error::other(error)))?;
+    let output = run_with_input(&line, input, limits::IMAGE_INFO_TIMEOUT).map_err(failed)?;
+    let answer: Answer = serde_json::from_str(&output).map_err(|error| failed(io::Error::other(error)))?;
     if answer.backing_filename.is_some() {
         return Err(ImageError::Reference { path: path.to_owned(), what: "backing file" });
     }
@@ -196,9 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn good_images_are_told_apart_and_measured() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    fn format_and_size_of_valid_images_are_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         qemu_img(&["create", "-q", "-f", "qcow2", &path("a.qcow2"), "64M"]);
         let found = inspect_image(Path::new(&path("a.qcow2"))).unwrap();
         assert_eq!((found.format, found.virtual_bytes), (ImageFormat::Qcow2, 64 << 20));
@@ -212,9 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_names_other_files_is_refused_before_anything_opens_them() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    fn references_to_other_files_are_rejected_before_they_are_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         qemu_img(&["create", "-q", "-f", "raw", &path("base"), "1M"]);
         qemu_img(&["create", "-q", "-f", "qcow2", "-b", &path("base"), "-F", "raw", &path("backed")]);
         // Opening the backing file would now fail, so the expected error cannot come from qemu-img.
@@ -228,9 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_disk_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("image");
+    fn invalid_images_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("image");
         let refusal = |bytes: &[u8]| {
             fs::write(&path, bytes).unwrap();
             inspect_image(&path).unwrap_err().to_string()
@@ -240,7 +240,7 @@ mod tests {
         assert!(refusal(b"KDMV and so on").contains("format vmdk"));
         assert!(refusal(b"QFI\xfb").contains("unknown version"));
         assert!(refusal(b"QFI\xfb\0\0\0\x03").contains("qemu-img"));
-        assert!(inspect_image(folder.path()).is_err());
+        assert!(inspect_image(dir.path()).is_err());
         assert!(
             inspect_image(Path::new("/nowhere/image")).unwrap_err().to_string().contains("/nowhere/image")
         );

@@ -35,7 +35,7 @@ struct Part {
 
 /// The memory held by one request.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub(crate) struct Permit {
     _parts: [Option<Part>; 2],
 }
 
@@ -45,12 +45,12 @@ impl Budget {
     }
 
     /// Creates the budget shared by all clients.
-    pub(crate) fn of_all() -> Arc<Self> {
+    pub(crate) fn shared() -> Arc<Self> {
         Self::new(NBD_MEMORY_BYTES_MAX)
     }
 
     /// Waits until `bytes` are available and takes them. `bytes` must not exceed the budget's size.
-    fn borrow(self: &Arc<Self>, bytes: u64) -> Part {
+    fn acquire(self: &Arc<Self>, bytes: u64) -> Part {
         let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
         while *left < bytes {
             left = self.returned.wait(left).unwrap_or_else(PoisonError::into_inner);
@@ -75,13 +75,13 @@ impl Allowance {
     }
 
     /// Waits for the memory of one request.
-    pub(crate) fn borrow(&self, bytes: u32) -> Loan {
+    pub(crate) fn acquire(&self, bytes: u32) -> Permit {
         let bytes = u64::from(bytes);
         if bytes <= NBD_OWN_BYTES_MAX {
-            return Loan { _parts: [Some(self.own.borrow(bytes)), None] };
+            return Permit { _parts: [Some(self.own.acquire(bytes)), None] };
         }
         // Take the share first, so that a client at its limit holds no global memory that it cannot use yet.
-        let share = self.share.borrow(bytes);
-        Loan { _parts: [Some(share), Some(self.all.borrow(bytes))] }
+        let share = self.share.acquire(bytes);
+        Permit { _parts: [Some(share), Some(self.all.acquire(bytes))] }
     }
 }

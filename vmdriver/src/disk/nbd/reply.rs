@@ -77,7 +77,7 @@ mod tests {
 
     /// Compares the encodings byte by byte with the specification.
     #[test]
-    fn replies_are_what_the_specification_says() {
+    fn replies_match_the_specification() {
         let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(hex(simple(7, None)), "67446698000000000000000000000007");
         assert_eq!(hex(simple(7, Some(Errno::Io))), "67446698000000050000000000000007");
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_of_one_kind_are_one_extent() {
+    fn adjacent_extents_of_one_kind_are_merged() {
         let extent = |bytes, is_hole| Extent { bytes, is_hole };
         let bytes = block_status(1, &[extent(1, true), extent(2, true), extent(4, false)]);
         let payload: Vec<u32> =

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use super::budget::Budget;
 use super::connection;
-use super::slots::Places;
-use super::timeouts::Patience;
+use super::slots::Slots;
+use super::timeouts::Timeouts;
 use crate::disk::storage::volume::Volume;
 use crate::limits::{NBD_CONNECTIONS_MAX, POLL_INTERVAL};
 
 /// Serves clients forever.
 pub(crate) fn serve(listener: &UnixListener, volume: &Arc<Volume>) {
-    let budget = Budget::of_all();
-    let places = Arc::new(Places::new(NBD_CONNECTIONS_MAX));
+    let budget = Budget::shared();
+    let slots = Arc::new(Slots::new(NBD_CONNECTIONS_MAX));
     for stream in listener.incoming() {
         let stream = match stream {
             Ok(stream) => stream,
@@ -24,14 +24,14 @@ pub(crate) fn serve(listener: &UnixListener, volume: &Arc<Volume>) {
                 continue;
             }
         };
-        let Some(place) = places.take(&stream) else {
+        let Some(slot) = slots.take(&stream) else {
             tracing::warn!("NBD connection rejected: all slots are busy");
             continue;
         };
         let (volume, budget, all, own) =
-            (Arc::clone(volume), Arc::clone(&budget), Arc::clone(&places), Arc::clone(&place));
+            (Arc::clone(volume), Arc::clone(&budget), Arc::clone(&slots), Arc::clone(&slot));
         let thread = std::thread::Builder::new().name("disk-client".into()).spawn(move || {
-            match connection::run(stream, &volume, &budget, &own, Patience::default()) {
+            match connection::run(stream, &volume, &budget, &own, Timeouts::default()) {
                 Ok(()) => tracing::debug!("NBD client disconnected"),
                 Err(error) => tracing::info!(%error, "NBD connection failed"),
             }
@@ -39,7 +39,7 @@ pub(crate) fn serve(listener: &UnixListener, volume: &Arc<Volume>) {
         });
         if let Err(error) = thread {
             tracing::warn!(%error, "cannot start a thread for an NBD client");
-            places.leave(&place);
+            slots.leave(&slot);
         }
     }
 }

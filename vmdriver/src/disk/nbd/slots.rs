@@ -7,14 +7,14 @@ use std::time::Instant;
 
 /// The table of connected clients.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct Slots {
     max: usize,
-    taken: Mutex<Vec<Arc<Place>>>,
+    taken: Mutex<Vec<Arc<Slot>>>,
 }
 
 /// One connected client.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Slot {
     /// Shut down on eviction.
     stream: UnixStream,
     state: Mutex<State>,
@@ -32,9 +32,9 @@ struct State {
 
 /// Marks a request as in flight, from its first byte until its reply.
 #[derive(Debug)]
-pub(crate) struct InFlight(Arc<Place>);
+pub(crate) struct InFlight(Arc<Slot>);
 
-impl Places {
+impl Slots {
     pub(crate) fn new(max: usize) -> Self {
         Self { max, taken: Mutex::new(Vec::new()) }
     }
@@ -42,34 +42,34 @@ impl Places {
     /// Allocates a slot. If the table is full, evicts an idle client: the oldest that never sent a request, or else
     /// the one idle for longest. An evicted QEMU reconnects at once. Returns `None` if all clients are busy or the
     /// stream cannot be cloned.
-    pub(crate) fn take(&self, stream: &UnixStream) -> Option<Arc<Place>> {
+    pub(crate) fn take(&self, stream: &UnixStream) -> Option<Arc<Slot>> {
         let stream = stream.try_clone().ok()?;
         let state = State { in_flight: 0, is_used: false, since: Instant::now() };
-        let place = Arc::new(Place { stream, state: Mutex::new(state) });
+        let slot = Arc::new(Slot { stream, state: Mutex::new(state) });
         let mut taken = lock(&self.taken);
         if taken.len() >= self.max {
-            let states: Vec<State> = taken.iter().map(|place| *lock(&place.state)).collect();
-            let leaves = taken.swap_remove(to_leave(&states)?);
+            let states: Vec<State> = taken.iter().map(|slot| *lock(&slot.state)).collect();
+            let evicted = taken.swap_remove(to_evict(&states)?);
             tracing::info!("evicting an idle NBD client");
-            let _ = leaves.stream.shutdown(Shutdown::Both);
+            let _ = evicted.stream.shutdown(Shutdown::Both);
         }
-        taken.push(Arc::clone(&place));
-        Some(place)
+        taken.push(Arc::clone(&slot));
+        Some(slot)
     }
 
     /// Frees the slot of a disconnected client.
-    pub(crate) fn leave(&self, place: &Arc<Place>) {
-        lock(&self.taken).retain(|other| !Arc::ptr_eq(other, place));
+    pub(crate) fn leave(&self, slot: &Arc<Slot>) {
+        lock(&self.taken).retain(|other| !Arc::ptr_eq(other, slot));
     }
 }
 
 /// Chooses the client to evict.
-fn to_leave(states: &[State]) -> Option<usize> {
+fn to_evict(states: &[State]) -> Option<usize> {
     let idle = states.iter().enumerate().filter(|(_, state)| state.in_flight == 0);
     idle.min_by_key(|(_, state)| (state.is_used, state.since)).map(|(position, _)| position)
 }
 
-impl Place {
+impl Slot {
     /// Records the start of a request.
     pub(crate) fn begin(self: &Arc<Self>) -> InFlight {
         let mut state = lock(&self.state);
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_never_asked_leaves_first_then_who_is_idle_for_longest_and_nobody_who_is_busy() {
+    fn eviction_prefers_unused_then_longest_idle_clients_and_spares_busy_ones() {
         let now = Instant::now();
         let state = |in_flight, is_used, ago| State {
             in_flight,
@@ -106,9 +106,9 @@ mod tests {
             since: now.checked_sub(Duration::from_secs(ago)).unwrap(),
         };
         let all = [state(1, true, 9), state(0, true, 8), state(0, false, 2), state(0, false, 3)];
-        assert_eq!(to_leave(&all), Some(3));
-        assert_eq!(to_leave(&all[..3]), Some(2));
-        assert_eq!(to_leave(&all[..2]), Some(1));
-        assert_eq!(to_leave(&all[..1]), None);
+        assert_eq!(to_evict(&all), Some(3));
+        assert_eq!(to_evict(&all[..3]), Some(2));
+        assert_eq!(to_evict(&all[..2]), Some(1));
+        assert_eq!(to_evict(&all[..1]), None);
     }
 }

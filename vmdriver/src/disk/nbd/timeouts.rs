@@ -9,43 +9,43 @@ use crate::limits::{NBD_CLIENT_TIMEOUT, NBD_PAYLOAD_TIMEOUT};
 
 /// A client's timeouts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct Timeouts {
     /// For sending the rest of a started request.
     pub(crate) payload: Duration,
     /// For reading a reply.
     pub(crate) reply: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
         Self { payload: NBD_PAYLOAD_TIMEOUT, reply: NBD_CLIENT_TIMEOUT }
     }
 }
 
 /// Reads from a client. The socket's timeout is set only once, to avoid a system call per request.
-pub(crate) struct Patient<'a> {
+pub(crate) struct TimedReader<'a> {
     stream: &'a UnixStream,
-    patience: Duration,
+    timeout: Duration,
     /// When the current request started, if one is incomplete.
     begun: &'a Cell<Option<Instant>>,
 }
 
-impl<'a> Patient<'a> {
+impl<'a> TimedReader<'a> {
     pub(crate) fn new(
         stream: &'a UnixStream,
-        patience: Duration,
+        timeout: Duration,
         begun: &'a Cell<Option<Instant>>,
     ) -> io::Result<Self> {
-        stream.set_read_timeout(Some(patience))?;
-        Ok(Self { stream, patience, begun })
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(Self { stream, timeout, begun })
     }
 }
 
-impl Read for Patient<'_> {
+impl Read for TimedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let result = self.stream.read(buffer);
-            let is_late = self.begun.get().is_some_and(|begun| begun.elapsed() >= self.patience);
+            let is_late = self.begun.get().is_some_and(|begun| begun.elapsed() >= self.timeout);
             match result {
                 // End of file is passed through even after the timeout.
                 Ok(1..) | Err(_) if is_late => {
@@ -66,7 +66,7 @@ pub(crate) fn write_all(
     mut stream: &UnixStream,
     mut bytes: &[u8],
     began: Instant,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<()> {
     while !bytes.is_empty() {
         match stream.write(bytes) {
@@ -75,7 +75,7 @@ pub(crate) fn write_all(
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
-        if !bytes.is_empty() && began.elapsed() >= patience {
+        if !bytes.is_empty() && began.elapsed() >= timeout {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out sending a reply"));
         }
     }

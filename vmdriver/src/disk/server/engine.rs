@@ -14,8 +14,8 @@ use crate::disk::control::message::DiskStatus;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
 use crate::disk::storage::lazy::Lazy;
-use crate::disk::storage::read_timeout::ReadPatience;
-use crate::disk::storage::stack::{FreezeError, Stack, copy_down, make_layer};
+use crate::disk::storage::read_timeout::ReadTimeout;
+use crate::disk::storage::stack::{FreezeError, Stack, copy_down, create_layer};
 use crate::disk::storage::volume::Volume;
 use crate::driver::BlockSource;
 use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL};
@@ -24,17 +24,17 @@ use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL};
 pub(crate) struct Engine {
     volume: Arc<Volume>,
     /// Held while a layer is created, so that two threads do not create the same files.
-    making: Mutex<()>,
-    orders: Mutex<Orders>,
-    ordered: Condvar,
+    creating: Mutex<()>,
+    work: Mutex<Work>,
+    work_added: Condvar,
     stop: AtomicBool,
     prefetching: AtomicBool,
     syncs: bool,
-    patience: Arc<ReadPatience>,
+    timeout: Arc<ReadTimeout>,
 }
 
 #[derive(Default)]
-struct Orders {
+struct Work {
     /// A layer was frozen, so the next one must be prepared.
     prepare: bool,
     /// Layers up to this one may be folded.
@@ -45,30 +45,28 @@ struct Orders {
 impl Engine {
     /// Opens the disk in this directory. A lazy base fetches its chunks from `source`.
     pub(crate) fn open(
-        folder: &Path,
+        dir: &Path,
         description: &Description,
         source: impl FnOnce() -> Box<dyn BlockSource>,
-        patience: Arc<ReadPatience>,
+        timeout: Arc<ReadTimeout>,
     ) -> io::Result<Arc<Self>> {
         let bytes = description.disk_bytes;
         let base = match &description.base {
             BaseKind::Image { path, bytes } => Base::Image { file: File::open(path)?, bytes: *bytes },
-            BaseKind::Lazy => {
-                Base::Lazy(Arc::new(Lazy::open(folder, bytes, source(), Arc::clone(&patience))?))
-            }
+            BaseKind::Lazy => Base::Lazy(Arc::new(Lazy::open(dir, bytes, source(), Arc::clone(&timeout))?)),
         };
-        let stack = Stack::open(folder, bytes)?;
+        let stack = Stack::open(dir, bytes)?;
         let volume = Arc::new(Volume::new(bytes, stack, base, description.syncs));
-        let orders = Mutex::new(Orders { prepare: true, ..Orders::default() });
+        let work = Mutex::new(Work { prepare: true, ..Work::default() });
         Ok(Arc::new(Self {
             volume,
-            making: Mutex::new(()),
-            orders,
-            ordered: Condvar::new(),
+            creating: Mutex::new(()),
+            work,
+            work_added: Condvar::new(),
             stop: AtomicBool::new(false),
             prefetching: AtomicBool::new(false),
             syncs: description.syncs,
-            patience,
+            timeout,
         }))
     }
 
@@ -109,35 +107,35 @@ impl Engine {
     /// # Errors
     /// As for [`Stack::freeze`].
     pub(crate) fn freeze(&self, layer: u64) -> Result<u64, FreezeError> {
-        self.patience.relax();
+        self.timeout.relax();
         let active = {
-            let _making = lock(&self.making);
+            let _creating = lock(&self.creating);
             self.volume.change(|stack| stack.freeze(layer).map(|()| stack.active().id()))?
         };
-        lock(&self.orders).prepare = true;
-        self.ordered.notify_all();
+        lock(&self.work).prepare = true;
+        self.work_added.notify_all();
         Ok(active)
     }
 
     /// Shortens the read timeout until the next freeze.
     pub(crate) fn hurry(&self) {
-        self.patience.hurry(Instant::now());
+        self.timeout.shorten(Instant::now());
     }
 
     /// Allows folding of all frozen layers up to this one.
     pub(crate) fn fold(&self, layer: u64) {
-        let mut orders = lock(&self.orders);
-        orders.fold_to = orders.fold_to.max(layer);
-        self.ordered.notify_all();
+        let mut work = lock(&self.work);
+        work.fold_to = work.fold_to.max(layer);
+        self.work_added.notify_all();
     }
 
     pub(crate) fn status(&self) -> DiskStatus {
-        let folding = lock(&self.orders).trouble.clone();
+        let folding = lock(&self.work).trouble.clone();
         let stack = self.volume.stack();
         let (data, zero) = stack.active().map().count();
         let ((chunks_here, chunks), waiting, fetching) = match self.volume.base() {
             Base::Image { .. } => ((0, 0), None, None),
-            Base::Lazy(lazy) => (lazy.progress(), lazy.waiting(), lazy.trouble()),
+            Base::Lazy(lazy) => (lazy.progress(), lazy.waiting(), lazy.last_error()),
         };
         DiskStatus {
             active: stack.active().id(),
@@ -152,10 +150,10 @@ impl Engine {
     }
 
     fn prepare(&self) -> io::Result<()> {
-        let _making = lock(&self.making);
+        let _creating = lock(&self.creating);
         let wanted = self.volume.stack().wants_layer();
-        if let Some((folder, number, bytes)) = wanted {
-            let layer = make_layer(&folder, number, bytes)?;
+        if let Some((dir, number, bytes)) = wanted {
+            let layer = create_layer(&dir, number, bytes)?;
             self.volume.change(|stack| stack.take_prepared(layer));
         }
         Ok(())
@@ -164,11 +162,11 @@ impl Engine {
     fn run_prepare(&self) {
         loop {
             {
-                let mut orders = lock(&self.orders);
-                while !orders.prepare {
-                    orders = self.ordered.wait(orders).unwrap_or_else(PoisonError::into_inner);
+                let mut work = lock(&self.work);
+                while !work.prepare {
+                    work = self.work_added.wait(work).unwrap_or_else(PoisonError::into_inner);
                 }
-                orders.prepare = false;
+                work.prepare = false;
             }
             if let Err(error) = self.prepare() {
                 // The next freeze retries and reports the error.
@@ -180,12 +178,12 @@ impl Engine {
     fn run_fold(&self) {
         loop {
             let oldest = {
-                let mut orders = lock(&self.orders);
+                let mut work = lock(&self.work);
                 loop {
                     let oldest = self.volume.stack().oldest_frozen();
                     match oldest {
-                        Some((layer, lower)) if layer.id() <= orders.fold_to => break (layer, lower),
-                        _ => orders = self.ordered.wait(orders).unwrap_or_else(PoisonError::into_inner),
+                        Some((layer, lower)) if layer.id() <= work.fold_to => break (layer, lower),
+                        _ => work = self.work_added.wait(work).unwrap_or_else(PoisonError::into_inner),
                     }
                 }
             };
@@ -193,12 +191,12 @@ impl Engine {
             let folded = copy_down(&layer, &lower, || self.stop.load(Ordering::Relaxed))
                 .and_then(|()| if self.syncs { lower.sync() } else { Ok(()) })
                 .and_then(|()| self.volume.change(|stack| stack.remove_folded(layer.id())));
-            let mut orders = lock(&self.orders);
-            orders.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));
+            let mut work = lock(&self.work);
+            work.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));
             if let Err(error) = folded {
                 tracing::warn!(%error, layer = layer.id(), "cannot fold a disk layer; will retry");
                 // For example, the disk is full. No data is lost, because the layer stays in place.
-                let waited = self.ordered.wait_timeout(orders, FOLD_RETRY_INTERVAL);
+                let waited = self.work_added.wait_timeout(work, FOLD_RETRY_INTERVAL);
                 drop(waited);
             }
         }

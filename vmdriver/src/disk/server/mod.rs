@@ -17,17 +17,17 @@ use super::control::message::{CONTROL_VERSION, Reply, Request};
 use super::control::socket::{receive, send};
 use super::server::engine::Engine;
 use super::storage::description::Description;
-use super::storage::read_timeout::ReadPatience;
+use super::storage::read_timeout::ReadTimeout;
 use super::storage::stack::FreezeError;
 use super::{BLOCK_SOCKET, nbd};
 use crate::limits::DEMAND_PATIENCE;
 
 /// Why the disk server failed.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing} of the disk in {}", folder.display())]
+#[error("cannot {doing} of the disk in {}", dir.display())]
 pub struct ServeError {
     doing: &'static str,
-    folder: std::path::PathBuf,
+    dir: std::path::PathBuf,
     source: io::Error,
 }
 
@@ -35,18 +35,18 @@ pub struct ServeError {
 ///
 /// # Errors
 /// If the directory contains no disk, or the process was not started by [`super::Disk`].
-pub fn serve(folder: &Path) -> Result<(), ServeError> {
-    let failed = |doing| move |source| ServeError { doing, folder: folder.to_owned(), source };
+pub fn serve(dir: &Path) -> Result<(), ServeError> {
+    let failed = |doing| move |source| ServeError { doing, dir: dir.to_owned(), source };
     let listener = io::stdin().as_fd().try_clone_to_owned().map(UnixListener::from);
     let listener = listener.map_err(failed("open the socket"))?;
     let control = io::stdout().as_fd().try_clone_to_owned().map(UnixStream::from);
     let control = control.map_err(failed("open the control connection"))?;
-    let description = Description::load(folder).map_err(failed("read the description"))?;
-    super::storage::reserve::establish(folder);
+    let description = Description::load(dir).map_err(failed("read the description"))?;
+    super::storage::reserve::establish(dir);
     let bytes = description.disk_bytes;
-    let patience = Arc::new(ReadPatience::new(DEMAND_PATIENCE));
-    let source = || Box::new(Client::new(folder.join(BLOCK_SOCKET), bytes, Arc::clone(&patience))) as Box<_>;
-    let engine = Engine::open(folder, &description, source, Arc::clone(&patience));
+    let timeout = Arc::new(ReadTimeout::new(DEMAND_PATIENCE));
+    let source = || Box::new(Client::new(dir.join(BLOCK_SOCKET), bytes, Arc::clone(&timeout))) as Box<_>;
+    let engine = Engine::open(dir, &description, source, Arc::clone(&timeout));
     let engine = engine.map_err(failed("open the layers"))?;
     engine.start().map_err(failed("start the background threads"))?;
     let volume = Arc::clone(engine.volume());
@@ -54,11 +54,11 @@ pub fn serve(folder: &Path) -> Result<(), ServeError> {
         .name("disk-accept".into())
         .spawn(move || nbd::serve(&listener, &volume))
         .map_err(failed("start the NBD server"))?;
-    obey(&engine, &control).map_err(failed("read the control connection"))
+    control_loop(&engine, &control).map_err(failed("read the control connection"))
 }
 
 /// Handles control requests until `Stop` or end of file.
-fn obey(engine: &Arc<Engine>, control: &UnixStream) -> io::Result<()> {
+fn control_loop(engine: &Arc<Engine>, control: &UnixStream) -> io::Result<()> {
     loop {
         let Some(request) = receive(control)? else { return Ok(()) };
         let is_last = request == Request::Stop;

@@ -38,8 +38,8 @@ impl Description {
     }
 
     /// Reads and validates the file.
-    pub(crate) fn load(folder: &Path) -> io::Result<Self> {
-        let path = folder.join(FILE);
+    pub(crate) fn load(dir: &Path) -> io::Result<Self> {
+        let path = dir.join(FILE);
         let wrong =
             |what: String| io::Error::new(io::ErrorKind::InvalidData, format!("{} {what}", path.display()));
         if fs::metadata(&path)?.len() > BYTES_MAX {
@@ -57,11 +57,11 @@ impl Description {
     }
 
     /// Writes the file atomically.
-    pub(crate) fn save(&self, folder: &Path) -> io::Result<()> {
-        let made = folder.join("disk.json.new");
+    pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
+        let made = dir.join("disk.json.new");
         let mut file = File::create(&made)?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
-        fs::rename(made, folder.join(FILE))
+        fs::rename(made, dir.join(FILE))
     }
 }

@@ -14,7 +14,7 @@ use super::layer::Layer;
 use super::lazy::{CACHE, cache_geometry};
 use super::map::Unit;
 use super::stack::open_below;
-use super::view::{Place, View};
+use super::view::{Location, View};
 use crate::driver::{BlockSource, ChunkContent, chunk_bytes};
 
 /// The disk as it was when a layer was frozen.
@@ -32,8 +32,8 @@ enum FrozenBase {
 
 impl FrozenSource {
     /// Opens the disk as of the freeze of this layer. Concurrent folding of older layers does not affect reads.
-    pub(crate) fn open(folder: &Path, layer: u64, source: Option<&Arc<dyn BlockSource>>) -> io::Result<Self> {
-        let description = Description::load(folder)?;
+    pub(crate) fn open(dir: &Path, layer: u64, source: Option<&Arc<dyn BlockSource>>) -> io::Result<Self> {
+        let description = Description::load(dir)?;
         let bytes = description.disk_bytes;
         let base = match (&description.base, source) {
             (BaseKind::Image { path, bytes }, _) => {
@@ -41,11 +41,11 @@ impl FrozenSource {
                 FrozenBase::Image(Base::Image { file: file.try_clone()?, bytes: *bytes }, file, *bytes)
             }
             (BaseKind::Lazy, Some(source)) => {
-                FrozenBase::Lazy(Layer::open(folder, CACHE, cache_geometry(bytes))?, Arc::clone(source))
+                FrozenBase::Lazy(Layer::open(dir, CACHE, cache_geometry(bytes))?, Arc::clone(source))
             }
             (BaseKind::Lazy, None) => return Err(io::Error::other("the disk has no block source")),
         };
-        Ok(Self { bytes, view: View { layers: open_below(folder, layer, bytes)? }, base })
+        Ok(Self { bytes, view: View { layers: open_below(dir, layer, bytes)? }, base })
     }
 
     /// The ranges written in the frozen layer itself.
@@ -80,12 +80,12 @@ impl FrozenSource {
 
     fn ask(&self, source: &dyn BlockSource, chunk: u64, at: u64, part: &mut [u8]) -> io::Result<()> {
         let size = sustain_proto::limits::CHUNK_BYTES as u64;
-        let mut whole = vec![0; chunk_bytes(chunk, self.bytes).unwrap_or_default()];
-        match source.read_chunk(chunk, &mut whole).map_err(io::Error::other)? {
+        let mut aligned = vec![0; chunk_bytes(chunk, self.bytes).unwrap_or_default()];
+        match source.read_chunk(chunk, &mut aligned).map_err(io::Error::other)? {
             ChunkContent::Zero => part.fill(0),
             ChunkContent::Data => {
                 let start = (at - chunk * size) as usize;
-                part.copy_from_slice(&whole[start..start + part.len()]);
+                part.copy_from_slice(&aligned[start..start + part.len()]);
             }
         }
         Ok(())
@@ -103,10 +103,10 @@ impl RegionSource for FrozenSource {
 
     fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
         let mut ranges = Vec::new();
-        for (run, place) in self.view.runs(0..self.bytes, usize::MAX) {
-            match (place, &self.base) {
-                (Place::Zero, _) => {}
-                (Place::Base, FrozenBase::Image(base, ..)) => {
+        for (run, location) in self.view.runs(0..self.bytes, usize::MAX) {
+            match (location, &self.base) {
+                (Location::Zero, _) => {}
+                (Location::Base, FrozenBase::Image(base, ..)) => {
                     let mut at = run.start;
                     for (end, is_hole) in base.parts(run.clone(), usize::MAX) {
                         if !is_hole {

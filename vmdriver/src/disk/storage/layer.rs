@@ -23,26 +23,26 @@ pub(crate) struct Layer {
 }
 
 /// The layer's two files: map and data.
-pub(crate) fn paths(folder: &Path, name: &str) -> (PathBuf, PathBuf) {
-    (folder.join(format!("{name}.map")), folder.join(format!("{name}.data")))
+pub(crate) fn paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
+    (dir.join(format!("{name}.map")), dir.join(format!("{name}.data")))
 }
 
 impl Layer {
     /// Creates an empty layer. The map is created last, because a layer exists once its map does.
-    pub(crate) fn create(folder: &Path, name: &str, geometry: Geometry, in_use: bool) -> io::Result<Self> {
+    pub(crate) fn create(dir: &Path, name: &str, geometry: Geometry, in_use: bool) -> io::Result<Self> {
         reserve::replenish();
-        let (map_path, data_path) = paths(folder, name);
+        let (map_path, data_path) = paths(dir, name);
         let data = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&data_path)?;
         data.set_len(geometry.disk_bytes)?;
-        let made = folder.join(format!("{name}.new"));
+        let made = dir.join(format!("{name}.new"));
         let map = Map::create(&made, &geometry, in_use)?;
         fs::rename(&made, &map_path)?;
         Ok(Self { geometry, data, map })
     }
 
     /// Opens an existing layer.
-    pub(crate) fn open(folder: &Path, name: &str, geometry: Geometry) -> io::Result<Self> {
-        let (map_path, data_path) = paths(folder, name);
+    pub(crate) fn open(dir: &Path, name: &str, geometry: Geometry) -> io::Result<Self> {
+        let (map_path, data_path) = paths(dir, name);
         let map = Map::open(&map_path, &geometry)?;
         let data = OpenOptions::new().read(true).write(true).open(&data_path)?;
         if data.metadata()?.len() != geometry.disk_bytes {
@@ -53,8 +53,8 @@ impl Layer {
     }
 
     /// Removes a layer's files. The map goes first; an orphaned data file is swept on the next open.
-    pub(crate) fn remove(folder: &Path, name: &str) -> io::Result<()> {
-        let (map_path, data_path) = paths(folder, name);
+    pub(crate) fn remove(dir: &Path, name: &str) -> io::Result<()> {
+        let (map_path, data_path) = paths(dir, name);
         fs::remove_file(map_path)?;
         fs::remove_file(data_path)
     }

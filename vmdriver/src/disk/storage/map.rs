@@ -240,7 +240,7 @@ impl Map {
     }
 
     /// Sets the in-use flag, with a one-byte write.
-    pub(crate) fn put_to_use(&self) -> io::Result<()> {
+    pub(crate) fn activate(&self) -> io::Result<()> {
         self.file.write_all_at(&[1], IN_USE_AT)
     }
 
@@ -270,11 +270,11 @@ mod tests {
     proptest! {
         /// After any marks, both the open map and a reopened one match an array.
         #[test]
-        fn a_map_is_an_array_that_survives(
+        fn a_map_matches_an_array_after_reopening(
             marks in prop::collection::vec((0_u64..40_000, 0_u64..20_000, 0_u8..3), 1..12)
         ) {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("map");
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("map");
             let geometry = geometry(40_000);
             let map = Map::create(&path, &geometry, true).unwrap();
             let mut model = vec![Unit::Absent; 40_000];
@@ -296,12 +296,12 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("map");
+    fn mismatched_and_corrupt_files_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("map");
         let map = Map::create(&path, &geometry(10), false).unwrap();
         assert!(!map.is_in_use().unwrap());
-        map.put_to_use().unwrap();
+        map.activate().unwrap();
         assert!(Map::open(&path, &geometry(10)).unwrap().is_in_use().unwrap());
         let refusal = |geometry: &Geometry| Map::open(&path, geometry).unwrap_err().to_string();
         assert!(refusal(&geometry(11)).contains("not the map of this layer"));

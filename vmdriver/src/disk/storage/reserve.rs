@@ -15,8 +15,8 @@ const RESERVE_BYTES: u64 = 32 << 20;
 /// Each disk server is a separate process with one directory.
 static RESERVE: OnceLock<SpaceReserve> = OnceLock::new();
 
-pub(crate) fn establish(folder: &Path) {
-    RESERVE.get_or_init(|| SpaceReserve::new(folder.to_owned())).grow(RESERVE_BYTES);
+pub(crate) fn establish(dir: &Path) {
+    RESERVE.get_or_init(|| SpaceReserve::new(dir.to_owned())).grow(RESERVE_BYTES);
 }
 
 pub(super) fn replenish() {

@@ -43,7 +43,7 @@ pub(crate) enum FreezeError {
 
 /// The layers in use.
 pub(crate) struct Stack {
-    folder: PathBuf,
+    dir: PathBuf,
     disk_bytes: u64,
     active: Arc<Layer>,
     /// Newest first.
@@ -63,35 +63,35 @@ fn geometry(layer: u64, disk_bytes: u64) -> Geometry {
 
 impl Stack {
     /// Creates the layers of a new disk.
-    pub(crate) fn create(folder: &Path, disk_bytes: u64) -> io::Result<()> {
-        Layer::create(folder, LOWER, geometry(0, disk_bytes), true)?;
-        Layer::create(folder, &name(1), geometry(1, disk_bytes), true).map(drop)
+    pub(crate) fn create(dir: &Path, disk_bytes: u64) -> io::Result<()> {
+        Layer::create(dir, LOWER, geometry(0, disk_bytes), true)?;
+        Layer::create(dir, &name(1), geometry(1, disk_bytes), true).map(drop)
     }
 
     /// Opens the existing layers and removes leftover files.
-    pub(crate) fn open(folder: &Path, disk_bytes: u64) -> io::Result<Self> {
-        let lower = Layer::open(folder, LOWER, geometry(0, disk_bytes))?;
+    pub(crate) fn open(dir: &Path, disk_bytes: u64) -> io::Result<Self> {
+        let lower = Layer::open(dir, LOWER, geometry(0, disk_bytes))?;
         let mut layers = VecDeque::new();
-        for number in Self::sweep(folder)? {
-            let layer = Layer::open(folder, &name(number), geometry(number, disk_bytes))?;
+        for number in Self::sweep(dir)? {
+            let layer = Layer::open(dir, &name(number), geometry(number, disk_bytes))?;
             if layer.map().is_in_use()? {
                 layers.push_front(Arc::new(layer));
             } else {
-                Layer::remove(folder, &name(number))?;
+                Layer::remove(dir, &name(number))?;
             }
         }
         let active = layers.pop_front().ok_or_else(|| {
-            let message = format!("{} has no active layer", folder.display());
+            let message = format!("{} has no active layer", dir.display());
             io::Error::new(io::ErrorKind::InvalidData, message)
         })?;
         let lower = Arc::new(lower);
-        Ok(Self { folder: folder.to_owned(), disk_bytes, active, frozen: layers, lower, prepared: None })
+        Ok(Self { dir: dir.to_owned(), disk_bytes, active, frozen: layers, lower, prepared: None })
     }
 
     /// Removes the files of layers without a map. Returns the numbers of the other layers, ascending.
-    fn sweep(folder: &Path) -> io::Result<Vec<u64>> {
+    fn sweep(dir: &Path) -> io::Result<Vec<u64>> {
         let (mut numbers, mut others) = (Vec::new(), Vec::new());
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let file = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let Some((number, kind)) = file.strip_prefix(PREFIX).and_then(|rest| rest.split_once('.')) else {
@@ -137,7 +137,7 @@ impl Stack {
     /// The arguments for [`create_layer`], unless the next layer is already prepared.
     pub(crate) fn wants_layer(&self) -> Option<(PathBuf, u64, u64)> {
         let next = self.active.id() + 1;
-        self.prepared.is_none().then(|| (self.folder.clone(), next, self.disk_bytes))
+        self.prepared.is_none().then(|| (self.dir.clone(), next, self.disk_bytes))
     }
 
     /// Accepts a layer from [`create_layer`] if it is still the next one.
@@ -162,9 +162,9 @@ impl Stack {
         }
         let next = match self.prepared.take() {
             Some(next) => next,
-            None => make_layer(&self.folder, active + 1, self.disk_bytes)?,
+            None => create_layer(&self.dir, active + 1, self.disk_bytes)?,
         };
-        next.map().put_to_use()?;
+        next.map().activate()?;
         self.frozen.push_front(std::mem::replace(&mut self.active, next));
         Ok(())
     }
@@ -180,13 +180,13 @@ impl Stack {
             return Ok(());
         }
         self.frozen.pop_back();
-        Layer::remove(&self.folder, &name(layer))
+        Layer::remove(&self.dir, &name(layer))
     }
 }
 
 /// Creates an empty layer that is not in use yet.
-pub(crate) fn make_layer(folder: &Path, number: u64, disk_bytes: u64) -> io::Result<Arc<Layer>> {
-    Layer::create(folder, &name(number), geometry(number, disk_bytes), false).map(Arc::new)
+pub(crate) fn create_layer(dir: &Path, number: u64, disk_bytes: u64) -> io::Result<Arc<Layer>> {
+    Layer::create(dir, &name(number), geometry(number, disk_bytes), false).map(Arc::new)
 }
 
 /// Copies a layer into the one below it. Readers of both see the same data throughout, and an interrupted copy can be
@@ -219,15 +219,15 @@ pub(crate) fn copy_down(from: &Layer, to: &Layer, stop: impl Fn() -> bool) -> io
 
 /// Opens a frozen layer and all layers below it, top first, while another process may be folding them. The lower
 /// layer is opened last, so it contains any layer that has disappeared by then.
-pub(crate) fn open_below(folder: &Path, top: u64, disk_bytes: u64) -> io::Result<Vec<Arc<Layer>>> {
-    let mut layers = vec![Arc::new(Layer::open(folder, &name(top), geometry(top, disk_bytes))?)];
+pub(crate) fn open_below(dir: &Path, top: u64, disk_bytes: u64) -> io::Result<Vec<Arc<Layer>>> {
+    let mut layers = vec![Arc::new(Layer::open(dir, &name(top), geometry(top, disk_bytes))?)];
     for number in (top.saturating_sub(FROZEN_LAYERS_MAX as u64)..top).rev() {
-        match Layer::open(folder, &name(number), geometry(number, disk_bytes)) {
+        match Layer::open(dir, &name(number), geometry(number, disk_bytes)) {
             Ok(layer) => layers.push(Arc::new(layer)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
     }
-    layers.push(Arc::new(Layer::open(folder, LOWER, geometry(0, disk_bytes))?));
+    layers.push(Arc::new(Layer::open(dir, LOWER, geometry(0, disk_bytes))?));
     Ok(layers)
 }

@@ -15,38 +15,38 @@ pub(crate) struct View {
 
 /// The location of a run of bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Place<'a> {
+pub(crate) enum Location<'a> {
     Layer(&'a Arc<Layer>),
     Zero,
     Base,
 }
 
 impl View {
-    fn place(&self, unit: u64) -> Place<'_> {
+    fn location(&self, unit: u64) -> Location<'_> {
         for layer in &self.layers {
             match layer.map().get(unit) {
                 Unit::Absent => {}
-                Unit::Data => return Place::Layer(layer),
-                Unit::Zero => return Place::Zero,
+                Unit::Data => return Location::Layer(layer),
+                Unit::Zero => return Location::Zero,
             }
         }
-        Place::Base
+        Location::Base
     }
 
     /// Splits a range into at most `runs_max` runs, each from one location.
-    pub(crate) fn runs(&self, range: Range<u64>, runs_max: usize) -> Vec<(Range<u64>, Place<'_>)> {
-        let mut runs: Vec<(Range<u64>, Place<'_>)> = Vec::new();
+    pub(crate) fn runs(&self, range: Range<u64>, runs_max: usize) -> Vec<(Range<u64>, Location<'_>)> {
+        let mut runs: Vec<(Range<u64>, Location<'_>)> = Vec::new();
         let unit_bytes = self.layers.first().map_or(u64::MAX, |layer| layer.unit_bytes());
         let mut at = range.start;
         while at < range.end {
             let unit = at / unit_bytes;
             let end = range.end.min((unit + 1).saturating_mul(unit_bytes));
-            let place = self.place(unit);
+            let location = self.location(unit);
             let is_full = runs.len() == runs_max;
             match runs.last_mut() {
-                Some((last, of)) if is_same(of, &place) => last.end = end,
+                Some((last, of)) if is_same(of, &location) => last.end = end,
                 _ if is_full => return runs,
-                _ => runs.push((at..end, place)),
+                _ => runs.push((at..end, location)),
             }
             at = end;
         }
@@ -61,23 +61,23 @@ impl View {
         mut base: impl FnMut(u64, &mut [u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let end = offset + buffer.len() as u64;
-        for (range, place) in self.runs(offset..end, usize::MAX) {
+        for (range, location) in self.runs(offset..end, usize::MAX) {
             // The range lies within the buffer, so the casts cannot truncate.
             let part = &mut buffer[(range.start - offset) as usize..(range.end - offset) as usize];
-            match place {
-                Place::Layer(layer) => layer.read(range.start, part)?,
-                Place::Zero => part.fill(0),
-                Place::Base => base(range.start, part)?,
+            match location {
+                Location::Layer(layer) => layer.read(range.start, part)?,
+                Location::Zero => part.fill(0),
+                Location::Base => base(range.start, part)?,
             }
         }
         Ok(())
     }
 }
 
-fn is_same(one: &Place<'_>, other: &Place<'_>) -> bool {
+fn is_same(one: &Location<'_>, other: &Location<'_>) -> bool {
     match (one, other) {
-        (Place::Zero, Place::Zero) | (Place::Base, Place::Base) => true,
-        (Place::Layer(one), Place::Layer(other)) => Arc::ptr_eq(one, other),
+        (Location::Zero, Location::Zero) | (Location::Base, Location::Base) => true,
+        (Location::Layer(one), Location::Layer(other)) => Arc::ptr_eq(one, other),
         _ => false,
     }
 }

@@ -45,7 +45,7 @@ pub(crate) enum AgentError {
     },
     /// The response is invalid.
     #[error("invalid agent response to {command}: {what}")]
-    Nonsense {
+    Invalid {
         /// The command.
         command: &'static str,
         /// The problem.
@@ -58,7 +58,7 @@ pub(crate) enum AgentError {
 pub(crate) struct Connection {
     stream: UnixStream,
     lines: Lines,
-    in_step: bool,
+    synced: bool,
     next_id: u64,
 }
 
@@ -68,7 +68,7 @@ impl Connection {
         // Responses to an earlier connection may still arrive, so start from a different id each time.
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let next_id = u64::try_from(time.as_nanos()).unwrap_or_default() >> 11;
-        Self { stream, lines: Lines::new(AGENT_LINE_BYTES_MAX), in_step: false, next_id }
+        Self { stream, lines: Lines::new(AGENT_LINE_BYTES_MAX), synced: false, next_id }
     }
 
     /// Executes a command. After any failure other than an error response, the next call resynchronizes first.
@@ -79,33 +79,33 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Value, AgentError> {
         let deadline = Instant::now() + timeout;
-        if !self.in_step {
-            self.get_in_step(timeout)?;
+        if !self.synced {
+            self.resync(timeout)?;
         }
-        self.in_step = false;
+        self.synced = false;
         let id = self.take_id();
-        let waiting = Waiting { command, timeout, deadline };
+        let waiting = Deadline { command, timeout, deadline };
         self.send(&wire::command(command, arguments, id), &waiting)?;
         for _ in 0..AGENT_STALE_LINES_MAX {
             match wire::parse(&self.receive(&waiting)?) {
                 Answer::Return { id: found, value } if found.is_none_or(|found| found == id) => {
-                    self.in_step = true;
+                    self.synced = true;
                     return Ok(value);
                 }
                 Answer::Refusal { id: found, class, description }
                     if found.is_none_or(|found| found == id) =>
                 {
-                    self.in_step = true;
+                    self.synced = true;
                     return Err(AgentError::Refused { command, class, description });
                 }
                 Answer::Return { .. } | Answer::Refusal { .. } | Answer::Noise => {}
             }
         }
-        Err(AgentError::Nonsense { command, what: "too many stale responses" })
+        Err(AgentError::Invalid { command, what: "too many stale responses" })
     }
 
     /// Executes a command that returns no value.
-    pub(crate) fn tell(
+    pub(crate) fn execute(
         &mut self,
         command: &'static str,
         arguments: Value,
@@ -120,27 +120,27 @@ impl Connection {
     }
 
     /// Discards stale responses: those to abandoned commands and, after a restore, those meant for the previous host.
-    fn get_in_step(&mut self, timeout: Duration) -> Result<(), AgentError> {
+    fn resync(&mut self, timeout: Duration) -> Result<(), AgentError> {
         let number = self.take_id();
         let waiting =
-            Waiting { command: "guest-sync-delimited", timeout, deadline: Instant::now() + timeout };
+            Deadline { command: "guest-sync-delimited", timeout, deadline: Instant::now() + timeout };
         self.send(&wire::sync(number), &waiting)?;
         for _ in 0..AGENT_STALE_LINES_MAX {
             if wire::is_synced(&self.receive(&waiting)?, number) {
-                self.in_step = true;
+                self.synced = true;
                 return Ok(());
             }
         }
-        Err(AgentError::Nonsense { command: waiting.command, what: "too many stale responses" })
+        Err(AgentError::Invalid { command: waiting.command, what: "too many stale responses" })
     }
 
-    fn send(&mut self, bytes: &[u8], waiting: &Waiting) -> Result<(), AgentError> {
+    fn send(&mut self, bytes: &[u8], waiting: &Deadline) -> Result<(), AgentError> {
         // If the timeout truncates a line, the first byte of the next sync resets the agent's parser.
         self.stream.set_write_timeout(Some(waiting.left()?)).map_err(AgentError::io)?;
         self.stream.write_all(bytes).map_err(|error| waiting.or_io(error))
     }
 
-    fn receive(&mut self, waiting: &Waiting) -> Result<Vec<u8>, AgentError> {
+    fn receive(&mut self, waiting: &Deadline) -> Result<Vec<u8>, AgentError> {
         let mut buffer = vec![0_u8; READ_BYTES];
         loop {
             // An oversized line cannot be a response to any of our commands.
@@ -178,19 +178,19 @@ pub(crate) struct AgentInfo {
 
 impl AgentInfo {
     /// The first of these commands that is missing or disabled.
-    pub(crate) fn lacking(&self, wanted: &[&'static str]) -> Option<&'static str> {
+    pub(crate) fn first_missing(&self, wanted: &[&'static str]) -> Option<&'static str> {
         wanted.iter().find(|wanted| !self.commands.iter().any(|command| command == *wanted)).copied()
     }
 }
 
 /// The deadline of one command.
-struct Waiting {
+struct Deadline {
     command: &'static str,
     timeout: Duration,
     deadline: Instant,
 }
 
-impl Waiting {
+impl Deadline {
     fn left(&self) -> Result<Duration, AgentError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         // A socket rejects a zero timeout, so round up to one microsecond.

@@ -25,7 +25,7 @@ impl GuestFile {
     ) -> Result<Self, AgentError> {
         let command = "guest-file-open";
         let answer = connection.call(command, &json!({ "path": path, "mode": mode }), timeout)?;
-        let handle = answer.as_i64().ok_or(AgentError::Nonsense { command, what: "no handle" })?;
+        let handle = answer.as_i64().ok_or(AgentError::Invalid { command, what: "no handle" })?;
         Ok(Self { handle })
     }
 
@@ -42,7 +42,7 @@ impl GuestFile {
             let answer = connection.call(command, &arguments, timeout)?;
             let count = answer["count"].as_u64().and_then(|count| usize::try_from(count).ok());
             let written = count.filter(|count| (1..=part.len()).contains(count));
-            let written = written.ok_or(AgentError::Nonsense { command, what: "invalid byte count" })?;
+            let written = written.ok_or(AgentError::Invalid { command, what: "invalid byte count" })?;
             part = &part[written..];
         }
         Ok(())
@@ -55,20 +55,20 @@ impl GuestFile {
         let answer = connection.call(command, &arguments, timeout)?;
         let text = answer["buf-b64"].as_str().unwrap_or_default();
         let bytes = STANDARD.decode(text);
-        let bytes = bytes.map_err(|_| AgentError::Nonsense { command, what: "invalid base64" })?;
+        let bytes = bytes.map_err(|_| AgentError::Invalid { command, what: "invalid base64" })?;
         if bytes.len() > AGENT_PART_BYTES {
-            return Err(AgentError::Nonsense { command, what: "more bytes than requested" });
+            return Err(AgentError::Invalid { command, what: "more bytes than requested" });
         }
         Ok(bytes)
     }
 
     /// Flushes and closes the file.
     pub(crate) fn close(self, connection: &mut Connection, timeout: Duration) -> Result<(), AgentError> {
-        connection.tell("guest-file-close", json!({ "handle": self.handle }), timeout)
+        connection.execute("guest-file-close", json!({ "handle": self.handle }), timeout)
     }
 }
 
 /// Extracts a required number from a response.
 pub(super) fn number(answer: &Value, key: &'static str, command: &'static str) -> Result<i64, AgentError> {
-    answer[key].as_i64().ok_or(AgentError::Nonsense { command, what: "a number is missing" })
+    answer[key].as_i64().ok_or(AgentError::Invalid { command, what: "a number is missing" })
 }

@@ -42,13 +42,13 @@ pub(super) fn run(
     let deadline = Instant::now() + command.deadline;
     let mut run = Run { agent, total: command.deadline, deadline, answered: false };
     run.check_agent()?;
-    let folder = run.prepare()?;
-    let outcome = run.in_folder(&folder, command, input, output);
+    let dir = run.prepare()?;
+    let outcome = run.in_dir(&dir, command, input, output);
     // Without a responsive agent, cleanup is left to the next run.
     if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
-        let cleaned = shell(&mut agent.lock(), CLEAN, &[&folder], AGENT_ANSWER_TIMEOUT);
+        let cleaned = shell(&mut agent.lock(), CLEAN, &[&dir], AGENT_ANSWER_TIMEOUT);
         if let Err(error) = cleaned {
-            tracing::debug!(%error, folder, "cannot remove a guest program's directory");
+            tracing::debug!(%error, dir, "cannot remove a guest program's directory");
         }
     }
     outcome
@@ -64,32 +64,32 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// The timeout for the next command.
-    fn patience(&self) -> Result<Duration, GuestError> {
+    fn timeout(&self) -> Result<Duration, GuestError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() { Err(self.too_late()) } else { Ok(left.min(AGENT_ANSWER_TIMEOUT)) }
+        if left.is_zero() { Err(self.timed_out()) } else { Ok(left.min(AGENT_ANSWER_TIMEOUT)) }
     }
 
-    fn too_late(&self) -> GuestError {
+    fn timed_out(&self) -> GuestError {
         GuestError::Deadline { deadline: self.total }
     }
 
     fn explain(&self, doing: &'static str, error: AgentError) -> GuestError {
         match error {
             AgentError::Closed | AgentError::Io { .. } => GuestError::Lost { source: error.into() },
-            AgentError::Silent { .. } if self.answered && Instant::now() >= self.deadline => self.too_late(),
+            AgentError::Silent { .. } if self.answered && Instant::now() >= self.deadline => self.timed_out(),
             AgentError::Silent { .. } => GuestError::Silent { source: error.into() },
-            AgentError::Refused { .. } | AgentError::Nonsense { .. } => {
+            AgentError::Refused { .. } | AgentError::Invalid { .. } => {
                 GuestError::Failed { doing, source: error.into() }
             }
         }
     }
 
     fn check_agent(&mut self) -> Result<(), GuestError> {
-        let patience = self.patience()?;
+        let timeout = self.timeout()?;
         let info =
-            self.agent.lock().info(patience).map_err(|error| self.explain("listing its commands", error))?;
+            self.agent.lock().info(timeout).map_err(|error| self.explain("listing its commands", error))?;
         self.answered = true;
-        match info.lacking(&COMMANDS) {
+        match info.first_missing(&COMMANDS) {
             Some(command) => Err(GuestError::Incapable { version: info.version, command }),
             None => Ok(()),
         }
@@ -97,27 +97,27 @@ impl Run<'_> {
 
     fn prepare(&mut self) -> Result<String, GuestError> {
         let doing = "creating a directory for the program";
-        let patience = self.patience()?;
-        let made = shell(&mut self.agent.lock(), PREPARE, &[], patience)
+        let timeout = self.timeout()?;
+        let made = shell(&mut self.agent.lock(), PREPARE, &[], timeout)
             .map_err(|error| self.explain(doing, error))?;
-        let folder = String::from_utf8_lossy(&made.stdout).into_owned();
-        if made.code == Some(0) && folder.starts_with('/') {
-            return Ok(folder);
+        let dir = String::from_utf8_lossy(&made.stdout).into_owned();
+        if made.code == Some(0) && dir.starts_with('/') {
+            return Ok(dir);
         }
-        let said = String::from_utf8_lossy(&made.stderr).trim().to_owned();
-        Err(GuestError::Failed { doing, source: printable(&said).into() })
+        let stderr = String::from_utf8_lossy(&made.stderr).trim().to_owned();
+        Err(GuestError::Failed { doing, source: printable(&stderr).into() })
     }
 
-    fn in_folder(
+    fn in_dir(
         &mut self,
-        folder: &str,
+        dir: &str,
         command: &GuestCommand,
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError> {
-        let input_bytes = self.upload(&format!("{folder}/in"), input)?;
-        let pid = self.start(folder, command)?;
-        let watched = self.watch(folder, pid, output);
+        let input_bytes = self.upload(&format!("{dir}/in"), input)?;
+        let pid = self.start(dir, command)?;
+        let watched = self.watch(dir, pid, output);
         if matches!(&watched, Err(error) if !matches!(error, GuestError::Lost { .. })) {
             // Kill the program, because nothing will wait for it.
             let ended = shell(&mut self.agent.lock(), END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT);
@@ -126,7 +126,7 @@ impl Run<'_> {
             }
         }
         let (ending, output_bytes) = watched?;
-        let stderr_tail = self.tail(&format!("{folder}/err"))?;
+        let stderr_tail = self.tail(&format!("{dir}/err"))?;
         let part = |key: &str| ending[key].as_i64().and_then(|number| i32::try_from(number).ok());
         Ok(GuestExit {
             code: part("exitcode"),
@@ -148,14 +148,14 @@ impl Run<'_> {
             if count == 0 {
                 break;
             }
-            let patience = self.patience()?;
+            let timeout = self.timeout()?;
             let opened = match file {
                 Some(file) => Ok(file),
-                None => GuestFile::open(&mut self.agent.lock(), path, "w", patience),
+                None => GuestFile::open(&mut self.agent.lock(), path, "w", timeout),
             };
             let opened = opened.map_err(|error| self.explain(doing, error))?;
             file = Some(opened);
-            let written = opened.write(&mut self.agent.lock(), &part[..count], patience);
+            let written = opened.write(&mut self.agent.lock(), &part[..count], timeout);
             if let Err(error) = written {
                 let _ = opened.close(&mut self.agent.lock(), AGENT_ANSWER_TIMEOUT);
                 return Err(self.explain(doing, error));
@@ -163,33 +163,33 @@ impl Run<'_> {
             total += count as u64;
         }
         if let Some(file) = file {
-            let patience = self.patience()?;
-            file.close(&mut self.agent.lock(), patience).map_err(|error| self.explain(doing, error))?;
+            let timeout = self.timeout()?;
+            file.close(&mut self.agent.lock(), timeout).map_err(|error| self.explain(doing, error))?;
         }
         Ok(total)
     }
 
-    fn start(&mut self, folder: &str, command: &GuestCommand) -> Result<i64, GuestError> {
+    fn start(&mut self, dir: &str, command: &GuestCommand) -> Result<i64, GuestError> {
         let doing = "starting the program";
         let mut environment = BTreeMap::from([("PATH", PATH), ("HOME", "/")]);
         environment.extend(command.environment.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        environment.insert("SUSTAIN_RUN", folder);
+        environment.insert("SUSTAIN_RUN", dir);
         let environment: Vec<String> =
             environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let mut arguments = vec!["-c", START, "sh", folder, command.program.as_str()];
+        let mut arguments = vec!["-c", START, "sh", dir, command.program.as_str()];
         arguments.extend(command.arguments.iter().map(String::as_str));
         let call = json!({ "path": "/bin/sh", "arg": arguments, "env": environment });
-        let patience = self.patience()?;
-        let answer = self.agent.lock().call("guest-exec", &call, patience);
+        let timeout = self.timeout()?;
+        let answer = self.agent.lock().call("guest-exec", &call, timeout);
         let pid = answer.and_then(|answer| number(&answer, "pid", "guest-exec"));
         pid.map_err(|error| self.explain(doing, error))
     }
 
     /// Copies output until the program exits. Returns its status and the number of bytes copied.
-    fn watch(&mut self, folder: &str, pid: i64, output: &mut dyn Write) -> Result<(Value, u64), GuestError> {
+    fn watch(&mut self, dir: &str, pid: i64, output: &mut dyn Write) -> Result<(Value, u64), GuestError> {
         let doing = "reading the program's output";
-        let patience = self.patience()?;
-        let file = GuestFile::open(&mut self.agent.lock(), &format!("{folder}/out"), "r", patience)
+        let timeout = self.timeout()?;
+        let file = GuestFile::open(&mut self.agent.lock(), &format!("{dir}/out"), "r", timeout)
             .map_err(|error| self.explain(doing, error))?;
         let outcome = self.follow(file, pid, output);
         if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
@@ -209,45 +209,44 @@ impl Run<'_> {
         let mut total = 0;
         loop {
             // Query the status first, so that the read after an exit sees all output.
-            let patience = self.patience()?;
-            let status = self.agent.lock().call("guest-exec-status", &json!({ "pid": pid }), patience);
+            let timeout = self.timeout()?;
+            let status = self.agent.lock().call("guest-exec-status", &json!({ "pid": pid }), timeout);
             let status = status.map_err(|error| match error {
                 // The agent forgets a process only if the agent was restarted.
                 AgentError::Refused { .. } => GuestError::Lost { source: error.into() },
                 error => self.explain("polling the program's status", error),
             })?;
-            let carried = self.carry(file, output)?;
-            total += carried;
+            let copied = self.copy_output(file, output)?;
+            total += copied;
             if status["exited"].as_bool() == Some(true) {
                 output.flush().map_err(|source| GuestError::Output { source })?;
                 return Ok((status, total));
             }
-            pause =
-                if carried > 0 { POLL_INTERVAL } else { (pause * 2).min(limits::AGENT_POLL_INTERVAL_MAX) };
-            std::thread::sleep(pause.min(self.patience()?));
+            pause = if copied > 0 { POLL_INTERVAL } else { (pause * 2).min(limits::AGENT_POLL_INTERVAL_MAX) };
+            std::thread::sleep(pause.min(self.timeout()?));
         }
     }
 
     /// Copies the output that is currently available.
-    fn carry(&mut self, file: GuestFile, output: &mut dyn Write) -> Result<u64, GuestError> {
-        let mut carried = 0;
+    fn copy_output(&mut self, file: GuestFile, output: &mut dyn Write) -> Result<u64, GuestError> {
+        let mut copied = 0;
         loop {
-            let patience = self.patience()?;
-            let part = file.read(&mut self.agent.lock(), patience);
+            let timeout = self.timeout()?;
+            let part = file.read(&mut self.agent.lock(), timeout);
             let part = part.map_err(|error| self.explain("reading the program's output", error))?;
             if part.is_empty() {
-                return Ok(carried);
+                return Ok(copied);
             }
             output.write_all(&part).map_err(|source| GuestError::Output { source })?;
-            carried += part.len() as u64;
+            copied += part.len() as u64;
         }
     }
 
     /// The end of the program's standard error.
     fn tail(&mut self, path: &str) -> Result<String, GuestError> {
         let script = format!("tail -c {} \"$1\"", limits::GUEST_STDERR_BYTES_MAX);
-        let patience = self.patience()?;
-        let read = shell(&mut self.agent.lock(), &script, &[path], patience);
+        let timeout = self.timeout()?;
+        let read = shell(&mut self.agent.lock(), &script, &[path], timeout);
         let read = read.map_err(|error| self.explain("reading the program's standard error", error))?;
         Ok(printable(&String::from_utf8_lossy(&read.stdout)))
     }

@@ -18,25 +18,25 @@ use crate::driver::{GuestAgent, GuestCommand};
 use crate::error::GuestError;
 use crate::limits::AGENT_PART_BYTES;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A qemu-ga process, killed on drop.
 struct RealAgent {
     process: Child,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl RealAgent {
     fn start(settings: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        Self { process: spawn(folder.path(), settings), folder }
+        let dir = tempfile::tempdir().unwrap();
+        Self { process: spawn(dir.path(), settings), dir }
     }
 
     /// Replaces the agent with a new process on the same socket.
     fn restart(&mut self) {
         self.end();
-        fs::remove_file(self.folder.path().join("socket")).unwrap();
-        self.process = spawn(self.folder.path(), &[]);
+        fs::remove_file(self.dir.path().join("socket")).unwrap();
+        self.process = spawn(self.dir.path(), &[]);
     }
 
     fn end(&mut self) {
@@ -47,9 +47,9 @@ impl RealAgent {
     fn connect(&mut self) -> UnixStream {
         let started = Instant::now();
         loop {
-            match UnixStream::connect(self.folder.path().join("socket")) {
+            match UnixStream::connect(self.dir.path().join("socket")) {
                 Ok(stream) => return stream,
-                Err(error) => assert!(started.elapsed() < PATIENCE, "qemu-ga does not listen: {error}"),
+                Err(error) => assert!(started.elapsed() < TIMEOUT, "qemu-ga does not listen: {error}"),
             }
             assert_eq!(self.process.try_wait().unwrap(), None, "qemu-ga has exited");
             thread::sleep(Duration::from_millis(5));
@@ -63,7 +63,7 @@ impl Drop for RealAgent {
     }
 }
 
-fn spawn(folder: &Path, settings: &[&str]) -> Child {
+fn spawn(dir: &Path, settings: &[&str]) -> Child {
     let guest = std::env::var_os("SUSTAIN_GUEST_DIR").map_or_else(
         || PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/guest")),
         PathBuf::from,
@@ -74,10 +74,10 @@ fn spawn(folder: &Path, settings: &[&str]) -> Child {
     // Use the libraries of the agent's package, not the host's.
     let mut command = Command::new(parts.join("lib/ld-linux-x86-64.so.2"));
     command.arg("--library-path").arg(parts.join("lib")).arg(program);
-    command.args(["--method", "unix-listen", "--path"]).arg(folder.join("socket"));
-    command.arg("--statedir").arg(folder).arg("--pidfile").arg(folder.join("pid"));
+    command.args(["--method", "unix-listen", "--path"]).arg(dir.join("socket"));
+    command.arg("--statedir").arg(dir).arg("--pidfile").arg(dir.join("pid"));
     // A private TMPDIR isolates the agents of concurrent tests.
-    command.env("TMPDIR", folder).stdin(Stdio::null()).stderr(Stdio::null());
+    command.env("TMPDIR", dir).stdin(Stdio::null()).stderr(Stdio::null());
     command.args(settings).spawn().unwrap()
 }
 
@@ -87,7 +87,7 @@ fn shell(script: &str, arguments: &[&str]) -> GuestCommand {
         program: "sh".to_owned(),
         arguments: line.into_iter().map(str::to_owned).collect(),
         environment: vec![("GREETING".to_owned(), "good day".to_owned())],
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
     }
 }
 
@@ -98,7 +98,7 @@ fn run(agent: &Agent, command: &GuestCommand) -> Result<(super::GuestExit, Strin
 }
 
 #[test]
-fn a_program_gets_its_input_and_gives_its_output_in_parts() {
+fn input_and_output_are_transferred_in_parts() {
     let mut real = RealAgent::start(&[]);
     let agent = Agent::new(real.connect());
     // Several parts, the last one partial, with all byte values.
@@ -136,19 +136,19 @@ fn a_program_gets_its_input_and_gives_its_output_in_parts() {
 }
 
 #[test]
-fn output_comes_while_the_program_runs() {
+fn output_is_streamed_while_the_program_runs() {
     let mut real = RealAgent::start(&[]);
     let agent = Agent::new(real.connect());
     let (sender, seen) = mpsc::sync_channel(8);
-    let gate = real.folder.path().join("gate");
+    let gate = real.dir.path().join("gate");
     let waiting = shell(
         r#"echo first; until [ -e "$1" ]; do sleep 0.02; done; echo second"#,
         &[gate.to_str().unwrap()],
     );
     let running = thread::spawn(move || agent.run(&waiting, &mut io::empty(), &mut Sending(sender)));
-    assert_eq!(seen.recv_timeout(PATIENCE).unwrap(), b"first\n");
+    assert_eq!(seen.recv_timeout(TIMEOUT).unwrap(), b"first\n");
     fs::write(gate, "").unwrap();
-    assert_eq!(seen.recv_timeout(PATIENCE).unwrap(), b"second\n");
+    assert_eq!(seen.recv_timeout(TIMEOUT).unwrap(), b"second\n");
     assert_eq!(running.join().unwrap().unwrap().code, Some(0));
 }
 
@@ -157,7 +157,7 @@ fn wait_for_end(pid: &str) {
     let started = Instant::now();
     let stat = format!("/proc/{}/stat", pid.trim());
     while fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z ")) {
-        assert!(started.elapsed() < PATIENCE, "process {pid} still runs");
+        assert!(started.elapsed() < TIMEOUT, "process {pid} still runs");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -176,10 +176,10 @@ impl Write for Sending {
 }
 
 #[test]
-fn a_program_that_takes_too_long_is_ended_with_all_that_it_started() {
+fn a_timeout_kills_the_program_and_its_children() {
     let mut real = RealAgent::start(&[]);
     let agent = Agent::new(real.connect());
-    let note = real.folder.path().join("child");
+    let note = real.dir.path().join("child");
     let script = r#"sleep 600 & echo $! >"$1"; wait"#;
     let command =
         GuestCommand { deadline: Duration::from_millis(700), ..shell(script, &[note.to_str().unwrap()]) };
@@ -190,7 +190,7 @@ fn a_program_that_takes_too_long_is_ended_with_all_that_it_started() {
 }
 
 #[test]
-fn a_sink_that_fails_ends_the_program() {
+fn an_output_error_kills_the_program() {
     let mut real = RealAgent::start(&[]);
     let agent = Agent::new(real.connect());
     let (sender, seen) = mpsc::sync_channel(1);
@@ -203,34 +203,34 @@ fn a_sink_that_fails_ends_the_program() {
 
 /// A restore can leave a partial command from the previous host, and stale responses.
 #[test]
-fn what_was_left_on_the_line_confuses_nobody() {
+fn stale_data_on_the_connection_is_discarded() {
     let mut real = RealAgent::start(&[]);
     let mut stream = real.connect();
     stream.write_all(b"{\"execute\": \"guest-ping\"}\n{\"execute\": \"guest-get-host-name\"}\n").unwrap();
     stream.write_all(b"{\"execute\": \"guest-sync-delimited\", \"arguments\": {\"id\": 12}}\n").unwrap();
     stream.write_all(b"{\"execute\": \"guest-file-wri").unwrap();
     let mut connection = Connection::new(stream.try_clone().unwrap());
-    let info = connection.info(PATIENCE).unwrap();
+    let info = connection.info(TIMEOUT).unwrap();
     assert!(info.commands.iter().any(|command| command == "guest-exec"), "{info:?}");
     // A timeout leaves the same state in an established connection.
     let late = connection.call("guest-info", &json!({}), Duration::from_micros(1)).unwrap_err();
     assert!(matches!(late, AgentError::Silent { .. }), "{late:?}");
-    assert_eq!(connection.call("guest-ping", &json!({}), PATIENCE).unwrap(), json!({}));
-    let refused = connection.call("guest-nothing", &json!({}), PATIENCE).unwrap_err();
+    assert_eq!(connection.call("guest-ping", &json!({}), TIMEOUT).unwrap(), json!({}));
+    let refused = connection.call("guest-nothing", &json!({}), TIMEOUT).unwrap_err();
     assert!(matches!(refused, AgentError::Refused { .. }), "{refused:?}");
-    let missing = GuestFile::open(&mut connection, "/no/such/file", "r", PATIENCE).unwrap_err();
+    let missing = GuestFile::open(&mut connection, "/no/such/file", "r", TIMEOUT).unwrap_err();
     assert!(matches!(missing, AgentError::Refused { .. }), "{missing:?}");
 }
 
 #[test]
-fn a_program_under_way_is_lost_with_its_agent() {
+fn a_running_program_is_lost_when_its_agent_restarts() {
     let mut real = RealAgent::start(&[]);
     let agent = Agent::new(real.connect());
     let (sender, seen) = mpsc::sync_channel(1);
     let running = thread::spawn(move || {
         agent.run(&shell("echo $$; exec sleep 600", &[]), &mut io::empty(), &mut Sending(sender))
     });
-    let pid = seen.recv_timeout(PATIENCE).unwrap();
+    let pid = seen.recv_timeout(TIMEOUT).unwrap();
     real.restart();
     let error = running.join().unwrap().unwrap_err();
     assert!(matches!(error, GuestError::Lost { .. }), "{error:?}");
@@ -243,7 +243,7 @@ fn a_program_under_way_is_lost_with_its_agent() {
 }
 
 #[test]
-fn an_agent_that_may_not_or_does_not_answer_is_told_apart() {
+fn disabled_commands_and_silence_are_distinct_errors() {
     let mut real = RealAgent::start(&["--blacklist", "guest-exec"]);
     let agent = Agent::new(real.connect());
     let error = run(&agent, &shell("true", &[])).unwrap_err();

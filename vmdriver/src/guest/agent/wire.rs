@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_told_from_what_was_left_on_the_line() {
+    fn a_sync_response_is_distinguished_from_stale_data() {
         let number = 77;
         assert!(is_synced(b"\xff{\"return\": 77}", number));
         assert!(is_synced(b"{\"return\": {\"pid\"\xff{\"return\": 77}", number), "after a partial line");
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_and_hostile_ones_are_noise() {
+    fn responses_are_parsed_and_malformed_ones_are_noise() {
         assert_eq!(parse(b"{\"return\": {}, \"id\": 3}"), Answer::Return { id: Some(3), value: json!({}) });
         let refusal = parse(b"{\"error\": {\"class\": \"CommandNotFound\", \"desc\": \"no\\u001b[31m\"}}");
         let expected =

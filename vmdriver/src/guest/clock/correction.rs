@@ -57,7 +57,7 @@ impl Clock {
         loop {
             let sent_ms = host_ms();
             let answer = connection.call(command, &json!({}), AGENT_ANSWER_TIMEOUT)?;
-            let guest_ns = answer.as_i64().ok_or(AgentError::Nonsense { command, what: "no time" })?;
+            let guest_ns = answer.as_i64().ok_or(AgentError::Invalid { command, what: "no time" })?;
             let reading = Reading { host_ms: host_ms(), guest_ms: guest_ns / 1_000_000 };
             let lag = Lag { min_ms: sent_ms - reading.guest_ms, max_ms: reading.lag_ms() };
             attempts += 1;
@@ -90,7 +90,7 @@ impl Clock {
             return Ok(self.measure(connection)?);
         }
         let time = json!({ "time": (host_ms() + CLOCK_LEAD_MS).saturating_mul(1_000_000) });
-        let refused = match connection.tell("guest-set-time", time, AGENT_ANSWER_TIMEOUT) {
+        let refused = match connection.execute("guest-set-time", time, AGENT_ANSWER_TIMEOUT) {
             Err(AgentError::Refused { .. }) => true,
             outcome => outcome.map(|()| false)?,
         };

@@ -22,14 +22,14 @@ const PAGE: usize = PAGE_BYTES as usize;
 
 /// Guest memory and its copy. The copy starts as zeros, so the first scan reports every non-zero page.
 #[derive(Debug)]
-pub(crate) struct Compared {
+pub(crate) struct CompareTracker {
     memory: FileSource,
     copy: File,
     source: FileSource,
     threads: usize,
 }
 
-impl Compared {
+impl CompareTracker {
     pub(crate) fn new(memory: &File) -> io::Result<Self> {
         let memory = FileSource::from_file(memory.try_clone()?)?;
         let copy = memory_file::create_sized("sustain-copy", memory.bytes())?;
@@ -71,8 +71,8 @@ impl Compared {
     }
 }
 
-impl Tracker for Compared {
-    fn look(&mut self, written: &mut PageSet) -> io::Result<()> {
+impl Tracker for CompareTracker {
+    fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
         let chunks = self.filled_chunks()?;
         let part = chunks.len().div_ceil(self.threads).max(1);
         let this = &*self;
@@ -94,7 +94,7 @@ impl Tracker for Compared {
         &self.source
     }
 
-    fn is_still(&self) -> bool {
+    fn is_stable(&self) -> bool {
         true
     }
 }
@@ -106,50 +106,50 @@ mod tests {
 
     const BYTES: u64 = 4 << 20;
 
-    fn look(tracker: &mut Compared) -> PageSet {
+    fn scan(tracker: &mut CompareTracker) -> PageSet {
         let mut found = PageSet::empty(BYTES);
-        tracker.look(&mut found).unwrap();
+        tracker.scan(&mut found).unwrap();
         found
     }
 
     #[test]
-    fn a_look_finds_what_changed_and_the_source_changes_with_looks_only() {
+    fn a_scan_finds_changes_and_only_scans_update_the_source() {
         let memory = memory_file::create_sized("test", BYTES).unwrap();
         memory.write_all_at(&[1; 9_000], 100).unwrap();
-        let mut tracker = Compared::new(&memory).unwrap();
-        assert_eq!(look(&mut tracker).chunk_ranges(), [0..CHUNK_BYTES]);
-        assert_eq!(look(&mut tracker).pages(), 0);
+        let mut tracker = CompareTracker::new(&memory).unwrap();
+        assert_eq!(scan(&mut tracker).chunk_ranges(), [0..CHUNK_BYTES]);
+        assert_eq!(scan(&mut tracker).pages(), 0);
         memory.write_all_at(&[2], BYTES - 1).unwrap();
         memory.write_all_at(&[1, 1], 100).unwrap();
-        let read = |tracker: &Compared, at| {
+        let read = |tracker: &CompareTracker, at| {
             let mut byte = [0];
             tracker.source().read_at(at, &mut byte).unwrap();
             byte[0]
         };
         assert_eq!(read(&tracker, BYTES - 1), 0);
-        let found = look(&mut tracker);
+        let found = scan(&mut tracker);
         assert_eq!((found.pages(), found.chunk_ranges()), (1, vec![BYTES - CHUNK_BYTES..BYTES]));
         assert_eq!(read(&tracker, BYTES - 1), 2);
         // A value that is changed and restored between scans is unchanged. Zeroing is a change.
         memory.write_all_at(&[3], 200).unwrap();
         memory.write_all_at(&[1], 200).unwrap();
-        assert_eq!(look(&mut tracker).pages(), 0);
+        assert_eq!(scan(&mut tracker).pages(), 0);
         memory.write_all_at(&[0; 9_000], 100).unwrap();
-        assert_eq!(look(&mut tracker).pages(), 3);
+        assert_eq!(scan(&mut tracker).pages(), 3);
         assert_eq!(read(&tracker, 200), 0);
     }
 
     #[test]
-    fn every_chunk_belongs_to_a_thread() {
+    fn every_chunk_is_compared_with_any_number_of_threads() {
         for threads in [1, 2, 3, 64, 65] {
             let memory = memory_file::create_sized("test", BYTES).unwrap();
-            let mut tracker = Compared::new(&memory).unwrap();
+            let mut tracker = CompareTracker::new(&memory).unwrap();
             tracker.threads = threads;
             for chunk in 0..BYTES / CHUNK_BYTES {
                 memory.write_all_at(b"x", chunk * CHUNK_BYTES + chunk).unwrap();
             }
-            assert_eq!(look(&mut tracker).chunk_ranges(), [0..BYTES], "{threads} threads");
-            assert_eq!(look(&mut tracker).pages(), 0);
+            assert_eq!(scan(&mut tracker).chunk_ranges(), [0..BYTES], "{threads} threads");
+            assert_eq!(scan(&mut tracker).pages(), 0);
         }
     }
 }

@@ -8,29 +8,29 @@ use sustain_store::{FileSource, RegionSource};
 
 use super::Tracker;
 use super::pagemap::Pagemap;
-use super::preload::{Announcement, Obstacle, Protection};
+use super::preload::{Preload, Protection, TrackingError};
 use crate::memory::page_set::PageSet;
 
 /// Finds written pages by their cleared write protection. Readers get live guest memory.
 #[derive(Debug)]
-pub(crate) struct Protected {
+pub(crate) struct KernelTracker {
     pagemap: Pagemap,
     source: FileSource,
     /// The userfaultfd. The protection lasts while it is open.
     _descriptor: OwnedFd,
 }
 
-impl Protected {
+impl KernelTracker {
     /// Receives the preloaded library's report and performs a first scan, which adds QEMU's writes so far to the set.
     /// That scan also detects an unsupported or forbidden ioctl before the first snapshot.
     pub(crate) fn new(
-        announcement: Announcement,
+        preload: Preload,
         pid: u32,
         memory: &File,
         written: &mut PageSet,
-    ) -> Result<Self, Obstacle> {
-        let Protection { descriptor, address, bytes } = announcement.receive(pid)?;
-        let failed = |source| Obstacle::Look { source };
+    ) -> Result<Self, TrackingError> {
+        let Protection { descriptor, address, bytes } = preload.receive(pid)?;
+        let failed = |source| TrackingError::Scan { source };
         let mut pagemap = Pagemap::open(pid, address, bytes).map_err(failed)?;
         pagemap.scan(written).map_err(failed)?;
         let source = memory.try_clone().and_then(FileSource::from_file).map_err(failed)?;
@@ -38,8 +38,8 @@ impl Protected {
     }
 }
 
-impl Tracker for Protected {
-    fn look(&mut self, written: &mut PageSet) -> io::Result<()> {
+impl Tracker for KernelTracker {
+    fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
         self.pagemap.scan(written)
     }
 
@@ -47,7 +47,7 @@ impl Tracker for Protected {
         &self.source
     }
 
-    fn is_still(&self) -> bool {
+    fn is_stable(&self) -> bool {
         false
     }
 }

@@ -19,9 +19,9 @@ use std::io;
 use sustain_store::RegionSource;
 
 use super::page_set::PageSet;
-use compare::Compared;
-pub(crate) use kernel::Protected;
-pub(crate) use preload::{Announcement, Obstacle};
+use compare::CompareTracker;
+pub(crate) use kernel::KernelTracker;
+pub(crate) use preload::{Preload, TrackingError};
 
 /// Finds written pages.
 pub(crate) trait Tracker: Send {
@@ -29,13 +29,13 @@ pub(crate) trait Tracker: Send {
     ///
     /// # Errors
     /// If the scan fails partway. The caller must then treat every page as written.
-    fn look(&mut self, written: &mut PageSet) -> io::Result<()>;
+    fn scan(&mut self, written: &mut PageSet) -> io::Result<()>;
 
     /// The source from which to read the pages that a scan reported.
     fn source(&self) -> &dyn RegionSource;
 
     /// Whether the source changes only during scans. Otherwise it changes while the guest runs.
-    fn is_still(&self) -> bool;
+    fn is_stable(&self) -> bool;
 }
 
 /// Chooses the tracker for this QEMU, and adds earlier writes to the set: all pages, if they are unknown.
@@ -43,17 +43,17 @@ pub(crate) trait Tracker: Send {
 /// # Errors
 /// If the comparing tracker cannot create its copy.
 pub(crate) fn choose(
-    announcement: Option<Announcement>,
+    preload: Option<Preload>,
     pid: u32,
     memory: &File,
     written: &mut PageSet,
 ) -> io::Result<Box<dyn Tracker>> {
-    if let Some(announcement) = announcement {
-        match Protected::new(announcement, pid, memory, written) {
+    if let Some(preload) = preload {
+        match KernelTracker::new(preload, pid, memory, written) {
             Ok(tracker) => return Ok(Box::new(tracker)),
-            Err(obstacle) => obstacle.warn_once(),
+            Err(error) => error.warn_once(),
         }
     }
     written.fill();
-    Ok(Box::new(Compared::new(memory)?))
+    Ok(Box::new(CompareTracker::new(memory)?))
 }

@@ -30,10 +30,10 @@ const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libsustain_prel
 
 /// Why kernel write tracking is unavailable.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Obstacle {
+pub(crate) enum TrackingError {
     /// The library file or the socket cannot be created.
     #[error("cannot pass the tracking library to QEMU: {source}")]
-    Announce {
+    Setup {
         /// The underlying error.
         source: io::Error,
     },
@@ -42,7 +42,7 @@ pub(crate) enum Obstacle {
     NotLoaded,
     /// The probe's QEMU failed to start.
     #[error("cannot start QEMU for the probe: {reason}")]
-    Trial {
+    Probe {
         /// The error, with QEMU's last output.
         reason: String,
     },
@@ -65,26 +65,26 @@ pub(crate) enum Obstacle {
     },
     /// The process's page map cannot be scanned.
     #[error("cannot scan for written pages: {source}")]
-    Look {
+    Scan {
         /// The underlying error.
         source: io::Error,
     },
 }
 
-impl Obstacle {
+impl TrackingError {
     /// How to fix the problem.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
-            Self::Announce { .. } | Self::NotLoaded | Self::NoReport { .. } => {
+            Self::Setup { .. } | Self::NotLoaded | Self::NoReport { .. } => {
                 "QEMU must be dynamically linked, and have no more privileges than this program"
             }
-            Self::Trial { .. } => "fix the error that QEMU reports: it would also prevent VMs from starting",
+            Self::Probe { .. } => "fix the error that QEMU reports: it would also prevent VMs from starting",
             Self::Child => "a wrapper script must `exec` QEMU, or QEMU would outlive a killed node",
             Self::Refused { step: OPENING, .. } => {
                 "allow userfaultfd in the container's seccomp profile, or give this user access to /dev/userfaultfd"
             }
             Self::Refused { .. } => "Linux 6.7 or newer is needed",
-            Self::Look { source } => match source.kind() {
+            Self::Scan { source } => match source.kind() {
                 io::ErrorKind::PermissionDenied => {
                     "/proc/PID/pagemap of a child must be readable: run as the same user as QEMU, with no fewer \
                      capabilities"
@@ -96,8 +96,8 @@ impl Obstacle {
 
     /// Logs a warning, at most once per process.
     pub(crate) fn warn_once(&self) {
-        static SAID: Once = Once::new();
-        SAID.call_once(|| {
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| {
             tracing::warn!(
                 reason = %self,
                 hint = self.hint(),
@@ -110,19 +110,19 @@ impl Obstacle {
 
 const OPENING: &str = "userfaultfd is unavailable";
 
-fn refused(step: Step, errno: i32) -> Obstacle {
+fn refused(step: Step, errno: i32) -> TrackingError {
     let step = match step {
         Step::Open => OPENING,
         Step::Features => "userfaultfd does not support asynchronous write protection",
         Step::Register => "cannot register guest memory with userfaultfd",
         Step::Protect | Step::Done => "cannot write-protect guest memory with userfaultfd",
     };
-    Obstacle::Refused { step, source: io::Error::from_raw_os_error(errno) }
+    TrackingError::Refused { step, source: io::Error::from_raw_os_error(errno) }
 }
 
 /// The library file, and the socket that awaits its report.
 #[derive(Debug)]
-pub(crate) struct Announcement {
+pub(crate) struct Preload {
     listener: UnixListener,
     library: File,
     text: OsString,
@@ -140,10 +140,10 @@ pub(crate) struct Protection {
     pub(crate) bytes: u64,
 }
 
-impl Announcement {
+impl Preload {
     /// Prepares tracking of this memory file for a QEMU that is about to start.
-    pub(crate) fn new(memory: &File) -> Result<Self, Obstacle> {
-        Self::try_new(memory).map_err(|source| Obstacle::Announce { source })
+    pub(crate) fn new(memory: &File) -> Result<Self, TrackingError> {
+        Self::try_new(memory).map_err(|source| TrackingError::Setup { source })
     }
 
     fn try_new(memory: &File) -> io::Result<Self> {
@@ -179,8 +179,8 @@ impl Announcement {
     }
 
     /// Receives the report from this process, which must have mapped its memory by now.
-    pub(crate) fn receive(self, pid: u32) -> Result<Protection, Obstacle> {
-        let no_report = |source| Obstacle::NoReport { source };
+    pub(crate) fn receive(self, pid: u32) -> Result<Protection, TrackingError> {
+        let no_report = |source| TrackingError::NoReport { source };
         let connection = self.accept(pid)?;
         connection.set_read_timeout(Some(PRELOAD_REPORT_TIMEOUT)).map_err(no_report)?;
         let (report, descriptor) = receive_report(&connection).map_err(no_report)?;
@@ -194,21 +194,21 @@ impl Announcement {
     }
 
     /// Does not block: the library connects when the memory is mapped, or never.
-    fn accept(&self, pid: u32) -> Result<UnixStream, Obstacle> {
-        let mut obstacle = Obstacle::NotLoaded;
+    fn accept(&self, pid: u32) -> Result<UnixStream, TrackingError> {
+        let mut error = TrackingError::NotLoaded;
         for _ in 0..PRELOAD_STRANGERS_MAX {
             let Ok((connection, _)) = self.listener.accept() else { break };
             let Ok(peer) = sockopt::socket_peercred(&connection) else { continue };
             if peer.pid.as_raw_nonzero().get().unsigned_abs() == pid {
-                connection.set_nonblocking(false).map_err(|source| Obstacle::NoReport { source })?;
+                connection.set_nonblocking(false).map_err(|source| TrackingError::NoReport { source })?;
                 return Ok(connection);
             }
             // The started process leads its own group, which its children inherit.
             if getpgid(Some(peer.pid)).is_ok_and(|group| group.as_raw_nonzero().get().unsigned_abs() == pid) {
-                obstacle = Obstacle::Child;
+                error = TrackingError::Child;
             }
         }
-        Err(obstacle)
+        Err(error)
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
     const INVALID: i32 = 22;
 
     #[test]
-    fn what_stands_in_the_way_is_told_with_what_to_set() {
+    fn every_error_has_a_reason_and_a_hint() {
         let cases = [
             (
                 refused(Step::Open, NOT_PERMITTED),
@@ -247,17 +247,17 @@ mod tests {
             ),
             (refused(Step::Features, INVALID), "does not support asynchronous write protection", "Linux 6.7"),
             (
-                Obstacle::Look { source: io::ErrorKind::PermissionDenied.into() },
+                TrackingError::Scan { source: io::ErrorKind::PermissionDenied.into() },
                 "cannot scan",
                 "the same user",
             ),
-            (Obstacle::Look { source: io::Error::from_raw_os_error(25) }, "cannot scan", "Linux 6.7"),
-            (Obstacle::NotLoaded, "did not load", "dynamically linked"),
-            (Obstacle::Child, "is a child", "`exec`"),
+            (TrackingError::Scan { source: io::Error::from_raw_os_error(25) }, "cannot scan", "Linux 6.7"),
+            (TrackingError::NotLoaded, "did not load", "dynamically linked"),
+            (TrackingError::Child, "is a child", "`exec`"),
         ];
-        for (obstacle, reason, hint) in cases {
-            assert!(obstacle.to_string().contains(reason), "{obstacle}");
-            assert!(obstacle.hint().contains(hint), "{obstacle}: {}", obstacle.hint());
+        for (error, reason, hint) in cases {
+            assert!(error.to_string().contains(reason), "{error}");
+            assert!(error.hint().contains(hint), "{error}: {}", error.hint());
         }
     }
 }

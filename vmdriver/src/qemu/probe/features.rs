@@ -38,11 +38,11 @@ fn find(qemu: &Path) -> io::Result<QemuFeatures> {
         line.extend(options.iter().chain(&["-L", "help"]).map(OsString::from));
         run_for_output(&line, limits::VERSION_TIMEOUT)
     };
-    let (folders, sandbox) = match list(&["-sandbox", SANDBOX]) {
-        Ok(folders) => (folders, true),
+    let (dirs, sandbox) = match list(&["-sandbox", SANDBOX]) {
+        Ok(dirs) => (dirs, true),
         Err(_) => (list(&[])?, false),
     };
-    let firmware = folders.lines().map(|folder| Path::new(folder).join(FIRMWARE)).find(|path| path.is_file());
+    let firmware = dirs.lines().map(|dir| Path::new(dir).join(FIRMWARE)).find(|path| path.is_file());
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("its firmware {FIRMWARE} is missing"));
     Ok(QemuFeatures { firmware: firmware.ok_or_else(missing)?, sandbox })
 }

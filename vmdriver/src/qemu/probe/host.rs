@@ -38,7 +38,7 @@ pub(crate) fn find_qemu(spec: &VmSpec) -> Result<PathBuf, CheckError> {
 fn find_program(wanted: &Path, search_path: &OsStr) -> io::Result<PathBuf> {
     let is_bare = wanted.components().count() == 1 && !wanted.has_root();
     let candidates: Vec<PathBuf> = if is_bare {
-        std::env::split_paths(search_path).map(|folder| folder.join(wanted)).collect()
+        std::env::split_paths(search_path).map(|dir| dir.join(wanted)).collect()
     } else {
         vec![wanted.to_owned()]
     };
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_and_others_refused() {
+    fn versions_are_parsed_and_other_output_is_rejected() {
         assert_eq!(parse_version("QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)"), Some((7, 2)));
         assert_eq!(parse_version("QEMU emulator version 10.0.2 (Debian)"), Some((10, 0)));
         for other in ["", "QEMU emulator version ", "QEMU emulator version x.y", "bash, version 5.2"] {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_found_on_the_path_or_by_it() {
+    fn programs_are_found_by_name_or_by_path() {
         let path = OsStr::new("/nowhere:/bin:/usr/bin");
         assert_eq!(find_program(Path::new("sh"), path).unwrap(), Path::new("/bin/sh"));
         assert_eq!(find_program(Path::new("/bin/sh"), OsStr::new("")).unwrap(), Path::new("/bin/sh"));

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_probe_tells_working_from_not_working() {
+    fn the_probe_succeeds_only_with_a_working_accelerator() {
         let qemu = Path::new("qemu-system-x86_64");
         assert!(probe(qemu, "tcg", "qemu64").unwrap(), "is QEMU installed? run `make setup`");
         assert!(!probe(qemu, "no-such-accelerator", "qemu64").unwrap());

@@ -8,9 +8,9 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::limits;
 use crate::memory::page_set::{CHUNK_BYTES, PageSet};
-use crate::memory::tracking::{Announcement, Obstacle, Protected};
+use crate::memory::tracking::{KernelTracker, Preload, TrackingError};
 use crate::qemu::command_line::{QemuFeatures, SANDBOX};
-use crate::qmp::{Client, ending};
+use crate::qmp::{Client, exit_report};
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
 
@@ -41,23 +41,23 @@ pub(crate) fn obstacle(qemu: &Path, features: &QemuFeatures) -> Finding {
     finding
 }
 
-fn try_tracking(qemu: &Path, features: &QemuFeatures) -> Result<Protected, Obstacle> {
-    let failed = |source| Obstacle::Announce { source };
+fn try_tracking(qemu: &Path, features: &QemuFeatures) -> Result<KernelTracker, TrackingError> {
+    let failed = |source| TrackingError::Setup { source };
     let memory = memory_file::create_sized("sustain-probe", BYTES).map_err(failed)?;
-    let announcement = Announcement::new(&memory)?;
+    let preload = Preload::new(&memory)?;
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
     let launch = Launch {
-        command_line: announcement.wrap(command_line(qemu, features)),
+        command_line: preload.wrap(command_line(qemu, features)),
         stdin: memory.try_clone().map_err(failed)?.into(),
         stdout: theirs.into(),
         console: None,
     };
     let process = Process::start(launch).map_err(failed)?;
     let _qmp = Client::connect(ours, limits::QEMU_START_TIMEOUT).map_err(|error| {
-        let ended = ending(&process, &error).map(|report| report.to_string());
-        Obstacle::Trial { reason: ended.unwrap_or_else(|| error.to_string()) }
+        let ended = exit_report(&process, &error).map(|report| report.to_string());
+        TrackingError::Probe { reason: ended.unwrap_or_else(|| error.to_string()) }
     })?;
-    Protected::new(announcement, process.pid(), &memory, &mut PageSet::empty(BYTES))
+    KernelTracker::new(preload, process.pid(), &memory, &mut PageSet::empty(BYTES))
 }
 
 fn command_line(qemu: &Path, features: &QemuFeatures) -> Vec<OsString> {

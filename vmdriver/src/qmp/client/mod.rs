@@ -14,7 +14,7 @@ use super::message::{Event, Message, parse};
 use crate::error::QmpError;
 use crate::limits::{QMP_EVENTS_MAX, QMP_LINE_BYTES_MAX, QMP_WATCH_TIMEOUT};
 use crate::sys::lines::{LineTooLong, Lines};
-use crate::sys::timeout::{Patience, STEP};
+use crate::sys::timeout::{ActiveTimeout, STEP};
 
 /// Bytes read at once.
 const READ_BYTES: usize = 16 * 1024;
@@ -29,7 +29,7 @@ pub(crate) struct Client {
     port_changes: BTreeMap<String, bool>,
     next_id: u64,
     version: (u64, u64, u64),
-    silent: Option<Duration>,
+    unresponsive: Option<Duration>,
 }
 
 impl Client {
@@ -42,7 +42,7 @@ impl Client {
             port_changes: BTreeMap::new(),
             next_id: 1,
             version: (0, 0, 0),
-            silent: None,
+            unresponsive: None,
         };
         let deadline = Deadline::new("the greeting", timeout);
         match client.receive(&deadline)? {
@@ -179,7 +179,7 @@ impl Client {
         let id = self.next_id;
         self.next_id += 1;
         // After one timeout, use a shorter one until QEMU responds again.
-        let timeout = if self.silent.is_some() { timeout.min(QMP_WATCH_TIMEOUT) } else { timeout };
+        let timeout = if self.unresponsive.is_some() { timeout.min(QMP_WATCH_TIMEOUT) } else { timeout };
         let mut line = json!({ "execute": command, "arguments": arguments, "id": id }).to_string();
         line.push('\n');
         let deadline = Deadline::new(command, timeout);
@@ -213,16 +213,16 @@ impl Client {
     }
 
     /// The sum of consecutive timeouts, or `None` if QEMU has sent anything since the last one.
-    pub(crate) fn silent(&self) -> Option<Duration> {
-        self.silent
+    pub(crate) fn unresponsive(&self) -> Option<Duration> {
+        self.unresponsive
     }
 
     fn receive(&mut self, deadline: &Deadline) -> Result<Message, QmpError> {
         let received = self.receive_in_time(deadline);
         match &received {
-            Ok(_) => self.silent = None,
+            Ok(_) => self.unresponsive = None,
             Err(QmpError::Timeout { timeout, .. }) => {
-                self.silent = Some(self.silent.unwrap_or_default() + *timeout);
+                self.unresponsive = Some(self.unresponsive.unwrap_or_default() + *timeout);
             }
             Err(_) => {}
         }
@@ -295,18 +295,18 @@ fn send_with(stream: &UnixStream, bytes: &[u8], descriptor: BorrowedFd<'_>) -> i
 struct Deadline {
     what: &'static str,
     timeout: Duration,
-    patience: Patience,
+    remaining: ActiveTimeout,
 }
 
 impl Deadline {
     fn new(what: &'static str, timeout: Duration) -> Self {
-        Self { what, timeout, patience: Patience::new(timeout, Instant::now()) }
+        Self { what, timeout, remaining: ActiveTimeout::new(timeout, Instant::now()) }
     }
 
     /// The remaining time, capped at one step. A socket rejects a zero timeout, so it is rounded up to one
     /// microsecond.
     fn left(&self) -> Result<Duration, QmpError> {
-        let left = self.patience.left(Instant::now()).min(STEP);
+        let left = self.remaining.left(Instant::now()).min(STEP);
         if left.is_zero() { Err(self.missed()) } else { Ok(left.max(Duration::from_micros(1))) }
     }
 

@@ -10,7 +10,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use super::*;
 
 const GREETING: &str = r#"{"QMP":{"version":{"qemu":{"micro":2,"minor":0,"major":10}}}}"#;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A mock QEMU that answers each line with the next text, substituting `ID`, and then disconnects.
 fn qemu(greeting: &str, answers: &[&str]) -> (UnixStream, JoinHandle<Vec<String>>) {
@@ -43,38 +43,38 @@ fn qemu(greeting: &str, answers: &[&str]) -> (UnixStream, JoinHandle<Vec<String>
 const OK: &str = r#"{"return":{},"id":ID}"#;
 
 #[test]
-fn commands_events_and_late_answers_are_kept_apart() {
+fn responses_events_and_late_responses_are_distinguished() {
     let stop = r#"{"timestamp":{"seconds":5,"microseconds":0},"event":"STOP"}"#;
     let noise = format!(r#"{{"return":{{"late":1}},"id":99}}{0}{stop}{0}{OK}"#, "\n");
     let (stream, thread) = qemu(GREETING, &[OK, &noise, r#"{"error":{"desc":"no"},"id":ID}"#]);
-    let mut client = Client::connect(stream, PATIENCE).unwrap();
+    let mut client = Client::connect(stream, TIMEOUT).unwrap();
     assert_eq!(client.version(), (10, 0, 2));
-    assert_eq!(client.execute("stop", json!({}), PATIENCE).unwrap(), json!({}));
-    let event = client.wait_for_event("STOP", PATIENCE, |event| event.name == "STOP").unwrap();
+    assert_eq!(client.execute("stop", json!({}), TIMEOUT).unwrap(), json!({}));
+    let event = client.wait_for_event("STOP", TIMEOUT, |event| event.name == "STOP").unwrap();
     assert_eq!(event.at, Duration::from_secs(5));
-    let refused = client.execute("cont", json!({}), PATIENCE).unwrap_err();
+    let refused = client.execute("cont", json!({}), TIMEOUT).unwrap_err();
     assert_eq!(refused.to_string(), "QEMU rejected cont: no");
     assert_eq!(thread.join().unwrap(), ["qmp_capabilities", "stop", "cont"]);
-    assert!(matches!(client.execute("quit", json!({}), PATIENCE), Err(QmpError::Closed)));
+    assert!(matches!(client.execute("quit", json!({}), TIMEOUT), Err(QmpError::Closed)));
     assert!(matches!(client.take_events(), Err(QmpError::Closed)));
 }
 
 #[test]
-fn silence_ends_in_a_time_out_and_the_connection_stays_usable() {
+fn the_connection_stays_usable_after_a_timeout() {
     let late = format!("{OK}\n");
     let (stream, thread) = qemu(GREETING, &[OK, "{\"event\":\"RTC_CHANGE\"}", &late]);
-    let mut client = Client::connect(stream, PATIENCE).unwrap();
+    let mut client = Client::connect(stream, TIMEOUT).unwrap();
     let error = client.execute("stop", json!({}), Duration::from_millis(50)).unwrap_err();
     assert!(matches!(error, QmpError::Timeout { what: "stop", .. }), "{error}");
-    client.execute("cont", json!({}), PATIENCE).unwrap();
+    client.execute("cont", json!({}), TIMEOUT).unwrap();
     thread.join().unwrap();
 }
 
 #[test]
-fn a_first_word_that_is_no_greeting_is_refused() {
+fn the_first_message_must_be_a_greeting() {
     for (word, closes) in [("SSH-2.0-x", false), (r#"{"return":{}}"#, false), ("", true)] {
         let (stream, thread) = qemu(word, &[]);
-        let error = Client::connect(stream, PATIENCE).unwrap_err();
+        let error = Client::connect(stream, TIMEOUT).unwrap_err();
         assert_eq!(matches!(error, QmpError::Closed), closes, "{word}: {error}");
         assert_eq!(matches!(error, QmpError::Protocol { .. }), !closes, "{word}: {error}");
         thread.join().unwrap();
@@ -82,14 +82,14 @@ fn a_first_word_that_is_no_greeting_is_refused() {
 }
 
 #[test]
-fn events_that_nobody_takes_are_bounded_and_the_newest_stay() {
+fn the_event_queue_is_bounded_and_keeps_the_newest() {
     let mut flood = String::new();
     for number in 0..3 * QMP_EVENTS_MAX {
         flood += &format!("{{\"event\":\"E{number}\"}}\n");
     }
     let (stream, thread) = qemu(GREETING, &[OK, &(flood + OK)]);
-    let mut client = Client::connect(stream, PATIENCE).unwrap();
-    client.execute("stop", json!({}), PATIENCE).unwrap();
+    let mut client = Client::connect(stream, TIMEOUT).unwrap();
+    client.execute("stop", json!({}), TIMEOUT).unwrap();
     assert_eq!(client.events.len(), QMP_EVENTS_MAX);
     assert_eq!(client.events.back().unwrap().name, format!("E{}", 3 * QMP_EVENTS_MAX - 1));
     thread.join().unwrap();
@@ -121,9 +121,9 @@ fn a_descriptor_arrives_with_its_command() {
         let mut file = File::from(found.expect("a descriptor"));
         file.write_all(b"device state").unwrap();
     });
-    let mut client = Client::connect(ours, PATIENCE).unwrap();
+    let mut client = Client::connect(ours, TIMEOUT).unwrap();
     let mut file = crate::sys::memory_file::create("test").unwrap();
-    client.execute_with("getfd", json!({ "fdname": "device" }), file.as_fd(), PATIENCE).unwrap();
+    client.execute_with("getfd", json!({ "fdname": "device" }), file.as_fd(), TIMEOUT).unwrap();
     thread.join().unwrap();
     let mut text = String::new();
     file.seek(SeekFrom::Start(0)).unwrap();

@@ -8,12 +8,12 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::budget::{Allowance, Budget, Loan};
+use super::budget::{Allowance, Budget, Permit};
 use super::execute;
 use super::handshake::{self, CLIENT_FLAGS_BYTES, Handshake, Next, OPTION_HEAD_BYTES, Session, Violation};
 use super::request::{Action, REQUEST_BYTES, Request};
-use super::slots::{InFlight, Place};
-use super::timeouts::{Patience, Patient, write_all};
+use super::slots::{InFlight, Slot};
+use super::timeouts::{TimedReader, Timeouts, write_all};
 use super::wire::Errno;
 use crate::disk::storage::volume::Volume;
 use crate::limits::{
@@ -25,14 +25,14 @@ pub(crate) struct Job {
     pub(crate) request: Request,
     pub(crate) action: Result<Action, Errno>,
     pub(crate) data: Vec<u8>,
-    _memory: Loan,
+    _memory: Permit,
     _in_flight: InFlight,
 }
 
 /// Serializes the replies on a connection.
 pub(crate) struct Replies {
     stream: Mutex<UnixStream>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Replies {
@@ -40,7 +40,7 @@ impl Replies {
     pub(crate) fn send(&self, pieces: &[&[u8]]) -> io::Result<()> {
         let stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         let began = Instant::now();
-        let sent = pieces.iter().try_for_each(|piece| write_all(&stream, piece, began, self.patience));
+        let sent = pieces.iter().try_for_each(|piece| write_all(&stream, piece, began, self.timeout));
         if sent.is_err() {
             // After a partial reply the stream cannot be parsed any more.
             let _ = stream.shutdown(Shutdown::Both);
@@ -57,13 +57,13 @@ pub(crate) fn run(
     stream: UnixStream,
     volume: &Arc<Volume>,
     budget: &Arc<Budget>,
-    place: &Arc<Place>,
-    patience: Patience,
+    slot: &Arc<Slot>,
+    timeouts: Timeouts,
 ) -> io::Result<()> {
-    stream.set_write_timeout(Some(patience.reply))?;
+    stream.set_write_timeout(Some(timeouts.reply))?;
     stream.set_read_timeout(Some(NBD_CLIENT_TIMEOUT))?;
     let Some(session) = negotiate(&stream, volume.bytes())? else { return Ok(()) };
-    let replies = Arc::new(Replies { stream: Mutex::new(stream.try_clone()?), patience: patience.reply });
+    let replies = Arc::new(Replies { stream: Mutex::new(stream.try_clone()?), timeout: timeouts.reply });
     let (sender, receiver) = sync_channel(NBD_QUEUE_MAX);
     let receiver = Arc::new(Mutex::new(receiver));
     let mut workers = Vec::new();
@@ -77,8 +77,8 @@ pub(crate) fn run(
         }
     }
     if !workers.is_empty() {
-        let reading = Reading { stream: &stream, session, disk_bytes: volume.bytes(), place };
-        result = read_requests(&reading, &Allowance::new(budget), patience.payload, &sender);
+        let reading = Reading { stream: &stream, session, disk_bytes: volume.bytes(), slot };
+        result = read_requests(&reading, &Allowance::new(budget), timeouts.payload, &sender);
     }
     // The workers exit after answering all queued requests. Close the connection only then.
     drop(sender);
@@ -128,25 +128,25 @@ struct Reading<'a> {
     stream: &'a UnixStream,
     session: Session,
     disk_bytes: u64,
-    place: &'a Arc<Place>,
+    slot: &'a Arc<Slot>,
 }
 
 fn read_requests(
     from: &Reading<'_>,
     memory: &Allowance,
-    patience: Duration,
+    timeout: Duration,
     jobs: &SyncSender<Job>,
 ) -> io::Result<()> {
     let begun = Cell::new(None);
-    let patient = Patient::new(from.stream, patience, &begun)?;
-    let mut reader = BufReader::with_capacity(NBD_READ_BUFFER_BYTES, patient);
+    let timed_reader = TimedReader::new(from.stream, timeout, &begun)?;
+    let mut reader = BufReader::with_capacity(NBD_READ_BUFFER_BYTES, timed_reader);
     loop {
         let mut head = [0; REQUEST_BYTES];
         // There is no timeout between requests.
         if reader.read(&mut head[..1])? == 0 {
             return Ok(());
         }
-        let in_flight = from.place.begin();
+        let in_flight = from.slot.begin();
         begun.set(Some(Instant::now()));
         reader.read_exact(&mut head[1..])?;
         let request = Request::parse(&head).map_err(violation)?;
@@ -154,13 +154,13 @@ fn read_requests(
         if action == Ok(Action::Disconnect) {
             return Ok(());
         }
-        let loan = memory.borrow(request.memory_bytes());
+        let permit = memory.acquire(request.memory_bytes());
         // Time spent waiting for memory does not count against the client.
         begun.set(Some(Instant::now()));
         let mut data = vec![0; request.payload_bytes() as usize];
         reader.read_exact(&mut data)?;
         begun.set(None);
-        if jobs.send(Job { request, action, data, _memory: loan, _in_flight: in_flight }).is_err() {
+        if jobs.send(Job { request, action, data, _memory: permit, _in_flight: in_flight }).is_err() {
             // The workers exit early only if the client stops reading replies.
             return Err(io::ErrorKind::BrokenPipe.into());
         }

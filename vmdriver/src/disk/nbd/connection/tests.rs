@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use super::*;
-use crate::disk::nbd::slots::Places;
+use crate::disk::nbd::slots::Slots;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::stack::Stack;
 
@@ -21,15 +21,15 @@ fn request(command: u16, bytes: u32) -> Vec<u8> {
 }
 
 /// Serves one scripted client and returns the server's result.
-fn serve(patience: Patience, client: impl FnOnce(UnixStream) + Send + 'static) -> io::Result<()> {
-    let folder = tempfile::tempdir().unwrap();
-    let image = folder.path().join("image");
+fn serve(timeout: Timeouts, client: impl FnOnce(UnixStream) + Send + 'static) -> io::Result<()> {
+    let dir = tempfile::tempdir().unwrap();
+    let image = dir.path().join("image");
     File::create(&image).unwrap().set_len(BYTES).unwrap();
-    Stack::create(folder.path(), BYTES).unwrap();
+    Stack::create(dir.path(), BYTES).unwrap();
     let base = Base::Image { file: File::open(&image).unwrap(), bytes: BYTES };
-    let volume = Volume::new(BYTES, Stack::open(folder.path(), BYTES).unwrap(), base, false);
+    let volume = Volume::new(BYTES, Stack::open(dir.path(), BYTES).unwrap(), base, false);
     let (ours, mut theirs) = UnixStream::pair().unwrap();
-    let place = Places::new(1).take(&ours).unwrap();
+    let slot = Slots::new(1).take(&ours).unwrap();
     let client = std::thread::spawn(move || {
         let mut greeting = [0; 18];
         theirs.read_exact(&mut greeting).unwrap();
@@ -38,7 +38,7 @@ fn serve(patience: Patience, client: impl FnOnce(UnixStream) + Send + 'static) -
         theirs.read_exact(&mut [0; 10]).unwrap();
         client(theirs);
     });
-    let ended = run(ours, &Arc::new(volume), &Budget::of_all(), &place, patience);
+    let ended = run(ours, &Arc::new(volume), &Budget::shared(), &slot, timeout);
     client.join().unwrap();
     ended
 }
@@ -48,9 +48,9 @@ const LONG: Duration = Duration::from_secs(600);
 
 /// Regression: two 32 MiB write headers without data held the entire budget and blocked the guest's disk.
 #[test]
-fn a_request_that_is_begun_and_not_sent_is_given_up() {
+fn an_incomplete_request_times_out() {
     for sent in [request(WRITE, 65_536), request(WRITE, 65_536)[..9].to_vec()] {
-        let ended = serve(Patience { payload: SHORT, reply: LONG }, move |mut client| {
+        let ended = serve(Timeouts { payload: SHORT, reply: LONG }, move |mut client| {
             client.write_all(&sent).unwrap();
             // Block until the server closes the connection.
             let _ = client.read(&mut [0]);
@@ -61,8 +61,8 @@ fn a_request_that_is_begun_and_not_sent_is_given_up() {
 
 /// An occasional byte does not extend the timeout.
 #[test]
-fn a_request_that_trickles_in_is_given_up() {
-    let ended = serve(Patience { payload: SHORT, reply: LONG }, |mut client| {
+fn a_request_that_trickles_in_times_out() {
+    let ended = serve(Timeouts { payload: SHORT, reply: LONG }, |mut client| {
         client.write_all(&request(WRITE, 65_536)).unwrap();
         while client.write_all(&[0]).is_ok() {
             std::thread::sleep(Duration::from_millis(1));
@@ -72,8 +72,8 @@ fn a_request_that_trickles_in_is_given_up() {
 }
 
 #[test]
-fn a_client_may_be_silent_between_requests_for_longer_than_in_them() {
-    let ended = serve(Patience { payload: SHORT, reply: LONG }, |mut client| {
+fn the_timeout_does_not_apply_between_requests() {
+    let ended = serve(Timeouts { payload: SHORT, reply: LONG }, |mut client| {
         for _ in 0..2 {
             std::thread::sleep(3 * SHORT);
             client.write_all(&request(READ, 512)).unwrap();
@@ -84,8 +84,8 @@ fn a_client_may_be_silent_between_requests_for_longer_than_in_them() {
 }
 
 #[test]
-fn a_client_that_takes_no_replies_is_given_up() {
-    let ended = serve(Patience { payload: LONG, reply: SHORT }, |mut client| {
+fn a_client_that_reads_no_replies_times_out() {
+    let ended = serve(Timeouts { payload: LONG, reply: SHORT }, |mut client| {
         for _ in 0..4 {
             client.write_all(&request(READ, BYTES as u32)).unwrap();
         }

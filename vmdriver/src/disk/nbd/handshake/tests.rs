@@ -42,7 +42,7 @@ fn meta(name: &str, queries: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn the_greeting_is_the_specifications() {
+fn the_greeting_matches_the_specification() {
     assert_eq!(greeting(), b"NBDMAGICIHAVEOPT\0\x03");
 }
 
@@ -64,7 +64,7 @@ fn a_client_like_qemu_gets_structured_replies_and_block_status() {
 }
 
 #[test]
-fn names_and_descriptions_are_told_when_asked_for() {
+fn name_and_description_are_sent_on_request() {
     let (bytes, next) = begin().option(option::INFO, &named("", &[0, 2, 0, 1, 0, 2])).unwrap();
     assert_eq!(next, Next::Option);
     let found = replies(&bytes);
@@ -75,7 +75,7 @@ fn names_and_descriptions_are_told_when_asked_for() {
 }
 
 #[test]
-fn a_client_of_the_oldest_kind_is_served_too() {
+fn a_legacy_client_is_supported() {
     let mut handshake = Handshake::new(GIB, 0_u32.to_be_bytes()).unwrap();
     let (bytes, next) = handshake.option(option::EXPORT_NAME, b"disk0").unwrap();
     assert_eq!((bytes.len(), next), (134, Next::Requests(Session::default())));
@@ -85,7 +85,7 @@ fn a_client_of_the_oldest_kind_is_served_too() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_options_are_rejected() {
     let kind = |number, data: &[u8]| kinds(&begin().option(number, data).unwrap().0);
     assert_eq!(kind(option::GO, &named("other", &[0, 0])), [answer::ERR_UNKNOWN]);
     assert_eq!(kind(option::GO, &named("", &[0, 2, 0, 1])), [answer::ERR_INVALID]);
@@ -103,7 +103,7 @@ fn what_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn a_context_set_without_effect_takes_the_earlier_one_away() {
+fn setting_an_unknown_context_clears_the_previous_one() {
     let mut handshake = begin();
     handshake.option(option::STRUCTURED_REPLY, &[]).unwrap();
     handshake.option(option::SET_META_CONTEXT, &meta("", &["base:allocation"])).unwrap();
@@ -114,7 +114,7 @@ fn a_context_set_without_effect_takes_the_earlier_one_away() {
 
 proptest! {
     #[test]
-    fn no_option_makes_it_panic_or_answer_at_length(
+    fn no_option_causes_a_panic_or_a_long_reply(
         number in 0_u32..12,
         data in prop::collection::vec(any::<u8>(), 0..200),
     ) {

@@ -38,7 +38,7 @@ fn every_command_is_known() {
 }
 
 #[test]
-fn what_may_not_be_is_answered_with_its_error() {
+fn invalid_requests_get_the_right_error() {
     assert_eq!(action(0, command::READ, DISK_BYTES, 1), Err(Errno::Invalid));
     assert_eq!(action(0, command::READ, u64::MAX, 2), Err(Errno::Invalid));
     assert_eq!(action(0, command::WRITE, DISK_BYTES - 1, 2), Err(Errno::NoSpace));
@@ -59,7 +59,7 @@ fn what_may_not_be_is_answered_with_its_error() {
 proptest! {
     /// Every accepted request stays within the disk and the memory limit.
     #[test]
-    fn what_is_let_through_is_within_bounds(
+    fn accepted_requests_are_within_bounds(
         flags in any::<u16>(), command in 0_u16..9, offset in any::<u64>(), bytes in any::<u32>(),
         near in any::<bool>(),
     ) {

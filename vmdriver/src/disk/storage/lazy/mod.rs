@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::layer::Layer;
 use super::map::{Geometry, Unit};
-use super::read_timeout::ReadPatience;
+use super::read_timeout::ReadTimeout;
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
 use crate::limits::{DEMAND_LOOK_INTERVAL, DEMAND_RETRY_INTERVAL, PREFETCH_RETRY_MAX, PREFETCH_RETRY_MIN};
 
@@ -34,13 +34,13 @@ type Fetched = Result<bool, Unavailable>;
 #[derive(Debug, Default)]
 struct Flight {
     result: Mutex<Option<Fetched>>,
-    landed: Condvar,
+    finished: Condvar,
 }
 
 /// The start times of reads that are waiting for a chunk, in arrival order.
 #[derive(Debug, Default)]
 struct Waits {
-    came: u64,
+    next_ticket: u64,
     since: BTreeMap<u64, Instant>,
 }
 
@@ -52,19 +52,19 @@ pub(crate) struct Lazy {
     flights: Mutex<BTreeMap<u64, Arc<Flight>>>,
     fetched: AtomicU64,
     waits: Mutex<Waits>,
-    patience: Arc<ReadPatience>,
-    last_trouble: Mutex<Option<String>>,
+    timeout: Arc<ReadTimeout>,
+    last_error: Mutex<Option<String>>,
 }
 
 impl Lazy {
     /// Opens the cache in this directory.
     pub(crate) fn open(
-        folder: &Path,
+        dir: &Path,
         disk_bytes: u64,
         source: Box<dyn BlockSource>,
-        patience: Arc<ReadPatience>,
+        timeout: Arc<ReadTimeout>,
     ) -> io::Result<Self> {
-        let cache = Layer::open(folder, CACHE, cache_geometry(disk_bytes))?;
+        let cache = Layer::open(dir, CACHE, cache_geometry(disk_bytes))?;
         let (data, zero) = cache.map().count();
         Ok(Self {
             cache,
@@ -73,8 +73,8 @@ impl Lazy {
             flights: Mutex::new(BTreeMap::new()),
             fetched: AtomicU64::new(data + zero),
             waits: Mutex::default(),
-            patience,
-            last_trouble: Mutex::new(None),
+            timeout,
+            last_error: Mutex::new(None),
         })
     }
 
@@ -88,8 +88,8 @@ impl Lazy {
     }
 
     /// The error of the last fetch, if it failed.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        lock(&self.last_trouble).clone()
+    pub(crate) fn last_error(&self) -> Option<String> {
+        lock(&self.last_error).clone()
     }
 
     /// How long the oldest pending read has waited, if there is one.
@@ -131,8 +131,8 @@ impl Lazy {
         }
         let ticket = {
             let mut waits = lock(&self.waits);
-            waits.came += 1;
-            let ticket = waits.came;
+            waits.next_ticket += 1;
+            let ticket = waits.next_ticket;
             waits.since.insert(ticket, Instant::now());
             ticket
         };
@@ -148,7 +148,7 @@ impl Lazy {
                 Ok(true) => return Ok(()),
                 // The fetch in flight was a prefetch, which has now yielded.
                 Ok(false) => {}
-                Err(error) if self.patience.is_over(since, Instant::now()) => {
+                Err(error) if self.timeout.is_over(since, Instant::now()) => {
                     return Err(io::Error::other(error));
                 }
                 Err(_) => std::thread::sleep(DEMAND_RETRY_INTERVAL),
@@ -166,19 +166,18 @@ impl Lazy {
             if let Some(flight) = flights.get(&chunk) {
                 let flight = Arc::clone(flight);
                 drop(flights);
-                return flight.wait(|| {
-                    waiting_since.is_some_and(|since| self.patience.is_over(since, Instant::now()))
-                });
+                return flight
+                    .wait(|| waiting_since.is_some_and(|since| self.timeout.is_over(since, Instant::now())));
             }
             let flight = Arc::new(Flight::default());
             flights.insert(chunk, Arc::clone(&flight));
             flight
         };
         let result = self.fetch_alone(chunk, waiting_since.is_none());
-        *lock(&self.last_trouble) = result.as_ref().err().map(|error| error.reason.clone());
+        *lock(&self.last_error) = result.as_ref().err().map(|error| error.reason.clone());
         lock(&self.flights).remove(&chunk);
         *lock(&flight.result) = Some(result.clone());
-        flight.landed.notify_all();
+        flight.finished.notify_all();
         result
     }
 
@@ -252,7 +251,7 @@ impl Flight {
             if is_over() {
                 return Err(Unavailable::new("the fetch timed out"));
             }
-            let waited = self.landed.wait_timeout(result, DEMAND_LOOK_INTERVAL);
+            let waited = self.finished.wait_timeout(result, DEMAND_LOOK_INTERVAL);
             result = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }

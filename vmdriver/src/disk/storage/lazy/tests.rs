@@ -48,27 +48,27 @@ impl BlockSource for Arc<Source> {
     }
 }
 
-fn open(folder: &Path, source: &Arc<Source>) -> Lazy {
+fn open(dir: &Path, source: &Arc<Source>) -> Lazy {
     Lazy::open(
-        folder,
+        dir,
         BYTES,
         Box::new(Arc::clone(source)),
-        Arc::new(ReadPatience::new(Duration::from_millis(50))),
+        Arc::new(ReadTimeout::new(Duration::from_millis(50))),
     )
     .unwrap()
 }
 
 fn make(source: Source) -> (tempfile::TempDir, Arc<Source>, Lazy) {
-    let folder = tempfile::tempdir().unwrap();
-    Layer::create(folder.path(), CACHE, cache_geometry(BYTES), true).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    Layer::create(dir.path(), CACHE, cache_geometry(BYTES), true).unwrap();
     let source = Arc::new(source);
-    let lazy = open(folder.path(), &source);
-    (folder, source, lazy)
+    let lazy = open(dir.path(), &source);
+    (dir, source, lazy)
 }
 
 #[test]
 fn each_chunk_is_fetched_once_and_kept_across_a_restart() {
-    let (folder, source, lazy) = make(Source::default());
+    let (dir, source, lazy) = make(Source::default());
     let mut buffer = vec![9; 2 * CHUNK as usize];
     lazy.read(2 * CHUNK + 5, &mut buffer).unwrap();
     let (two, rest) = buffer.split_at(CHUNK as usize - 5);
@@ -76,7 +76,7 @@ fn each_chunk_is_fetched_once_and_kept_across_a_restart() {
     assert!(two.iter().all(|b| *b == 3) && three.iter().all(|b| *b == 0) && four == [5; 5]);
     assert_eq!((lazy.progress(), lazy.is_zero_at(3 * CHUNK)), ((3, 10), true));
     drop(lazy);
-    let lazy = open(folder.path(), &source);
+    let lazy = open(dir.path(), &source);
     assert_eq!(lazy.progress(), (3, 10));
     lazy.prefetch(&AtomicBool::new(false));
     assert_eq!(lazy.progress(), (10, 10));
@@ -88,24 +88,23 @@ fn each_chunk_is_fetched_once_and_kept_across_a_restart() {
 }
 
 #[test]
-fn what_is_not_to_be_had_fails_after_a_while_and_comes_later() {
-    let (_folder, source, lazy) = make(Source::default());
+fn an_unavailable_chunk_times_out_and_can_be_read_later() {
+    let (_dir, source, lazy) = make(Source::default());
     source.fails.store(true, Ordering::SeqCst);
     let error = lazy.read(0, &mut [0]).unwrap_err();
     assert!(error.to_string().contains("no peer has it"), "{error}");
-    assert!(lazy.trouble().is_some());
+    assert!(lazy.last_error().is_some());
     source.fails.store(false, Ordering::SeqCst);
     let mut byte = [0];
     lazy.read(0, &mut byte).unwrap();
-    assert_eq!((byte, lazy.trouble()), ([1], None));
+    assert_eq!((byte, lazy.last_error()), ([1], None));
 }
 
 #[test]
 fn readers_of_one_chunk_share_one_fetch() {
     let (sender, asked) = sync_channel(8);
     let (open_gate, gate) = sync_channel(8);
-    let (_folder, source, lazy) =
-        make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
+    let (_dir, source, lazy) = make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
@@ -126,11 +125,10 @@ fn readers_of_one_chunk_share_one_fetch() {
 }
 
 #[test]
-fn prefetch_stands_back_while_a_reader_waits() {
+fn prefetch_yields_to_a_waiting_reader() {
     let (sender, asked) = sync_channel(16);
     let (open_gate, gate) = sync_channel(16);
-    let (_folder, source, lazy) =
-        make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
+    let (_dir, source, lazy) = make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| lazy.read(8 * CHUNK, &mut [0]).unwrap());
@@ -149,8 +147,8 @@ fn prefetch_stands_back_while_a_reader_waits() {
 
 /// Regression: a prefetch that requested chunks from peers one by one delayed the guest's reads.
 #[test]
-fn prefetch_waits_for_what_is_on_its_way_and_a_reader_does_not() {
-    let (_folder, source, lazy) = make(Source { near: Some(5), ..Source::default() });
+fn prefetch_waits_for_chunks_in_transit_but_a_reader_does_not() {
+    let (_dir, source, lazy) = make(Source { near: Some(5), ..Source::default() });
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| lazy.prefetch(&stop));
@@ -159,7 +157,7 @@ fn prefetch_waits_for_what_is_on_its_way_and_a_reader_does_not() {
         }
         let mut byte = [0];
         lazy.read(7 * CHUNK, &mut byte).unwrap();
-        assert_eq!((byte, lazy.progress(), lazy.trouble()), ([8], (6, 10), None));
+        assert_eq!((byte, lazy.progress(), lazy.last_error()), ([8], (6, 10), None));
         stop.store(true, Ordering::Relaxed);
     });
     assert_eq!(*lock(&source.asked), [0, 1, 2, 3, 4, 7]);
@@ -170,8 +168,7 @@ fn prefetch_waits_for_what_is_on_its_way_and_a_reader_does_not() {
 fn a_read_does_not_wait_for_a_fetch_that_hangs() {
     let (sender, asked) = sync_channel(1);
     let (open_gate, gate) = sync_channel(1);
-    let (_folder, _source, lazy) =
-        make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
+    let (_dir, _source, lazy) = make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
     std::thread::scope(|scope| {
         scope.spawn(|| lazy.fetch(4, None).unwrap());
         assert_eq!(asked.recv().unwrap(), 4);

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use super::base::Base;
 use super::map::Unit;
 use super::stack::Stack;
-use super::view::Place;
+use super::view::Location;
 
 /// Number of chunk locks. Chunks are assigned to them round-robin.
 const STRIPES: u64 = 64;
@@ -75,12 +75,12 @@ impl Volume {
     pub(crate) fn extents(&self, range: Range<u64>, extents_max: usize) -> Vec<Extent> {
         let view = self.stack().view();
         let mut extents = Vec::new();
-        for (run, place) in view.runs(range, extents_max) {
+        for (run, location) in view.runs(range, extents_max) {
             let bytes = run.end - run.start;
-            match place {
-                Place::Layer(_) => extents.push(Extent { bytes, is_hole: false }),
-                Place::Zero => extents.push(Extent { bytes, is_hole: true }),
-                Place::Base => {
+            match location {
+                Location::Layer(_) => extents.push(Extent { bytes, is_hole: false }),
+                Location::Zero => extents.push(Extent { bytes, is_hole: true }),
+                Location::Base => {
                     let mut at = run.start;
                     for (end, is_hole) in self.base.parts(run.clone(), extents_max) {
                         extents.push(Extent { bytes: end - at, is_hole });
@@ -125,36 +125,36 @@ impl Volume {
             let unit_bytes = stack.active().unit_bytes();
             offset / unit_bytes..end.div_ceil(unit_bytes)
         };
-        let whole = self.stack().active().bytes_of(units.clone());
+        let aligned = self.stack().active().bytes_of(units.clone());
         // Fetch any missing chunks before taking locks.
         let mut edge = [0];
-        if whole.start < offset {
-            self.read(whole.start, &mut edge)?;
+        if aligned.start < offset {
+            self.read(aligned.start, &mut edge)?;
         }
-        if end < whole.end {
+        if end < aligned.end {
             self.read(end, &mut edge)?;
         }
-        let _stripes = self.lock(&whole);
+        let _stripes = self.lock(&aligned);
         let stack = self.stack();
         let active = stack.active();
         if units.clone().all(|unit| active.map().get(unit) == Unit::Data) {
             return active.overwrite(offset, bytes);
         }
-        if whole == (offset..end) {
+        if aligned == (offset..end) {
             return active.write_units(units.start, bytes);
         }
-        let mut buffer = vec![0; (whole.end - whole.start) as usize];
-        let (first, last) = ((offset - whole.start) as usize, (end - whole.start) as usize);
+        let mut buffer = vec![0; (aligned.end - aligned.start) as usize];
+        let (first, last) = ((offset - aligned.start) as usize, (end - aligned.start) as usize);
         let view = stack.view();
         let from_base = |at: u64, part: &mut [u8]| self.base.read(at, part);
         let unit_bytes = active.unit_bytes() as usize;
         if first > 0 {
             let head = unit_bytes.min(buffer.len());
-            view.read(whole.start, &mut buffer[..head], from_base)?;
+            view.read(aligned.start, &mut buffer[..head], from_base)?;
         }
         if last < buffer.len() {
             let tail = last / unit_bytes * unit_bytes;
-            view.read(whole.start + tail as u64, &mut buffer[tail..], from_base)?;
+            view.read(aligned.start + tail as u64, &mut buffer[tail..], from_base)?;
         }
         buffer[first..last].copy_from_slice(bytes);
         active.write_units(units.start, &buffer)
@@ -178,7 +178,7 @@ impl Volume {
         }
         self.write(range.start, &zeros[..(first - range.start) as usize])?;
         self.write(last, &zeros[..(range.end - last) as usize])?;
-        self.zero_whole(first..last, unit_bytes)
+        self.zero_blocks(first..last, unit_bytes)
     }
 
     /// Zeroes the complete blocks in a range, and leaves partial blocks at either end unchanged.
@@ -186,10 +186,10 @@ impl Volume {
         let unit_bytes = self.stack().active().unit_bytes();
         let first = range.start.next_multiple_of(unit_bytes);
         let last = if range.end == self.bytes { range.end } else { range.end / unit_bytes * unit_bytes };
-        self.zero_whole(first..last, unit_bytes)
+        self.zero_blocks(first..last, unit_bytes)
     }
 
-    fn zero_whole(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<()> {
+    fn zero_blocks(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<()> {
         let mut at = range.start;
         while at < range.end {
             let end = range.end.min((at / ZERO_BYTES_MAX + 1) * ZERO_BYTES_MAX);

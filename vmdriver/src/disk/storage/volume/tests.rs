@@ -44,10 +44,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn open(folder: &Path, image: &Path) -> Volume {
+fn open(dir: &Path, image: &Path) -> Volume {
     let bytes = fs::metadata(image).unwrap().len();
     let base = Base::Image { file: File::open(image).unwrap(), bytes };
-    Volume::new(BYTES, Stack::open(folder, BYTES).unwrap(), base, false)
+    Volume::new(BYTES, Stack::open(dir, BYTES).unwrap(), base, false)
 }
 
 fn content(volume: &Volume) -> Vec<u8> {
@@ -74,8 +74,8 @@ struct Frozen {
 }
 
 /// A reopened frozen layer must show the disk as of the freeze, and report every change since the previous freeze.
-fn check_frozen(folder: &Path, frozen: &Frozen) {
-    let source = FrozenSource::open(folder, frozen.layer, None).unwrap();
+fn check_frozen(dir: &Path, frozen: &Frozen) {
+    let source = FrozenSource::open(dir, frozen.layer, None).unwrap();
     let mut bytes = vec![0xee; BYTES as usize];
     source.read_at(0, &mut bytes).unwrap();
     assert!(bytes == frozen.content, "the frozen layer {} changed", frozen.layer);
@@ -94,9 +94,9 @@ fn check_frozen(folder: &Path, frozen: &Frozen) {
 }
 
 fn run(steps: Vec<Step>) {
-    let place = tempfile::tempdir().unwrap();
-    let (folder, image) = (place.path().join("disk"), place.path().join("image"));
-    fs::create_dir(&folder).unwrap();
+    let root = tempfile::tempdir().unwrap();
+    let (dir, image) = (root.path().join("disk"), root.path().join("image"));
+    fs::create_dir(&dir).unwrap();
     // Data, a hole, and more data. The image is shorter than the disk.
     let base = File::create(&image).unwrap();
     base.write_all_at(&[0x11; 50_000], 0).unwrap();
@@ -104,11 +104,11 @@ fn run(steps: Vec<Step>) {
     let mut model = vec![0; BYTES as usize];
     base.read_exact_at(&mut [0; 1], 0).unwrap_err();
     File::open(&image).unwrap().read_exact_at(&mut model[..129_000], 0).unwrap();
-    Stack::create(&folder, BYTES).unwrap();
+    Stack::create(&dir, BYTES).unwrap();
     let kind = BaseKind::Image { path: image.clone(), bytes: 129_000 };
-    Description::new(BYTES, kind, false).save(&folder).unwrap();
+    Description::new(BYTES, kind, false).save(&dir).unwrap();
 
-    let mut volume = open(&folder, &image);
+    let mut volume = open(&dir, &image);
     let mut frozen: Vec<Frozen> = Vec::new();
     let mut at_freeze = model.clone();
     for step in steps {
@@ -150,57 +150,50 @@ fn run(steps: Vec<Step>) {
                 let (layer, lower) = volume.stack().oldest_frozen().unwrap();
                 assert_eq!(layer.id(), frozen[0].layer);
                 if matches!(step, Step::HalfFold) {
-                    let looks = std::cell::Cell::new(0);
-                    let _ = copy_down(&layer, &lower, || looks.replace(looks.get() + 1) == 1);
+                    let calls = std::cell::Cell::new(0);
+                    let _ = copy_down(&layer, &lower, || calls.replace(calls.get() + 1) == 1);
                 } else {
                     copy_down(&layer, &lower, || false).unwrap();
                     volume.change(|stack| stack.remove_folded(layer.id())).unwrap();
                     frozen.remove(0);
                 }
             }
-            Step::Kill => volume = open(&folder, &image),
+            Step::Kill => volume = open(&dir, &image),
         }
         assert!(content(&volume) == model);
         check_extents(&volume, &model);
-        frozen.iter().for_each(|frozen| check_frozen(&folder, frozen));
+        frozen.iter().for_each(|frozen| check_frozen(&dir, frozen));
     }
-    assert!(content(&open(&folder, &image)) == model);
+    assert!(content(&open(&dir, &image)) == model);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
     #[test]
-    fn a_volume_is_an_array_that_survives(steps in prop::collection::vec(step(), 1..25)) {
+    fn a_volume_matches_an_array_across_kills(steps in prop::collection::vec(step(), 1..25)) {
         run(steps);
     }
 }
 
 #[test]
-fn what_a_killed_process_was_at_is_undone() {
-    let place = tempfile::tempdir().unwrap();
-    let (folder, image) = (place.path().join("disk"), place.path().join("image"));
-    fs::create_dir(&folder).unwrap();
+fn incomplete_work_of_a_killed_process_is_undone() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, image) = (root.path().join("disk"), root.path().join("image"));
+    fs::create_dir(&dir).unwrap();
     fs::write(&image, vec![1; BYTES as usize]).unwrap();
-    Stack::create(&folder, BYTES).unwrap();
-    let volume = open(&folder, &image);
+    Stack::create(&dir, BYTES).unwrap();
+    let volume = open(&dir, &image);
     // Data that was written but not yet marked.
-    File::options()
-        .write(true)
-        .open(folder.join("layer-1.data"))
-        .unwrap()
-        .write_all_at(&[9; 4_096], 0)
-        .unwrap();
+    File::options().write(true).open(dir.join("layer-1.data")).unwrap().write_all_at(&[9; 4_096], 0).unwrap();
     // A partly created layer, a prepared layer and a partly removed layer.
-    fs::write(folder.join("layer-2.new"), b"x").unwrap();
-    crate::disk::storage::stack::make_layer(&folder, 3, BYTES).unwrap();
-    fs::write(folder.join("layer-7.data"), b"x").unwrap();
+    fs::write(dir.join("layer-2.new"), b"x").unwrap();
+    crate::disk::storage::stack::create_layer(&dir, 3, BYTES).unwrap();
+    fs::write(dir.join("layer-7.data"), b"x").unwrap();
     assert!(content(&volume) == vec![1; BYTES as usize]);
-    let volume = open(&folder, &image);
+    let volume = open(&dir, &image);
     assert!(content(&volume) == vec![1; BYTES as usize]);
-    let mut names: Vec<_> = fs::read_dir(&folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .collect();
+    let mut names: Vec<_> =
+        fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     assert_eq!(names, ["layer-1.data", "layer-1.map", "lower.data", "lower.map"]);
 }
@@ -208,12 +201,12 @@ fn what_a_killed_process_was_at_is_undone() {
 /// With four concurrent writers, freezes and folds, each block keeps what its writers wrote last.
 #[test]
 fn writers_do_not_disturb_each_other() {
-    let place = tempfile::tempdir().unwrap();
-    let (folder, image) = (place.path().join("disk"), place.path().join("image"));
-    fs::create_dir(&folder).unwrap();
+    let root = tempfile::tempdir().unwrap();
+    let (dir, image) = (root.path().join("disk"), root.path().join("image"));
+    fs::create_dir(&dir).unwrap();
     fs::write(&image, vec![0xff; BYTES as usize]).unwrap();
-    Stack::create(&folder, BYTES).unwrap();
-    let volume = open(&folder, &image);
+    Stack::create(&dir, BYTES).unwrap();
+    let volume = open(&dir, &image);
     std::thread::scope(|scope| {
         for writer in 0..4_u64 {
             let volume = &volume;
@@ -241,6 +234,6 @@ fn writers_do_not_disturb_each_other() {
         });
     });
     assert!(content(&volume)[..40 * 4_096].iter().all(|byte| *byte == 149));
-    let volume = open(&folder, &image);
+    let volume = open(&dir, &image);
     assert!(content(&volume)[..40 * 4_096].iter().all(|byte| *byte == 149));
 }
