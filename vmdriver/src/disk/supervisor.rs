@@ -10,9 +10,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::control::message::{CONTROL_VERSION, Reply, Request};
 use super::control::socket::{receive, send};
@@ -74,7 +76,7 @@ impl Supervisor {
     /// If no reply arrives within the timeout.
     pub(crate) fn request(&self, request: &Request, timeout: Duration) -> io::Result<Reply> {
         let deadline = Instant::now() + timeout;
-        let _requesting = self.requesting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _requesting = self.requesting.lock();
         let mut failed: Option<u32> = None;
         loop {
             let (control, pid) = self.connection(failed, deadline)?;
@@ -94,7 +96,7 @@ impl Supervisor {
 
     /// Waits for a connection to a server other than the one that failed.
     fn connection(&self, failed: Option<u32>, deadline: Instant) -> io::Result<(Arc<UnixStream>, u32)> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         loop {
             if let Some((control, pid)) = state.control.as_ref().filter(|(_, pid)| Some(*pid) != failed) {
                 return Ok((Arc::clone(control), *pid));
@@ -104,14 +106,13 @@ impl Supervisor {
                 let reason = state.last_exit.clone().unwrap_or_else(|| "no response".to_owned());
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
-            let waited = self.shared.changed.wait_timeout(state, left);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.shared.changed.wait_for(&mut state, left);
         }
     }
 
     /// Allows this and all later servers to fold layers up to this one.
     pub(crate) fn fold(&self, layer: u64) {
-        self.shared.lock().fold_to = layer;
+        self.shared.state.lock().fold_to = layer;
         // On failure, the next server receives the request when it starts.
         if let Err(error) = self.request(&Request::Fold { layer }, CONTROL_TIMEOUT) {
             tracing::warn!(%error, "cannot ask the disk server to fold");
@@ -120,7 +121,7 @@ impl Supervisor {
 
     /// Makes this and all later servers prefetch missing chunks.
     pub(crate) fn prefetch(&self) {
-        self.shared.lock().prefetch = true;
+        self.shared.state.lock().prefetch = true;
         // On failure, the next server receives the request when it starts.
         if let Err(error) = self.request(&Request::Prefetch, CONTROL_TIMEOUT) {
             tracing::warn!(%error, "cannot ask the disk server to prefetch");
@@ -129,7 +130,7 @@ impl Supervisor {
 
     /// The server's process id, and the number of restarts.
     pub(crate) fn process(&self) -> (Option<u32>, u64) {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         (state.control.as_ref().map(|(_, pid)| *pid), state.restarts)
     }
 }
@@ -137,7 +138,7 @@ impl Supervisor {
 impl Drop for Supervisor {
     fn drop(&mut self) {
         let control = {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             state.stopping = true;
             state.control.take()
         };
@@ -149,12 +150,6 @@ impl Drop for Supervisor {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -183,7 +178,7 @@ impl Running {
         ours.set_write_timeout(Some(CONTROL_TIMEOUT))?;
         let mut requests = vec![Request::Hello { version: CONTROL_VERSION }];
         {
-            let state = shared.lock();
+            let state = shared.state.lock();
             requests.push(Request::Fold { layer: state.fold_to });
             requests.extend(state.prefetch.then_some(Request::Prefetch));
         }
@@ -197,7 +192,7 @@ impl Running {
                 }
             }
         }
-        let mut state = shared.lock();
+        let mut state = shared.state.lock();
         if !state.stopping {
             state.control = Some((Arc::new(ours), process.pid()));
         }
@@ -212,7 +207,7 @@ fn supervise(plan: &Plan, shared: &Shared, first: Running) {
     loop {
         if let Some(Running { process, since }) = running.take() {
             let report = watch(&process, shared);
-            let mut state = shared.lock();
+            let mut state = shared.state.lock();
             state.control = None;
             if state.stopping {
                 return;
@@ -232,7 +227,7 @@ fn supervise(plan: &Plan, shared: &Shared, first: Running) {
             Ok(started) => running = Some(started),
             Err(error) => {
                 tracing::error!(%error, "cannot restart the disk server");
-                shared.lock().last_exit = Some(error.to_string());
+                shared.state.lock().last_exit = Some(error.to_string());
             }
         }
     }
@@ -244,7 +239,7 @@ fn watch(process: &Process, shared: &Shared) -> String {
         if let Some(report) = process.wait(Duration::from_millis(100)) {
             return report.to_string();
         }
-        if shared.lock().stopping {
+        if shared.state.lock().stopping {
             // The server was asked to stop. If it does not, dropping the handle kills it.
             let report = process.wait(CONTROL_TIMEOUT).map(|report| report.to_string());
             return report.unwrap_or_default();
@@ -255,13 +250,12 @@ fn watch(process: &Process, shared: &Shared) -> String {
 /// Sleeps unless shutdown begins. Returns whether it has begun.
 fn wait_for_stop(shared: &Shared, backoff: Duration) -> bool {
     let deadline = Instant::now() + backoff;
-    let mut state = shared.lock();
+    let mut state = shared.state.lock();
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if state.stopping || left.is_zero() {
             return state.stopping;
         }
-        let waited = shared.changed.wait_timeout(state, left);
-        state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        shared.changed.wait_for(&mut state, left);
     }
 }

@@ -1,9 +1,10 @@
 //! The VM's handle to its guest: agent, channel and clock.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use sustain_proto::ServiceName;
 
 use super::agent::Agent;
@@ -69,7 +70,7 @@ impl Guest {
         self.clock.set_has_agent(open.agent);
         self.maintain_clock_after(move |clock| {
             let report = wake(network, agent.as_ref(), clock);
-            *woken.lock().unwrap_or_else(PoisonError::into_inner) = Some(report);
+            *woken.lock() = Some(report);
         });
     }
 
@@ -117,6 +118,6 @@ impl Guest {
     }
 
     pub(crate) fn take_wake_report(&mut self) -> Option<WakeReport> {
-        self.woken.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.woken.lock().take()
     }
 }

@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::limits::{CONSOLE_FILE_BYTES_MAX, OUTPUT_TAIL_BYTES_MAX};
 
@@ -20,7 +22,7 @@ const TAIL_LINES_MAX: usize = 6;
 
 impl Tail {
     fn push(&self, bytes: &[u8]) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         kept.extend(bytes);
         let excess = kept.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX);
         kept.drain(..excess);
@@ -28,7 +30,7 @@ impl Tail {
 
     /// Joins the last lines. Control characters are stripped, so that a guest cannot control the user's terminal.
     pub(crate) fn text(&self) -> String {
-        let kept: Vec<u8> = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
+        let kept: Vec<u8> = self.0.lock().iter().copied().collect();
         let text = String::from_utf8_lossy(&kept);
         let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         let last = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];

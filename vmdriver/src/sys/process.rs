@@ -15,11 +15,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{
@@ -95,14 +96,14 @@ impl Process {
 
     /// The exit status, if the process has exited.
     pub(crate) fn exited(&self) -> Option<ExitReport> {
-        let status = *self.exit.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let status = *self.exit.status.lock();
         status.map(|status| self.report(status))
     }
 
     /// Waits for the process to exit.
     pub(crate) fn wait(&self, timeout: Duration) -> Option<ExitReport> {
         let deadline = Instant::now() + timeout;
-        let mut status = self.exit.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.exit.status.lock();
         loop {
             if let Some(status) = *status {
                 return Some(self.report(status));
@@ -111,8 +112,7 @@ impl Process {
             if left.is_zero() {
                 return None;
             }
-            let waited = self.exit.changed.wait_timeout(status, left);
-            status = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.exit.changed.wait_for(&mut status, left);
         }
     }
 
@@ -200,7 +200,7 @@ impl Supervisor {
         }
         match ended {
             Ok(status) => {
-                *self.exit.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+                *self.exit.status.lock() = Some(status);
                 self.exit.changed.notify_all();
             }
             Err(error) => tracing::error!(pid = child.id(), %error, "cannot wait for a child process"),

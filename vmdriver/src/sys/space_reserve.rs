@@ -2,9 +2,10 @@
 
 use std::fs::File;
 use std::io;
+use std::panic::RefUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
 use super::temp_file::nameless_file;
@@ -21,6 +22,9 @@ pub struct SpaceReserve {
     dir: PathBuf,
     file: Mutex<Option<(File, u64)>>,
 }
+
+// Part of the public API; a parking_lot lock does not provide it automatically.
+impl RefUnwindSafe for SpaceReserve {}
 
 impl SpaceReserve {
     /// An empty reserve.
@@ -46,7 +50,7 @@ impl SpaceReserve {
 
     /// Grows the reserve towards this size, as far as the free space allows.
     pub fn grow(&self, wanted_bytes: u64) {
-        let mut held = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.file.lock();
         let held_bytes = held.as_ref().map_or(0, |(_, bytes)| *bytes);
         let bytes =
             wanted_bytes.min(self.free_bytes().unwrap_or(0).saturating_add(held_bytes) / SHARE_DIVISOR);
@@ -65,7 +69,7 @@ impl SpaceReserve {
 
     /// Frees up to this much of the reserve, and returns how much that was.
     pub fn release(&self, bytes: u64) -> u64 {
-        let mut held = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.file.lock();
         let Some((file, held_bytes)) = held.take() else { return 0 };
         let left_bytes = held_bytes.saturating_sub(bytes);
         *held = (left_bytes > 0 && file.set_len(left_bytes).is_ok()).then_some((file, left_bytes));

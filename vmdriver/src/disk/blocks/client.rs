@@ -3,9 +3,10 @@
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
@@ -90,14 +91,14 @@ impl Client {
         request: wire::Request,
         buffer: &mut [u8],
     ) -> Result<Option<ChunkContent>, Unavailable> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle.lock().pop();
         let failed = |error: io::Error| Unavailable::new(format_args!("request to the node failed: {error}"));
         let mut stream = match idle {
             Some(stream) => stream,
             None => self.connect().map_err(failed)?,
         };
         let content = self.ask(&mut stream, request, buffer).map_err(failed)?;
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() < BLOCK_CONNECTIONS_IDLE_MAX {
             idle.push(stream);
         }

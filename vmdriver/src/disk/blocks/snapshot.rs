@@ -1,8 +1,9 @@
 //! A snapshot in the local store as the source of a disk's blocks.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
+use parking_lot::Mutex;
 use sustain_proto::{PackId, RegionName};
 use sustain_store::{ChunkRead, ReadError, SnapshotReader};
 
@@ -25,6 +26,10 @@ impl fmt::Debug for SnapshotBlocks {
         f.debug_struct("SnapshotBlocks").field("reader", &self.reader).finish_non_exhaustive()
     }
 }
+
+// Part of the public API; a parking_lot lock does not provide it automatically.
+impl RefUnwindSafe for SnapshotBlocks {}
+impl UnwindSafe for SnapshotBlocks {}
 
 impl SnapshotBlocks {
     /// Serves the region [`REGION_DISK`]. Returns `None` if the snapshot has no disk.
@@ -62,7 +67,7 @@ impl BlockSource for SnapshotBlocks {
             Err(error) => error,
         };
         let Some(repair) = &self.repair else { return Err(unavailable(&error)) };
-        let repair = repair.lock().unwrap_or_else(PoisonError::into_inner);
+        let repair = repair.lock();
         // Another reader may have repaired the pack meanwhile.
         if let Ok(content) = self.read(chunk, buffer) {
             return Ok(content);

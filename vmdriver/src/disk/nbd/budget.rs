@@ -7,7 +7,9 @@
 //! A client that stalls in a request or reads no replies blocks only itself and, until it times out, the large
 //! requests of other clients.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::limits::{NBD_MEMORY_BYTES_MAX, NBD_OWN_BYTES_MAX, NBD_SHARE_BYTES_MAX};
 
@@ -51,9 +53,9 @@ impl Budget {
 
     /// Waits until `bytes` are available and takes them. `bytes` must not exceed the budget's size.
     fn acquire(self: &Arc<Self>, bytes: u64) -> Part {
-        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.left.lock();
         while *left < bytes {
-            left = self.returned.wait(left).unwrap_or_else(PoisonError::into_inner);
+            self.returned.wait(&mut left);
         }
         *left -= bytes;
         Part { budget: Arc::clone(self), bytes }
@@ -62,7 +64,7 @@ impl Budget {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        *self.budget.left.lock().unwrap_or_else(PoisonError::into_inner) += self.bytes;
+        *self.budget.left.lock() += self.bytes;
         self.budget.returned.notify_all();
     }
 }

@@ -2,8 +2,10 @@
 
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 /// The table of connected clients.
 #[derive(Debug)]
@@ -46,9 +48,9 @@ impl Slots {
         let stream = stream.try_clone().ok()?;
         let state = State { in_flight: 0, is_used: false, since: Instant::now() };
         let slot = Arc::new(Slot { stream, state: Mutex::new(state) });
-        let mut taken = lock(&self.taken);
+        let mut taken = self.taken.lock();
         if taken.len() >= self.max {
-            let states: Vec<State> = taken.iter().map(|slot| *lock(&slot.state)).collect();
+            let states: Vec<State> = taken.iter().map(|slot| *slot.state.lock()).collect();
             let evicted = taken.swap_remove(to_evict(&states)?);
             tracing::info!("evicting an idle NBD client");
             let _ = evicted.stream.shutdown(Shutdown::Both);
@@ -59,7 +61,7 @@ impl Slots {
 
     /// Frees the slot of a disconnected client.
     pub(crate) fn leave(&self, slot: &Arc<Slot>) {
-        lock(&self.taken).retain(|other| !Arc::ptr_eq(other, slot));
+        self.taken.lock().retain(|other| !Arc::ptr_eq(other, slot));
     }
 }
 
@@ -72,7 +74,7 @@ fn to_evict(states: &[State]) -> Option<usize> {
 impl Slot {
     /// Records the start of a request.
     pub(crate) fn begin(self: &Arc<Self>) -> InFlight {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.in_flight += 1;
         state.is_used = true;
         InFlight(Arc::clone(self))
@@ -81,14 +83,10 @@ impl Slot {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         state.in_flight -= 1;
         state.since = Instant::now();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -6,9 +6,11 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::disk::control::message::DiskStatus;
 use crate::disk::storage::base::Base;
@@ -109,10 +111,10 @@ impl Engine {
     pub(crate) fn freeze(&self, layer: u64) -> Result<u64, FreezeError> {
         self.timeout.relax();
         let active = {
-            let _creating = lock(&self.creating);
+            let _creating = self.creating.lock();
             self.volume.change(|stack| stack.freeze(layer).map(|()| stack.active().id()))?
         };
-        lock(&self.work).prepare = true;
+        self.work.lock().prepare = true;
         self.work_added.notify_all();
         Ok(active)
     }
@@ -124,13 +126,13 @@ impl Engine {
 
     /// Allows folding of all frozen layers up to this one.
     pub(crate) fn fold(&self, layer: u64) {
-        let mut work = lock(&self.work);
+        let mut work = self.work.lock();
         work.fold_to = work.fold_to.max(layer);
         self.work_added.notify_all();
     }
 
     pub(crate) fn status(&self) -> DiskStatus {
-        let folding = lock(&self.work).trouble.clone();
+        let folding = self.work.lock().trouble.clone();
         let stack = self.volume.stack();
         let (data, zero) = stack.active().map().count();
         let ((chunks_here, chunks), waiting, fetching) = match self.volume.base() {
@@ -150,7 +152,7 @@ impl Engine {
     }
 
     fn prepare(&self) -> io::Result<()> {
-        let _creating = lock(&self.creating);
+        let _creating = self.creating.lock();
         let wanted = self.volume.stack().wants_layer();
         if let Some((dir, number, bytes)) = wanted {
             let layer = create_layer(&dir, number, bytes)?;
@@ -162,9 +164,9 @@ impl Engine {
     fn run_prepare(&self) {
         loop {
             {
-                let mut work = lock(&self.work);
+                let mut work = self.work.lock();
                 while !work.prepare {
-                    work = self.work_added.wait(work).unwrap_or_else(PoisonError::into_inner);
+                    self.work_added.wait(&mut work);
                 }
                 work.prepare = false;
             }
@@ -178,12 +180,12 @@ impl Engine {
     fn run_fold(&self) {
         loop {
             let oldest = {
-                let mut work = lock(&self.work);
+                let mut work = self.work.lock();
                 loop {
                     let oldest = self.volume.stack().oldest_frozen();
                     match oldest {
                         Some((layer, lower)) if layer.id() <= work.fold_to => break (layer, lower),
-                        _ => work = self.work_added.wait(work).unwrap_or_else(PoisonError::into_inner),
+                        _ => self.work_added.wait(&mut work),
                     }
                 }
             };
@@ -191,18 +193,13 @@ impl Engine {
             let folded = copy_down(&layer, &lower, || self.stop.load(Ordering::Relaxed))
                 .and_then(|()| if self.syncs { lower.sync() } else { Ok(()) })
                 .and_then(|()| self.volume.change(|stack| stack.remove_folded(layer.id())));
-            let mut work = lock(&self.work);
+            let mut work = self.work.lock();
             work.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));
             if let Err(error) = folded {
                 tracing::warn!(%error, layer = layer.id(), "cannot fold a disk layer; will retry");
                 // For example, the disk is full. No data is lost, because the layer stays in place.
-                let waited = self.work_added.wait_timeout(work, FOLD_RETRY_INTERVAL);
-                drop(waited);
+                self.work_added.wait_for(&mut work, FOLD_RETRY_INTERVAL);
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

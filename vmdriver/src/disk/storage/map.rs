@@ -13,9 +13,10 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
+use parking_lot::Mutex;
 use sustain_store::{FileSource, RegionSource};
 
 use super::reserve;
@@ -171,7 +172,7 @@ impl Map {
         if range.clone().all(|unit| self.get(unit) == to) {
             return Ok(());
         }
-        let _change = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _change = self.change.lock();
         let mut at = range.start;
         while at < range.end {
             let number = at / UNITS_PER_PAGE;

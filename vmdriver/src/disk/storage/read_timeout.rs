@@ -4,8 +4,9 @@
 //! pause only when no read is in flight, and the guest is already stopped meanwhile. The timeout is therefore
 //! shortened before a pause, so that a read issued after the last check cannot prolong it.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::limits::{DISK_WAIT_MAX, HURRY_MAX};
 
@@ -24,17 +25,17 @@ impl ReadTimeout {
 
     /// Shortens the timeout to that of a successful fetch, until [`Self::relax`] or for [`HURRY_MAX`].
     pub(crate) fn shorten(&self, now: Instant) {
-        *self.shortened_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + HURRY_MAX);
+        *self.shortened_until.lock() = Some(now + HURRY_MAX);
     }
 
     /// Restores the normal timeout.
     pub(crate) fn relax(&self) {
-        *self.shortened_until.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.shortened_until.lock() = None;
     }
 
     /// Whether a read that started at `since` has timed out.
     pub(crate) fn is_over(&self, since: Instant, now: Instant) -> bool {
-        let shortened_until = *self.shortened_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let shortened_until = *self.shortened_until.lock();
         let is_shortened = shortened_until.is_some_and(|until| now < until);
         let longest = if is_shortened { DISK_WAIT_MAX.min(self.longest) } else { self.longest };
         now.saturating_duration_since(since) >= longest

@@ -21,7 +21,9 @@ mod wire;
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{FairMutex, FairMutexGuard, Mutex};
 
 pub(crate) use connection::{AgentError, Connection};
 pub(crate) use file::GuestFile;
@@ -36,9 +38,8 @@ pub(crate) struct Agent(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    connection: Mutex<Connection>,
-    /// Held while waiting for the connection, so that a thread that releases it cannot overtake the waiter.
-    next: Mutex<()>,
+    /// Fair, so that a thread that releases the connection cannot overtake a waiter.
+    connection: FairMutex<Connection>,
     /// Held while a program runs. The connection is locked per command, so the clock can be corrected meanwhile.
     program: Mutex<()>,
 }
@@ -46,15 +47,14 @@ struct Shared {
 impl Agent {
     /// Wraps the host end of the port.
     pub(crate) fn new(stream: UnixStream) -> Self {
-        let connection = Mutex::new(Connection::new(stream));
-        Self(Arc::new(Shared { connection, next: Mutex::default(), program: Mutex::default() }))
+        let connection = FairMutex::new(Connection::new(stream));
+        Self(Arc::new(Shared { connection, program: Mutex::default() }))
     }
 
     /// Locks the connection.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Connection> {
-        let _next = self.0.next.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn lock(&self) -> FairMutexGuard<'_, Connection> {
         // A connection abandoned during a command resynchronizes itself.
-        self.0.connection.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.connection.lock()
     }
 }
 
@@ -66,7 +66,7 @@ impl GuestAgent for Agent {
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError> {
         command.validate()?;
-        let _program = self.0.program.lock().unwrap_or_else(PoisonError::into_inner);
+        let _program = self.0.program.lock();
         run::run(self, command, input, output)
     }
 }

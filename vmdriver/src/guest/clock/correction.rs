@@ -62,7 +62,7 @@ impl Clock {
             let lag = Lag { min_ms: sent_ms - reading.guest_ms, max_ms: reading.lag_ms() };
             attempts += 1;
             if lag.max_ms - lag.min_ms <= CLOCK_ROUND_TRIP_MS || attempts == CLOCK_ATTEMPTS_MAX {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 state.history.record(reading);
                 state.lag_ms = lag.min_ms;
                 return Ok(lag);

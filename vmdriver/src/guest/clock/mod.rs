@@ -6,9 +6,9 @@
 mod correction;
 mod history;
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Condvar, Mutex};
 use sustain_store::error_chain;
 
 use super::agent::{Agent, AgentError};
@@ -44,25 +44,21 @@ struct State {
 }
 
 impl Clock {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.state());
+        change(&mut self.state.lock());
         self.changed.notify_one();
     }
 
     pub(super) fn booted(&self, now: Instant) {
-        self.state().booted_at = Some(now);
+        self.state.lock().booted_at = Some(now);
     }
 
     pub(super) fn restored(&self, history: ClockHistory) {
-        self.state().history = history;
+        self.state.lock().history = history;
     }
 
     pub(crate) fn history(&self) -> ClockHistory {
-        self.state().history.clone()
+        self.state.lock().history.clone()
     }
 
     pub(super) fn set_has_agent(&self, has_agent: bool) {
@@ -74,7 +70,7 @@ impl Clock {
 
     /// Reports whether the guest is paused. Repeating the current state has no effect.
     pub(crate) fn set_paused(&self, paused: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if paused {
             state.paused_at.get_or_insert_with(Instant::now);
         } else if let Some(since) = state.paused_at.take() {
@@ -94,7 +90,7 @@ impl Clock {
     }
 
     pub(crate) fn warning(&self, now: Instant) -> Option<String> {
-        let state = self.state();
+        let state = self.state.lock();
         let reason = if state.has_agent {
             (state.failures >= CLOCK_FAILURES_MAX).then_some(state.reason.as_str())?
         } else if state.booted_at.is_some_and(|at| now < at + CLOCK_AGENT_GRACE) {
@@ -115,7 +111,7 @@ impl Clock {
                 return Err(GuestError::Failed { doing: "reading the clock", source: error.into() });
             }
         }
-        let guest_ms = self.state().history.earliest_since(i64::try_from(host_ms).unwrap_or(i64::MAX));
+        let guest_ms = self.state.lock().history.earliest_since(i64::try_from(host_ms).unwrap_or(i64::MAX));
         Ok(u64::try_from(guest_ms).unwrap_or(0))
     }
 
@@ -133,7 +129,7 @@ impl Clock {
             let corrected =
                 measured.map_err(ClockError::from).and_then(|lag| self.correct(&mut connection, lag));
             drop(connection);
-            let mut state = self.state();
+            let mut state = self.state.lock();
             correct_at = Instant::now();
             match corrected.and_then(|lag| lag.within(CLOCK_TOLERANCE_MS)) {
                 Ok(()) => state.failures = 0,
@@ -155,7 +151,7 @@ impl Clock {
 
     /// Waits until the agent can answer and a check or a correction is due. Returns false when the VM has ended.
     fn wait(&self, check_at: Instant, correct_at: Instant) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while !state.closed {
             let now = Instant::now();
             let can_answer = state.has_agent && state.paused_at.is_none();
@@ -163,7 +159,7 @@ impl Clock {
                 return true;
             }
             let timeout = if can_answer { check_at - now } else { CLOCK_CHECK_INTERVAL };
-            state = self.changed.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, timeout);
         }
         false
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::error::CheckError;
 use crate::limits;
@@ -19,7 +20,7 @@ static FOUND: Mutex<BTreeMap<PathBuf, QemuFeatures>> = Mutex::new(BTreeMap::new(
 
 /// Returns the features of this QEMU. The first call takes about 50 ms.
 pub(crate) fn of(qemu: &Path) -> Result<QemuFeatures, CheckError> {
-    let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut found = FOUND.lock();
     if let Some(known) = found.get(qemu) {
         return Ok(known.clone());
     }

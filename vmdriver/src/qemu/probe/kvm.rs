@@ -10,8 +10,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::error::QmpError;
@@ -51,7 +51,7 @@ static FOUND: Mutex<BTreeMap<(PathBuf, String), bool>> = Mutex::new(BTreeMap::ne
 
 /// Whether this QEMU can run this CPU model with KVM. Probes once; concurrent callers wait for the result.
 pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
-    let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut found = FOUND.lock();
     let key = (qemu.to_owned(), cpu.to_owned());
     if let Some(known) = found.get(&key) {
         return *known;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::limits;
 use crate::memory::page_set::{CHUNK_BYTES, PageSet};
@@ -26,7 +27,7 @@ static FOUND: Mutex<BTreeMap<PathBuf, Finding>> = Mutex::new(BTreeMap::new());
 /// Returns why the kernel cannot track this QEMU's writes, or `None` if it can. The first call starts a QEMU without
 /// a machine, which takes 0.1 s.
 pub(crate) fn obstacle(qemu: &Path, features: &QemuFeatures) -> Finding {
-    let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut found = FOUND.lock();
     if let Some(known) = found.get(qemu) {
         return known.clone();
     }

@@ -4,9 +4,11 @@ use std::cell::Cell;
 use std::io::{self, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::budget::{Allowance, Budget, Permit};
 use super::execute;
@@ -38,7 +40,7 @@ pub(crate) struct Replies {
 impl Replies {
     /// Sends the pieces without interleaving another reply.
     pub(crate) fn send(&self, pieces: &[&[u8]]) -> io::Result<()> {
-        let stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        let stream = self.stream.lock();
         let began = Instant::now();
         let sent = pieces.iter().try_for_each(|piece| write_all(&stream, piece, began, self.timeout));
         if sent.is_err() {
@@ -169,7 +171,7 @@ fn read_requests(
 
 fn work(receiver: &Mutex<Receiver<Job>>, replies: &Replies, volume: &Volume, session: Session) {
     loop {
-        let job = receiver.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let job = receiver.lock().recv();
         let Ok(job) = job else { return };
         // The client is gone. The reader will fail too and end the connection.
         if execute::run(&job, replies, volume, session).is_err() {

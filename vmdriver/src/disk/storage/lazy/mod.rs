@@ -9,9 +9,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::layer::Layer;
 use super::map::{Geometry, Unit};
@@ -89,12 +91,12 @@ impl Lazy {
 
     /// The error of the last fetch, if it failed.
     pub(crate) fn last_error(&self) -> Option<String> {
-        lock(&self.last_error).clone()
+        self.last_error.lock().clone()
     }
 
     /// How long the oldest pending read has waited, if there is one.
     pub(crate) fn waiting(&self) -> Option<Duration> {
-        lock(&self.waits).since.values().next().map(Instant::elapsed)
+        self.waits.lock().since.values().next().map(Instant::elapsed)
     }
 
     /// Fills the buffer, waiting for missing chunks.
@@ -130,14 +132,14 @@ impl Lazy {
             return Ok(known);
         }
         let ticket = {
-            let mut waits = lock(&self.waits);
+            let mut waits = self.waits.lock();
             waits.next_ticket += 1;
             let ticket = waits.next_ticket;
             waits.since.insert(ticket, Instant::now());
             ticket
         };
         let result = self.demand(chunk);
-        lock(&self.waits).since.remove(&ticket);
+        self.waits.lock().since.remove(&ticket);
         result.map(|()| self.cache.map().get(chunk))
     }
 
@@ -159,7 +161,7 @@ impl Lazy {
     /// Fetches a chunk, or joins a fetch in flight. `waiting_since` is `None` for a prefetch.
     fn fetch(&self, chunk: u64, waiting_since: Option<Instant>) -> Fetched {
         let flight = {
-            let mut flights = lock(&self.flights);
+            let mut flights = self.flights.lock();
             if self.cache.map().get(chunk) != Unit::Absent {
                 return Ok(true);
             }
@@ -174,9 +176,9 @@ impl Lazy {
             flight
         };
         let result = self.fetch_alone(chunk, waiting_since.is_none());
-        *lock(&self.last_error) = result.as_ref().err().map(|error| error.reason.clone());
-        lock(&self.flights).remove(&chunk);
-        *lock(&flight.result) = Some(result.clone());
+        *self.last_error.lock() = result.as_ref().err().map(|error| error.reason.clone());
+        self.flights.lock().remove(&chunk);
+        *flight.result.lock() = Some(result.clone());
         flight.finished.notify_all();
         result
     }
@@ -243,7 +245,7 @@ impl Lazy {
 
 impl Flight {
     fn wait(&self, is_over: impl Fn() -> bool) -> Fetched {
-        let mut result = lock(&self.result);
+        let mut result = self.result.lock();
         loop {
             if let Some(result) = &*result {
                 return result.clone();
@@ -251,14 +253,9 @@ impl Flight {
             if is_over() {
                 return Err(Unavailable::new("the fetch timed out"));
             }
-            let waited = self.finished.wait_timeout(result, DEMAND_LOOK_INTERVAL);
-            result = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.finished.wait_for(&mut result, DEMAND_LOOK_INTERVAL);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -24,10 +24,10 @@ impl BlockSource for Arc<Source> {
     }
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
-        lock(&self.asked).push(chunk);
+        self.asked.lock().push(chunk);
         if let Some((sender, gate)) = &self.gate {
             sender.send(chunk).unwrap();
-            lock(gate).recv().unwrap();
+            gate.lock().recv().unwrap();
         }
         if self.fails.load(Ordering::SeqCst) {
             return Err(Unavailable::new("no peer has it"));
@@ -84,7 +84,7 @@ fn each_chunk_is_fetched_once_and_kept_across_a_restart() {
     let mut last = [0; 512];
     lazy.read(9 * CHUNK, &mut last).unwrap();
     assert_eq!(last, [10; 512]);
-    assert_eq!(*lock(&source.asked), [2, 3, 4, 0, 1, 5, 6, 7, 8, 9]);
+    assert_eq!(*source.asked.lock(), [2, 3, 4, 0, 1, 5, 6, 7, 8, 9]);
 }
 
 #[test]
@@ -115,13 +115,13 @@ fn readers_of_one_chunk_share_one_fetch() {
         }
         assert_eq!(asked.recv().unwrap(), 7);
         // All four readers are waiting, one of them on the source.
-        while lock(&lazy.waits).since.len() < 4 {
+        while lazy.waits.lock().since.len() < 4 {
             std::thread::yield_now();
         }
         assert!(lazy.waiting().is_some());
         open_gate.send(()).unwrap();
     });
-    assert_eq!((lock(&source.asked).as_slice(), lazy.waiting()), ([7].as_slice(), None));
+    assert_eq!((source.asked.lock().as_slice(), lazy.waiting()), ([7].as_slice(), None));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn prefetch_yields_to_a_waiting_reader() {
             open_gate.send(()).unwrap();
         }
     });
-    assert_eq!(*lock(&source.asked), [8, 0, 1, 2, 3, 4, 5, 6, 7, 9]);
+    assert_eq!(*source.asked.lock(), [8, 0, 1, 2, 3, 4, 5, 6, 7, 9]);
 }
 
 /// Regression: a prefetch that requested chunks from peers one by one delayed the guest's reads.
@@ -160,7 +160,7 @@ fn prefetch_waits_for_chunks_in_transit_but_a_reader_does_not() {
         assert_eq!((byte, lazy.progress(), lazy.last_error()), ([8], (6, 10), None));
         stop.store(true, Ordering::Relaxed);
     });
-    assert_eq!(*lock(&source.asked), [0, 1, 2, 3, 4, 7]);
+    assert_eq!(*source.asked.lock(), [0, 1, 2, 3, 4, 7]);
 }
 
 /// Regression: a read blocked for as long as its source did, which prolonged the snapshot pause.

@@ -5,7 +5,8 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::base::Base;
 use super::map::Unit;
@@ -54,12 +55,12 @@ impl Volume {
 
     /// Locks the stack for reading, which blocks freezes.
     pub(crate) fn stack(&self) -> RwLockReadGuard<'_, Stack> {
-        self.stack.read().unwrap_or_else(PoisonError::into_inner)
+        self.stack.read()
     }
 
     /// Modifies the stack while no write is in progress.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Stack) -> T) -> T {
-        change(&mut self.stack.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.stack.write())
     }
 
     /// Fills the buffer.
@@ -217,7 +218,7 @@ impl Volume {
         let mut numbers: Vec<u64> = (first..first + count).map(|chunk| chunk % STRIPES).collect();
         numbers.sort_unstable();
         let stripes = numbers.into_iter().map(|number| &self.stripes[number as usize]);
-        stripes.map(|stripe| stripe.lock().unwrap_or_else(PoisonError::into_inner)).collect()
+        stripes.map(|stripe| stripe.lock()).collect()
     }
 }
 
