@@ -6,7 +6,7 @@ use std::ops::Range;
 pub(crate) const PAGE_BYTES: u64 = 4_096;
 
 /// The chunk size, which is the granularity of the store.
-pub(crate) const CHUNK_BYTES: u64 = 64 << 10;
+pub(crate) const CHUNK_BYTES: u64 = sustain_proto::limits::CHUNK_BYTES as u64;
 
 /// Pages per chunk, one bit each in a mask.
 const CHUNK_PAGES: u64 = CHUNK_BYTES / PAGE_BYTES;
@@ -129,6 +129,9 @@ pub(crate) fn runs(mask: u16) -> impl Iterator<Item = Range<u64>> {
 #[cfg(test)]
 #[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
     use super::*;
 
     const BYTES: u64 = 3 << 20;
@@ -158,11 +161,10 @@ mod tests {
     #[test]
     fn ranges_and_unions_agree_with_a_plain_set() {
         let (mut set, mut plain) = (PageSet::empty(BYTES), std::collections::BTreeSet::new());
-        let mut seed = 7_u64;
+        let mut rng = StdRng::seed_from_u64(7);
         for _ in 0..200 {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let start = (seed >> 33) % BYTES;
-            let end = (start + (seed >> 20) % (200 << 10)).min(BYTES);
+            let start = rng.random_range(0..BYTES);
+            let end = (start + rng.random_range(0..200 << 10)).min(BYTES);
             let mut one = PageSet::empty(BYTES);
             one.insert(start..end);
             set.join(&one);

@@ -14,7 +14,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+
 use std::path::Path;
 
 use sustain_proto::RegionName;
@@ -153,7 +153,10 @@ impl GuestMemory {
     }
 
     /// Reads all memory, for tests to compare with.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn read_all(&self) -> Result<Vec<u8>, SnapshotError> {
+        use std::os::unix::fs::FileExt as _;
+
         let mut bytes = vec![0; usize::try_from(self.unsaved.bytes()).unwrap_or(usize::MAX)];
         let read = self.file.read_exact_at(&mut bytes, 0);
         read.map_err(|source| SnapshotError::MemoryFile { doing: "copy all of the guest's memory", source })?;

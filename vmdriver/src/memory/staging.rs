@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use sustain_store::RegionSource;
 
 use super::page_set::{CHUNK_BYTES, PageSet, runs};
+use crate::sys::temp_file::nameless_file;
 
 const CHUNK: usize = CHUNK_BYTES as usize;
 
@@ -106,7 +107,7 @@ impl Staging {
         memory.read_exact_at(&mut bytes, at + part.start)?;
         let file = match self.file.take() {
             Some(file) => file,
-            None => unnamed_file(&self.dir)?,
+            None => nameless_file(&self.dir)?,
         };
         let written = file.write_all_at(&bytes, self.file_offset(slot) + part.start);
         self.file = Some(file);
@@ -132,14 +133,6 @@ impl Staging {
         buf.copy_from_slice(self.buffer.get(start..start + buf.len()).ok_or_else(missing)?);
         Ok(())
     }
-}
-
-/// Creates an unlinked file.
-fn unnamed_file(dir: &Path) -> io::Result<File> {
-    let path = dir.join(format!("staging.{}", std::process::id()));
-    let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-    std::fs::remove_file(&path)?;
-    Ok(file)
 }
 
 impl RegionSource for Staging {

@@ -5,13 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use sustain_proto::RegionName;
-
 use crate::disk::image::inspect::inspect_image;
 use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, raw_image, remove_dir};
 use crate::driver::{BlockSource, REGION_DISK, SnapshotScope, SnapshotSink};
 use crate::error::{DiskError, SnapshotError, StartError};
 use crate::limits::{DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL};
+use crate::memory::precopy;
 use crate::spec::VmSpec;
 
 /// The disk's directory, inside the VM's.
@@ -125,14 +124,12 @@ fn offer_frozen(
     sink: &mut dyn SnapshotSink,
 ) -> Result<(), SnapshotError> {
     let frozen = disk.frozen(layer).map_err(|source| SnapshotError::Disk { source })?;
-    let region =
-        RegionName::new(REGION_DISK).map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
+
     let changed = match scope {
         SnapshotScope::Whole => None,
         SnapshotScope::Changes => frozen.changed(),
     };
-    sink.region(&region, frozen.source(), changed)
-        .map_err(|source| SnapshotError::Sink { region, source })?;
+    precopy::offer(sink, REGION_DISK, frozen.source(), changed)?;
     // The image may have been modified while it was read.
     disk.check_image().map_err(|source| SnapshotError::Disk { source })
 }

@@ -52,6 +52,7 @@ impl QemuDriver {
     }
 
     /// For tests: copies all memory during each pause, and passes it to the sink last, as the region `witness`.
+    #[cfg(any(test, feature = "testing"))]
     #[doc(hidden)]
     #[must_use]
     pub fn with_witness(mut self) -> Self {
@@ -134,7 +135,7 @@ impl VmDriver for QemuDriver {
         let accel = accel.as_str();
         tracing::info!(service = %spec.service, pid = machine.process.pid(), accel, "VM started");
         machine.guest.booted();
-        Ok(Box::new(QemuVm::new(machine, memory, description, settings.witness)))
+        Ok(Box::new(QemuVm::new(machine, memory, description, settings)))
     }
 
     fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {

@@ -175,5 +175,6 @@ pub(crate) struct Settings {
     /// Track writes by comparison, even if kernel tracking is available.
     pub(crate) compare: bool,
     /// Copy all memory in each pause, so that a test can compare.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) witness: bool,
 }

@@ -250,7 +250,7 @@ impl PreparedVm for PreparedQemu {
         }
         let accel = plan.accel.as_str();
         tracing::info!(%service, pid = machine.process.pid(), accel, "VM restored");
-        Ok(Box::new(QemuVm::new(machine, memory, here, plan.settings.witness).restored(timings)))
+        Ok(Box::new(QemuVm::new(machine, memory, here, plan.settings).restored(timings)))
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::device_header::MachineDescription;
 use super::disk;
-use super::launch::Machine;
+use super::launch::{Machine, Settings};
 use super::pause::{Pause, resume};
 use super::stall::Stall;
 use crate::driver::{
@@ -36,8 +36,8 @@ pub(crate) struct QemuVm {
     created: Instant,
     /// Whether it stays paused after its next snapshot.
     stay_paused: bool,
-    /// Whether each pause copies all memory, so that a test can compare.
-    witness: bool,
+    #[cfg_attr(not(any(test, feature = "testing")), expect(dead_code, reason = "only the witness reads it"))]
+    settings: Settings,
     resumed: Option<ResumeTimings>,
     watchdog: Watchdog,
 }
@@ -65,7 +65,7 @@ impl QemuVm {
         machine: Machine,
         memory: GuestMemory,
         description: MachineDescription,
-        witness: bool,
+        settings: Settings,
     ) -> Self {
         let (stall, created, watchdog) = (Stall::none(), Instant::now(), Watchdog::new());
         let (paused, stay_paused) = (false, false);
@@ -77,7 +77,7 @@ impl QemuVm {
             stay_paused,
             stall,
             created,
-            witness,
+            settings,
             resumed: None,
             watchdog,
         }
@@ -184,8 +184,12 @@ impl QemuVm {
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();
-        let taken =
-            taken.and_then(|frozen| Ok((frozen, self.witness.then(|| self.memory.read_all()).transpose()?)));
+        let taken = taken.map(|frozen| (frozen, None));
+        #[cfg(any(test, feature = "testing"))]
+        let taken = match taken {
+            Ok((frozen, _)) if self.settings.witness => self.memory.read_all().map(|all| (frozen, Some(all))),
+            other => other,
+        };
         let resuming = Instant::now();
         // Resume before checking the result. The guest stays paused only after a successful final snapshot.
         let resumed = if self.stay_paused && taken.is_ok() { Ok(pause.stay()) } else { pause.end() };

@@ -55,7 +55,7 @@ impl Base {
 }
 
 /// Reads from an image, returning zeros past its end.
-pub(crate) fn read_image(file: &File, bytes: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+fn read_image(file: &File, bytes: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     let inside = bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
     let (inside, past) = buffer.split_at_mut(inside);
     past.fill(0);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use sustain_store::RegionSource;
 
-use super::base::{Base, read_image};
+use super::base::Base;
 use super::description::{BaseKind, Description};
 use super::layer::Layer;
 use super::lazy::{CACHE, cache_geometry};
@@ -25,7 +25,7 @@ pub(crate) struct FrozenSource {
 }
 
 enum FrozenBase {
-    Image(Base, File, u64),
+    Image(Base),
     /// Chunks that were not cached when the source was opened are fetched from the block source.
     Lazy(Layer, Arc<dyn BlockSource>),
 }
@@ -37,8 +37,7 @@ impl FrozenSource {
         let bytes = description.disk_bytes;
         let base = match (&description.base, source) {
             (BaseKind::Image { path, bytes }, _) => {
-                let file = File::open(path)?;
-                FrozenBase::Image(Base::Image { file: file.try_clone()?, bytes: *bytes }, file, *bytes)
+                FrozenBase::Image(Base::Image { file: File::open(path)?, bytes: *bytes })
             }
             (BaseKind::Lazy, Some(source)) => {
                 FrozenBase::Lazy(Layer::open(dir, CACHE, cache_geometry(bytes))?, Arc::clone(source))
@@ -58,7 +57,7 @@ impl FrozenSource {
 
     fn read_base(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match &self.base {
-            FrozenBase::Image(_, file, bytes) => read_image(file, *bytes, offset, buffer),
+            FrozenBase::Image(base) => base.read(offset, buffer),
             FrozenBase::Lazy(cache, source) => {
                 let end = offset + buffer.len() as u64;
                 let mut at = offset;
@@ -106,7 +105,7 @@ impl RegionSource for FrozenSource {
         for (run, location) in self.view.runs(0..self.bytes, usize::MAX) {
             match (location, &self.base) {
                 (Location::Zero, _) => {}
-                (Location::Base, FrozenBase::Image(base, ..)) => {
+                (Location::Base, FrozenBase::Image(base)) => {
                     let mut at = run.start;
                     for (end, is_hole) in base.parts(run.clone(), usize::MAX) {
                         if !is_hole {
