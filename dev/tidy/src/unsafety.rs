@@ -3,12 +3,13 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 6] = [
+const ALLOWED: [(&str, &str); 7] = [
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
     ("vmdriver/preload/src/lib.rs", "replaces a function of the C library, and is called as one"),
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),
     ("testdata/guest-load/server.rs", "a test guest without dependencies needs epoll and a listen backlog"),
+    ("vmdriver/src/memory/mapping.rs", "reads guest memory, which changes concurrently, through a mapping"),
     ("vmdriver/src/memory/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
 ];
 

@@ -185,10 +185,6 @@ impl RegionSource for RegionBytes {
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let start = usize::try_from(offset).map_err(io::Error::other)?;
-        let end = start.checked_add(buf.len());
-        let found = end.and_then(|end| self.0.get(start..end)).ok_or(io::ErrorKind::UnexpectedEof)?;
-        buf.copy_from_slice(found);
-        Ok(())
+        super::read_slice(&self.0, offset, buf)
     }
 }

@@ -8,8 +8,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 /// Creates an empty file. The name appears only in `/proc`.
 pub(crate) fn create(name: &str) -> io::Result<File> {
-    // Close on exec, so that a child gets the file only if it is passed explicitly.
-    Ok(File::from(memfd_create(name, MemfdFlags::CLOEXEC)?))
+    // Close on exec, so that a child gets the file only if it is passed explicitly. Mapping it requires a seal.
+    Ok(File::from(memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?))
 }
 
 /// Creates a sparse file of this size.

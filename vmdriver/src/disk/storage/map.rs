@@ -310,6 +310,6 @@ mod tests {
         map.file.write_all_at(&[3], HEAD_BYTES).unwrap();
         assert!(refusal(&geometry(10)).contains("both data and zero"));
         map.file.write_all_at(&[9], 8).unwrap();
-        assert!(refusal(&geometry(10)).contains("a version"));
+        assert!(refusal(&geometry(10)).contains("unsupported version"));
     }
 }

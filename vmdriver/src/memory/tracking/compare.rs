@@ -2,96 +2,100 @@
 //!
 //! Readers get the copy, never live memory. Otherwise a page could change from A to B after a scan, be stored as B,
 //! and change back to A, and the next scan would miss the difference.
+//!
+//! Both sides are compared in place, because a scan of all used memory is part of every pause. Holes in guest memory
+//! are skipped, and the copy is anonymous memory, where reading an unwritten page allocates nothing.
 
 use std::fs::File;
 use std::io;
 use std::num::NonZero;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::thread;
 
+use memmap2::{Advice, MmapMut, MmapOptions};
 use sustain_store::{FileSource, RegionSource};
 
 use super::Tracker;
 use crate::limits::COMPARE_THREADS_MAX;
-use crate::memory::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet};
-use crate::sys::memory_file;
+use crate::memory::mapping::Mapping;
+use crate::memory::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet, runs};
+use crate::memory::read_slice;
 
-const CHUNK: usize = CHUNK_BYTES as usize;
 const PAGE: usize = PAGE_BYTES as usize;
 
 /// Guest memory and its copy. The copy starts as zeros, so the first scan reports every non-zero page.
 #[derive(Debug)]
 pub(crate) struct CompareTracker {
-    memory: FileSource,
-    copy: File,
-    source: FileSource,
+    /// Used only to find the holes.
+    file: FileSource,
+    memory: Mapping,
+    copy: MmapMut,
+    /// The pages that were allocated at any scan so far. Elsewhere both memory and copy are zero.
+    allocated: PageSet,
     threads: usize,
 }
 
 impl CompareTracker {
-    pub(crate) fn new(memory: &File) -> io::Result<Self> {
-        let memory = FileSource::from_file(memory.try_clone()?)?;
-        let copy = memory_file::create_sized("sustain-copy", memory.bytes())?;
-        let source = FileSource::from_file(copy.try_clone()?)?;
+    pub(crate) fn new(file: &File) -> io::Result<Self> {
+        let memory = Mapping::new(file)?;
+        let file = FileSource::from_file(file.try_clone()?)?;
+        let bytes = usize::try_from(file.bytes()).map_err(io::Error::other)?;
+        let copy = MmapOptions::new().len(bytes).no_reserve_swap().map_anon()?;
+        // Huge pages would fill the copy's holes, and children do not need it. Neither hint affects correctness.
+        for advice in [Advice::NoHugePage, Advice::DontFork] {
+            let _ = copy.advise(advice);
+        }
         let threads = thread::available_parallelism().map_or(1, NonZero::get).min(COMPARE_THREADS_MAX);
-        Ok(Self { memory, copy, source, threads })
+        Ok(Self { allocated: PageSet::empty(file.bytes()), file, memory, copy, threads })
     }
+}
 
-    /// The chunks that are allocated. Elsewhere both memory and copy are zero: allocated pages are never freed,
-    /// because no VM has a balloon device.
-    fn filled_chunks(&self) -> io::Result<Vec<u64>> {
-        let mut filled = PageSet::empty(self.memory.bytes());
-        for range in self.memory.data_ranges()? {
-            filled.insert(range);
-        }
-        Ok(filled.chunks().map(|(chunk, _)| chunk).collect())
-    }
-
-    /// Compares these chunks and updates their copies.
-    fn compare(&self, chunks: &[u64]) -> io::Result<Vec<Range<u64>>> {
-        let mut changed = Vec::new();
-        let (mut new, mut old) = (vec![0; CHUNK], vec![0; CHUNK]);
-        for chunk in chunks {
-            let at = chunk * CHUNK_BYTES;
-            self.memory.read_at(at, &mut new)?;
-            self.copy.read_exact_at(&mut old, at)?;
-            if new == old {
-                continue;
-            }
-            let pages = new.chunks(PAGE).zip(old.chunks(PAGE));
-            for (offset, (new, old)) in (at..).step_by(PAGE).zip(pages) {
-                if new != old {
-                    self.copy.write_all_at(new, offset)?;
-                    changed.push(offset..offset + PAGE_BYTES);
-                }
+/// Compares the masked pages of these chunks and updates `copy`, which starts at offset `start`. Returns the offsets
+/// of the pages that changed.
+fn compare(memory: &Mapping, chunks: &[(u64, u16)], start: usize, copy: &mut [u8]) -> io::Result<Vec<u64>> {
+    let mut changed = Vec::new();
+    for (chunk, mask) in chunks {
+        for offset in runs(*mask).flat_map(|run| run.step_by(PAGE)).map(|at| chunk * CHUNK_BYTES + at) {
+            let at = offset as usize;
+            let page = &mut copy[at - start..][..PAGE];
+            if !memory.equals(at, page)? {
+                memory.read(at, page)?;
+                changed.push(offset);
             }
         }
-        Ok(changed)
     }
+    Ok(changed)
 }
 
 impl Tracker for CompareTracker {
     fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
-        let chunks = self.filled_chunks()?;
-        let part = chunks.len().div_ceil(self.threads).max(1);
-        let this = &*self;
+        for range in self.file.data_ranges()? {
+            self.allocated.insert(range);
+        }
+        let chunks: Vec<_> = self.allocated.chunks().collect();
+        let per_thread = chunks.len().div_ceil(self.threads).max(1);
+        let (memory, mut rest) = (&self.memory, &mut self.copy[..]);
         let results: Vec<_> = thread::scope(|scope| {
-            let threads: Vec<_> =
-                chunks.chunks(part).map(|part| scope.spawn(move || this.compare(part))).collect();
+            let mut threads = Vec::new();
+            // The chunks are ascending, so each thread takes the end of the remaining copy.
+            for part in chunks.chunks(per_thread).rev() {
+                let start = (part[0].0 * CHUNK_BYTES) as usize;
+                let (before, copy) = std::mem::take(&mut rest).split_at_mut(start);
+                rest = before;
+                threads.push(scope.spawn(move || compare(memory, part, start, copy)));
+            }
             threads.into_iter().map(thread::ScopedJoinHandle::join).collect()
         });
         for result in results {
-            let changed = result.map_err(|_| io::Error::other("a memory comparison thread panicked"))??;
-            for range in changed {
-                written.insert(range);
+            for offset in result.map_err(|_| io::Error::other("a memory comparison thread panicked"))?? {
+                written.insert(offset..offset + PAGE_BYTES);
             }
         }
         Ok(())
     }
 
     fn source(&self) -> &dyn RegionSource {
-        &self.source
+        self
     }
 
     fn is_stable(&self) -> bool {
@@ -99,10 +103,28 @@ impl Tracker for CompareTracker {
     }
 }
 
+impl RegionSource for CompareTracker {
+    fn bytes(&self) -> u64 {
+        self.allocated.bytes()
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        read_slice(&self.copy, offset, buf)
+    }
+
+    fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
+        Ok(self.allocated.chunk_ranges())
+    }
+}
+
 #[cfg(test)]
 #[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
+    use std::os::unix::fs::{FileExt, MetadataExt};
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
+    use crate::sys::memory_file;
 
     const BYTES: u64 = 4 << 20;
 
@@ -151,5 +173,50 @@ mod tests {
             assert_eq!(scan(&mut tracker).chunk_ranges(), [0..BYTES], "{threads} threads");
             assert_eq!(scan(&mut tracker).pages(), 0);
         }
+    }
+
+    #[test]
+    fn a_scan_allocates_no_holes_and_the_source_reports_all_data() {
+        let memory = memory_file::create_sized("test", BYTES).unwrap();
+        for at in [PAGE_BYTES, 3 * PAGE_BYTES, 9 * CHUNK_BYTES + 5] {
+            memory.write_all_at(b"x", at).unwrap();
+        }
+        let blocks = memory.metadata().unwrap().blocks();
+        let mut tracker = CompareTracker::new(&memory).unwrap();
+        assert_eq!(scan(&mut tracker).pages(), 3);
+        assert_eq!(scan(&mut tracker).pages(), 0);
+        assert_eq!(memory.metadata().unwrap().blocks(), blocks);
+
+        let (mut expected, mut found) = (vec![0; BYTES as usize], vec![0; BYTES as usize]);
+        memory.read_exact_at(&mut expected, 0).unwrap();
+        for range in tracker.source().data_ranges().unwrap() {
+            tracker
+                .source()
+                .read_at(range.start, &mut found[range.start as usize..range.end as usize])
+                .unwrap();
+        }
+        assert!(found == expected);
+    }
+
+    #[test]
+    fn a_scan_after_concurrent_writes_leaves_an_exact_copy() {
+        let memory = memory_file::create_sized("test", BYTES).unwrap();
+        let mut tracker = CompareTracker::new(&memory).unwrap();
+        let done = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                for round in 0..2_000_u64 {
+                    memory.write_all_at(&[round as u8; 6_000], round * 77_777 % (BYTES - 6_000)).unwrap();
+                }
+                done.store(true, Ordering::SeqCst);
+            });
+            while !done.load(Ordering::SeqCst) {
+                scan(&mut tracker);
+            }
+        });
+        scan(&mut tracker);
+        let mut expected = vec![0; BYTES as usize];
+        memory.read_exact_at(&mut expected, 0).unwrap();
+        assert!(tracker.copy[..] == expected[..]);
     }
 }
