@@ -1,16 +1,16 @@
-//! Measures a restore, from "go" to the guest's first answer, and what it consists of.
+//! Measures a restore, from its start to the guest's first response, broken down by phase. `make bench-restore` runs
+//! it; the last lines are JSON objects.
 //!
-//! A guest is booted and left to count, and one snapshot of it goes to a store on disk. Then, again and
-//! again: a VM is prepared, which starts QEMU, its memory is filled from the store's packs, QEMU is waited for, the
-//! devices are loaded, the guest is let go, and asked until it answers. A guest with a disk has to read from it for
-//! that, past its own caches: its blocks come from the store, when they are needed. `make bench-restore` runs it;
-//! the last lines are JSON objects.
+//! A guest is booted, and one snapshot goes to a store on disk. Each round then prepares a VM (which starts QEMU),
+//! fills its memory from the store, waits for QEMU, loads the device state, resumes the guest and polls it until it
+//! responds. A guest with a disk must read from it to respond, bypassing its caches, so that blocks are fetched from
+//! the store on demand.
 //!
-//! The first answer takes far longer than the second, or than a first one after some rest (`--rest`). It fits an
-//! emulator that has all code to translate anew, while the guest's agent sets the guest right: see
-//! `docs/benchmarks.md`.
+//! The first response takes far longer than the second, or than a first one after a delay (`--rest`). That is
+//! consistent with an emulator that retranslates all code while the guest agent runs the post-restore steps; see
+//! `docs/performance/benchmarks.md`.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program whose output is its purpose")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
 use std::error::Error;
 use std::io::{Read, Write};
@@ -35,23 +35,23 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 const USAGE: &str =
     "usage: bench-restore [--memory MIB,…] [--rounds N] [--rest MS] [--disk no] [--guest DIR]";
 
-/// The disk: an empty file system.
+/// Size of the disk, which holds an empty file system.
 const DISK_BYTES: u64 = 256 << 20;
 
 struct Options {
     memory_mib: Vec<u64>,
     rounds: usize,
-    /// How long the guest is left alone before it is asked.
+    /// Delay before the first request.
     rest: Duration,
-    /// Whether the first size is measured with a disk too.
+    /// Whether the first size is also measured with a disk.
     disk: bool,
     guest: PathBuf,
 }
 
-/// What is restored.
+/// A saved guest.
 struct Case {
     spec: VmSpec,
-    /// What the guest is asked for.
+    /// The request path.
     path: &'static str,
     store: Store,
     snapshot: SnapshotId,
@@ -75,7 +75,7 @@ impl Options {
                 _ => return Err(USAGE.into()),
             }
         }
-        if options.rounds == 0 { Err("at least one round".into()) } else { Ok(options) }
+        if options.rounds == 0 { Err("--rounds must be at least 1".into()) } else { Ok(options) }
     }
 
     fn spec(&self, mib: u64, disk: Option<PathBuf>) -> Outcome<VmSpec> {
@@ -88,11 +88,11 @@ impl Options {
     }
 }
 
-/// An image with an empty file system.
+/// Creates an image with an empty file system.
 fn make_image(path: &Path) -> Outcome<()> {
     std::fs::File::create(path)?.set_len(DISK_BYTES)?;
     let status = Command::new("/usr/sbin/mke2fs").args(["-q", "-t", "ext4"]).arg(path).status()?;
-    if status.success() { Ok(()) } else { Err("mke2fs can't make a file system".into()) }
+    if status.success() { Ok(()) } else { Err("mke2fs cannot create a file system".into()) }
 }
 
 struct Sink<'a>(&'a mut Push);
@@ -112,44 +112,44 @@ impl SnapshotSink for Sink<'_> {
     }
 }
 
-/// One request; none if no whole answer came.
-fn ask(address: SocketAddr, path: &str, patience: Duration) -> Option<String> {
-    let mut stream = TcpStream::connect_timeout(&address, patience).ok()?;
-    stream.set_read_timeout(Some(patience)).ok()?;
+/// Sends one request. Returns `None` unless a complete response arrives.
+fn ask(address: SocketAddr, path: &str, timeout: Duration) -> Option<String> {
+    let mut stream = TcpStream::connect_timeout(&address, timeout).ok()?;
+    stream.set_read_timeout(Some(timeout)).ok()?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: guest\r\nConnection: close\r\n\r\n").ok()?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).ok()?;
     answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned())
 }
 
-fn wait_for_answer(vm: &dyn Vm, path: &str, patience: Duration) -> Outcome<String> {
+fn wait_for_answer(vm: &dyn Vm, path: &str, timeout: Duration) -> Outcome<String> {
     let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         if let Some(body) = ask(address, path, Duration::from_secs(5)) {
             return Ok(body);
         }
         std::thread::sleep(Duration::from_millis(2));
     }
-    Err("the guest does not answer".into())
+    Err("the guest did not respond".into())
 }
 
 /// Boots a guest and saves it.
 fn make_case(options: &Options, mib: u64, with_disk: bool, scratch: &Path) -> Outcome<Case> {
-    let folder = scratch.join(format!("{mib}-{with_disk}"));
-    std::fs::create_dir_all(&folder)?;
-    let image = folder.join("image");
+    let dir = scratch.join(format!("{mib}-{with_disk}"));
+    std::fs::create_dir_all(&dir)?;
+    let image = dir.join("image");
     if with_disk {
         make_image(&image)?;
     }
     let spec = options.spec(mib, with_disk.then_some(image))?;
     let path = if with_disk { "/instant" } else { "/peek" };
-    let store = Store::open(&folder.join("store"), StoreOptions { create: true, ..StoreOptions::default() })?;
+    let store = Store::open(&dir.join("store"), StoreOptions { create: true, ..StoreOptions::default() })?;
     eprintln!("booting a guest of {mib} MiB{}", if with_disk { " with a disk" } else { "" });
-    let mut vm = QemuDriver::new().start(&spec, &folder.join("run"))?;
+    let mut vm = QemuDriver::new().start(&spec, &dir.join("run"))?;
     wait_for_answer(vm.as_ref(), "/peek", Duration::from_secs(120))?;
     if with_disk {
-        // Writes the file that is read from then on.
+        // Writes the file that later requests read.
         wait_for_answer(vm.as_ref(), "/instant?run=1", Duration::from_secs(30))?;
         std::thread::sleep(Duration::from_secs(1));
         wait_for_answer(vm.as_ref(), "/instant?run=0", Duration::from_secs(30))?;
@@ -162,7 +162,7 @@ fn make_case(options: &Options, mib: u64, with_disk: bool, scratch: &Path) -> Ou
     Ok(Case { spec, path, store, snapshot })
 }
 
-/// Milliseconds of each part of one restore; the second answer comes after all.
+/// The phases of a restore, in milliseconds. `second` is the second response, which `all` excludes.
 const PARTS: [&str; 8] = ["prepare", "fill", "start", "load", "resume", "answer", "all", "second"];
 
 fn restore_once(case: &Case, rest: Duration, run: &Path) -> Outcome<([f64; PARTS.len()], RestoreReport)> {
@@ -182,13 +182,13 @@ fn restore_once(case: &Case, rest: Duration, run: &Path) -> Outcome<([f64; PARTS
     let body = wait_for_answer(vm.as_ref(), case.path, Duration::from_secs(30))?;
     let (answer, all) = (began.elapsed(), go.elapsed());
     if body.contains("null") {
-        return Err(format!("the guest can't read its disk: {body}").into());
+        return Err(format!("the guest cannot read its disk: {body}").into());
     }
     let began = Instant::now();
     wait_for_answer(vm.as_ref(), case.path, Duration::from_secs(30))?;
     let second = began.elapsed();
     let ResumeTimings { start_ms, load_ms, resume_ms } =
-        vm.resume_timings().ok_or("the driver measured nothing")?;
+        vm.resume_timings().ok_or("the driver returned no timings")?;
     vm.stop()?;
     let parts = [ms(prepare), ms(fill), start_ms, load_ms, resume_ms, ms(answer), ms(all), ms(second)];
     Ok((parts, report))
@@ -206,7 +206,7 @@ fn main() -> Outcome<()> {
     let options = Options::parse(arguments)?;
     let scratch = std::env::temp_dir().join(format!("sustain-bench-restore-{}", std::process::id()));
     let outcome = run(&options, &scratch);
-    // The scratch folder is ours alone, by the process's id.
+    // The process id makes the directory exclusive to this run.
     let _ = std::fs::remove_dir_all(&scratch);
     outcome
 }

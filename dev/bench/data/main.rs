@@ -1,10 +1,10 @@
-//! Makes the states that the store is measured with: of the mail guest under load, consistent, some time apart.
+//! Generates the input of the store benchmarks: consistent states of the mail guest under load, taken at intervals.
+//! `make bench-data` runs it.
 //!
-//! Each state is a folder of its regions as plain files, `ram`, `device` and `disk0`, with holes where there are zeros,
-//! and beside each region `NAME.changed`: the ranges of bytes that were written since the state before, a line
-//! each, offset and length. `make bench-data` runs it.
+//! Each state is a directory with one sparse file per region: `ram`, `device` and `disk0`. Next to each,
+//! `NAME.changed` lists the byte ranges written since the previous state, one offset and length per line.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program whose output is its purpose")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
 #[path = "../pause/load.rs"]
 mod load;
@@ -24,7 +24,7 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 const USAGE: &str =
     "usage: bench-data --guest DIR --to DIR [--states N] [--interval S] [--memory MIB] [--rate N]";
 
-/// From the first mail to the first state: until the load is what it will be.
+/// Time from the first mail to the first state, for the load to stabilize.
 const WARM_UP: Duration = Duration::from_secs(30);
 
 struct Options {
@@ -33,7 +33,7 @@ struct Options {
     states: u32,
     interval: Duration,
     memory_mib: u64,
-    /// Mails a minute.
+    /// Mails per minute.
     rate: u32,
 }
 
@@ -42,7 +42,7 @@ impl Options {
         let mut options = Self {
             guest: PathBuf::new(),
             to: PathBuf::new(),
-            // The paper's interval and greatest load.
+            // The paper's interval and highest load.
             states: 6,
             interval: Duration::from_secs(30),
             memory_mib: 256,
@@ -67,12 +67,12 @@ impl Options {
 
 fn main() -> Outcome<()> {
     let options = Options::parse(std::env::args().skip(1))?;
-    let made = options.to.with_extension("part");
-    let _ = std::fs::remove_dir_all(&made);
-    std::fs::create_dir_all(&made)?;
-    make(&options, &made)?;
+    let partial = options.to.with_extension("part");
+    let _ = std::fs::remove_dir_all(&partial);
+    std::fs::create_dir_all(&partial)?;
+    make(&options, &partial)?;
     let _ = std::fs::remove_dir_all(&options.to);
-    Ok(std::fs::rename(&made, &options.to)?)
+    Ok(std::fs::rename(&partial, &options.to)?)
 }
 
 fn make(options: &Options, to: &Path) -> Outcome<()> {
@@ -82,7 +82,7 @@ fn make(options: &Options, to: &Path) -> Outcome<()> {
         QemuDriver::new().with_disks(DiskOptions { server: vec![disk_server()?.into()], syncs: false });
     let report = driver.check(&spec)?;
     eprintln!(
-        "{} MiB, {CPUS} processors: {}, writes found by {:?}",
+        "{} MiB, {CPUS} CPUs: {}, write tracking: {:?}",
         options.memory_mib, report.qemu_version, report.tracking
     );
     let mut vm = driver.start(&spec, &run)?;
@@ -94,7 +94,7 @@ fn make(options: &Options, to: &Path) -> Outcome<()> {
     let log = std::fs::read_to_string(&load.log)?;
     drop(load);
     vm.stop()?;
-    eprint!("postal, each minute:\n{log}");
+    eprint!("postal's output, per minute:\n{log}");
     for leftover in ["users", "postal.out"] {
         std::fs::remove_file(to.join(leftover))?;
     }
@@ -106,14 +106,14 @@ fn record(options: &Options, vm: &mut dyn Vm, to: &Path) -> Outcome<()> {
     let mut before = None;
     for number in 1..=options.states {
         let started = Instant::now();
-        let folder = to.join(number.to_string());
-        let mut recorder = Recorder::new(&folder, before.as_deref())?;
+        let dir = to.join(number.to_string());
+        let mut recorder = Recorder::new(&dir, before.as_deref())?;
         let scope = if before.is_some() { SnapshotScope::Changes } else { SnapshotScope::Whole };
         vm.snapshot(scope, &mut recorder)?;
         recorder.finish()?;
         vm.committed();
-        println!("{}", folder.display());
-        before = Some(folder);
+        println!("{}", dir.display());
+        before = Some(dir);
         if number < options.states {
             std::thread::sleep(options.interval.saturating_sub(started.elapsed()));
         }

@@ -1,4 +1,4 @@
-//! One state: files that take what a snapshot offers.
+//! Writes one snapshot to a directory of region files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -14,35 +14,35 @@ use sustain_vmdriver::SnapshotSink;
 
 use crate::Outcome;
 
-/// Fills a folder.
+/// A snapshot sink that fills a directory.
 pub(crate) struct Recorder {
-    folder: PathBuf,
-    /// The state before, from which it differs.
+    dir: PathBuf,
+    /// The directory of the previous state.
     before: Option<PathBuf>,
-    /// Ranges written, in the order in which they were told; a later one may repeat an earlier one.
+    /// Written ranges in the order received. They may overlap.
     changed: BTreeMap<RegionName, Vec<Range<u64>>>,
 }
 
 impl Recorder {
-    pub(crate) fn new(folder: &Path, before: Option<&Path>) -> Outcome<Self> {
-        fs::create_dir(folder)?;
-        Ok(Self { folder: folder.to_owned(), before: before.map(Path::to_owned), changed: BTreeMap::new() })
+    pub(crate) fn new(dir: &Path, before: Option<&Path>) -> Outcome<Self> {
+        fs::create_dir(dir)?;
+        Ok(Self { dir: dir.to_owned(), before: before.map(Path::to_owned), changed: BTreeMap::new() })
     }
 
-    /// Writes the lists of what changed.
+    /// Writes the lists of changed ranges.
     pub(crate) fn finish(self) -> Outcome<()> {
         for (name, ranges) in self.changed {
-            let mut list = File::create(self.folder.join(format!("{name}.changed")))?;
-            for range in united(ranges) {
+            let mut list = File::create(self.dir.join(format!("{name}.changed")))?;
+            for range in merged(ranges) {
                 writeln!(list, "{} {}", range.start, range.end - range.start)?;
             }
         }
         Ok(())
     }
 
-    /// The region's file; the first time it is a copy of the state before.
+    /// Opens a region's file, initially as a copy of the previous state.
     fn file(&self, name: &RegionName, bytes: u64) -> Outcome<File> {
-        let path = self.folder.join(name.as_str());
+        let path = self.dir.join(name.as_str());
         let is_new = !path.exists();
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
         let old = self.before.as_ref().map(|before| before.join(name.as_str())).filter(|old| old.exists());
@@ -64,10 +64,10 @@ impl SnapshotSink for Recorder {
     ) -> Outcome<()> {
         let bytes = source.bytes();
         let file = self.file(name, bytes)?;
-        let whole = 0..bytes;
-        let ranges = changed.unwrap_or(std::slice::from_ref(&whole));
+        let all = 0..bytes;
+        let ranges = changed.unwrap_or(std::slice::from_ref(&all));
         for range in ranges {
-            // What is told is good for all of the chunks that it touches.
+            // A changed range stands for all the chunks that it overlaps.
             let chunk = CHUNK_BYTES as u64;
             let touched = range.start / chunk * chunk..bytes.min(range.end.next_multiple_of(chunk));
             copy(touched, &|at, buffer| source.read_at(at, buffer), &file)?;
@@ -77,7 +77,7 @@ impl SnapshotSink for Recorder {
     }
 }
 
-/// Copies a range that begins on the grid. Zeros are written only where something else was.
+/// Copies a range that starts on a chunk boundary. Zeros are written only over non-zero data, to keep holes.
 fn copy(range: Range<u64>, read: &dyn Fn(u64, &mut [u8]) -> std::io::Result<()>, file: &File) -> Outcome<()> {
     let (mut buffer, mut old) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
     let mut at = range.start;
@@ -94,15 +94,15 @@ fn copy(range: Range<u64>, read: &dyn Fn(u64, &mut [u8]) -> std::io::Result<()>,
     Ok(())
 }
 
-/// In order, and without overlaps.
-fn united(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+/// Sorts the ranges and merges overlaps.
+fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
-    let mut united: Vec<Range<u64>> = Vec::new();
+    let mut merged: Vec<Range<u64>> = Vec::new();
     for range in ranges {
-        match united.last_mut() {
+        match merged.last_mut() {
             Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-            _ => united.push(range),
+            _ => merged.push(range),
         }
     }
-    united
+    merged
 }

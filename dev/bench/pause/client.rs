@@ -1,4 +1,4 @@
-//! The guest as a client outside sees it.
+//! An external HTTP client of the guest. It uses a bare socket, to control connection reuse and minimize latency.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use crate::Outcome;
 
-/// From one answer to the next question: so slow that asking is no load of its own.
+/// Delay between a response and the next request, long enough that the client adds no load.
 const PACE: Duration = Duration::from_millis(1);
 
-/// One question. The connection may stay open, as many clients keep theirs, but not while the guest boots: tries
-/// that were given up would take all the places that its service has.
+/// Sends one request. Keep-alive must be off while the guest boots, because abandoned connections would exhaust its
+/// server's slots.
 fn ask_on(stream: &mut TcpStream, path: &str, keep: bool) -> std::io::Result<String> {
     let connection = if keep { "keep-alive" } else { "close" };
     let question = format!("GET {path} HTTP/1.1\r\nHost: guest\r\nConnection: {connection}\r\n\r\n");
     stream.write_all(question.as_bytes())?;
     let (mut answer, mut buffer) = (Vec::new(), [0; 1_024]);
-    // Answers are one small JSON object behind their head.
+    // A response body is one small JSON object.
     while !answer.ends_with(b"}") {
         match stream.read(&mut buffer)? {
             0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
@@ -32,14 +32,14 @@ fn ask_on(stream: &mut TcpStream, path: &str, keep: bool) -> std::io::Result<Str
         .ok_or_else(|| std::io::ErrorKind::InvalidData.into())
 }
 
-pub(crate) fn connect(address: SocketAddr, patience: Duration) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&address, patience)?;
-    stream.set_read_timeout(Some(patience))?;
+pub(crate) fn connect(address: SocketAddr, timeout: Duration) -> std::io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// One question on a connection of its own.
+/// Sends one request on a new connection.
 pub(crate) fn ask(address: SocketAddr, path: &str) -> Outcome<String> {
     Ok(ask_on(&mut connect(address, Duration::from_secs(30))?, path, false)?)
 }
@@ -55,29 +55,29 @@ pub(crate) fn wait_for_boot(address: SocketAddr) -> Outcome<()> {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    Err("the guest does not boot".into())
+    Err("the guest did not boot".into())
 }
 
-/// What the guest's computing thread has done so far.
+/// The work done so far by the guest's compute thread.
 pub(crate) fn spins(address: SocketAddr) -> Outcome<(u64, Instant)> {
     let body: serde_json::Value = serde_json::from_str(&ask(address, "/spin")?)?;
     Ok((body["spins"].as_u64().ok_or("no spins")?, Instant::now()))
 }
 
-/// Asks again and again, and remembers the longest time without an answer.
+/// Sends requests continuously and records the longest gap between responses.
 pub(crate) struct Pinger {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<Duration>>,
 }
 
 impl Pinger {
-    /// Begins after one answer, so that connecting does not count.
+    /// Starts after a first response, so that connection setup is not measured.
     pub(crate) fn start(address: SocketAddr) -> Outcome<Self> {
         let mut stream = connect(address, Duration::from_secs(30))?;
         ask_on(&mut stream, "/peek", true)?;
         let mut asked = 1;
         Ok(Self::asking(move |last| {
-            // The guest's service closes a connection after 1,000 answers.
+            // The guest's server closes a connection after 1,000 responses.
             if asked == 900 {
                 (stream, asked) = (connect(address, Duration::from_secs(30))?, 0);
                 ask_on(&mut stream, "/peek", true)?;
@@ -88,7 +88,7 @@ impl Pinger {
         }))
     }
 
-    /// The same with any question, which returns when it is answered. It is told the moment from which it counts.
+    /// Starts with a custom blocking request, which may reset the start time of the current gap.
     pub(crate) fn asking(
         mut question: impl FnMut(&mut Instant) -> std::io::Result<()> + Send + 'static,
     ) -> Self {
@@ -111,7 +111,7 @@ impl Pinger {
     /// The longest gap, in milliseconds.
     pub(crate) fn stop(self) -> Outcome<f64> {
         self.stop.store(true, SeqCst);
-        let longest = self.thread.join().map_err(|_| "the pinger failed")??;
+        let longest = self.thread.join().map_err(|_| "the pinger thread panicked")??;
         Ok(longest.as_secs_f64() * 1e3)
     }
 }

@@ -1,4 +1,4 @@
-//! The mail guest under postal's load: memory, devices and disk together.
+//! Measures pauses of the mail guest under postal's load, including its disk.
 
 use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,19 +10,19 @@ use sustain_vmdriver::disk::DiskOptions;
 use sustain_vmdriver::{GuestCommand, QemuDriver, SnapshotTimings, Vm, VmDriver, VmSpec};
 
 use crate::client::{Pinger, connect};
-use crate::load::{CPUS, Load, disk_server, hear, port, spec, wait_for_banner};
+use crate::load::{CPUS, Load, disk_server, port, read_line, spec, wait_for_banner};
 use crate::{Bench, Figures, Outcome, median, quantile};
 
 const MEMORY_MIB: u64 = 384;
-/// From the first mail to the first snapshot: until the load is what it will be.
+/// Time from the first mail to the first snapshot, for the load to stabilize.
 const WARM_UP: Duration = Duration::from_secs(10);
-/// The longest pauses are shown with all their parts.
+/// Number of longest pauses that are shown in detail.
 const SLOWEST_SHOWN: usize = 5;
-/// Mails that were accepted: delivered, or in Postfix's queue.
+/// Counts accepted mails, both delivered and in Postfix's queue.
 const COUNT_MAILS: &str =
     "cd /var/spool/postfix && find ~user1/Maildir ~user2/Maildir incoming active -type f | wc -l";
 
-/// A client who is logged in, and asks whether there is anything new.
+/// A logged-in IMAP client that polls for new mail.
 struct Imap {
     stream: TcpStream,
     lines: BufReader<TcpStream>,
@@ -32,14 +32,14 @@ impl Imap {
     fn open(address: SocketAddr) -> Outcome<Arc<Mutex<Self>>> {
         let stream = connect(address, Duration::from_secs(60))?;
         let mut imap = Self { lines: BufReader::new(stream.try_clone()?), stream };
-        hear(&mut imap.lines)?;
+        read_line(&mut imap.lines)?;
         imap.ask("LOGIN user1 secret1")?;
         Ok(Arc::new(Mutex::new(imap)))
     }
 
     fn ask(&mut self, what: &str) -> std::io::Result<()> {
         write!(self.stream, "a {what}\r\n")?;
-        while !hear(&mut self.lines)?.starts_with("a ") {}
+        while !read_line(&mut self.lines)?.starts_with("a ") {}
         Ok(())
     }
 
@@ -61,19 +61,19 @@ fn count_mails(vm: &mut dyn Vm) -> Outcome<u64> {
     Ok(String::from_utf8(output)?.trim().parse()?)
 }
 
-/// Measures, and prints the table and the last line.
+/// Runs the measurement, and prints a table and a JSON summary.
 pub(crate) fn measure(bench: &mut Bench, guest: &Path, scratch: &Path) -> Outcome<()> {
     let spec = spec(guest, MEMORY_MIB)?;
     let driver =
         QemuDriver::new().with_disks(DiskOptions { server: vec![disk_server()?.into()], syncs: false });
     let report = driver.check(&spec)?;
-    eprintln!("{MEMORY_MIB} MiB: {}, writes found by {:?}", report.qemu_version, report.tracking);
+    eprintln!("{MEMORY_MIB} MiB: {}, write tracking: {:?}", report.qemu_version, report.tracking);
     let mut vm = driver.start(&spec, &scratch.join("vm"))?;
     let (smtp, imap) = (port(&*vm, 25)?, port(&*vm, 143)?);
     wait_for_banner(smtp)?;
     let load = Load::start(smtp, bench.options.rate, scratch)?;
     std::thread::sleep(WARM_UP);
-    // The first takes everything: not what is measured.
+    // The first snapshot is a full one, and is not measured.
     bench.snapshot(vm.as_mut(), &spec)?;
     bench.snapshot(vm.as_mut(), &spec)?;
     let (before, began) = (count_mails(vm.as_mut())?, Instant::now());
@@ -82,7 +82,7 @@ pub(crate) fn measure(bench: &mut Bench, guest: &Path, scratch: &Path) -> Outcom
     let log = std::fs::read_to_string(&load.log)?;
     drop(load);
     vm.stop()?;
-    eprint!("postal, each minute:\n{log}");
+    eprint!("postal's output, per minute:\n{log}");
     print(bench, &figures, (after - before) as f64 / minutes);
     Ok(())
 }
@@ -132,8 +132,8 @@ fn print(bench: &Bench, figures: &Figures, mails_per_minute: f64) {
         println!("slowest: {timings:.1?}");
     }
     println!(
-        "devices: what their state still took after memory and disk. client, quiet: the longest time without an \
-         answer by IMAP around a snapshot, and without one"
+        "devices: time to finish saving device state after memory and disk. client, quiet: the longest gap \
+         between IMAP responses, with and without a snapshot"
     );
     let round = |value: f64| (value * 100.0).round() / 100.0;
     let last = serde_json::json!({

@@ -1,17 +1,17 @@
-//! Measures how long snapshots pause a guest: by QEMU's own events, as a client outside sees it, and beside the
-//! ways that QEMU itself has; and how much less the guest gets done between them.
+//! Measures snapshot pauses, by QEMU's events and as seen by an external client, and compares them with QEMU's
+//! built-in methods. Also measures the guest's slowdown between pauses.
 //!
-//! As in production, snapshots go to a store on disk, one each second. `make bench-pause` runs it; the last line
-//! is one JSON object for the guest of 512 MiB under 5,000 pages a second. `make bench-pause-mail` measures the mail
+//! As in production, one snapshot per second goes to a store on disk. `make bench-pause` runs it; the last line is a
+//! JSON summary for a 512 MiB guest that writes 5,000 pages per second. `make bench-pause-mail` measures the mail
 //! guest instead, with its disk and under postal's load.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program whose output is its purpose")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
+mod baselines;
 mod client;
 mod load;
 mod mail;
 mod options;
-mod rivals;
 mod slowdown;
 
 use std::error::Error;
@@ -20,9 +20,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use baselines::Baseline;
 use client::{Pinger, ask, wait_for_boot};
 use options::Options;
-use rivals::Rival;
 use sustain_proto::{NodeId, RegionName, ServiceName};
 use sustain_store::{Push, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
 use sustain_vmdriver::{
@@ -31,16 +31,16 @@ use sustain_vmdriver::{
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The pages that the load writes to.
+/// Size of the memory that the load writes to.
 const LOAD_MIB: u64 = 64;
 
-/// What a row has, in milliseconds.
+/// The columns of a row, in milliseconds.
 const COLUMNS: [&str; 14] = [
     "median", "p99", "min", "client", "quiet", "stop", "memory", "devices", "resume", "before", "after",
     "savevm", "migrate", "no limit",
 ];
 
-/// Whose figures the last line has.
+/// The memory size and load of the JSON summary.
 const HEADLINE: (u64, u64) = (512, 5_000);
 
 struct Sink<'a>(&'a mut Push);
@@ -60,16 +60,16 @@ impl SnapshotSink for Sink<'_> {
     }
 }
 
-/// Takes a snapshot's regions and keeps nothing.
-struct Nobody;
+/// A sink that discards everything.
+struct Discard;
 
-impl SnapshotSink for Nobody {
+impl SnapshotSink for Discard {
     fn region(&mut self, _: &RegionName, _: &dyn RegionSource, _: Option<&[Range<u64>]>) -> Outcome<()> {
         Ok(())
     }
 }
 
-/// What one pair of size and load came to.
+/// The results for one memory size and load.
 #[derive(Default)]
 struct Figures {
     timings: Vec<SnapshotTimings>,
@@ -87,7 +87,7 @@ impl Figures {
     }
 }
 
-/// The value below which this share of the values lies.
+/// The nearest-rank quantile.
 fn quantile(mut values: Vec<f64>, share: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     let rank = (values.len() as f64 * share).ceil() as usize;
@@ -113,7 +113,7 @@ impl Bench {
         Ok(spec)
     }
 
-    /// One snapshot into the store, as a node does it.
+    /// Takes one snapshot into the store, as a node does.
     fn snapshot(&mut self, vm: &mut dyn Vm, spec: &VmSpec) -> Outcome<SnapshotTimings> {
         let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([1; 32]), nonce: 1 };
         let request = PushRequest { service: spec.service.clone(), lineage, time_ms: 0 };
@@ -128,7 +128,7 @@ impl Bench {
     fn measure(&mut self, vm: &mut dyn Vm, spec: &VmSpec, pages: u64) -> Outcome<Figures> {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
         set_load(address, pages)?;
-        // The first of its kind is the first after a rest: not what is measured.
+        // The first snapshot after an idle period is not representative.
         self.snapshot(vm, spec)?;
         let mut figures = Figures::default();
         let interval = Duration::from_millis(self.options.interval_ms);
@@ -146,19 +146,19 @@ impl Bench {
         Ok(figures)
     }
 
-    /// One snapshot that goes nowhere.
-    fn snapshot_for_nobody(&mut self, vm: &mut dyn Vm) -> Outcome<()> {
-        vm.snapshot(SnapshotScope::Changes, &mut Nobody)?;
+    /// Takes one snapshot without storing it.
+    fn snapshot_and_discard(&mut self, vm: &mut dyn Vm) -> Outcome<()> {
+        vm.snapshot(SnapshotScope::Changes, &mut Discard)?;
         vm.committed();
         Ok(())
     }
 
-    /// All loads on one size.
+    /// Measures all loads for one memory size.
     fn size(&mut self, mib: u64, run: &Path) -> Outcome<Vec<(u64, Figures)>> {
         let spec = self.spec(mib)?;
         let driver = if self.options.compare { QemuDriver::new().comparing() } else { QemuDriver::new() };
         let report = driver.check(&spec)?;
-        eprintln!("{mib} MiB: {}, writes found by {:?}", report.qemu_version, report.tracking);
+        eprintln!("{mib} MiB: {}, write tracking: {:?}", report.qemu_version, report.tracking);
         let mut vm = driver.start(&spec, &run.join(format!("{mib}")))?;
         wait_for_boot(vm.forwards().first().ok_or("the VM forwards no port")?.host)?;
         let mut all = Vec::new();
@@ -170,15 +170,15 @@ impl Bench {
             all.push((pages, figures));
         }
         vm.stop()?;
-        let mut rival = Rival::start(&spec, &report.qemu, &run.join(format!("rival-{mib}")))?;
-        wait_for_boot(rival.address)?;
+        let mut baseline = Baseline::start(&spec, &report.qemu, &run.join(format!("rival-{mib}")))?;
+        wait_for_boot(baseline.address)?;
         for (pages, figures) in &mut all {
-            set_load(rival.address, *pages)?;
+            set_load(baseline.address, *pages)?;
             for _ in 0..self.options.rival_rounds {
                 std::thread::sleep(Duration::from_millis(500));
-                figures.savevm_ms.push(rival.savevm_ms()?);
-                figures.migrate_ms.push(rival.migrate_ms(true)?);
-                figures.migrate_unlimited_ms.push(rival.migrate_ms(false)?);
+                figures.savevm_ms.push(baseline.savevm_ms()?);
+                figures.migrate_ms.push(baseline.migrate_ms(true)?);
+                figures.migrate_unlimited_ms.push(baseline.migrate_ms(false)?);
             }
         }
         Ok(all)
@@ -187,7 +187,7 @@ impl Bench {
 
 fn set_load(address: SocketAddr, pages: u64) -> Outcome<()> {
     ask(address, &format!("/load?pages={pages}&mib={LOAD_MIB}"))?;
-    // Its memory is asked for and filled first.
+    // The load first allocates and fills its memory.
     std::thread::sleep(Duration::from_secs(1));
     Ok(())
 }
@@ -252,8 +252,8 @@ fn run(options: Options, scratch: &Path) -> Outcome<()> {
         }
     }
     println!(
-        "milliseconds, medians but for p99 and min. client, quiet: the longest time without an answer around a \
-         snapshot, and without one. migrate: with QEMU's usual 128 MiB/s, and with no limit"
+        "milliseconds; medians except for p99 and min. client, quiet: the longest gap between responses, with and \
+         without a snapshot. migrate: with QEMU's default limit of 128 MiB/s, and with no limit"
     );
     if let Some(last) = last {
         println!("{last}");
@@ -265,7 +265,7 @@ fn main() -> Outcome<()> {
     let options = Options::parse(std::env::args().skip(1))?;
     let scratch = options.scratch.join(format!("sustain-bench-pause-{}", std::process::id()));
     let outcome = run(options, &scratch);
-    // The folder is ours alone, by the process's id.
+    // The process id makes the directory exclusive to this run.
     let _ = std::fs::remove_dir_all(&scratch);
     outcome
 }

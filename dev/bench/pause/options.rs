@@ -1,4 +1,4 @@
-//! What is to be measured.
+//! Command-line options.
 
 use std::path::PathBuf;
 
@@ -8,29 +8,29 @@ const USAGE: &str = "usage: bench-pause [--sizes MIB,…] [--loads PAGES,…] [-
                      [--rival-rounds N] [--slowdown-turns N] [--compare yes] [--guest DIR] [--scratch DIR] \
                      [--mail DIR [--rate N]]";
 
-/// The options, with what is measured without any.
+/// The benchmark's parameters.
 pub(crate) struct Options {
-    /// Guest memory, MiB each.
+    /// Guest memory sizes, in MiB.
     pub(crate) sizes: Vec<u64>,
-    /// Pages written a second.
+    /// Pages written per second.
     pub(crate) loads: Vec<u64>,
-    /// Snapshots for each pair.
+    /// Snapshots per combination of size and load.
     pub(crate) snapshots: usize,
-    /// From one snapshot's start to the next one's.
+    /// Interval between the starts of two snapshots.
     pub(crate) interval_ms: u64,
-    /// Rounds for each of QEMU's own ways.
+    /// Rounds for each of QEMU's built-in methods.
     pub(crate) rival_rounds: usize,
-    /// Windows of each way for the slowdown.
+    /// Windows per mode in the slowdown measurement.
     pub(crate) slowdown_turns: usize,
-    /// Compare all memory even where the kernel notes writes.
+    /// Track writes by comparison, even if kernel tracking is available.
     pub(crate) compare: bool,
-    /// Where the guest is.
+    /// The directory of the test guest.
     pub(crate) guest: PathBuf,
-    /// Where the store and the rivals' files go.
+    /// The directory for the store and the baselines' files.
     pub(crate) scratch: PathBuf,
-    /// Where the mail guest is, if that is what is measured, and nothing else.
+    /// The directory of the mail guest. If set, only that guest is measured.
     pub(crate) mail: Option<PathBuf>,
-    /// Mails sent to it a minute.
+    /// Mails sent per minute.
     pub(crate) rate: u32,
 }
 
@@ -70,7 +70,7 @@ impl Options {
             }
         }
         if options.snapshots == 0 || options.slowdown_turns == 0 {
-            Err("at least one snapshot and turn".into())
+            Err("--snapshots and --slowdown-turns must be at least 1".into())
         } else {
             Ok(options)
         }

@@ -1,7 +1,7 @@
-//! By how much less a guest gets done with a snapshot each interval, and what of that is due to what.
+//! Measures how much periodic snapshots slow a guest down, and why.
 //!
-//! Short windows of each way, turn by turn, so that whatever else the machine does hits all of them; each is
-//! compared with the window without snapshots of its own turn, and medians are taken.
+//! The modes alternate in short windows, so that other load on the host affects them equally. Each window is compared
+//! with the window without snapshots in the same turn, and the medians are reported.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -11,45 +11,46 @@ use sustain_vmdriver::{Vm, VmSpec};
 use crate::client::spins;
 use crate::{Bench, Outcome, median};
 
-/// What happens in a window.
+/// The kind of snapshots during a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Mode {
     /// No snapshots.
     Without,
-    /// Snapshots that nobody stores: looks, copies, pauses.
+    /// Snapshots that are discarded: only scans, copies and pauses.
     NotStored,
     /// Snapshots as a node takes them.
     Stored,
 }
 
-const WAYS: [Way; 3] = [Way::Without, Way::NotStored, Way::Stored];
+const MODES: [Mode; 3] = [Mode::Without, Mode::NotStored, Mode::Stored];
 
-/// The way that the result is of.
+/// Index of the mode that the result refers to.
 const AS_A_NODE: usize = 2;
 
 /// Length of a window, in intervals.
 const WINDOW_INTERVALS: u32 = 5;
 
-/// What a window came to.
+/// The measurements of one window.
 #[derive(Debug, Clone, Copy)]
 struct Window {
-    /// The guest's work in a second of the clock.
+    /// Guest work per second of wall time.
     rate: f64,
-    /// The same in a second that its processor's thread ran.
+    /// Guest work per second of vCPU thread time.
     rate_running: f64,
-    /// Share of the time that the thread ran.
+    /// Fraction of the time that the thread ran.
     running: f64,
-    /// Share of the time that it would have run, had a core been free.
+    /// Fraction of the time that it waited for a core.
     waiting: f64,
 }
 
-/// Nanoseconds that the busiest thread of a process ran and waited for a core: the guest's processor.
-fn processor_ns(pid: u32) -> Outcome<(f64, f64)> {
+/// Nanoseconds of running and of waiting for a core, for the busiest thread of a process: the vCPU.
+fn vcpu_ns(pid: u32) -> Outcome<(f64, f64)> {
     let mut busiest = (0.0, 0.0);
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         let text = fs::read_to_string(task?.path().join("schedstat"))?;
         let mut numbers = text.split_whitespace().map(str::parse::<f64>);
-        let (ran, waited) = (numbers.next().ok_or("no time")??, numbers.next().ok_or("no time")??);
+        let (ran, waited) =
+            (numbers.next().ok_or("invalid schedstat")??, numbers.next().ok_or("invalid schedstat")??);
         if ran > busiest.0 {
             busiest = (ran, waited);
         }
@@ -58,22 +59,22 @@ fn processor_ns(pid: u32) -> Outcome<(f64, f64)> {
 }
 
 impl Bench {
-    fn window(&mut self, vm: &mut dyn Vm, spec: &VmSpec, way: Way) -> Outcome<Window> {
+    fn window(&mut self, vm: &mut dyn Vm, spec: &VmSpec, mode: Mode) -> Outcome<Window> {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
         let interval = Duration::from_millis(self.options.interval_ms);
         let (before, since) = spins(address)?;
-        let (ran, waited) = processor_ns(vm.pid())?;
+        let (ran, waited) = vcpu_ns(vm.pid())?;
         for _ in 0..WINDOW_INTERVALS {
             let started = Instant::now();
-            match way {
-                Way::Without => {}
-                Way::NotStored => self.snapshot_for_nobody(vm)?,
-                Way::Stored => self.snapshot(vm, spec).map(drop)?,
+            match mode {
+                Mode::Without => {}
+                Mode::NotStored => self.snapshot_and_discard(vm)?,
+                Mode::Stored => self.snapshot(vm, spec).map(drop)?,
             }
             std::thread::sleep(interval.saturating_sub(started.elapsed()));
         }
         let (after, until) = spins(address)?;
-        let (ran_to, waited_to) = processor_ns(vm.pid())?;
+        let (ran_to, waited_to) = vcpu_ns(vm.pid())?;
         let (seconds, running) = ((until - since).as_secs_f64(), (ran_to - ran) / 1e9);
         Ok(Window {
             rate: (after - before) as f64 / seconds,
@@ -83,28 +84,28 @@ impl Bench {
         })
     }
 
-    /// The slowdown in percent. Prints a table of all ways.
+    /// Returns the slowdown in percent, and prints a table of all modes.
     pub(crate) fn slowdown_percent(&mut self, vm: &mut dyn Vm, spec: &VmSpec) -> Outcome<f64> {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
-        // Its computing thread begins with the first question.
+        // The first request starts the guest's compute thread.
         spins(address)?;
         let mut turns = Vec::new();
         for _ in 0..self.options.slowdown_turns {
-            let windows = WAYS.map(|way| {
-                // What was written meanwhile belongs to nobody's window.
+            let windows = MODES.map(|mode| {
+                // Exclude earlier writes from the window.
                 self.snapshot(vm, spec)?;
-                self.window(vm, spec, way)
+                self.window(vm, spec, mode)
             });
             turns.push(windows.into_iter().collect::<Outcome<Vec<_>>>()?);
         }
-        let part = |way: usize, of: fn(&Window, &Window) -> f64| {
-            median(turns.iter().map(|windows| of(&windows[way], &windows[0])).collect())
+        let part = |mode: usize, of: fn(&Window, &Window) -> f64| {
+            median(turns.iter().map(|windows| of(&windows[mode], &windows[0])).collect())
         };
         println!("{:>16} {:>9} {:>9} {:>9} {:>9}", "", "slower %", "run %", "wait %", "less/run %");
-        for (number, way) in WAYS.iter().enumerate() {
+        for (number, mode) in MODES.iter().enumerate() {
             println!(
                 "{:>16} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
-                format!("{way:?}"),
+                format!("{mode:?}"),
                 part(number, |window, without| (1.0 - window.rate / without.rate) * 100.0),
                 part(number, |window, _| window.running * 100.0),
                 part(number, |window, _| window.waiting * 100.0),

@@ -1,8 +1,8 @@
-//! The command driver with the example of `testdata/command-example`, and with programs that misbehave.
+//! Tests of the command driver, with the service in `testdata/command-example` and with misbehaving programs.
 
-#![expect(clippy::unwrap_used, reason = "a test's helpers fail by panicking, too")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
-mod endings;
 mod example;
-mod example_folder;
+mod failures;
+
 mod support;

@@ -1,10 +1,9 @@
-//! The example, built, a sink, and questions to the server.
+//! The example service, a sink and an HTTP client.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -13,30 +12,31 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::{Region, RegionName, ServiceName};
 use sustain_store::{RegionSource, RestoreTarget};
+use sustain_testkit::example::copy_example;
+use sustain_testkit::http;
 use sustain_vmdriver::{CommandDriver, CommandSettings, PortForward, SnapshotSink, Vm, VmSpec};
 
-use crate::example_folder::copy_example;
-
-/// A test's own example and its run folder.
-pub(crate) struct Bench {
-    folder: tempfile::TempDir,
+/// A private copy of the example, with its run directory.
+pub(crate) struct Fixture {
+    dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        copy_example(&folder.path().join("programs"));
-        Self { folder }
+        let dir = tempfile::tempdir().unwrap();
+        copy_example(env!("CARGO_TARGET_TMPDIR"), &dir.path().join("programs"));
+        Self { dir }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    /// Puts another program in the place of one of the example's.
+    /// Replaces one of the example's programs.
     pub(crate) fn replace(&self, verb: &str, script: &str) {
         let path = self.path("programs").join(verb);
-        // By another process: a file that is open for writing in one that forks meanwhile can't be run.
+        // Write from another process: if this one forked while the file was open, executing it would fail with
+        // ETXTBSY.
         let write = "rm -f \"$1\" && printf '#!/bin/sh\\n%s\\n' \"$2\" > \"$1\" && chmod 755 \"$1\"";
         let written = Command::new("sh").args(["-c", write, "sh"]).arg(&path).arg(script).status().unwrap();
         assert!(written.success());
@@ -68,32 +68,22 @@ pub(crate) fn spec() -> VmSpec {
     spec
 }
 
-/// What the server answers: the count and the id of its state.
+/// Returns the server's count and the id of its state.
 pub(crate) fn ask(vm: &dyn Vm, path: &str) -> (u64, String) {
-    let text = get(vm.forwards()[0].host, path).unwrap();
-    let value: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let value = http::get(vm.forwards()[0].host, path, Duration::from_secs(5)).unwrap().json().unwrap();
     (value["count"].as_u64().unwrap(), value["boot_id"].as_str().unwrap().to_owned())
-}
-
-fn get(address: SocketAddr, path: &str) -> Option<String> {
-    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(5)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer.split_once("\r\n\r\n")?.1.to_owned())
 }
 
 pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(30), "{what}: not within half a minute");
+        assert!(started.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting for: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Whether a process is there, not merely waiting to be buried.
-pub(crate) fn is_there(pid: u32) -> bool {
+/// Whether a process exists and is not a zombie.
+pub(crate) fn is_running(pid: u32) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
@@ -108,7 +98,7 @@ impl SnapshotSink for Regions {
         source: &dyn RegionSource,
         changed: Option<&[Range<u64>]>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        assert!(changed.is_none(), "this driver offers everything");
+        assert!(changed.is_none(), "the command driver always passes entire regions");
         let mut bytes = vec![0; usize::try_from(source.bytes())?];
         source.read_at(0, &mut bytes)?;
         self.0.insert(name.to_string(), bytes);

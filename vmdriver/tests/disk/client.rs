@@ -1,4 +1,4 @@
-//! A small NBD client: simple replies, one request at a time, errors as numbers.
+//! A minimal NBD client: simple replies, one request at a time, errors as numbers.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -22,7 +22,7 @@ impl Client {
         stream.read_exact(&mut greeting)?;
         assert_eq!(&greeting[..16], b"NBDMAGICIHAVEOPT");
         stream.write_all(&3_u32.to_be_bytes())?;
-        // By the oldest option, with the export's name.
+        // The legacy NBD_OPT_EXPORT_NAME.
         stream.write_all(b"IHAVEOPT\0\0\0\x01\0\0\0\x05disk0")?;
         let mut answer = [0; 10];
         stream.read_exact(&mut answer)?;
@@ -39,7 +39,7 @@ impl Client {
         self.stream.write_all(&head)
     }
 
-    /// The error number in a reply.
+    /// Reads a reply header and returns its error number.
     pub(crate) fn reply(&mut self) -> io::Result<u32> {
         let mut head = [0; 16];
         self.stream.read_exact(&mut head)?;

@@ -1,24 +1,26 @@
-//! The process killed at random moments, under load: nothing that was answered is lost.
+//! Kills the disk server at random moments under load. No acknowledged write may be lost.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use sustain_vmdriver::disk::DiskError;
 
 use crate::client::Client;
-use crate::support::{MIB, Place, Random, kill_server, wait_for};
+use crate::support::{Fixture, MIB, kill_server, wait_for};
 
-/// Kills; `SUSTAIN_DISK_KILLS` sets another number.
+/// Number of kills, unless `SUSTAIN_DISK_KILLS` overrides it.
 const KILLS: u64 = 12;
 const WRITERS: u64 = 3;
 const SLOTS: u64 = 600;
-/// Half a block and a little, so that slots share blocks and chunks.
+/// Slightly more than half a block, so that slots share blocks and chunks.
 const SLOT_BYTES: u64 = 2_560;
 
-/// What one writer has had answered: for each of its slots, the last number.
+/// The last acknowledged number in each of a writer's slots.
 struct Record {
     done: Vec<AtomicU64>,
-    /// The slot that is being written, and with what.
+    /// The slot being written, and its number.
     doing: [AtomicU64; 2],
 }
 
@@ -27,7 +29,7 @@ fn slot(writer: u64, slot: u64) -> u64 {
 }
 
 fn filled(number: u64) -> Vec<u8> {
-    // Nothing but zeros is also something that is written.
+    // Some writes are zeroing requests.
     if number % 7 == 0 {
         vec![0; SLOT_BYTES as usize]
     } else {
@@ -35,14 +37,14 @@ fn filled(number: u64) -> Vec<u8> {
     }
 }
 
-/// Writes until told to stop; connects again when the process is gone, and repeats what had no answer.
+/// Writes until stopped. After a kill it reconnects and repeats the unacknowledged request.
 fn write(socket: &std::path::Path, writer: u64, record: &Record, stop: &AtomicBool, seed: u64) {
-    let mut random = Random(seed * 31 + writer + 1);
+    let mut random = StdRng::seed_from_u64(seed * 31 + writer + 1);
     let mut number = 0;
     let mut client = None;
     while !stop.load(Ordering::SeqCst) {
         number += 1;
-        let at = random.next() % SLOTS;
+        let at = random.random_range(0..SLOTS);
         record.doing[0].store(at, Ordering::SeqCst);
         record.doing[1].store(number, Ordering::SeqCst);
         loop {
@@ -74,42 +76,42 @@ fn write(socket: &std::path::Path, writer: u64, record: &Record, stop: &AtomicBo
 }
 
 #[test]
-fn what_was_answered_survives_kills_freezes_and_folds() {
+fn acknowledged_writes_survive_kills_freezes_and_folds() {
     let kills = std::env::var("SUSTAIN_DISK_KILLS").ok().and_then(|text| text.parse().ok()).unwrap_or(KILLS);
     let seed = std::env::var("SUSTAIN_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
-    let mut place = Place::new(16 * MIB);
-    let socket = place.socket().to_owned();
+    let mut fixture = Fixture::new(16 * MIB);
+    let socket = fixture.socket().to_owned();
     let stop = AtomicBool::new(false);
     let records: Vec<Record> = (0..WRITERS)
         .map(|_| Record { done: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(), doing: Default::default() })
         .collect();
-    let mut random = Random(seed);
+    let mut random = StdRng::seed_from_u64(seed);
     std::thread::scope(|scope| {
         for (writer, record) in (0..).zip(&records) {
             let (socket, stop) = (&socket, &stop);
             scope.spawn(move || write(socket, writer, record, stop, seed));
         }
-        let disk = place.disk();
+        let disk = fixture.disk();
         for _ in 0..kills {
-            for _ in 0..random.next() % 3 {
-                std::thread::sleep(Duration::from_millis(random.next() % 20));
+            for _ in 0..random.random_range(0..3) {
+                std::thread::sleep(Duration::from_millis(random.random_range(0..20)));
                 match disk.freeze() {
                     Ok(layer) => disk.taken(layer),
                     Err(DiskError::Busy) => {}
                     Err(error) => panic!("{}", sustain_store::error_chain(&error)),
                 }
             }
-            // While a freeze or a fold is under way as well as long after.
-            std::thread::sleep(Duration::from_micros(random.next() % 5_000));
+            // Kill both during and after freezes and folds.
+            std::thread::sleep(Duration::from_micros(random.random_range(0..5_000)));
             kill_server(disk);
         }
         stop.store(true, Ordering::SeqCst);
     });
     let written: u64 = records.iter().map(|record| record.doing[1].load(Ordering::SeqCst)).sum();
     println!("{written} writes, {kills} kills");
-    assert!(written > kills * 20, "hardly anything was written between the kills");
+    assert!(written > kills * 20, "too few writes between the kills");
     let mut client = Client::connect(&socket).unwrap();
-    let original = std::fs::read(&place.image).unwrap();
+    let original = std::fs::read(&fixture.image).unwrap();
     for (writer, record) in (0..).zip(&records) {
         for at in 0..SLOTS {
             let number = record.done[at as usize].load(Ordering::SeqCst);
@@ -123,14 +125,14 @@ fn what_was_answered_survives_kills_freezes_and_folds() {
             assert!(found == expected, "writer {writer}, slot {at}: write {number} is lost");
         }
     }
-    let disk = place.disk();
+    let disk = fixture.disk();
     wait_for("end of folding", || disk.status().unwrap().frozen.is_empty());
 }
 
 #[test]
-fn a_freeze_while_no_process_runs_waits_for_the_next() {
-    let mut place = Place::new(MIB);
-    let (pid, _) = place.disk().process();
+fn a_freeze_waits_for_a_restarting_server() {
+    let mut fixture = Fixture::new(MIB);
+    let (pid, _) = fixture.disk().process();
     assert!(
         std::process::Command::new("kill")
             .args(["-KILL", &pid.unwrap().to_string()])
@@ -138,15 +140,15 @@ fn a_freeze_while_no_process_runs_waits_for_the_next() {
             .unwrap()
             .success()
     );
-    assert_eq!(place.disk().freeze().unwrap(), 1);
-    assert_eq!(place.disk().status().unwrap().active, 2);
+    assert_eq!(fixture.disk().freeze().unwrap(), 1);
+    assert_eq!(fixture.disk().status().unwrap().active, 2);
 }
 
 #[test]
-fn dropping_the_disk_ends_its_process() {
-    let mut place = Place::new(MIB);
-    let folder = format!("/proc/{}", place.disk().process().0.unwrap());
-    assert!(std::path::Path::new(&folder).exists());
-    place.disk = None;
-    assert!(!std::path::Path::new(&folder).exists());
+fn dropping_the_disk_stops_its_server() {
+    let mut fixture = Fixture::new(MIB);
+    let dir = format!("/proc/{}", fixture.disk().process().0.unwrap());
+    assert!(std::path::Path::new(&dir).exists());
+    fixture.disk = None;
+    assert!(!std::path::Path::new(&dir).exists());
 }

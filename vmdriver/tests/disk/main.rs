@@ -1,16 +1,13 @@
-//! The guest's disk as a process: against hostile clients, kills, and the tools that others use.
+//! Tests of the disk server process: invalid clients, kills, and standard NBD tools.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
-#![allow(clippy::print_stdout, reason = "what was skipped or measured, shown by --nocapture")]
+#![allow(clippy::print_stdout, reason = "skips and measurements, shown by --nocapture")]
 
+mod bad_clients;
 mod client;
-mod hostile;
 mod kills;
 mod layers;
-mod mending;
+mod repair;
 mod support;
 mod syncs;
 mod tools;
-
-#[path = "../../../testdata/host.rs"]
-mod host;

@@ -1,12 +1,15 @@
-//! The tools that others use on disks, against our server. They come by `make setup`.
+//! Runs standard NBD tools against the disk server. `make setup` installs them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
-use crate::support::{MIB, Place, Random};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
-/// Runs a program; its output, or all that it says if it fails.
+use crate::support::{Fixture, MIB};
+
+/// Runs a program and returns its output. Panics with all its output if it fails.
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}: run `make setup`"));
@@ -18,8 +21,8 @@ fn run(program: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn nbdinfo_understands_the_server() {
-    let place = Place::new(8 * MIB);
-    let text = run("nbdinfo", &["--json", &place.uri()]);
+    let fixture = Fixture::new(8 * MIB);
+    let text = run("nbdinfo", &["--json", &fixture.uri()]);
     let info: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!((&info["protocol"], &info["structured"]), (&"newstyle-fixed".into(), &true.into()));
     let export = &info["exports"][0];
@@ -29,39 +32,39 @@ fn nbdinfo_understands_the_server() {
         assert_eq!(export[format!("can_{can}")], true, "{can}");
     }
     assert_eq!(export["is_read_only"], false);
-    let text = run("nbdinfo", &["--list", &place.uri()]);
+    let text = run("nbdinfo", &["--list", &fixture.uri()]);
     assert!(text.contains("disk0"), "{text}");
     // The image has data in its first quarter, then a hole.
     let map: serde_json::Value =
-        serde_json::from_str(&run("nbdinfo", &["--map", "--json", &place.uri()])).unwrap();
+        serde_json::from_str(&run("nbdinfo", &["--map", "--json", &fixture.uri()])).unwrap();
     let row = |at: usize| (map[at]["offset"].as_u64(), map[at]["length"].as_u64(), map[at]["type"].as_u64());
     assert_eq!(row(0), (Some(0), Some(2 * MIB), Some(0)));
     assert_eq!(row(1), (Some(2 * MIB), Some(6 * MIB), Some(3)));
 }
 
 #[test]
-fn what_nbdcopy_writes_it_reads_again() {
-    let place = Place::new(32 * MIB);
-    let (written, read) = (place.folder.path().join("written"), place.folder.path().join("read"));
+fn nbdcopy_reads_back_what_it_wrote() {
+    let fixture = Fixture::new(32 * MIB);
+    let (written, read) = (fixture.dir.path().join("written"), fixture.dir.path().join("read"));
     let file = File::create(&written).unwrap();
     file.set_len(32 * MIB).unwrap();
-    let mut random = Random(9);
+    let mut random = StdRng::seed_from_u64(9);
     for _ in 0..200 {
-        let length = random.next() % 150_000;
-        let at = random.next() % (32 * MIB - length);
-        file.write_all_at(&vec![random.next() as u8; length as usize], at).unwrap();
+        let length = random.random_range(0..150_000);
+        let at = random.random_range(0..32 * MIB - length);
+        file.write_all_at(&vec![random.random::<u8>(); length as usize], at).unwrap();
     }
     let (written, read) = (written.to_str().unwrap(), read.to_str().unwrap());
-    // Several connections, as the server allows it.
-    run("nbdcopy", &["--flush", written, &place.uri()]);
-    run("nbdcopy", &[&place.uri(), read]);
+    // nbdcopy uses several connections, because the server allows it.
+    run("nbdcopy", &["--flush", written, &fixture.uri()]);
+    run("nbdcopy", &[&fixture.uri(), read]);
     assert!(std::fs::read(written).unwrap() == std::fs::read(read).unwrap());
-    run("qemu-img", &["compare", "-f", "raw", "-F", "raw", written, &place.uri()]);
+    run("qemu-img", &["compare", "-f", "raw", "-F", "raw", written, &fixture.uri()]);
 }
 
 #[test]
-fn patterns_of_qemu_io_are_kept() {
-    let place = Place::new(16 * MIB);
+fn qemu_io_reads_back_its_patterns() {
+    let fixture = Fixture::new(16 * MIB);
     let script = [
         "write -P 0xa1 0 1M",
         "write -P 0xa2 -f 513 77k",
@@ -86,18 +89,18 @@ fn patterns_of_qemu_io_are_kept() {
     for line in &script {
         arguments.extend(["-c", line]);
     }
-    let uri = place.uri();
+    let uri = fixture.uri();
     arguments.push(&uri);
     let text = run("qemu-io", &arguments);
     assert!(!text.contains("failed") && !text.contains("rror"), "{text}");
 }
 
-/// In `make test-disk`: fio with verification, for some minutes.
+/// Runs fio with verification.
 #[test]
-#[ignore = "takes a minute, and needs fio: make test-disk"]
-fn fio_finds_what_it_wrote() {
-    let place = Place::new(256 * MIB);
-    let uri = format!("--uri={}", place.uri());
+#[ignore = "takes a minute and needs fio; make test-disk runs it"]
+fn fio_verifies_its_writes() {
+    let fixture = Fixture::new(256 * MIB);
+    let uri = format!("--uri={}", fixture.uri());
     for (name, options) in [
         ("random", ["--rw=randwrite", "--bsrange=512-128k", "--iodepth=32", "--trim_percentage=0"]),
         ("mixed", ["--rw=randrw", "--bs=4k", "--iodepth=16", "--rwmixread=40"]),

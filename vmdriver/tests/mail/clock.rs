@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use sustain_vmdriver::{GuestCommand, PortForward, SnapshotScope, Vm, VmDriver};
 
-use crate::bench::{self, Bench, run};
 use crate::clock_client::{ClockClient, TOLERANCE_MS, pause, wait_for};
+use crate::fixture::{self, Fixture, run};
 use crate::support::Regions;
 
 /// Serves what the small guest serves at `/clock`.
@@ -25,12 +25,12 @@ const SERVER: &str = r#"setsid perl -MIO::Socket::INET -e '
 #[test]
 #[ignore = "needs the mail guest and minutes; make test-mail runs it"]
 fn the_clock_stays_within_the_tolerance_and_is_never_set_back() {
-    let bench = Bench::new();
-    let mut spec = bench.spec();
+    let fixture = Fixture::new();
+    let mut spec = fixture.spec();
     spec.forwards.push(PortForward { host: "127.0.0.1:0".parse().unwrap(), guest_port: 8080 });
-    let mut vm = bench::driver().start(&spec, &bench.path("first")).unwrap();
-    bench::post(&*vm).wait_for_banner();
-    let agent = bench::wait_for_agent(&mut *vm);
+    let mut vm = fixture::driver().start(&spec, &fixture.path("first")).unwrap();
+    fixture::server(&*vm).wait_for_banner();
+    let agent = fixture::wait_for_agent(&mut *vm);
     run(&*agent, SERVER);
     let mut client = ClockClient::new(0);
     pause(&mut *vm, Duration::from_secs(5));
@@ -50,11 +50,11 @@ fn the_clock_stays_within_the_tolerance_and_is_never_set_back() {
     vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     vm.stop().unwrap();
     upload.join().unwrap().unwrap_err();
-    let mut vm = bench::restore(&spec, regions, &bench.path("second"));
-    println!("{:?}", bench::wait_for_wake(&mut *vm));
+    let mut vm = fixture::restore(&spec, regions, &fixture.path("second"));
+    println!("{:?}", fixture::wait_for_wake(&mut *vm));
     client.wait_for_correction(&mut *vm, "a restore");
 
-    run(&*bench::wait_for_agent(&mut *vm), "date -s '+10 minutes'");
+    run(&*fixture::wait_for_agent(&mut *vm), "date -s '+10 minutes'");
     let warning = wait_for(&mut *vm, "a warning", |vm| vm.clock_warning());
     assert!(warning.contains("ahead"), "{warning}");
     assert!(client.offset_ms(&mut *vm) > 590_000);

@@ -1,4 +1,4 @@
-//! The mail guest's merge helper, run on this machine against made-up directory trees.
+//! Tests the mail guest's merge helper on the host, with synthetic directory trees.
 
 use std::fs;
 use std::io::{Seek, Write};

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
+use sustain_testkit::mail::{imap, mailbox, send};
 use sustain_vmdriver::{GuestAgent, GuestCommand, SnapshotScope, VmDriver};
 
-use crate::bench::{self, Bench, run};
 use crate::clock_client::{host_ms, wait_for};
-use crate::post::{imap, mailbox, send};
+use crate::fixture::{self, Fixture, run};
 use crate::support::Regions;
 
 #[test]
 #[ignore = "needs the mail guest and minutes; make test-mail runs it"]
 fn folders_flags_deletions_and_queues_are_merged_with_a_clock_ten_minutes_behind() {
-    let bench = Bench::new();
-    let mut spec = bench.spec();
+    let fixture = Fixture::new();
+    let mut spec = fixture.spec();
     spec.kernel_args.push_str(" sustain.clock-behind");
-    let mut primary = bench::driver().start(&spec, &bench.path("primary")).unwrap();
-    let ours = bench::post(&*primary);
+    let mut primary = fixture::driver().start(&spec, &fixture.path("primary")).unwrap();
+    let ours = fixture::server(&*primary);
     ours.wait_for_banner();
-    let our_agent = bench::wait_for_agent(&mut *primary);
+    let our_agent = fixture::wait_for_agent(&mut *primary);
     let warning = wait_for(&mut *primary, "a warning", |vm| vm.clock_warning());
     assert!(warning.contains("not permitted"), "{warning}");
     for (number, id) in ["flagged", "moved", "deleted-here", "deleted-there"].into_iter().enumerate() {
@@ -28,8 +28,8 @@ fn folders_flags_deletions_and_queues_are_merged_with_a_clock_ten_minutes_behind
     imap(&ours, &[r"STORE 1 +FLAGS (\Seen)", "CREATE Gone", "CREATE Old", "COPY 1 Gone", "COPY 1 Old"]);
     let (mut regions, fork_ms) = (Regions::default(), host_ms().unsigned_abs());
     primary.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
-    let mut branch = bench::restore(&spec, regions, &bench.path("branch"));
-    let (theirs, their_agent) = (bench::post(&*branch), bench::wait_for_agent(&mut *branch));
+    let mut branch = fixture::restore(&spec, regions, &fixture.path("branch"));
+    let (theirs, their_agent) = (fixture::server(&*branch), fixture::wait_for_agent(&mut *branch));
 
     imap(&ours, &[r"STORE 1 +FLAGS (\Flagged Work)", r"STORE 3 +FLAGS (\Deleted)", "EXPUNGE"]);
     imap(&ours, &["DELETE Gone", "RENAME Old New"]);

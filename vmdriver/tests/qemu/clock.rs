@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use sustain_vmdriver::{QemuDriver, SnapshotScope, VmDriver};
 
+use crate::agent::run;
 use crate::clock_client::{ClockClient, TOLERANCE_MS, host_ms, pause, wait_for};
-use crate::inside::{run, wait_for_agent};
-use crate::support::{Regions, ask, spec, wait_for_boot};
+use crate::support::{Regions, ask, spec, wait_for_agent, wait_for_boot};
 
 #[test]
 fn the_clock_is_corrected_and_its_earlier_lag_survives_a_restore() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (driver, spec) = (QemuDriver::new(), spec("clock"));
-    let mut vm = driver.start(&spec, &folder.path().join("first")).unwrap();
+    let mut vm = driver.start(&spec, &dir.path().join("first")).unwrap();
     assert_eq!(vm.clock_warning(), None, "a booting guest has no agent yet");
     wait_for_boot(&mut *vm);
     let agent = wait_for_agent(&mut *vm);
@@ -37,7 +37,7 @@ fn the_clock_is_corrected_and_its_earlier_lag_survives_a_restore() {
     vm.stop().unwrap();
     program.join().unwrap().unwrap_err();
     std::thread::sleep(Duration::from_millis(500));
-    let prepared = driver.prepare(&spec, &folder.path().join("second")).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("second")).unwrap();
     regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
     client.wait_for_correction(&mut *vm, "a restore");

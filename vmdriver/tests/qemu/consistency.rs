@@ -1,5 +1,5 @@
-//! What a sink is handed before and after the pause is, put together, the memory of the pause: compared with a copy of
-//! all memory that is made in the pause itself, for both ways of finding out what the guest wrote.
+//! Everything that a sink receives before and after the pause must add up to guest memory as of the pause. The
+//! reference is a full copy made during the pause, and both trackers are tested.
 
 use std::env;
 use std::error::Error;
@@ -9,30 +9,30 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::host::{Need, as_nobody, copy_for_nobody, lacks};
 use crate::support::{MEMORY_BYTES, Regions, ask, set_load, spec, wait_for_boot};
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
+use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
 use sustain_vmdriver::{
     QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver,
     VmSpec,
 };
 
-/// Snapshots of each run; `SUSTAIN_SOAK_SNAPSHOTS` asks for more.
+/// Snapshots per run, unless `SUSTAIN_SOAK_SNAPSHOTS` overrides it.
 const SNAPSHOTS: usize = 12;
 
-/// Set for the process that runs as an ordinary user.
+/// Set in the subprocess that runs as an unprivileged user.
 const ORDINARY: &str = "SUSTAIN_TEST_ORDINARY_USER";
 
 fn snapshots() -> usize {
     env::var("SUSTAIN_SOAK_SNAPSHOTS").map_or(SNAPSHOTS, |number| number.parse().unwrap())
 }
 
-/// What a store would have, and a fault to come.
+/// A sink that assembles regions like a store, with fault injection.
 #[derive(Default)]
 struct Assembled {
     regions: Regions,
-    /// Calls until the sink fails; none if it does not.
+    /// Number of calls until the sink fails, if it is to fail.
     fails_after: Option<u32>,
     bytes: u64,
 }
@@ -83,12 +83,11 @@ fn take(
     vm.snapshot(scope, sink)
 }
 
-/// One boot, snapshots under changing loads, with failures and without being told that they were stored; then a
-/// restore and more of them.
-fn every_snapshot_is_the_memory_of_its_pause(name: &str, driver: &QemuDriver, noted: bool) {
-    let folder = tempfile::tempdir().unwrap();
+/// Boots once and takes snapshots under varying load, some failed and some uncommitted. Then restores and takes more.
+fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
+    let dir = tempfile::tempdir().unwrap();
     let spec = spec(name);
-    let mut vm = driver.start(&spec, &folder.path().join("first")).unwrap();
+    let mut vm = driver.start(&spec, &dir.path().join("first")).unwrap();
     wait_for_boot(&mut *vm);
     let mut sink = Assembled::default();
     set_load(&*vm, 5_000, 24);
@@ -107,7 +106,7 @@ fn every_snapshot_is_the_memory_of_its_pause(name: &str, driver: &QemuDriver, no
         }
         std::thread::sleep(Duration::from_millis(50));
         if number % 5 == 2 {
-            // Whenever it fails, nothing of what it was handed counts.
+            // A failed snapshot is discarded entirely.
             sink.fails_after = Some(u32::try_from(number % 3).unwrap());
             let failed = take(&mut *vm, SnapshotScope::Changes, &mut sink);
             if failed.is_err() {
@@ -122,58 +121,58 @@ fn every_snapshot_is_the_memory_of_its_pause(name: &str, driver: &QemuDriver, no
         changed += ram.chunks(4_096).zip(last.chunks(4_096)).filter(|(new, old)| new != old).count();
         last.clone_from(ram);
         if number % 4 == 0 {
-            // Taken, and then lost on its way to the disk.
+            // The snapshot succeeds but is never committed.
             sink.regions = stored.clone();
         } else {
             vm.committed();
             stored = sink.regions.clone();
         }
     }
-    assert!(changed > 1_000, "the guest works between snapshots: {changed} pages");
+    assert!(changed > 1_000, "the guest must write between snapshots: {changed} pages");
     pauses.sort_by(f64::total_cmp);
     println!("{name}: {} snapshots, pauses {:.1?}, {changed} pages changed", pauses.len(), pauses);
     let count = ask(&mut *vm, "/count");
     take(&mut *vm, SnapshotScope::Changes, &mut sink).unwrap();
     vm.stop().unwrap();
 
-    let prepared = driver.prepare(&spec, &folder.path().join("restored")).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("restored")).unwrap();
     sink.regions.0.remove("witness");
     sink.regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
-    // The load goes on with the guest, and what it writes is all that is handed over.
+    // The load resumes with the guest, and only its writes reach the sink.
     for number in 1..=3 {
         let timings = take(&mut *vm, SnapshotScope::Changes, &mut sink).unwrap();
         sink.assert_equals_witness(number);
-        println!("restored: {} bytes handed over, {timings:.1?}", sink.bytes);
-        // What the store wrote, while QEMU had the memory mapped already, is not taken for the guest's.
-        assert!(!noted || sink.bytes < MEMORY_BYTES / 2, "{number}: {} bytes", sink.bytes);
+        println!("restored: {} bytes passed to the sink, {timings:.1?}", sink.bytes);
+        // The store's writes into the already mapped memory must not count as guest writes.
+        assert!(!kernel_tracking || sink.bytes < MEMORY_BYTES / 2, "{number}: {} bytes", sink.bytes);
         vm.committed();
         assert_eq!(ask(&mut *vm, "/peek").count, count.count);
     }
 }
 
 #[test]
-fn with_writes_noted_by_the_kernel() {
+fn with_kernel_tracking() {
     if lacks(Need::WriteTracking) {
         return;
     }
     let driver = QemuDriver::new().with_witness();
     let report = driver.check(&spec("noted")).unwrap();
     assert_eq!(report.tracking, Some(TrackingReport::Kernel));
-    every_snapshot_is_the_memory_of_its_pause("noted", &driver, true);
+    check_snapshots("noted", &driver, true);
 }
 
 #[test]
-fn with_all_memory_compared() {
+fn with_compare_tracking() {
     let driver = QemuDriver::new().comparing().with_witness();
-    every_snapshot_is_the_memory_of_its_pause("compared", &driver, false);
+    check_snapshots("compared", &driver, false);
 }
 
-/// The spec with a script around its QEMU.
-fn in_a_script(name: &str, folder: &Path, line: &str) -> VmSpec {
+/// A spec whose QEMU is a wrapper script.
+fn with_wrapper(name: &str, dir: &Path, line: &str) -> VmSpec {
     let mut spec = spec(name);
     let qemu = spec.qemu.take().unwrap_or_else(|| "qemu-system-x86_64".into());
-    let script = folder.join("qemu");
+    let script = dir.join("qemu");
     std::fs::write(&script, format!("#!/bin/sh\n{}\n", line.replace("QEMU", qemu.to_str().unwrap())))
         .unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -181,9 +180,9 @@ fn in_a_script(name: &str, folder: &Path, line: &str) -> VmSpec {
     spec
 }
 
-/// Four snapshots while it boots.
-fn is_consistent(driver: &QemuDriver, spec: &VmSpec, folder: &Path) {
-    let mut vm = driver.start(spec, folder).unwrap();
+/// Verifies four snapshots during boot.
+fn check_boot_snapshots(driver: &QemuDriver, spec: &VmSpec, dir: &Path) {
+    let mut vm = driver.start(spec, dir).unwrap();
     let mut sink = Assembled::default();
     for number in 0..4 {
         let scope = if number == 0 { SnapshotScope::Whole } else { SnapshotScope::Changes };
@@ -193,24 +192,24 @@ fn is_consistent(driver: &QemuDriver, spec: &VmSpec, folder: &Path) {
     }
 }
 
-/// Debian's `kvm` is one.
+/// Debian's `kvm` is such a script.
 #[test]
-fn a_script_around_qemu_is_tracked_through() {
+fn kernel_tracking_works_through_a_wrapper_script() {
     if lacks(Need::WriteTracking) {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new().with_witness();
-    let spec = in_a_script("script", folder.path(), "true | cat\nexec QEMU \"$@\"");
+    let spec = with_wrapper("script", dir.path(), "true | cat\nexec QEMU \"$@\"");
     assert_eq!(driver.check(&spec).unwrap().tracking, Some(TrackingReport::Kernel));
-    is_consistent(&driver, &spec, &folder.path().join("vm"));
+    check_boot_snapshots(&driver, &spec, &dir.path().join("vm"));
 }
 
-/// A script that lets go of the library stands for whatever keeps it from being loaded into QEMU.
+/// A script that unsets `LD_PRELOAD` stands in for any reason why QEMU does not load the library.
 #[test]
-fn a_qemu_that_cannot_be_tracked_is_compared_and_the_check_says_why() {
-    let folder = tempfile::tempdir().unwrap();
-    let spec = in_a_script("unloaded", folder.path(), "unset LD_PRELOAD\nexec QEMU \"$@\"");
+fn an_untrackable_qemu_falls_back_to_comparison_and_reports_why() {
+    let dir = tempfile::tempdir().unwrap();
+    let spec = with_wrapper("unloaded", dir.path(), "unset LD_PRELOAD\nexec QEMU \"$@\"");
     let driver = QemuDriver::new().with_witness();
     let report = driver.check(&spec).unwrap();
     let Some(TrackingReport::Comparison { reason, hint }) = report.tracking else {
@@ -218,7 +217,7 @@ fn a_qemu_that_cannot_be_tracked_is_compared_and_the_check_says_why() {
     };
     assert!(reason.contains("did not load"), "{reason}");
     assert!(hint.contains("dynamically linked"), "{hint}");
-    is_consistent(&driver, &spec, &folder.path().join("vm"));
+    check_boot_snapshots(&driver, &spec, &dir.path().join("vm"));
 }
 
 /// The subprocess of the next test.
@@ -227,10 +226,10 @@ fn as_ordinary_user() {
     let report = driver.check(&spec("ordinary")).unwrap();
     println!("as an ordinary user: {:?}", report.tracking);
     assert_eq!(report.tracking, Some(TrackingReport::Kernel));
-    let folder = tempfile::tempdir().unwrap();
-    let mut vm = driver.start(&spec("ordinary"), folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut vm = driver.start(&spec("ordinary"), dir.path()).unwrap();
     let mut sink = Assembled::default();
-    // While it boots, which is load enough.
+    // Booting provides enough load.
     for number in 0..10 {
         let scope = if number == 0 { SnapshotScope::Whole } else { SnapshotScope::Changes };
         take(&mut *vm, scope, &mut sink).unwrap();
@@ -242,7 +241,7 @@ fn as_ordinary_user() {
 }
 
 #[test]
-fn an_ordinary_user_needs_no_right_for_it() {
+fn kernel_tracking_needs_no_privileges() {
     if env::var_os(ORDINARY).is_some() {
         return as_ordinary_user();
     }
@@ -253,7 +252,7 @@ fn an_ordinary_user_needs_no_right_for_it() {
     let copies = copy_for_nobody(&[&this, &initramfs, &initramfs.with_file_name("vmlinuz")]);
     let mut command = as_nobody(&copies.path().join(this.file_name().unwrap()));
     command
-        .args(["--exact", "consistency::an_ordinary_user_needs_no_right_for_it", "--nocapture"])
+        .args(["--exact", "consistency::kernel_tracking_needs_no_privileges", "--nocapture"])
         .current_dir(&copies)
         .env("SUSTAIN_GUEST_DIR", copies.path())
         .env(ORDINARY, "1")

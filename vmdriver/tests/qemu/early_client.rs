@@ -1,5 +1,5 @@
-//! A client that reaches a VM's port before the VM goes on. QEMU has the ports from its start on, so that they are
-//! known when the guest runs; a node tells nobody of them before.
+//! A client that connects to a forwarded port before the VM resumes. QEMU binds the ports at startup, so that they
+//! are known when the guest runs; a node does not publish them earlier.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -21,28 +21,28 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 #[test]
-#[ignore = "whole guests at length: make test-guests"]
-fn a_client_that_comes_before_the_vm_goes_on_is_answered_afterwards() {
-    let folder = tempfile::tempdir().unwrap();
+#[ignore = "long; make test-guests runs it"]
+fn a_client_that_connects_before_the_resume_is_served_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
     let mut spec = spec("early");
-    let mut vm = QemuDriver::new().start(&spec, &folder.path().join("first")).unwrap();
+    let mut vm = QemuDriver::new().start(&spec, &dir.path().join("first")).unwrap();
     let boot = wait_for_boot(&mut *vm);
     let mut regions = Regions::default();
     vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     vm.stop().unwrap();
 
-    // A port of a known number, on an address that nobody else uses and could take it from.
+    // A known port, on a loopback address where no other test can take it.
     let address = TcpListener::bind("127.77.0.1:0").unwrap().local_addr().unwrap();
     spec.forwards[0].host = address;
-    let prepared = QemuDriver::new().prepare(&spec, &folder.path().join("second")).unwrap();
+    let prepared = QemuDriver::new().prepare(&spec, &dir.path().join("second")).unwrap();
     let mut early = connect(address);
     early.write_all(b"GET /peek HTTP/1.1\r\nHost: guest\r\nConnection: close\r\n\r\n").unwrap();
     regions.restore(prepared.target()).unwrap();
     early.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    assert!(early.read(&mut [0; 1]).is_err(), "there is nobody yet who could answer");
+    assert!(early.read(&mut [0; 1]).is_err(), "the guest cannot respond before it resumes");
     let mut vm = prepared.resume().unwrap();
     let resumed = Instant::now();
-    // It is not held up by the other, nor does it keep the guest from serving.
+    // The early client does not block other clients.
     assert_eq!(ask(&mut *vm, "/peek").boot_id, boot.boot_id);
     early.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut answer = String::new();

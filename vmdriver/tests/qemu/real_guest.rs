@@ -1,4 +1,4 @@
-//! A real VM: booted once, snapshotted under load, restored, and treated badly.
+//! A real VM: booted once, snapshotted under load, restored, and subjected to failing sinks.
 
 use std::error::Error;
 use std::ops::Range;
@@ -12,16 +12,16 @@ use sustain_vmdriver::{
     QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmDriver, VmState,
 };
 
-/// The crate's main job, on one boot: count to 5, snapshots under load, failures in between, then on from
-/// the last snapshot in another QEMU with 6, without having booted again.
+/// The main use case: count to 5, take snapshots under load with failures in between, then restore in another QEMU
+/// and continue with 6, without a reboot.
 #[test]
-fn a_service_goes_on_from_its_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_service_resumes_from_its_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
     let spec = spec("counter");
     println!("{:?}", driver.check(&spec).unwrap());
     let started = Instant::now();
-    let mut vm = driver.start(&spec, &folder.path().join("first")).unwrap();
+    let mut vm = driver.start(&spec, &dir.path().join("first")).unwrap();
     let booted = wait_for_boot(&mut *vm);
     println!("first answer {} ms after the start", started.elapsed().as_millis());
     assert_eq!(booted.count, 0);
@@ -38,7 +38,7 @@ fn a_service_goes_on_from_its_snapshot() {
     report(&vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap());
     assert_eq!(regions.0.keys().collect::<Vec<_>>(), ["device", "ram"]);
     println!("{} bytes of device state", regions.0["device"].len());
-    // Counted after the snapshot, so lost with the VM.
+    // This count follows the snapshot, so it is lost with the VM.
     assert_eq!(ask(&mut *vm, "/count").count, 6);
     let pid = vm.pid();
     vm.stop().unwrap();
@@ -47,11 +47,11 @@ fn a_service_goes_on_from_its_snapshot() {
     for round in 0..2 {
         let started = Instant::now();
         let mut spec = spec.clone();
-        // Restoring with a newer QEMU than the one that saved is how hosts are upgraded.
+        // Hosts are upgraded by restoring with a newer QEMU.
         if let Some(qemu) = std::env::var_os("SUSTAIN_QEMU_RESTORE") {
             spec.qemu = Some(qemu.into());
         }
-        let prepared = driver.prepare(&spec, &folder.path().join(format!("restored{round}"))).unwrap();
+        let prepared = driver.prepare(&spec, &dir.path().join(format!("restored{round}"))).unwrap();
         regions.restore(prepared.target()).unwrap();
         let filled_ms = started.elapsed().as_millis();
         let mut vm = prepared.resume().unwrap();
@@ -59,11 +59,11 @@ fn a_service_goes_on_from_its_snapshot() {
         let count = ask(&mut *vm, "/count");
         let answered_ms = started.elapsed().as_millis();
         println!("restored: filled after {filled_ms} ms, resumed {resumed_ms} ms, answered {answered_ms} ms");
-        // The second round restores what the first saved after one count more.
+        // The second round restores the first round's snapshot, taken one count later.
         assert_eq!((count.count, &count.boot_id), (6 + round, &booted.boot_id));
         assert!(count.uptime_ms > booted.uptime_ms);
         assert_eq!(vm.state(), VmState::Running);
-        // A restored VM is as good as any: it can be saved again.
+        // A restored VM can be snapshotted again.
         regions = Regions::default();
         report(&vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap());
         if round == 1 {
@@ -72,10 +72,10 @@ fn a_service_goes_on_from_its_snapshot() {
     }
 }
 
-/// A QEMU that loads a state leaves its firmware's memory empty, and a machine without firmware never starts again.
+/// Regression: a QEMU that loads a state leaves firmware memory empty, so the guest could not reboot.
 fn a_restored_guest_can_reboot(vm: &mut dyn Vm, boot_id: &str) {
     let before_ms = ask(vm, "/peek").uptime_ms;
-    // The machine is reset at once, so there is no answer.
+    // The machine resets immediately, so there is no response.
     assert_eq!(get(vm.forwards()[0].host, "/reboot", Duration::from_secs(2)), None);
     let rebooted = wait_for_boot(vm);
     println!("rebooted after {before_ms} ms of service");
@@ -92,7 +92,7 @@ fn assert_command_line_names_the_service(pid: u32) {
 fn report(timings: &SnapshotTimings) {
     println!("{timings:.1?}");
     assert!(timings.pause_ms > 0.0 && timings.device_ms > 0.0 && timings.memory_ms > 0.0);
-    // QEMU's clock and ours agree on what the pause consists of.
+    // QEMU's timestamps must agree with the driver's timings.
     let in_pause = timings.memory_ms.max(timings.device_ms);
     assert!(timings.pause_ms <= timings.stop_ms + in_pause + timings.resume_ms + 1.0, "{timings:?}");
     assert!(timings.pause_ms >= in_pause, "{timings:?}");

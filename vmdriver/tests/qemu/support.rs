@@ -1,11 +1,12 @@
-//! What the tests with a real guest share: its spec, an HTTP client for its counter, and sinks.
+//! Shared helpers for tests with a real guest: its spec, an HTTP client and a sink.
 
 use std::collections::BTreeMap;
 use std::env;
 use std::error::Error;
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -14,24 +15,25 @@ use std::time::{Duration, Instant};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, ServiceName};
 use sustain_store::{RegionSource, RestoreTarget};
-use sustain_vmdriver::{PortForward, SnapshotSink, Vm, VmSpec};
+use sustain_testkit::http;
+use sustain_vmdriver::{GuestAgent, GuestError, PortForward, SnapshotSink, Vm, VmSpec};
 
-/// Guest memory in tests: little, so that taking and comparing it is quick.
+/// Guest memory is small, so that copying and comparing it is fast.
 pub(crate) const MEMORY_BYTES: u64 = 128 << 20;
 
-/// Booting takes about 3.5 s under emulation on an idle machine; tests share theirs with others.
+/// Booting takes about 3.5 s under emulation on an idle host, and longer on a busy one.
 pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A guest that runs answers within some milliseconds, one just restored within a second.
+/// A running guest responds within milliseconds, a just restored one within a second.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The spec of the test guest. `SUSTAIN_QEMU` names another QEMU than the one on the path.
+/// The spec of the test guest. `SUSTAIN_QEMU` overrides the QEMU program.
 pub(crate) fn spec(service: &str) -> VmSpec {
-    let folder = env::var_os("SUSTAIN_GUEST_DIR").map_or_else(
+    let dir = env::var_os("SUSTAIN_GUEST_DIR").map_or_else(
         || PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/guest")),
         PathBuf::from,
     );
-    let (kernel, initramfs) = (folder.join("vmlinuz"), folder.join("initramfs.cpio.gz"));
+    let (kernel, initramfs) = (dir.join("vmlinuz"), dir.join("initramfs.cpio.gz"));
     for file in [&kernel, &initramfs] {
         assert!(file.exists(), "{} is missing: run `make setup`", file.display());
     }
@@ -44,7 +46,7 @@ pub(crate) fn spec(service: &str) -> VmSpec {
     spec
 }
 
-/// What the counter answers.
+/// The counter's response.
 #[derive(Debug, Clone, PartialEq, serde::Deserialize)]
 pub(crate) struct Count {
     pub(crate) count: u64,
@@ -52,19 +54,13 @@ pub(crate) struct Count {
     pub(crate) uptime_ms: u64,
 }
 
-/// One HTTP request; none if the guest does not answer it whole.
+/// Sends one HTTP request. Returns `None` unless a complete, successful response arrives.
 pub(crate) fn get(address: SocketAddr, path: &str, timeout: Duration) -> Option<String> {
-    let mut stream = TcpStream::connect_timeout(&address, timeout).ok()?;
-    stream.set_read_timeout(Some(timeout)).ok()?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: guest\r\nConnection: close\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    head.starts_with("HTTP/1.1 200 ").then(|| body.to_owned())
+    http::get(address, path, timeout).and_then(http::Response::text).ok()
 }
 
-/// Waits until the guest has booted. The host's side of a forwarded port takes connections from the first
-/// moment on; one that is made before the guest listens is answered late or never, so the tries are short.
+/// Waits until the guest has booted. The host accepts connections from the start, but one made before the guest
+/// listens is answered late or never, so each attempt is short.
 pub(crate) fn wait_for_boot(vm: &mut dyn Vm) -> Count {
     let address = vm.forwards()[0].host;
     let started = Instant::now();
@@ -77,14 +73,30 @@ pub(crate) fn wait_for_boot(vm: &mut dyn Vm) -> Count {
     }
 }
 
-/// Asks the VM's counter, once: a second try could count twice.
+pub(crate) fn wait_for_agent(vm: &mut dyn Vm) -> Arc<dyn GuestAgent> {
+    let started = Instant::now();
+    loop {
+        match vm.guest_agent() {
+            Ok(agent) => return agent,
+            Err(error) => assert!(matches!(error, GuestError::Absent), "{error:?}"),
+        }
+        assert!(
+            started.elapsed() < BOOT_TIMEOUT,
+            "the guest agent did not start; the VM is {:?}",
+            vm.state()
+        );
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Queries the counter exactly once, because a retry could count twice.
 pub(crate) fn ask(vm: &mut dyn Vm, path: &str) -> Count {
     let body = get(vm.forwards()[0].host, path, ANSWER_TIMEOUT);
     let body = body.unwrap_or_else(|| panic!("no answer to {path}; the VM is {:?}", vm.state()));
     serde_json::from_str(&body).unwrap()
 }
 
-/// Has the guest write to so many random pages a second, within so much memory. Saying it twice does no harm.
+/// Makes the guest write `pages` random pages per second within `mib` MiB. Idempotent.
 pub(crate) fn set_load(vm: &dyn Vm, pages: u64, mib: u64) {
     let path = format!("/load?pages={pages}&mib={mib}");
     let started = Instant::now();
@@ -108,7 +120,7 @@ impl SnapshotSink for Regions {
         let length = usize::try_from(source.bytes())?;
         let (ranges, mut bytes) = match changed {
             None => (source.data_ranges()?, vec![0; length]),
-            Some(ranges) => (on_the_grid(ranges, source.bytes()), self.0.remove(name.as_str()).unwrap()),
+            Some(ranges) => (chunk_aligned(ranges, source.bytes()), self.0.remove(name.as_str()).unwrap()),
         };
         assert_eq!(bytes.len(), length, "a region keeps its size");
         for range in ranges {
@@ -120,8 +132,8 @@ impl SnapshotSink for Regions {
     }
 }
 
-/// The ranges widened to whole chunks, as a store takes them.
-fn on_the_grid(ranges: &[Range<u64>], bytes: u64) -> Vec<Range<u64>> {
+/// Widens the ranges to chunk boundaries, as a store does.
+fn chunk_aligned(ranges: &[Range<u64>], bytes: u64) -> Vec<Range<u64>> {
     let chunk = CHUNK_BYTES as u64;
     let widen =
         |range: &Range<u64>| range.start / chunk * chunk..bytes.min(range.end.next_multiple_of(chunk));

@@ -1,30 +1,31 @@
-//! A guest that goes from one version of QEMU to another and back, with all that it is given: memory, disk, agent,
-//! channel, random numbers, firmware. `SUSTAIN_QEMU_OTHER` names the other QEMU; see `make test-qemu-versions`.
+//! Moves a guest between two QEMU versions and back, with its memory, disk, agent, channel, random number device and
+//! firmware. `SUSTAIN_QEMU_OTHER` names the second QEMU; see `make test-qemu-versions`.
 
 use std::env;
 use std::fmt::{Debug, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use sustain_testkit::host::{Need, lacks};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+use crate::agent::{run, wait_for_wake};
 use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};
-use crate::host::{Need, lacks};
-use crate::inside::{run, wait_for_agent, wait_for_wake};
-use crate::support::{Regions, ask, get, wait_for_boot};
+use crate::support::{Regions, ask, get, wait_for_agent, wait_for_boot};
 use sustain_vmdriver::{SnapshotScope, VmDriver, VmSpec, VmState};
 
 #[test]
-fn a_guest_goes_from_one_version_of_qemu_to_another_and_back() {
+fn a_guest_moves_between_qemu_versions_and_back() {
     if lacks(Need::SecondQemu) {
         return;
     }
     let other = PathBuf::from(env::var_os("SUSTAIN_QEMU_OTHER").unwrap());
-    let folder = tempfile::tempdir().unwrap();
-    let one = spec_with_disk("versions", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let one = spec_with_disk("versions", dir.path());
     let mut two = one.clone();
     two.qemu = Some(other);
     let version = |spec: &VmSpec| {
@@ -32,20 +33,20 @@ fn a_guest_goes_from_one_version_of_qemu_to_another_and_back() {
         println!("{} at {}: {:?}", report.qemu_version, report.qemu.display(), report.tracking);
         report.qemu_version
     };
-    assert_ne!(version(&one), version(&two), "two of the same version say nothing");
-    goes_there_and_back(&one, &two, folder.path());
-    goes_there_and_back(&two, &one, folder.path());
+    assert_ne!(version(&one), version(&two), "the two QEMU versions must differ");
+    move_and_return(&one, &two, dir.path());
+    move_and_return(&two, &one, dir.path());
 }
 
-/// Three restores: in the other version, in its own again, and once more in that, which is no change.
-fn goes_there_and_back(home: &VmSpec, abroad: &VmSpec, folder: &Path) {
-    let run_dir = folder.join("vm");
-    let mut vm = driver().start(home, &run_dir).unwrap();
+/// Restores three times: in the other version, in the original one, and in the original one again.
+fn move_and_return(original: &VmSpec, other: &VmSpec, dir: &Path) {
+    let run_dir = dir.join("vm");
+    let mut vm = driver().start(original, &run_dir).unwrap();
     let booted = wait_for_boot(&mut *vm);
     wait_for_agent(&mut *vm);
     assert_eq!(instants(&*vm, "?run=1").unwrap().errors, 0);
     let mut expected = 0;
-    for (spec, warnings_expected) in [(abroad, 1), (home, 1), (home, 0)] {
+    for (spec, warnings_expected) in [(other, 1), (original, 1), (original, 0)] {
         expected += 1;
         assert_eq!(ask(&mut *vm, "/count").count, expected);
         let before = wait_for_writes(&mut *vm, 10);
@@ -57,7 +58,7 @@ fn goes_there_and_back(home: &VmSpec, abroad: &VmSpec, folder: &Path) {
         vm = tracing::subscriber::with_default(warnings.clone(), || {
             restore(spec, &regions, &blocks(&regions), &run_dir)
         });
-        let warnings = warnings.0.lock().unwrap().clone();
+        let warnings = warnings.0.lock().clone();
         assert_eq!(warnings.len(), warnings_expected, "{warnings:?}");
         assert!(warnings.iter().all(|text| text.contains("a different QEMU version")), "{warnings:?}");
         let now = ask(&mut *vm, "/peek");
@@ -70,16 +71,16 @@ fn goes_there_and_back(home: &VmSpec, abroad: &VmSpec, folder: &Path) {
         assert!(vm.take_channel().is_some());
         let agent = wait_for_agent(&mut *vm);
         let (exit, text) = run(&*agent, "head -c 64 /dev/hwrng | wc -c").unwrap();
-        assert_eq!((exit.code, text.trim()), (Some(0), "64"), "the guest's source of random numbers");
+        assert_eq!((exit.code, text.trim()), (Some(0), "64"), "the guest's random number device");
         assert_eq!(vm.state(), VmState::Running);
     }
-    // The firmware is the present QEMU's, not that of the one that the guest booted in.
+    // A reboot uses the firmware of the current QEMU, not of the one that the guest booted in.
     assert_eq!(get(vm.forwards()[0].host, "/reboot", Duration::from_secs(2)), None);
     assert_ne!(wait_for_boot(&mut *vm).boot_id, booted.boot_id);
     vm.stop().unwrap();
 }
 
-/// Collects what is warned of.
+/// Collects logged warnings.
 #[derive(Debug, Clone, Default)]
 struct Warnings(Arc<Mutex<Vec<String>>>);
 
@@ -107,7 +108,7 @@ impl Subscriber for Warnings {
     fn event(&self, event: &Event<'_>) {
         let mut text = Text(String::new());
         event.record(&mut text);
-        self.0.lock().unwrap().push(text.0);
+        self.0.lock().push(text.0);
     }
 
     fn enter(&self, _: &Id) {}

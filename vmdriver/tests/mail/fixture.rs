@@ -1,4 +1,4 @@
-//! The mail guest's files, its disk, and the ways into it.
+//! A fixture for the mail guest, and helpers to reach it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,37 +7,38 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use sustain_testkit::mail::MailServer;
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, DiskOptions, Unavailable};
 use sustain_vmdriver::{
-    ChannelEnd, ChannelInput, ChannelLink, DiskSpec, GuestAgent, GuestCommand, GuestError, PortForward,
-    QemuDriver, Vm, VmDriver, VmSpec, WakeReport,
+    ChannelEnd, ChannelInput, ChannelLink, DiskSpec, GuestAgent, GuestCommand, PortForward, QemuDriver, Vm,
+    VmDriver, VmSpec, WakeReport,
 };
 use tempfile::TempDir;
 
-use crate::post::Post;
 use crate::support::Regions;
+pub(crate) use crate::support::wait_for_agent;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The guest, and a folder for what a run writes.
-pub(crate) struct Bench {
+/// The guest's files, and a scratch directory.
+pub(crate) struct Fixture {
     guest: PathBuf,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl Bench {
+impl Fixture {
     pub(crate) fn new() -> Self {
         let target = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
         let guest = std::env::var_os("SUSTAIN_GUEST_MAIL_DIR")
             .map_or_else(|| Path::new(target).join("guest-mail"), PathBuf::from);
         assert!(guest.join("disk.raw").exists(), "{} has no guest: run `make guest-mail`", guest.display());
-        // On a disk, not in memory: the guest's writes may take hundreds of MiB.
-        let folder = tempfile::tempdir_in(target).unwrap();
-        Self { guest, folder }
+        // On disk, not in memory: the guest's writes may take hundreds of MiB.
+        let dir = tempfile::tempdir_in(target).unwrap();
+        Self { guest, dir }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub(crate) fn spec(&self) -> VmSpec {
@@ -52,19 +53,19 @@ impl Bench {
     }
 }
 
-/// Where a VM's mail ports are to be had.
-pub(crate) fn post(vm: &dyn Vm) -> Post {
+/// The host addresses of a VM's mail ports.
+pub(crate) fn server(vm: &dyn Vm) -> MailServer {
     let host = |port| vm.forwards().iter().find(|forward| forward.guest_port == port).unwrap().host;
-    Post { smtp: host(25), pop3: host(110), imap: host(143) }
+    MailServer { smtp: host(25), pop3: host(110), imap: host(143) }
 }
 
-/// The driver, whose disks are served by a process of their own.
+/// A driver that uses the stand-alone disk server.
 pub(crate) fn driver() -> QemuDriver {
     let server = vec![env!("CARGO_BIN_EXE_sustain-disk-server").into()];
     QemuDriver::new().with_disks(DiskOptions { server, syncs: false })
 }
 
-/// The disk of a snapshot, as a store would give it.
+/// A snapshot's disk as a block source.
 struct Blocks(Vec<u8>);
 
 impl BlockSource for Blocks {
@@ -79,7 +80,7 @@ impl BlockSource for Blocks {
     }
 }
 
-/// Lets a VM go on from its regions.
+/// Restores a VM from its regions.
 pub(crate) fn restore(spec: &VmSpec, mut regions: Regions, run_dir: &Path) -> Box<dyn Vm> {
     let mut prepared = driver().prepare(spec, run_dir).unwrap();
     regions.restore(prepared.target()).unwrap();
@@ -87,7 +88,7 @@ pub(crate) fn restore(spec: &VmSpec, mut regions: Regions, run_dir: &Path) -> Bo
     prepared.resume().unwrap()
 }
 
-/// Answers whatever the guest asks by its own question.
+/// Echoes every line on the guest channel.
 pub(crate) fn answer(end: ChannelEnd) -> impl Drop {
     let (sender, inputs) = sync_channel(16);
     let link = ChannelLink::start(end, move |input| drop(sender.send(input))).unwrap();
@@ -104,24 +105,8 @@ struct Answering(Option<thread::JoinHandle<()>>);
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        // It ends with the VM.
+        // The thread exits with the VM.
         drop(self.0.take());
-    }
-}
-
-pub(crate) fn wait_for_agent(vm: &mut dyn Vm) -> Arc<dyn GuestAgent> {
-    let started = Instant::now();
-    loop {
-        match vm.guest_agent() {
-            Ok(agent) => return agent,
-            Err(error) => assert!(matches!(error, GuestError::Absent), "{error:?}"),
-        }
-        assert!(
-            started.elapsed() < PATIENCE,
-            "the guest's agent does not come up; the VM is {:?}",
-            vm.state()
-        );
-        thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -131,18 +116,18 @@ pub(crate) fn wait_for_wake(vm: &mut dyn Vm) -> WakeReport {
         if let Some(report) = vm.take_wake_report() {
             return report;
         }
-        assert!(started.elapsed() < PATIENCE, "no report of what the restored guest was told");
+        assert!(started.elapsed() < TIMEOUT, "no report of the post-restore steps");
         thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Runs a script that must succeed, and returns what it wrote.
+/// Runs a script that must succeed, and returns its output.
 pub(crate) fn run(agent: &dyn GuestAgent, script: &str) -> String {
     let command = GuestCommand {
         program: "sh".to_owned(),
         arguments: vec!["-c".to_owned(), script.to_owned()],
         environment: Vec::new(),
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
     };
     let mut output = Vec::new();
     let exit = agent.run(&command, &mut io::empty(), &mut output).unwrap();

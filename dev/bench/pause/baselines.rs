@@ -1,5 +1,5 @@
-//! QEMU's own ways to take a snapshot, on a QEMU of the same machine: `savevm` into a qcow2 image, and stopping,
-//! migrating to a file, and going on.
+//! Baselines: QEMU's built-in snapshot methods on the same machine type. They are `savevm` into a qcow2 image, and a
+//! migration to a file while paused.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,29 +14,29 @@ use sustain_vmdriver::VmSpec;
 
 use crate::Outcome;
 
-/// A QEMU whose guest lives as ours does, but for its memory, which is QEMU's own as usual.
-pub(crate) struct Rival {
+/// A QEMU with the same guest, but with ordinary private memory.
+pub(crate) struct Baseline {
     child: Child,
     reader: BufReader<UnixStream>,
-    folder: PathBuf,
-    /// Where its guest answers.
+    dir: PathBuf,
+    /// The host address of the guest's server.
     pub(crate) address: SocketAddr,
-    /// STOP and RESUME, by QEMU's clock in ms.
+    /// Events such as STOP and RESUME, with QEMU's timestamps in ms.
     events: Vec<(String, f64)>,
 }
 
-impl Rival {
-    pub(crate) fn start(spec: &VmSpec, qemu: &Path, folder: &Path) -> Outcome<Self> {
-        fs::create_dir_all(folder)?;
-        let image = folder.join("state.qcow2");
+impl Baseline {
+    pub(crate) fn start(spec: &VmSpec, qemu: &Path, dir: &Path) -> Outcome<Self> {
+        fs::create_dir_all(dir)?;
+        let image = dir.join("state.qcow2");
         let status =
             Command::new("qemu-img").args(["create", "-q", "-f", "qcow2"]).arg(&image).arg("64M").status()?;
         if !status.success() {
-            return Err("qemu-img can't create an image".into());
+            return Err("qemu-img cannot create an image".into());
         }
-        let socket = folder.join("qmp");
+        let socket = dir.join("qmp");
         let listener = UnixListener::bind(&socket)?;
-        // Free a moment ago; nobody else is in a hurry to take it.
+        // The port is released again, and is unlikely to be taken before QEMU binds it.
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut command = Command::new(qemu);
         command.args([
@@ -59,9 +59,9 @@ impl Rival {
         command.arg("-qmp").arg(format!("unix:{}", socket.display()));
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let reader = BufReader::new(listener.accept()?.0);
-        let mut rival = Self { child, reader, folder: folder.to_owned(), address, events: Vec::new() };
-        rival.execute("qmp_capabilities", &json!({}))?;
-        Ok(rival)
+        let mut baseline = Self { child, reader, dir: dir.to_owned(), address, events: Vec::new() };
+        baseline.execute("qmp_capabilities", &json!({}))?;
+        Ok(baseline)
     }
 
     fn execute(&mut self, command: &str, arguments: &Value) -> Outcome<Value> {
@@ -71,7 +71,7 @@ impl Rival {
         loop {
             let mut line = String::new();
             if self.reader.read_line(&mut line)? == 0 {
-                return Err(format!("QEMU ended at {command}").into());
+                return Err(format!("QEMU exited during {command}").into());
             }
             let message: Value = serde_json::from_str(&line)?;
             if let Some(event) = message["event"].as_str() {
@@ -85,9 +85,9 @@ impl Rival {
         }
     }
 
-    /// The last pause, from its STOP to its RESUME.
+    /// The length of the last pause, from STOP to RESUME.
     fn pause_ms(&mut self) -> Outcome<f64> {
-        // An answer more, so that the event has come.
+        // One more round trip ensures that the event has arrived.
         self.execute("query-status", &json!({}))?;
         let last = |events: &[(String, f64)], name: &str| {
             events.iter().rev().find(|(event, _)| event == name).map(|(_, at)| *at)
@@ -96,7 +96,7 @@ impl Rival {
         Ok(resume.ok_or("no RESUME")? - stop.ok_or("no STOP")?)
     }
 
-    /// One pause by `savevm`.
+    /// Measures one `savevm` pause.
     pub(crate) fn savevm_ms(&mut self) -> Outcome<f64> {
         self.execute("human-monitor-command", &json!({ "command-line": "savevm one" }))?;
         let pause = self.pause_ms()?;
@@ -104,10 +104,9 @@ impl Rival {
         Ok(pause)
     }
 
-    /// One pause by stopping, migrating to a file, and going on: with QEMU's own limit of 128 MiB a second, or with
-    /// none but the disk's.
+    /// Measures one pause for a migration to a file, with QEMU's default limit of 128 MiB/s or without a limit.
     pub(crate) fn migrate_ms(&mut self, limit: bool) -> Outcome<f64> {
-        let file = self.folder.join("migrated");
+        let file = self.dir.join("migrated");
         let bandwidth: u64 = if limit { 128 << 20 } else { 1 << 40 };
         self.execute("migrate-set-parameters", &json!({ "max-bandwidth": bandwidth }))?;
         self.execute("stop", &json!({}))?;
@@ -118,7 +117,7 @@ impl Rival {
             match status["status"].as_str() {
                 Some("completed") => break,
                 Some("failed" | "cancelled") => return Err(format!("the migration failed: {status}").into()),
-                _ if Instant::now() > deadline => return Err("the migration does not end".into()),
+                _ if Instant::now() > deadline => return Err("the migration timed out".into()),
                 _ => std::thread::sleep(Duration::from_millis(1)),
             }
         }
@@ -129,7 +128,7 @@ impl Rival {
     }
 }
 
-impl Drop for Rival {
+impl Drop for Baseline {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -1,5 +1,5 @@
-//! How a VM's process ends: with its handle, with its node however that dies, and by itself; and what
-//! can't be restored. None of these waits for a guest to boot.
+//! How a VM's process ends: with its handle, with its node, or by itself. Also invalid restores. None of these tests
+//! waits for a guest to boot.
 
 use std::env;
 use std::fs;
@@ -11,16 +11,16 @@ use crate::support::{MEMORY_BYTES, Regions, spec};
 use sustain_proto::{Region, RegionName};
 use sustain_vmdriver::{ErrorKind, QemuDriver, SnapshotError, SnapshotScope, StartError, VmDriver, VmState};
 
-/// Set for the process that the node's death is tried on, to the folder that it works in.
-const NODE_FOLDER: &str = "SUSTAIN_TEST_NODE_FOLDER";
+/// Set in the subprocess that acts as the node, to its working directory.
+const NODE_DIR: &str = "SUSTAIN_TEST_NODE_FOLDER";
 
-/// Most time that the system may take to carry out a kill.
+/// Maximum time for a kill to take effect.
 const DEATH_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(60), "{what}: not within a minute");
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out after 60 s waiting for: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -30,29 +30,29 @@ fn process_exists(pid: u32) -> bool {
 }
 
 /// The subprocess that the next test starts and kills.
-fn node_that_will_be_killed(folder: &Path) {
-    let vm = QemuDriver::new().start(&spec("doomed"), &folder.join("vm")).unwrap();
-    fs::write(folder.join("pid.new"), vm.pid().to_string()).unwrap();
-    fs::rename(folder.join("pid.new"), folder.join("pid")).unwrap();
+fn node_that_will_be_killed(dir: &Path) {
+    let vm = QemuDriver::new().start(&spec("doomed"), &dir.join("vm")).unwrap();
+    fs::write(dir.join("pid.new"), vm.pid().to_string()).unwrap();
+    fs::rename(dir.join("pid.new"), dir.join("pid")).unwrap();
     std::thread::sleep(Duration::from_secs(600));
 }
 
 #[test]
-fn a_node_that_is_killed_takes_its_vm_along() {
-    if let Some(folder) = env::var_os(NODE_FOLDER) {
-        return node_that_will_be_killed(Path::new(&folder));
+fn killing_the_node_kills_its_vm() {
+    if let Some(dir) = env::var_os(NODE_DIR) {
+        return node_that_will_be_killed(Path::new(&dir));
     }
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut node = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "endings::a_node_that_is_killed_takes_its_vm_along"])
-        .env(NODE_FOLDER, folder.path())
+        .args(["--exact", "lifecycle::killing_the_node_kills_its_vm"])
+        .env(NODE_DIR, dir.path())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let pid_file = folder.path().join("pid");
+    let pid_file = dir.path().join("pid");
     wait_until("the VM's start", || {
-        assert!(node.try_wait().unwrap().is_none(), "the node ended before its VM was up");
+        assert!(node.try_wait().unwrap().is_none(), "the node exited before its VM started");
         pid_file.exists()
     });
     let pid: u32 = fs::read_to_string(&pid_file).unwrap().parse().unwrap();
@@ -62,23 +62,22 @@ fn a_node_that_is_killed_takes_its_vm_along() {
     let killed = Instant::now();
     node.kill().unwrap();
     node.wait().unwrap();
-    wait_until("QEMU's end", || !runs_still(pid, "sustain:doomed"));
+    wait_until("QEMU's end", || !is_running(pid, "sustain:doomed"));
     assert!(killed.elapsed() < DEATH_TIMEOUT, "QEMU outlived its node by {:?}", killed.elapsed());
-    // Memory files have no name, so all that is left is the log.
-    let left: Vec<_> =
-        fs::read_dir(folder.path().join("vm")).unwrap().map(|e| e.unwrap().file_name()).collect();
+    // Memory files are anonymous, so only the log remains.
+    let left: Vec<_> = fs::read_dir(dir.path().join("vm")).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["console.log"]);
 }
 
-/// Whether this process is there, not merely waiting to be buried by whoever inherited it.
-fn runs_still(pid: u32, word: &str) -> bool {
+/// Whether this process exists and is not a zombie.
+fn is_running(pid: u32, word: &str) -> bool {
     fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains(word))
 }
 
 #[test]
-fn a_dropped_handle_ends_the_vm() {
-    let folder = tempfile::tempdir().unwrap();
-    let vm = QemuDriver::new().start(&spec("dropped"), folder.path()).unwrap();
+fn dropping_the_handle_kills_the_vm() {
+    let dir = tempfile::tempdir().unwrap();
+    let vm = QemuDriver::new().start(&spec("dropped"), dir.path()).unwrap();
     let pid = vm.pid();
     assert!(process_exists(pid));
     drop(vm);
@@ -86,9 +85,9 @@ fn a_dropped_handle_ends_the_vm() {
 }
 
 #[test]
-fn a_vm_that_is_killed_is_seen_as_gone() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut vm = QemuDriver::new().start(&spec("gone"), folder.path()).unwrap();
+fn a_killed_vm_is_reported_as_exited() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut vm = QemuDriver::new().start(&spec("gone"), dir.path()).unwrap();
     assert_eq!(vm.state(), VmState::Running);
     let killed = Command::new("kill").args(["-KILL", &vm.pid().to_string()]).status().unwrap();
     assert!(killed.success());
@@ -99,32 +98,32 @@ fn a_vm_that_is_killed_is_seen_as_gone() {
     vm.stop().unwrap();
 }
 
-/// QEMU starts while its memory is filled, and may not be left behind when the restore is given up.
+/// QEMU starts while its memory is filled, and must not survive an abandoned restore.
 #[test]
-fn a_prepared_vm_that_never_goes_on_leaves_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let prepared = QemuDriver::new().prepare(&spec("given-up"), folder.path()).unwrap();
+fn an_abandoned_restore_leaves_only_its_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let prepared = QemuDriver::new().prepare(&spec("given-up"), dir.path()).unwrap();
     let running = || {
         let processes = fs::read_dir("/proc").unwrap();
         let mut pids = processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        pids.any(|pid| runs_still(pid, "sustain:given-up"))
+        pids.any(|pid| is_running(pid, "sustain:given-up"))
     };
-    // Between two programs of one process, setpriv and the shell before QEMU, its command line is empty.
+    // The command line is briefly empty during each exec on the way to QEMU.
     let deadline = Instant::now() + Duration::from_secs(20);
     while !running() {
-        assert!(Instant::now() < deadline, "it waits for the memory to be filled");
+        assert!(Instant::now() < deadline, "QEMU did not start before its memory was filled");
         std::thread::sleep(Duration::from_millis(1));
     }
     drop(prepared);
     assert!(!running());
-    let left: Vec<_> = fs::read_dir(folder.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
+    let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["console.log"]);
 }
 
 #[test]
-fn memory_of_another_size_is_refused_before_it_is_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let prepared = QemuDriver::new().prepare(&spec("sizes"), folder.path()).unwrap();
+fn regions_of_the_wrong_size_are_rejected_before_writing() {
+    let dir = tempfile::tempdir().unwrap();
+    let prepared = QemuDriver::new().prepare(&spec("sizes"), dir.path()).unwrap();
     let open = |name: &str, bytes| {
         let region = Region { name: RegionName::new(name).unwrap(), bytes };
         prepared.target().open(&region).map(drop).map_err(|error| error.to_string())
@@ -139,10 +138,10 @@ fn memory_of_another_size_is_refused_before_it_is_written() {
 }
 
 #[test]
-fn a_restore_that_was_not_filled_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
+fn an_incomplete_restore_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
-    let prepare = || driver.prepare(&spec("unfilled"), folder.path()).unwrap();
+    let prepare = || driver.prepare(&spec("unfilled"), dir.path()).unwrap();
     let region = |name: &str, bytes: usize| (name.to_owned(), vec![0; bytes]);
     let ram_bytes = usize::try_from(MEMORY_BYTES).unwrap();
 
@@ -154,23 +153,23 @@ fn a_restore_that_was_not_filled_is_refused() {
     let error = prepared.resume().err().unwrap();
     assert!(matches!(error, StartError::RegionMissing { name: "device" }), "{error}");
 
-    // Filled, and then given up by the store.
+    // Filled, and then abandoned by the store.
     let prepared = prepare();
     let regions = Regions([region("ram", ram_bytes), region("device", 4_096)].into());
     regions.restore(prepared.target()).unwrap();
     prepared.target().abandon();
     assert!(
         regions.restore(prepared.target()).is_err(),
-        "a second snapshot would show the first in its holes"
+        "a second restore would expose the first in its holes"
     );
     assert!(matches!(prepared.resume().err().unwrap(), StartError::RegionMissing { .. }));
 }
 
 #[test]
-fn device_state_that_qemu_cannot_read_is_refused_in_its_words() {
-    let folder = tempfile::tempdir().unwrap();
+fn corrupt_device_state_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
-    let mut vm = driver.start(&spec("damaged"), &folder.path().join("saved")).unwrap();
+    let mut vm = driver.start(&spec("damaged"), &dir.path().join("saved")).unwrap();
     let mut saved = Regions::default();
     vm.snapshot(SnapshotScope::Whole, &mut saved).unwrap();
     vm.stop().unwrap();
@@ -181,38 +180,38 @@ fn device_state_that_qemu_cannot_read_is_refused_in_its_words() {
     flipped[0] ^= 1;
     for (what, device) in [("empty", Vec::new()), ("cut", cut), ("flipped", flipped)] {
         saved.0.insert("device".into(), device);
-        let prepared = driver.prepare(&spec("damaged"), &folder.path().join(what)).unwrap();
+        let prepared = driver.prepare(&spec("damaged"), &dir.path().join(what)).unwrap();
         saved.restore(prepared.target()).unwrap();
-        let error = prepared.resume().err().expect("a damaged state is refused");
+        let error = prepared.resume().err().expect("a corrupt state is rejected");
         println!("{what}: {error}");
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{what}: {error}");
     }
-    // The same, whole: so it was the damage that was refused.
+    // The intact state loads, so the corruption caused the failures above.
     saved.0.insert("device".into(), good);
-    let prepared = driver.prepare(&spec("damaged"), &folder.path().join("whole")).unwrap();
+    let prepared = driver.prepare(&spec("damaged"), &dir.path().join("whole")).unwrap();
     saved.restore(prepared.target()).unwrap();
     assert_eq!(prepared.resume().unwrap().state(), VmState::Running);
 }
 
 #[test]
-fn a_start_that_qemu_refuses_says_why() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_failed_start_reports_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
     let mut unknown = spec("refused");
     unknown.machine = "no-such-machine".into();
-    let error = driver.start(&unknown, folder.path()).err().unwrap();
+    let error = driver.start(&unknown, dir.path()).err().unwrap();
     assert!(error.to_string().contains("unsupported machine type"), "{error}");
     assert_eq!(error.kind(), ErrorKind::Gone);
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut taken = spec("refused");
     taken.forwards[0].host = listener.local_addr().unwrap();
-    let error = driver.start(&taken, folder.path()).err().unwrap();
+    let error = driver.start(&taken, dir.path()).err().unwrap();
     assert!(error.to_string().contains("host forwarding rule"), "{error}");
 
     let mut missing = spec("refused");
     missing.kernel = Some("/nowhere/vmlinuz".into());
-    assert_eq!(driver.start(&missing, folder.path()).err().unwrap().kind(), ErrorKind::Missing);
+    assert_eq!(driver.start(&missing, dir.path()).err().unwrap().kind(), ErrorKind::Missing);
     missing = spec("refused");
     missing.qemu = Some("/nowhere/qemu".into());
     assert_eq!(driver.check(&missing).unwrap_err().kind(), ErrorKind::Missing);

@@ -1,4 +1,4 @@
-//! What can be said to a guest and what it says, before a snapshot, during one, and after a restore.
+//! The guest agent and the channel before, during and after a snapshot and restore.
 
 use std::io;
 use std::sync::Arc;
@@ -6,23 +6,23 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{BOOT_TIMEOUT, Regions, ask, spec, wait_for_boot};
+use crate::support::{Regions, ask, spec, wait_for_agent, wait_for_boot};
 use sustain_vmdriver::{
     ChannelEnd, ChannelInput, ChannelLink, GuestAgent, GuestCommand, GuestError, GuestExit, QemuDriver,
     SnapshotScope, Vm, VmDriver, WakeReport,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A program in the guest asks for a barrier through the channel, and a snapshot is taken while it waits
-/// for the answer. The answer comes in both of its lives: in the one that went on, and in the restored one,
-/// where it has to ask again. The agent, whose command the question was, works on in both.
+/// A guest program requests a barrier on the channel, and a snapshot is taken while it waits. It gets a response both
+/// in the original VM and in the restored one, where it must repeat the request. The agent that started the program
+/// keeps working in both.
 #[test]
-fn a_guest_that_waits_for_an_answer_gets_one_in_both_lives() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_pending_channel_request_is_answered_before_and_after_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
     let spec = spec("inside");
-    let mut vm = driver.start(&spec, &folder.path().join("first")).unwrap();
+    let mut vm = driver.start(&spec, &dir.path().join("first")).unwrap();
     let mut channel = Channel::open(vm.take_channel().unwrap());
     assert!(vm.take_channel().is_none() && vm.take_wake_report().is_none());
     let booted = wait_for_boot(&mut *vm);
@@ -41,12 +41,12 @@ fn a_guest_that_waits_for_an_answer_gets_one_in_both_lives() {
     let question = channel.question();
     let mut regions = Regions::default();
     vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
-    channel.answer(&question, "first life");
+    channel.answer(&question, "original VM");
     let (exit, text) = asking.join().unwrap().unwrap();
     assert_eq!(exit.code, Some(0));
-    assert!(text.contains("first life"), "{text}");
+    assert!(text.contains("original VM"), "{text}");
 
-    // A program under way when its VM ends is lost, and does not hang.
+    // A program that is running when its VM stops is reported as lost, and does not hang.
     let waiting = {
         let agent = Arc::clone(&agent);
         thread::spawn(move || run(&*agent, "sleep 600"))
@@ -54,19 +54,19 @@ fn a_guest_that_waits_for_an_answer_gets_one_in_both_lives() {
     vm.stop().unwrap();
     let error = waiting.join().unwrap().unwrap_err();
     assert!(matches!(error, GuestError::Lost { .. }), "{error:?}");
-    assert_eq!(channel.inputs.recv_timeout(PATIENCE).unwrap(), ChannelInput::Closed);
+    assert_eq!(channel.inputs.recv_timeout(TIMEOUT).unwrap(), ChannelInput::Closed);
 
     // Long enough for the restored clock to need a correction.
     thread::sleep(Duration::from_secs(1));
-    let prepared = driver.prepare(&spec, &folder.path().join("second")).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("second")).unwrap();
     regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
     let end = vm.take_channel().unwrap();
     assert!(end.waiting, "the port was open when the guest was saved");
     channel = Channel::open(end);
     assert!(channel.link.send(r#"{"event":"restored","seq":1}"#));
-    assert_eq!(channel.question(), question, "it asks the same again");
-    channel.answer(&question, "second life");
+    assert_eq!(channel.question(), question, "the guest repeats its request");
+    channel.answer(&question, "restored VM");
     check_wake(&wait_for_wake(&mut *vm));
 
     let agent = wait_for_agent(&mut *vm);
@@ -74,10 +74,10 @@ fn a_guest_that_waits_for_an_answer_gets_one_in_both_lives() {
     let lines: Vec<&str> = text.lines().collect();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     assert!(now.abs_diff(lines[0].parse().unwrap()) <= 2, "{text} is not {now}");
-    assert_eq!(lines[1], "guest", "its name is kept");
-    // The event of the device that tells a kernel to renew its random numbers. The test guest's has no driver for it.
+    assert_eq!(lines[1], "guest", "the host name is preserved");
+    // Count the vmgenid interrupts, because the test guest has no driver that would reseed.
     let events: u64 = lines[2].split_whitespace().next().unwrap().parse().unwrap();
-    assert_eq!(events, 1, "the guest is told that it was restored: {text}");
+    assert_eq!(events, 1, "the guest is notified of the restore: {text}");
     assert_eq!(ask(&mut *vm, "/peek").boot_id, booted.boot_id);
 }
 
@@ -91,29 +91,13 @@ fn check_wake(report: &WakeReport) {
     assert_eq!(report.host_name_found.as_deref(), Some("guest"));
 }
 
-pub(crate) fn wait_for_agent(vm: &mut dyn Vm) -> Arc<dyn GuestAgent> {
-    let started = Instant::now();
-    loop {
-        match vm.guest_agent() {
-            Ok(agent) => return agent,
-            Err(error) => assert!(matches!(error, GuestError::Absent), "{error:?}"),
-        }
-        assert!(
-            started.elapsed() < BOOT_TIMEOUT,
-            "the guest's agent does not come up; the VM is {:?}",
-            vm.state()
-        );
-        thread::sleep(Duration::from_millis(20));
-    }
-}
-
 pub(crate) fn wait_for_wake(vm: &mut dyn Vm) -> WakeReport {
     let started = Instant::now();
     loop {
         if let Some(report) = vm.take_wake_report() {
             return report;
         }
-        assert!(started.elapsed() < PATIENCE, "no report of what the restored guest was told");
+        assert!(started.elapsed() < TIMEOUT, "no report of the post-restore steps");
         thread::sleep(Duration::from_millis(10));
     }
 }
@@ -123,7 +107,7 @@ pub(crate) fn run(agent: &dyn GuestAgent, script: &str) -> Result<(GuestExit, St
         program: "sh".to_owned(),
         arguments: vec!["-c".to_owned(), script.to_owned()],
         environment: Vec::new(),
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
     };
     let mut output = Vec::new();
     let exit = agent.run(&command, &mut io::empty(), &mut output)?;
@@ -143,9 +127,9 @@ impl Channel {
         Self { link: ChannelLink::start(end, move |input| drop(sender.send(input))).unwrap(), inputs }
     }
 
-    /// Waits for a barrier's question and returns its id.
+    /// Waits for a barrier request and returns its id.
     fn question(&self) -> String {
-        let ChannelInput::Line(line) = self.inputs.recv_timeout(PATIENCE).unwrap() else { panic!("no line") };
+        let ChannelInput::Line(line) = self.inputs.recv_timeout(TIMEOUT).unwrap() else { panic!("no line") };
         let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
         assert_eq!(line["ask"], "barrier");
         line["id"].as_str().unwrap().to_owned()
