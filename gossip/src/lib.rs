@@ -31,22 +31,24 @@ pub use capacity::study::{Answer, Lines, Question, Study};
 pub use cluster::Cluster;
 pub use cluster::handler::{BoxFuture, Handler};
 pub use cluster::peer_status::PeerStatus;
-pub use config::share::Share;
-pub use config::tuning::{Tuning, TuningError};
-pub use config::{ClusterConfig, Peer};
-pub use error::{ChunkError, ErrorKind, GatherError, MembershipError, RequestError, StartError};
+pub use config::tuning::Tuning;
+pub use config::{ClusterConfig, Peer, Share};
+pub use error::{
+    ChunkError, ErrorKind, GatherError, MembershipError, RequestError, RosterFileError, StartError, TlsError,
+    TuningError,
+};
 pub use identity::{KeyError, NodeKey};
 pub use membership::driver::join_client::{JoinError, join};
-pub use membership::roster::file::{RosterFileError, replace_file, save_roster};
+pub use membership::roster::file::{replace_file, save_roster};
 pub use net::forward::{ForwardStream, IncomingForward};
-pub use net::tls::TlsError;
 pub use placement::code::Code;
 pub use placement::holdings::{Fragment, Holdings, Move, View};
 pub use placement::overlay::{Members, Overlay};
-pub use recovery::gather::{GatherReport, SharedProgress};
+pub use recovery::gather::GatherReport;
 pub use recovery::remote::RemoteSnapshot;
 pub use recovery::start::Started;
 pub use replication::driver::{BranchView, NewestKept, ReplicationStatus, Retain, SnapshotLevel};
+pub use transfer::SharedProgress;
 
 pub use replication::{audit, logic as keeper};
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::num::NonZeroU16;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::join::Offered;
@@ -12,7 +13,10 @@ use sustain_proto::{NodeId, ServiceName, SnapshotId};
 
 use crate::config::Peer;
 use crate::membership::RemovedNode;
+use crate::membership::driver::MembershipObserver;
+use crate::net::NetObserver;
 use crate::net::forward::IncomingForward;
+use crate::replication::driver::ReplicationObserver;
 
 /// A boxed future, so that [`Handler`] can be a trait object.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
@@ -83,4 +87,49 @@ pub trait Handler: Send + Sync + 'static {
     /// A snapshot of a line whose server is this node survives so many losses of nodes now, besides this one's; none if
     /// it does not survive even now. Called whenever that changes; of changes that come fast only for the last one.
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>);
+}
+
+/// Passes the events of the layers to a [`Handler`].
+pub(super) struct Observer(pub(super) Arc<dyn Handler>);
+
+impl NetObserver for Observer {
+    fn banned(&self, peer: NodeId, reason: &str, time: Duration) {
+        self.0.shut_out(peer, reason, time);
+    }
+}
+
+impl MembershipObserver for Observer {
+    fn peer_changed(&self, peer: NodeId, reachable: bool) {
+        self.0.peer_changed(peer, reachable);
+    }
+
+    fn members_changed(&self, peers: Vec<Peer>) {
+        self.0.members_changed(peers);
+    }
+
+    fn removed(&self, removed: RemovedNode) {
+        self.0.removed(removed);
+    }
+
+    fn secrets(&self) -> Option<String> {
+        self.0.secrets()
+    }
+
+    fn services(&self) -> Vec<Offered> {
+        self.0.services()
+    }
+}
+
+impl ReplicationObserver for Observer {
+    fn imported(&self, snapshots: Vec<SnapshotId>) {
+        self.0.imported(snapshots);
+    }
+
+    fn unlisted(&self, services: BTreeSet<ServiceName>) {
+        self.0.unlisted(services);
+    }
+
+    fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {
+        self.0.level(service, snapshot, level);
+    }
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::cluster::member::Member;
+use crate::cluster::Layers;
 use crate::config::Peer;
 use crate::membership::Health;
 
@@ -35,12 +35,12 @@ pub struct PeerStatus {
 }
 
 /// How all peers stand, by id.
-pub(crate) fn all(member: &Member) -> Vec<PeerStatus> {
-    let now_ms = member.now_ms();
-    let neighbours = member.neighbours();
+pub(crate) fn all(layers: &Layers) -> Vec<PeerStatus> {
+    let now_ms = layers.net.now_ms();
+    let neighbours = layers.membership.neighbours();
     let status = |peer: Peer| {
-        let view = member.reach.view(&peer.id);
-        let (health, since_ms) = member.healths.view(&peer.id).unwrap_or((Health::Down, 0));
+        let view = layers.net.reach.view(&peer.id);
+        let (health, since_ms) = layers.membership.healths.view(&peer.id).unwrap_or((Health::Down, 0));
         PeerStatus {
             reachable: view.reachable,
             for_ms: now_ms.saturating_sub(view.since_ms),
@@ -48,12 +48,12 @@ pub(crate) fn all(member: &Member) -> Vec<PeerStatus> {
             neighbour: neighbours.contains(&peer.id),
             health,
             health_for_ms: now_ms.saturating_sub(since_ms),
-            refuses: member.keeping.refusal(&peer.id),
-            shut_out: member.shut_out(&peer.id).map(|it| it.status(now_ms)),
-            fails_audits: !member.audits.lock().counts(&peer.id),
-            obstacle: member.standing.obstacle(&peer.id),
+            refuses: layers.replication.refusal(&peer.id),
+            shut_out: layers.net.shut_out(&peer.id).map(|it| it.status(now_ms)),
+            fails_audits: !layers.replication.audits.lock().counts(&peer.id),
+            obstacle: layers.net.standing.obstacle(&peer.id),
             peer,
         }
     };
-    member.peers.list().into_iter().map(status).collect()
+    layers.net.peers.list().into_iter().map(status).collect()
 }

@@ -1,6 +1,5 @@
 //! Who is in the cluster, and how this node takes part.
 
-pub(crate) mod share;
 pub(crate) mod tuning;
 
 use std::collections::BTreeSet;
@@ -10,7 +9,6 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Details, NodeId};
 
-use crate::config::share::Share;
 use crate::config::tuning::Tuning;
 use crate::error::StartError;
 use crate::identity::NodeKey;
@@ -98,6 +96,17 @@ impl ClusterConfig {
         }
         Ok(())
     }
+}
+
+/// Limits on what a node gives; none is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Share {
+    /// Most bytes that it keeps for others: what is newest is left out. What it is the server of, and what is gathered
+    /// here, is not.
+    pub storage_bytes: Option<u64>,
+    /// Bytes a second of packs that it sends, to all others together. Clients' connections that it forwards, heartbeats
+    /// and requests do not count.
+    pub upload_bytes_per_second: Option<u64>,
 }
 
 #[cfg(test)]

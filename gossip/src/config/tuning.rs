@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::Versions;
 
+use crate::error::TuningError;
 use crate::limits;
 
 /// Intervals and timeouts. The defaults are for nodes on one network.
@@ -57,18 +58,6 @@ impl Default for Tuning {
             versions: Versions::default(),
         }
     }
-}
-
-/// A setting that can't work.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("setting {setting} is {found}, {rule}")]
-pub struct TuningError {
-    /// The setting's name.
-    pub setting: &'static str,
-    /// Its value.
-    pub found: u64,
-    /// What it must be.
-    pub rule: &'static str,
 }
 
 impl Tuning {

@@ -1,16 +1,14 @@
 //! Errors of the cluster's operations, and their coarse kinds.
 
-pub(crate) mod roster;
+mod roster;
 
 use std::io;
 use std::net::SocketAddr;
 
+use quinn::crypto::rustls::NoInitialCipherSuite;
 use sustain_proto::{ChunkId, NodeId, PackId, SnapshotId};
 
-use crate::config::tuning::TuningError;
-use crate::membership::RosterError;
-use crate::membership::roster::file::RosterFileError;
-use crate::net::tls::TlsError;
+pub use roster::{RosterError, RosterFileError, StatementError};
 
 /// What sort of failure an error is; the command line's exit codes go by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -396,4 +394,37 @@ pub struct ChunkError {
     pub pack: PackId,
     /// The last failure.
     pub reason: String,
+}
+
+/// Why TLS can't be set up from a key.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TlsError {
+    /// No certificate could be made.
+    #[error("can't make a certificate from the node key")]
+    Certificate(#[from] rcgen::Error),
+    /// TLS refuses the key or the settings.
+    #[error("can't set up TLS with the node key")]
+    Setup(#[from] rustls::Error),
+    /// The crypto provider lacks what QUIC begins with.
+    #[error("the TLS library lacks the cipher that QUIC begins with")]
+    Cipher(#[from] NoInitialCipherSuite),
+}
+
+/// A setting that can't work.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("setting {setting} is {found}, {rule}")]
+pub struct TuningError {
+    /// The setting's name.
+    pub setting: &'static str,
+    /// Its value.
+    pub found: u64,
+    /// What it must be.
+    pub rule: &'static str,
+}
+
+impl From<RosterError> for MembershipError {
+    fn from(error: RosterError) -> Self {
+        Self::Roster(error)
+    }
 }

@@ -1,8 +1,9 @@
 //! Why a roster is not changed as asked, or a fact not believed.
 
-use sustain_proto::{DetailsError, NodeId};
+use std::io;
+use std::path::PathBuf;
 
-use crate::membership::roster::statement::StatementError;
+use sustain_proto::{CodecError, DetailsError, NodeId};
 
 /// Why a roster is not changed as asked, or a fact not believed.
 #[derive(Debug, thiserror::Error)]
@@ -42,5 +43,44 @@ pub enum RosterError {
     NoMember {
         /// The node.
         node: NodeId,
+    },
+}
+
+/// Why a statement can't be signed or isn't believed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StatementError {
+    /// It has no encoding.
+    #[error("a statement of the roster can't be encoded")]
+    Encode(#[from] CodecError),
+    /// It is another node's to sign, or the key does not work.
+    #[error("this node's key can't sign the statement")]
+    Key,
+    /// Its signature is not of the node that is said to have signed it.
+    #[error("a statement of the roster has a wrong signature")]
+    Signature,
+}
+
+/// Why a file that belongs to the roster can't be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RosterFileError {
+    /// The disk fails.
+    #[error("can't {action} {path}")]
+    Disk {
+        /// What was being done.
+        action: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
+    /// It is not what it should be.
+    #[error("{path} is damaged")]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: CodecError,
     },
 }

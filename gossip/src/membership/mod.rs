@@ -18,9 +18,8 @@ pub use neighbour_view::{NeighbourView, NeighbourView as Circle};
 pub(crate) use roster::deferred::Waiting;
 pub(crate) use swim::packet::{Fault, fault};
 
-pub use crate::error::roster::RosterError;
+pub use crate::error::{RosterError, StatementError};
 pub use roster::facts::{Digest, Facts, Outline};
-pub use roster::statement::StatementError;
 pub use roster::{Merged, RemovedNode, Roster};
 pub use swim::config::{PACKET_BYTES_MAX, SwimConfig};
 pub use swim::{Health, Swim, SwimAction};

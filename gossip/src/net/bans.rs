@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, TransportErrorCode};
 use sustain_proto::NodeId;
 
-use crate::cluster::member::Member;
 use crate::error::RequestError;
+use crate::net::Net;
 use crate::net::peer_score::{PeerScores, ShutOut, What};
 use crate::net::quic;
 
@@ -40,7 +40,7 @@ impl Standing {
     }
 }
 
-impl Member {
+impl Net {
     /// Counts what a peer did wrong. When it is too much, the peer is shut out for a while: its connections end, its
     /// calls are refused, and it is asked for nothing. It keeps its place in the overlay: it is not dead.
     pub(crate) fn misbehaved(&self, peer: NodeId, what: What) {
@@ -55,7 +55,7 @@ impl Member {
         tracing::warn!(node, name, reason, seconds, times, "a node misbehaves, and is shut out for a while");
         self.served.close(peer, quic::CLOSE_SHUT_OUT, reason.as_bytes());
         self.links.bar(peer, time, quic::CLOSE_SHUT_OUT, &format!("it is shut out: {reason}"));
-        self.handler.shut_out(peer, reason, time);
+        self.observer.banned(peer, reason, time);
     }
 
     /// Whether a peer is shut out now.

@@ -13,11 +13,12 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::{Lane, Message};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::member::Member;
+use crate::config::tuning::Tuning;
+use crate::limits;
+use crate::net::Net;
 use crate::net::duplicate_log::{Duplicate, Findings};
 use crate::net::tls;
 use crate::net::{frames, quic};
-use crate::{Cluster, Tuning, limits};
 
 /// Prefix of the server name in the calls of a process that has withdrawn. Such a call only asks whether the
 /// incumbent still runs. It is never admitted, so a restart of a peer or of the incumbent does not let the copy in.
@@ -53,7 +54,7 @@ impl Duplicates {
         format!("{prefix}{:016x}.{}", self.instance, tls::SERVER_NAME)
     }
 
-    fn withdrawn(&self) -> Option<Duplicate> {
+    pub(crate) fn withdrawn(&self) -> Option<Duplicate> {
         self.findings.lock().withdrawn(self.now_ms())
     }
 
@@ -62,29 +63,19 @@ impl Duplicates {
     }
 }
 
-impl Cluster {
-    /// One message, with the remedy, for each member whose key two running processes use. That includes this node.
-    /// A message disappears a few seconds after the copy has stopped.
-    #[must_use]
-    pub fn duplicate_identities(&self) -> Vec<String> {
-        let (member, duplicates) = (&self.member, &self.member.duplicates);
-        let mut found = duplicates.findings.lock().current(duplicates.now_ms());
-        found.extend(duplicates.withdrawn().map(|duplicate| (member.id, duplicate)));
-        found.into_iter().map(|(node, duplicate)| describe(member, node, duplicate)).collect()
-    }
-
-    /// Whether this process stays out of the cluster because another one with the same key is in it.
-    #[must_use]
-    pub fn is_refused_as_duplicate(&self) -> bool {
-        self.member.duplicates.withdrawn().is_some()
-    }
+/// One message for each duplicate identity that is currently known.
+pub(crate) fn describe_all(net: &Net) -> Vec<String> {
+    let duplicates = &net.duplicates;
+    let mut found = duplicates.findings.lock().current(duplicates.now_ms());
+    found.extend(duplicates.withdrawn().map(|duplicate| (net.id, duplicate)));
+    found.into_iter().map(|(node, duplicate)| describe(net, node, duplicate)).collect()
 }
 
-fn describe(member: &Member, node: NodeId, Duplicate { incumbent, copy }: Duplicate) -> String {
-    let finding = if node != member.id {
-        let name = member.peers.get(&node).map_or_else(|| node.short(), |peer| peer.name);
+fn describe(net: &Net, node: NodeId, Duplicate { incumbent, copy }: Duplicate) -> String {
+    let finding = if node != net.id {
+        let name = net.peers.get(&node).map_or_else(|| node.short(), |peer| peer.name);
         format!("a process at {copy} uses the key of {name}, which runs at {incumbent}, and is refused")
-    } else if member.duplicates.withdrawn().is_some() {
+    } else if net.duplicates.withdrawn().is_some() {
         format!("this node is refused because a node with the same key runs at {incumbent}")
     } else {
         format!("a process at {copy} uses the key of this node and is refused")
@@ -95,10 +86,10 @@ fn describe(member: &Member, node: NodeId, Duplicate { incumbent, copy }: Duplic
     )
 }
 
-fn report(member: &Member, node: NodeId, duplicate: Duplicate) {
-    let is_new = member.duplicates.findings.lock().record(node, duplicate, member.duplicates.now_ms());
+fn report(net: &Net, node: NodeId, duplicate: Duplicate) {
+    let is_new = net.duplicates.findings.lock().record(node, duplicate, net.duplicates.now_ms());
     if is_new {
-        tracing::warn!("{}", describe(member, node, duplicate));
+        tracing::warn!("{}", describe(net, node, duplicate));
     }
 }
 
@@ -109,24 +100,24 @@ fn caller_name(connection: &Connection) -> Option<String> {
 }
 
 /// Closes an incoming call, and returns true, if either end is a duplicate.
-pub(crate) async fn refuse(member: &Member, peer: NodeId, call: &Connection) -> bool {
-    if member.duplicates.withdrawn().is_some() {
+pub(crate) async fn refuse(net: &Net, peer: NodeId, call: &Connection) -> bool {
+    if net.duplicates.withdrawn().is_some() {
         call.close(quic::CLOSE_REFUSED, WITHDRAWN_REASON);
         return true;
     }
     let Some(name) = caller_name(call) else { return false };
     let instance = name.strip_prefix(WITHDRAWN).unwrap_or(&name);
     // A new instance at the same address is a restart.
-    let incumbent = member.served.live(peer, Lane::Control).filter(|known| {
+    let incumbent = net.served.live(peer, Lane::Control).filter(|known| {
         caller_name(known).as_deref() != Some(instance) && known.remote_address() != call.remote_address()
     });
     if let Some(incumbent) = incumbent {
-        if responds(member, peer, &incumbent).await {
+        if responds(net, peer, &incumbent).await {
             let duplicate = Duplicate { incumbent: incumbent.remote_address(), copy: call.remote_address() };
             call.close(quic::CLOSE_DUPLICATE, &duplicate.encode());
             // A lost notice is repeated at the copy's next call.
             let _ = incumbent.send_datagram(duplicate.encode().into());
-            report(member, peer, duplicate);
+            report(net, peer, duplicate);
             return true;
         }
     }
@@ -139,7 +130,7 @@ pub(crate) async fn refuse(member: &Member, peer: NodeId, call: &Connection) -> 
 
 /// Whether the process that dialled this control connection acknowledges data sent now. Recent traffic from it
 /// would prove nothing: it may have crashed since.
-async fn responds(member: &Member, peer: NodeId, connection: &Connection) -> bool {
+async fn responds(net: &Net, peer: NodeId, connection: &Connection) -> bool {
     let acknowledged = async {
         let mut stream = connection.open_uni().await.ok()?;
         // The only message allowed in this direction. Every release ignores a reply that matches no probe.
@@ -150,13 +141,13 @@ async fn responds(member: &Member, peer: NodeId, connection: &Connection) -> boo
     };
     // The full timeout is only for a peer that has answered its probes until now.
     let lost = async {
-        let interval = Duration::from_millis(member.tuning.probe_interval_ms);
+        let interval = Duration::from_millis(net.tuning.probe_interval_ms);
         sleep(interval + 2 * connection.rtt()).await;
-        while member.reach.reachable(&peer) {
+        while net.reach.reachable(&peer) {
             sleep(interval).await;
         }
     };
-    let limit = Duration::from_millis(member.tuning.probe_timeout_ms);
+    let limit = Duration::from_millis(net.tuning.probe_timeout_ms);
     tokio::select! {
         biased;
         result = timeout(limit, acknowledged) => matches!(result, Ok(Some(_))),
@@ -165,32 +156,32 @@ async fn responds(member: &Member, peer: NodeId, connection: &Connection) -> boo
 }
 
 /// Handles a peer's refusal of this process.
-pub(crate) fn refused(member: &Member, by: NodeId, reason: &[u8]) {
+pub(crate) fn refused(net: &Net, by: NodeId, reason: &[u8]) {
     let Some(duplicate) = Duplicate::decode(reason) else { return };
-    let peers = member.peers.ids();
-    let accepting = peers.iter().copied().filter(|peer| member.reach.reachable(peer)).collect();
-    let now_ms = member.duplicates.now_ms();
-    if !member.duplicates.findings.lock().refused(by, duplicate, accepting, now_ms) {
+    let peers = net.peers.ids();
+    let accepting = peers.iter().copied().filter(|peer| net.reach.reachable(peer)).collect();
+    let now_ms = net.duplicates.now_ms();
+    if !net.duplicates.findings.lock().refused(by, duplicate, accepting, now_ms) {
         return;
     }
-    tracing::warn!("{}", describe(member, member.id, duplicate));
+    tracing::warn!("{}", describe(net, net.id, duplicate));
     // Peers that admitted this process can then admit the other one.
-    member.links.close_all(quic::CLOSE_REFUSED, WITHDRAWN_REASON);
+    net.links.close_all(quic::CLOSE_REFUSED, WITHDRAWN_REASON);
     for peer in peers {
-        member.served.close(peer, quic::CLOSE_REFUSED, WITHDRAWN_REASON);
+        net.served.close(peer, quic::CLOSE_REFUSED, WITHDRAWN_REASON);
     }
 }
 
 /// Receives a peer's notices that it has refused a copy of this node.
-pub(crate) async fn receive_notices(member: Arc<Member>, peer: NodeId) {
+pub(crate) async fn receive_notices(net: Arc<Net>, peer: NodeId) {
     loop {
-        if let Some(connection) = member.links.live(peer, Lane::Control) {
+        if let Some(connection) = net.links.live(peer, Lane::Control) {
             while let Ok(notice) = connection.read_datagram().await {
                 if let Some(duplicate) = Duplicate::decode(&notice) {
-                    report(&member, member.id, duplicate);
+                    report(&net, net.id, duplicate);
                 }
             }
         }
-        sleep(Duration::from_millis(member.tuning.retry_ms_max)).await;
+        sleep(Duration::from_millis(net.tuning.retry_ms_max)).await;
     }
 }

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{AnyRequest, Request, Response};
 
-use crate::cluster::member::Member;
 use crate::error::RequestError;
+use crate::net::Net;
 use crate::net::frames::{self, StreamError};
 use crate::net::peer_score::What;
 use crate::net::protocol;
@@ -69,28 +69,28 @@ impl Exchange {
     /// Opens a stream and writes the request.
     pub(crate) async fn open(
         self,
-        member: &Member,
+        net: &Net,
         request: &Request,
     ) -> Result<(SendStream, RecvStream), RequestError> {
         let unsendable = |source| RequestError::Unsendable { what: self.what, source };
         request.check().map_err(|error| unsendable(Box::new(error)))?;
-        self.open_any(member, &request.clone().into()).await
+        self.open_any(net, &request.clone().into()).await
     }
 
     /// Opens a stream and writes a call, or a request whose limits were checked.
     pub(crate) async fn open_any(
         self,
-        member: &Member,
+        net: &Net,
         request: &AnyRequest,
     ) -> Result<(SendStream, RecvStream), RequestError> {
         let unsendable = |source| RequestError::Unsendable { what: self.what, source };
         let frame = request.encode().map_err(|error| unsendable(Box::new(error)))?;
-        let connection = member.links.get(self.to, request.lane()).await?;
+        let connection = net.links.get(self.to, request.lane()).await?;
         let version = protocol::version(&connection);
         if request.since() > version {
             return Err(RequestError::Unspoken { node: self.to, what: self.what, version });
         }
-        member.count_request();
+        net.count_request();
         let (mut send, receive) =
             connection.open_bi().await.map_err(|error| self.broken(error.to_string()))?;
         match send.write_all(&frame).await {
@@ -102,13 +102,13 @@ impl Exchange {
     /// Reads one frame of the answer. A frame that does not decode is misconduct.
     pub(crate) async fn read<T: DeserializeOwned>(
         self,
-        member: &Member,
+        net: &Net,
         receive: &mut RecvStream,
         frame_bytes_max: usize,
     ) -> Result<T, RequestError> {
         frames::read(receive, frame_bytes_max).await.map_err(|error| match error {
             StreamError::Frame(error) => {
-                What::of_frame(&error).into_iter().for_each(|what| member.misbehaved(self.to, what));
+                What::of_frame(&error).into_iter().for_each(|what| net.misbehaved(self.to, what));
                 self.improper(error.to_string())
             }
             error => self.broken(sustain_store::error_chain(&error)),
@@ -118,13 +118,13 @@ impl Exchange {
     /// Reads the answer; a refusal is an error, and one that no node gives which keeps to the protocol is misconduct.
     pub(crate) async fn answer(
         self,
-        member: &Member,
+        net: &Net,
         receive: &mut RecvStream,
         frame_bytes_max: usize,
     ) -> Result<Response, RequestError> {
-        let response: Response = self.read(member, receive, frame_bytes_max).await?;
+        let response: Response = self.read(net, receive, frame_bytes_max).await?;
         response.check().map_err(|error| {
-            member.misbehaved(self.to, What::Limit);
+            net.misbehaved(self.to, What::Limit);
             self.improper(error.to_string())
         })?;
         match response {
@@ -140,8 +140,8 @@ impl Exchange {
     }
 
     /// What came answers something else.
-    pub(crate) fn other_answer(self, member: &Member) -> RequestError {
-        member.misbehaved(self.to, What::Improper);
+    pub(crate) fn other_answer(self, net: &Net) -> RequestError {
+        net.misbehaved(self.to, What::Improper);
         self.improper("another answer was expected")
     }
 
@@ -151,7 +151,7 @@ impl Exchange {
     }
 }
 
-impl Member {
+impl Net {
     /// Sends a request that nothing follows, and waits for its answer.
     pub(crate) async fn request(
         &self,

@@ -4,21 +4,20 @@ use std::future::Future;
 use std::io;
 use std::num::NonZeroU16;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use quinn::{Connection, RecvStream, SendStream};
+use quinn::{RecvStream, SendStream};
 use sustain_proto::wire::{AnyRequest, Call, Lane, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::cluster::control::{respond, take_any};
-use crate::cluster::member::Member;
 use crate::error::RequestError;
 use crate::limits;
+use crate::net::Net;
 use crate::net::exchange::Exchange;
 use crate::net::frames;
 use crate::net::quic::STREAM_ABANDONED;
+use crate::net::responder::{respond, take_any};
 
 /// A client's bytes both ways. `shutdown` ends the sending side and leaves the other open. A stream that
 /// is dropped before is broken off, so that the other side doesn't take half for the whole.
@@ -130,51 +129,45 @@ impl IncomingForward {
 
 /// Asks a peer to connect a client to a port of a service there.
 pub(crate) async fn connect(
-    member: &Member,
+    net: &Net,
     to: NodeId,
     service: ServiceName,
     guest_port: NonZeroU16,
 ) -> Result<ForwardStream, RequestError> {
     let request = Request::Connect { service, guest_port };
-    open(member, Exchange::new(to, &request), request.into()).await
+    open(net, Exchange::new(to, &request), request.into()).await
 }
 
 /// Opens a stream with a request of the forward lane.
 pub(crate) async fn open(
-    member: &Member,
+    net: &Net,
     exchange: Exchange,
     request: AnyRequest,
 ) -> Result<ForwardStream, RequestError> {
     let work = async {
-        let (send, receive) = exchange.open_any(member, &request).await?;
+        let (send, receive) = exchange.open_any(net, &request).await?;
         // From here on, giving up breaks the stream off.
         let mut stream = ForwardStream::new(send, receive);
-        match exchange.answer(member, &mut stream.receive, Lane::Forward.frame_bytes_max()).await? {
+        match exchange.answer(net, &mut stream.receive, Lane::Forward.frame_bytes_max()).await? {
             Response::Connected => Ok(stream),
-            _ => Err(exchange.other_answer(member)),
+            _ => Err(exchange.other_answer(net)),
         }
     };
-    exchange.within(member.request_timeout(), work).await
+    exchange.within(net.request_timeout(), work).await
 }
 
-/// Serves a forward connection that a peer has dialled.
-pub(crate) async fn serve(member: &Arc<Member>, peer: NodeId, connection: &Connection) {
-    while let Ok((mut send, mut receive)) = connection.accept_bi().await {
-        let known = member.clone();
-        member.tasks.spawn(async move {
-            let (service, guest_port, is_probe) =
-                match take_any(&known, peer, Lane::Forward, &mut send, &mut receive).await {
-                    Some(AnyRequest::Request(Request::Connect { service, guest_port })) => {
-                        (service, guest_port, false)
-                    }
-                    Some(AnyRequest::Call(service, Call::Probe { guest_port })) => {
-                        (service, guest_port, true)
-                    }
-                    // No other request belongs on this lane.
-                    _ => return,
-                };
-            let incoming = IncomingForward { stream: ForwardStream::new(send, receive), is_probe };
-            known.handler.connect(peer, service, guest_port, incoming).await;
-        });
-    }
+/// Reads the request that opens a stream of the forward lane. Returns the service, the guest port and the client.
+pub(crate) async fn receive(
+    net: &Net,
+    peer: NodeId,
+    (mut send, mut receive): (SendStream, RecvStream),
+) -> Option<(ServiceName, NonZeroU16, IncomingForward)> {
+    let (service, guest_port, is_probe) =
+        match take_any(net, peer, Lane::Forward, &mut send, &mut receive).await? {
+            AnyRequest::Request(Request::Connect { service, guest_port }) => (service, guest_port, false),
+            AnyRequest::Call(service, Call::Probe { guest_port }) => (service, guest_port, true),
+            // No other request belongs on this lane.
+            _ => return None,
+        };
+    Some((service, guest_port, IncomingForward { stream: ForwardStream::new(send, receive), is_probe }))
 }

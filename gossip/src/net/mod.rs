@@ -1,4 +1,8 @@
-//! QUIC transport: one UDP socket, and one connection per peer and lane.
+//! The network layer: authenticated QUIC connections to peers, and requests over them.
+//!
+//! A node has one UDP socket, and one connection per peer, lane and direction. [`Net`] owns these connections together
+//! with what is known about each peer: its address, its reachability, and whether it is banned. It knows nothing about
+//! the roster or the store.
 
 pub(crate) mod bans;
 pub(crate) mod connection_ids;
@@ -7,10 +11,159 @@ pub(crate) mod duplicates;
 pub(crate) mod exchange;
 pub(crate) mod forward;
 pub(crate) mod frames;
+pub(crate) mod inbound;
 pub(crate) mod links;
+pub(crate) mod messages;
 pub(crate) mod peer_score;
 pub(crate) mod peers;
 pub(crate) mod protocol;
 pub(crate) mod pump;
 pub(crate) mod quic;
+pub(crate) mod reachability;
+pub(crate) mod responder;
 pub(crate) mod tls;
+pub(crate) mod uplink;
+
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quinn::{Endpoint, VarInt};
+use sustain_proto::NodeId;
+use sustain_proto::wire::{Lane, Message};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::config::tuning::Tuning;
+use crate::config::{ClusterConfig, Peer};
+use crate::error::StartError;
+use crate::identity::random;
+use crate::limits;
+use crate::util::tasks::Tasks;
+use bans::Standing;
+use duplicates::Duplicates;
+use inbound::Served;
+use links::Links;
+use peers::Peers;
+use reachability::Reach;
+use tls::Pinned;
+use uplink::Uplink;
+
+/// Receives the events of the network layer.
+pub(crate) trait NetObserver: Send + Sync {
+    /// A peer was banned for `time`.
+    fn banned(&self, peer: NodeId, reason: &str, time: Duration);
+}
+
+/// The state of the network layer.
+pub(crate) struct Net {
+    pub(crate) id: NodeId,
+    /// The name of the cluster.
+    pub(crate) cluster: String,
+    pub(crate) tuning: Tuning,
+    pub(crate) tasks: Tasks,
+    pub(crate) peers: Peers,
+    pub(crate) pinned: Arc<Pinned>,
+    pub(crate) links: Links,
+    pub(crate) served: Served,
+    pub(crate) duplicates: Arc<Duplicates>,
+    pub(crate) reach: Reach,
+    pub(crate) standing: Standing,
+    pub(crate) uplink: Uplink,
+    observer: Arc<dyn NetObserver>,
+    requests: AtomicU64,
+    started: Instant,
+}
+
+impl Net {
+    /// Sets up QUIC on a bound socket. The caller accepts inbound connections from the returned endpoint.
+    pub(crate) fn new(
+        socket: UdpSocket,
+        config: &ClusterConfig,
+        tasks: Tasks,
+        observer: Arc<dyn NetObserver>,
+    ) -> Result<(Arc<Self>, Endpoint), StartError> {
+        let pinned = Arc::<Pinned>::default();
+        let endpoint = quic::endpoint(socket, config, pinned.clone())?;
+        let duplicates = Arc::new(Duplicates::new(random()?, &config.tuning));
+        let net = Self {
+            id: config.key.node_id(),
+            cluster: config.cluster.clone(),
+            tuning: config.tuning.clone(),
+            tasks,
+            peers: Peers::default(),
+            pinned,
+            links: Links::new(endpoint.clone(), config, duplicates.clone(), random()?),
+            served: Served::default(),
+            duplicates,
+            reach: Reach::default(),
+            standing: Standing::default(),
+            uplink: Uplink::new(&config.share),
+            observer,
+            requests: AtomicU64::new(0),
+            started: Instant::now(),
+        };
+        Ok((Arc::new(net), endpoint))
+    }
+
+    /// Adds a peer and starts its network tasks.
+    pub(crate) fn add_peer(self: &Arc<Self>, peer: Peer) -> Result<(), StartError> {
+        let id = peer.id;
+        self.links.set(id, peer.address)?;
+        self.reach.add(id);
+        let (outbox, queued) = mpsc::channel(limits::OUTBOX_MESSAGES_MAX);
+        self.peers.add(peer, outbox);
+        self.spawn_for(id, messages::send_messages(self.clone(), id, queued));
+        self.spawn_for(id, duplicates::receive_notices(self.clone(), id));
+        Ok(())
+    }
+
+    /// Removes a peer, cancels its tasks and closes its connections.
+    pub(crate) fn remove_peer(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
+        self.peers.remove(&peer);
+        self.served.close(peer, code, reason);
+        self.links.remove(peer, code, reason);
+        self.reach.remove(&peer);
+        self.standing.forget(&peer);
+    }
+
+    /// Starts a task that ends when the peer is removed. Drops the task if the peer is unknown.
+    pub(crate) fn spawn_for(&self, peer: NodeId, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(lifetime) = self.peers.lifetime(&peer) {
+            self.tasks.spawn(async move {
+                lifetime.run_until_cancelled_owned(task).await;
+            });
+        }
+    }
+
+    /// Milliseconds since the start, on a clock that never jumps back.
+    pub(crate) fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Queues a message. False if the peer is unknown or not connected, or too many messages wait.
+    pub(crate) fn send(&self, to: NodeId, message: Message) -> bool {
+        let connected = self.links.live(to, Lane::Control).is_some();
+        connected && self.peers.outbox(&to).is_some_and(|outbox| outbox.try_send(message).is_ok())
+    }
+
+    /// Counts a request that is sent.
+    pub(crate) fn count_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// How many requests were sent since the start.
+    #[cfg(test)]
+    pub(crate) fn requests_sent(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn request_timeout(&self) -> Duration {
+        Duration::from_millis(self.tuning.request_timeout_ms)
+    }
+
+    pub(crate) fn stall_timeout(&self) -> Duration {
+        Duration::from_millis(self.tuning.stall_timeout_ms)
+    }
+}

@@ -47,12 +47,14 @@ impl Peers {
         self.table.lock().get(node).map(|slot| slot.outbox.clone())
     }
 
-    /// Adds a peer. What ends its tasks.
-    pub(crate) fn add(&self, peer: Peer, outbox: mpsc::Sender<Message>) -> CancellationToken {
-        let end = CancellationToken::new();
-        self.table.lock().insert(peer.id, Slot { peer, outbox, end: end.clone() });
+    /// The token that cancels the tasks of a peer when it is removed.
+    pub(crate) fn lifetime(&self, node: &NodeId) -> Option<CancellationToken> {
+        self.table.lock().get(node).map(|slot| slot.end.clone())
+    }
+
+    pub(crate) fn add(&self, peer: Peer, outbox: mpsc::Sender<Message>) {
+        self.table.lock().insert(peer.id, Slot { peer, outbox, end: CancellationToken::new() });
         self.changed.notify_one();
-        end
     }
 
     /// What is known of a peer is different now.

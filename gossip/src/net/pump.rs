@@ -10,8 +10,8 @@ use sustain_store::PackReader;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::config::share::Uplink;
 use crate::limits;
+use crate::net::uplink::Uplink;
 use crate::util::tasks::Tasks;
 
 /// Why something can't be read here.

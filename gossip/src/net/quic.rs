@@ -11,12 +11,13 @@ use sustain_proto::NodeId;
 use sustain_proto::join::JOIN_ALPN;
 use sustain_proto::wire::Lane;
 
+use crate::config::ClusterConfig;
 use crate::config::tuning::Tuning;
-use crate::error::StartError;
+use crate::error::{StartError, TlsError};
 use crate::identity::NodeKey;
+use crate::limits;
 use crate::net::connection_ids::RandomIds;
 use crate::net::tls;
-use crate::{ClusterConfig, limits};
 
 /// Close code: the node leaves the cluster.
 pub(crate) const CLOSE_LEAVING: VarInt = VarInt::from_u32(1);
@@ -74,18 +75,14 @@ pub(crate) fn client_config(
     peer: NodeId,
     lane: Lane,
     tuning: &Tuning,
-) -> Result<ClientConfig, tls::TlsError> {
+) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::new(Arc::new(tls::client(key, peer, lane, tuning.versions)?));
     config.transport_config(Arc::new(dialled_transport(lane, tuning)));
     Ok(config)
 }
 
 /// Settings for calling a node that doesn't know this one yet.
-pub(crate) fn join_config(
-    key: &NodeKey,
-    inviter: NodeId,
-    tuning: &Tuning,
-) -> Result<ClientConfig, tls::TlsError> {
+pub(crate) fn join_config(key: &NodeKey, inviter: NodeId, tuning: &Tuning) -> Result<ClientConfig, TlsError> {
     let mut config =
         ClientConfig::new(Arc::new(tls::client_speaking(key, inviter, vec![JOIN_ALPN.to_vec()])?));
     config.transport_config(Arc::new(dialled_transport(Lane::Bulk, tuning)));

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
@@ -25,6 +25,7 @@ use sustain_proto::NodeId;
 use sustain_proto::join::JOIN_ALPN;
 use sustain_proto::wire::{Lane, VERSIONS_ALPN, Versions};
 
+use crate::error::TlsError;
 use crate::identity::NodeKey;
 
 /// The name that TLS wants for the other side. It is not checked. Members prefix it: see `duplicates.rs`.
@@ -32,21 +33,6 @@ pub(crate) const SERVER_NAME: &str = "sustain";
 
 /// What a SubjectPublicKeyInfo of an Ed25519 key has before the 32 bytes of the key (RFC 8410).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
-
-/// Why TLS can't be set up from a key.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TlsError {
-    /// No certificate could be made.
-    #[error("can't make a certificate from the node key")]
-    Certificate(#[from] rcgen::Error),
-    /// TLS refuses the key or the settings.
-    #[error("can't set up TLS with the node key")]
-    Setup(#[from] Error),
-    /// The crypto provider lacks what QUIC begins with.
-    #[error("the TLS library lacks the cipher that QUIC begins with")]
-    Cipher(#[from] NoInitialCipherSuite),
-}
 
 /// The node that a certificate names: its key, if it is an Ed25519 key.
 pub(crate) fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {

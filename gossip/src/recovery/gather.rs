@@ -7,21 +7,19 @@ use std::sync::Arc;
 use serde::Serialize;
 use sustain_proto::wire::{Request, Response, SnapshotSummary};
 use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId};
-use sustain_store::{Progress, Store};
 use tokio::time::Instant;
 
-use crate::cluster::member::Member;
-use crate::error::{GatherError, RequestError};
+use crate::error::{ErrorKind, GatherError, RequestError};
 use crate::limits;
 use crate::net::peer_score::What;
 use crate::recovery::ahead::{self, Opened};
 use crate::recovery::pack_download::Gathering;
 use crate::recovery::rebuild;
-use crate::replication::driver::BranchView;
+use crate::replication::driver::{BranchView, Replication};
+use crate::transfer::SharedProgress;
+use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Ring, Search};
-
-/// What watches a gathering.
-pub type SharedProgress = Arc<dyn Progress + Send + Sync>;
+use crate::transfer::queries::known_manifest;
 
 /// Packs by their ids.
 pub(crate) type Packs = BTreeMap<PackId, PackRef>;
@@ -52,37 +50,37 @@ pub struct GatherReport {
 /// Gathers a snapshot into this node's store. Dropping the future leaves what came, which the next attempt need not
 /// fetch. Who wants to read what is here meanwhile is given the snapshot.
 pub(crate) async fn gather(
-    member: Arc<Member>,
+    transfers: Arc<Transfers>,
     id: SnapshotId,
     progress: SharedProgress,
     opened: Option<Opened>,
 ) -> Result<GatherReport, GatherError> {
-    let manifests = manifests(&member, id).await?;
-    let (lacking, mut report) = lacking(&member, id, &manifests).await?;
+    let manifests = manifests(&transfers, id).await?;
+    let (lacking, mut report) = lacking(&transfers, id, &manifests).await?;
     let opening = async {
         if let Some(opened) = opened {
-            ahead::open(&member, id, (&manifests, &lacking), opened).await;
+            ahead::open(&transfers, id, (&manifests, &lacking), opened).await;
         }
         std::future::pending::<Infallible>().await
     };
     tokio::select! {
-        fetched = fetch_packs(&member, id, lacking.clone(), progress, &mut report) => fetched?,
+        fetched = fetch_packs(&transfers, id, lacking.clone(), progress, &mut report) => fetched?,
         never = opening => match never {},
     }
-    import(&member, id, manifests, &mut report).await?;
+    import(&transfers, id, manifests, &mut report).await?;
     Ok(report)
 }
 
 /// What is to be had of others for these manifests.
 pub(crate) async fn lacking(
-    member: &Member,
+    transfers: &Transfers,
     id: SnapshotId,
     manifests: &[Vec<u8>],
 ) -> Result<(Packs, GatherReport), GatherError> {
     let packs = packs(manifests);
-    let (store, copy) = (member.store.clone(), manifests.to_vec());
+    let (store, copy) = (transfers.store.clone(), manifests.to_vec());
     // The store looks for the key of their service from then on, by which directories are read.
-    let lacking = blocking(member, id, "list the packs", move || {
+    let lacking = blocking(transfers, id, "list the packs", move || {
         store.packs_lacking(&copy).map_err(|error| (error.kind().into(), boxed(error)))
     })
     .await?;
@@ -93,12 +91,12 @@ pub(crate) async fn lacking(
 
 /// Those of these packs that are not here.
 pub(crate) async fn not_here(
-    member: &Member,
+    transfers: &Transfers,
     id: SnapshotId,
     mut packs: Packs,
 ) -> Result<Packs, GatherError> {
-    let store = member.store.clone();
-    let left = member.tasks.blocking(move || {
+    let store = transfers.store.clone();
+    let left = transfers.net.tasks.blocking(move || {
         packs.retain(|pack, _| !store.has_pack(pack));
         packs
     });
@@ -108,7 +106,7 @@ pub(crate) async fn not_here(
 /// Fetches packs: whole, from all peers that have them; what none has is made of fragments. Far and lost peers are
 /// waited for only if the near ones don't have enough (P11).
 pub(crate) async fn fetch_packs(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     wanted: Packs,
     progress: SharedProgress,
@@ -117,14 +115,14 @@ pub(crate) async fn fetch_packs(
     if wanted.is_empty() {
         return Ok(());
     }
-    let _gathers = member.keeping.gathered.begin(wanted.keys().copied());
+    let _gathers = transfers.in_flight.begin(wanted.keys().copied());
     let mut search = Search::new(Ring::Near);
-    let near = match fetch_in(&mut search, member, id, wanted.clone(), progress.clone(), report).await {
+    let near = match fetch_in(&mut search, transfers, id, wanted.clone(), progress.clone(), report).await {
         Err(error) if search.is_partial && is_lack(&error) => error,
         outcome => return outcome,
     };
-    let left = not_here(member, id, wanted).await?;
-    let outcome = fetch_in(&mut Search::new(Ring::All), member, id, left, progress, report).await;
+    let left = not_here(transfers, id, wanted).await?;
+    let outcome = fetch_in(&mut Search::new(Ring::All), transfers, id, left, progress, report).await;
     outcome.map_err(|all| match (near, all) {
         // What became of those who had it says more than that they have it no longer.
         (near @ GatherError::Damaged { .. }, GatherError::Missing { .. })
@@ -145,42 +143,42 @@ fn is_lack(error: &GatherError) -> bool {
 /// Fetches packs, and gives up when those of a ring have neither them nor enough fragments.
 async fn fetch_in(
     search: &mut Search,
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     wanted: Packs,
     progress: SharedProgress,
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
     let whole =
-        Gathering::new(member.clone(), id, wanted.clone(), progress.clone()).run(search, report).await;
+        Gathering::new(transfers.clone(), id, wanted.clone(), progress.clone()).run(search, report).await;
     match whole {
         Err(
             error @ (GatherError::Missing { .. }
             | GatherError::Unreachable { .. }
             | GatherError::Damaged { .. }),
-        ) => make_packs(search, member, id, (wanted, error), progress, report).await,
-        outcome => tidied(member, outcome).await,
+        ) => make_packs(search, transfers, id, (wanted, error), progress, report).await,
+        outcome => tidied(transfers, outcome).await,
     }
 }
 
 /// Makes those packs of fragments that are not here: nobody gives them whole, for this reason.
 pub(crate) async fn make_packs(
     search: &mut Search,
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     (wanted, reason): (Packs, GatherError),
     progress: SharedProgress,
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
-    let left = not_here(member, id, wanted).await?;
-    let made = rebuild::rebuild(member, search, id, left, progress, report).await;
-    tidied(member, made.map_err(|other| clearer(reason, other))).await
+    let left = not_here(transfers, id, wanted).await?;
+    let made = rebuild::rebuild(transfers, search, id, left, progress, report).await;
+    tidied(transfers, made.map_err(|other| clearer(reason, other))).await
 }
 
 /// Where the disk is full, what fills it and is of no use goes.
-async fn tidied(member: &Member, outcome: Result<(), GatherError>) -> Result<(), GatherError> {
-    if outcome.as_ref().is_err_and(|error| error.kind() == crate::ErrorKind::NoSpace) {
-        remove_incoming(member).await;
+async fn tidied(transfers: &Transfers, outcome: Result<(), GatherError>) -> Result<(), GatherError> {
+    if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace) {
+        remove_incoming(transfers).await;
     }
     outcome
 }
@@ -194,25 +192,25 @@ fn clearer(whole: GatherError, fragments: GatherError) -> GatherError {
 }
 
 /// Removes what earlier gatherings have left.
-async fn remove_incoming(member: &Member) {
-    let store = member.store.clone();
+async fn remove_incoming(transfers: &Transfers) {
+    let store = transfers.store.clone();
     // Where that is interrupted, the next one removes it.
-    let _ = member.tasks.blocking(move || store.remove_incoming()).await;
+    let _ = transfers.net.tasks.blocking(move || store.remove_incoming()).await;
 }
 
 /// Makes the snapshot one of this store: all its packs are here.
 pub(crate) async fn import(
-    member: &Member,
+    transfers: &Transfers,
     id: SnapshotId,
     manifests: Vec<Vec<u8>>,
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
-    let store = member.store.clone();
-    report.snapshots = blocking(member, id, "import the manifests", move || {
+    let store = transfers.store.clone();
+    report.snapshots = blocking(transfers, id, "import the manifests", move || {
         store.import(&manifests).map_err(|error| (error.kind().into(), boxed(error)))
     })
     .await?;
-    remove_incoming(member).await;
+    remove_incoming(transfers).await;
     Ok(())
 }
 
@@ -222,15 +220,15 @@ pub(crate) fn boxed(
     Box::new(error)
 }
 
-type StoreFailure = (crate::ErrorKind, Box<dyn std::error::Error + Send + Sync>);
+type StoreFailure = (ErrorKind, Box<dyn std::error::Error + Send + Sync>);
 
 pub(crate) async fn blocking<T: Send + 'static>(
-    member: &Member,
+    transfers: &Transfers,
     id: SnapshotId,
     action: &'static str,
     work: impl FnOnce() -> Result<T, StoreFailure> + Send + 'static,
 ) -> Result<T, GatherError> {
-    match member.tasks.blocking(work).await {
+    match transfers.net.tasks.blocking(work).await {
         Ok(done) => done.map_err(|(kind, source)| GatherError::Store { id, action, source, kind }),
         Err(_) => Err(GatherError::Cancelled { id }),
     }
@@ -242,32 +240,25 @@ fn packs(manifests: &[Vec<u8>]) -> Packs {
 }
 
 /// The snapshot's manifest, after that of its base.
-pub(crate) async fn manifests(member: &Arc<Member>, id: SnapshotId) -> Result<Vec<Vec<u8>>, GatherError> {
-    let bytes = manifest(member, id).await?;
+pub(crate) async fn manifests(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+) -> Result<Vec<Vec<u8>>, GatherError> {
+    let bytes = manifest(transfers, id).await?;
     let base = Manifest::decode(&bytes).ok().and_then(|(_, manifest)| manifest.base());
     Ok(match base {
-        Some(base) => vec![manifest(member, base).await?, bytes],
+        Some(base) => vec![manifest(transfers, base).await?, bytes],
         None => vec![bytes],
     })
 }
 
-/// A manifest that is here: of a snapshot of the store, or one of whose packs this node holds fragments.
-pub(crate) fn known_manifest(store: &Store, id: SnapshotId) -> Option<Vec<u8>> {
-    if let Ok((_, bytes)) = store.manifest(id) {
-        return Some(bytes);
-    }
-    let fragments = store.look_at_fragments().ok().flatten()?;
-    let kept = |service: &ServiceName| fragments.manifests(service).into_iter().find(|kept| kept.id == id);
-    fragments.services().iter().find_map(kept).map(|kept| kept.encoded.clone())
-}
-
 /// One manifest, from here or from whichever peer answers first. Its id is its hash: nobody can lie.
-async fn manifest(member: &Arc<Member>, id: SnapshotId) -> Result<Vec<u8>, GatherError> {
-    let store = member.store.clone();
-    if let Ok(Some(bytes)) = member.tasks.blocking(move || known_manifest(&store, id)).await {
+async fn manifest(transfers: &Arc<Transfers>, id: SnapshotId) -> Result<Vec<u8>, GatherError> {
+    let store = transfers.store.clone();
+    if let Ok(Some(bytes)) = transfers.net.tasks.blocking(move || known_manifest(&store, id)).await {
         return Ok(bytes);
     }
-    let mut canvass = FanOut::of_all(member, Request::GetManifest { id });
+    let mut canvass = FanOut::of_all(transfers, Request::GetManifest { id });
     let mut asked = 0;
     while let Some((peer, answer)) = canvass.next(Ring::All).await {
         match answer {
@@ -276,7 +267,7 @@ async fn manifest(member: &Arc<Member>, id: SnapshotId) -> Result<Vec<u8>, Gathe
                 if Manifest::decode(&bytes).is_ok_and(|(found, _)| found == id) {
                     return Ok(bytes);
                 }
-                member.misbehaved(peer, What::WrongBytes);
+                transfers.net.misbehaved(peer, What::WrongBytes);
             }
             Ok(_) | Err(RequestError::Refused { .. } | RequestError::Improper { .. }) => asked += 1,
             Err(_) => {}
@@ -288,17 +279,17 @@ async fn manifest(member: &Arc<Member>, id: SnapshotId) -> Result<Vec<u8>, Gathe
 /// The snapshots of a service that its servers have kept by the cluster, newest last, by what they have signed. Where a
 /// peer has something newer, its server's word of it may be on its way, and is waited for a little.
 pub(crate) async fn signed_snapshots(
-    member: &Arc<Member>,
+    replication: &Replication,
     peers: Vec<NodeId>,
     service: &ServiceName,
 ) -> Vec<(SnapshotId, Held)> {
-    let told = ask_snapshots(member, peers, service.clone()).await;
+    let told = ask_snapshots(&replication.transfers, peers, service.clone()).await;
     let held = |summary: &SnapshotSummary| Held { term: summary.term, seq: summary.seq };
     let newest_told = told.iter().flat_map(|(peer, list)| list.iter().map(|it| (held(it), *peer))).max();
     let mut ask_again = Instant::now();
     let until = ask_again + limits::SIGNED_PATIENCE;
     loop {
-        let lines = member.keeping.lines(service.clone()).await;
+        let lines = replication.lines(service.clone()).await;
         // Of a snapshot that a rebase has described anew, the new form goes before the old one, which may be nowhere
         // any more; while the new one has not spread, it is the other way round.
         let kept = lines.into_iter().flat_map(|BranchView { snapshots, replaced, .. }| {
@@ -314,7 +305,7 @@ pub(crate) async fn signed_snapshots(
             return signed;
         }
         if now >= ask_again {
-            member.keeping.compare(peer).await;
+            replication.compare(peer).await;
             ask_again = now + limits::SIGNED_ASK;
         }
         tokio::time::sleep(limits::SIGNED_POLL).await;
@@ -323,11 +314,11 @@ pub(crate) async fn signed_snapshots(
 
 /// What each of these peers has of a service, as far as they answer.
 pub(crate) async fn ask_snapshots(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     peers: Vec<NodeId>,
     service: ServiceName,
 ) -> Vec<(NodeId, Vec<SnapshotSummary>)> {
-    let answers = ask_all(member, peers, &Request::Snapshots { service }).await;
+    let answers = ask_all(transfers, peers, &Request::Snapshots { service }).await;
     let lists = answers.into_iter().filter_map(|(peer, answer)| match answer {
         Response::Snapshots { list } => Some((peer, list)),
         _ => None,
@@ -337,11 +328,11 @@ pub(crate) async fn ask_snapshots(
 
 /// What each of these peers answers, as far as they do.
 pub(crate) async fn ask_all(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     peers: Vec<NodeId>,
     request: &Request,
 ) -> Vec<(NodeId, Response)> {
-    let mut canvass = FanOut::new(member, peers, request.clone());
+    let mut canvass = FanOut::new(transfers, peers, request.clone());
     let mut found = Vec::new();
     while let Some((peer, answer)) = canvass.next(Ring::All).await {
         found.extend(answer.ok().map(|answer| (peer, answer)));

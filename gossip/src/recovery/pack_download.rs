@@ -11,12 +11,13 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use crate::cluster::member::Member;
 use crate::error::GatherError;
 use crate::limits;
-use crate::recovery::gather::{GatherReport, SharedProgress};
+use crate::recovery::gather::GatherReport;
 use crate::recovery::plan::{Order, OrderId, Plan, PlanLimits, Step, Stuck, Verdict};
-use crate::transfer::download::{Event, Target, Transfers, Wanted};
+use crate::transfer::SharedProgress;
+use crate::transfer::Transfers;
+use crate::transfer::download::{Downloader, Event, Target, Wanted};
 use crate::transfer::fan_out::{FanOut, Reply, Ring, Search};
 
 /// How often to look for slow peers, and whether to stop.
@@ -36,7 +37,7 @@ const PLAN_LIMITS: PlanLimits = PlanLimits {
 pub(crate) struct Gathering {
     id: SnapshotId,
     wanted: BTreeMap<PackId, PackRef>,
-    transfers: Transfers,
+    downloader: Downloader,
     events: mpsc::Receiver<Event>,
     plan: Plan,
     tasks: JoinSet<()>,
@@ -58,7 +59,7 @@ pub(crate) struct Gathering {
 
 impl Gathering {
     pub(crate) fn new(
-        member: Arc<Member>,
+        transfers: Arc<Transfers>,
         id: SnapshotId,
         wanted: BTreeMap<PackId, PackRef>,
         progress: SharedProgress,
@@ -67,8 +68,8 @@ impl Gathering {
         let sizes = wanted.values().map(|pack| (Piece::Pack(pack.id), pack.bytes));
         Self {
             plan: Plan::new(PLAN_LIMITS, sizes),
-            canvass: FanOut::of_all(&member, Request::HavePacks { ids: wanted.keys().copied().collect() }),
-            transfers: Transfers { member, events: sender, progress },
+            canvass: FanOut::of_all(&transfers, Request::HavePacks { ids: wanted.keys().copied().collect() }),
+            downloader: Downloader { transfers, events: sender, progress },
             id,
             wanted,
             events,
@@ -99,10 +100,10 @@ impl Gathering {
 
     async fn fetch(&mut self, ring: Ring, report: &mut GatherReport) -> Result<(), GatherError> {
         let id = self.id;
-        self.transfers.progress.total(self.wanted.values().map(|pack| pack.bytes).sum());
+        self.downloader.progress.total(self.wanted.values().map(|pack| pack.bytes).sum());
         let mut look = tokio::time::interval(LOOK);
         loop {
-            if self.transfers.progress.cancelled() || self.transfers.member.tasks.stopping() {
+            if self.downloader.progress.cancelled() || self.downloader.transfers.net.tasks.stopping() {
                 return Err(GatherError::Cancelled { id });
             }
             while let Some(step) = self.plan.next(self.now_ms()) {
@@ -160,12 +161,12 @@ impl Gathering {
                 }
             }
             Step::Ask(id, peer, order) => {
-                let transfers = self.transfers.clone();
+                let downloader = self.downloader.clone();
                 let task = match order {
                     Order::Lists(pieces) => {
                         let size = |piece: Piece| self.bytes_of(piece).map(|bytes| (piece, bytes));
                         let pieces = pieces.into_iter().filter_map(size).collect();
-                        self.tasks.spawn(transfers.lists(id, peer, pieces))
+                        self.tasks.spawn(downloader.lists(id, peer, pieces))
                     }
                     Order::Groups(runs) => {
                         let wanted = runs.into_iter().filter_map(|run| {
@@ -177,7 +178,7 @@ impl Gathering {
                             })
                         });
                         let wanted = wanted.collect();
-                        self.tasks.spawn(transfers.groups(id, peer, wanted))
+                        self.tasks.spawn(downloader.groups(id, peer, wanted))
                     }
                 };
                 self.orders.insert(id, (peer, task));
@@ -203,9 +204,9 @@ impl Gathering {
         }
         self.opening += 1;
         let pieces = std::mem::take(&mut self.to_open);
-        let transfers = self.transfers.clone();
-        drop(self.transfers.member.tasks.blocking(move || {
-            let store = &transfers.member.store;
+        let downloader = self.downloader.clone();
+        drop(self.downloader.transfers.net.tasks.blocking(move || {
+            let store = &downloader.transfers.store;
             // Some may have come by other ways since this began.
             let (mut receivers, mut here) = (Vec::new(), Vec::new());
             let opened = pieces.into_iter().try_for_each(|(pack, list)| {
@@ -219,7 +220,7 @@ impl Gathering {
                 Ok(()) => Event::Opened { receivers, here },
                 Err(error) => Event::store_failure(error),
             };
-            let _ = transfers.events.blocking_send(event);
+            let _ = downloader.events.blocking_send(event);
         }));
     }
 
@@ -234,7 +235,7 @@ impl Gathering {
                 self.opening -= 1;
                 for pack in here {
                     report.bytes_resumed += pack.bytes;
-                    self.transfers.progress.advance(pack.bytes);
+                    self.downloader.progress.advance(pack.bytes);
                     self.plan.opened(Piece::Pack(pack.id), Vec::new());
                     self.plan.kept(Piece::Pack(pack.id));
                 }
@@ -250,7 +251,7 @@ impl Gathering {
                 let reason = what.words();
                 let node = peer.short();
                 tracing::warn!(node, ?piece, reason, "a peer sent something else than it was asked for");
-                self.transfers.member.misbehaved(peer, what);
+                self.downloader.transfers.net.misbehaved(peer, what);
                 self.plan.lied(peer, piece);
             }
             Event::Ended(id, failure) => {
@@ -280,7 +281,7 @@ impl Gathering {
         let groups = here.iter().enumerate().filter(|(_, here)| **here);
         let resumed = groups.map(|(group, _)| receiver.group_bytes(group) as u64).sum();
         report.bytes_resumed += resumed;
-        self.transfers.progress.advance(resumed);
+        self.downloader.progress.advance(resumed);
         self.receivers.insert(piece, receiver);
         if self.plan.opened(piece, here) {
             self.whole(piece);
@@ -299,7 +300,7 @@ impl Gathering {
             }
         }
         // An earlier gathering may have written some of it meanwhile: what counts is what this one had to wait for.
-        self.transfers.progress.advance(self.plan.came_bytes() - before);
+        self.downloader.progress.advance(self.plan.came_bytes() - before);
     }
 
     /// All of a piece is here.
@@ -315,13 +316,13 @@ impl Gathering {
         }
         self.keeping += 1;
         let whole = std::mem::take(&mut self.whole);
-        let transfers = self.transfers.clone();
-        drop(self.transfers.member.tasks.blocking(move || {
-            let event = match transfers.member.store.keep_received(&whole) {
+        let downloader = self.downloader.clone();
+        drop(self.downloader.transfers.net.tasks.blocking(move || {
+            let event = match downloader.transfers.store.keep_received(&whole) {
                 Ok(()) => Event::Kept(whole.iter().map(|receiver| Piece::Pack(receiver.pack().id)).collect()),
                 Err(error) => Event::store_failure(error),
             };
-            let _ = transfers.events.blocking_send(event);
+            let _ = downloader.events.blocking_send(event);
         }));
     }
 

@@ -14,11 +14,11 @@ use sustain_store::{ForeignDirectory, ForeignError, SnapshotReader, error_chain}
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::cluster::member::Member;
 use crate::error::{ChunkError, RequestError};
 use crate::limits;
 use crate::net::peer_score::What;
 use crate::recovery::sources::Sources;
+use crate::transfer::Transfers;
 use crate::transfer::fetch::read_part;
 
 /// A snapshot that is not whole here.
@@ -115,7 +115,7 @@ impl RemoteSnapshot {
 }
 
 pub(crate) async fn fetch_chunk(
-    member: &Member,
+    transfers: &Transfers,
     snapshot: &RemoteSnapshot,
     pack: PackRef,
     chunk: ChunkId,
@@ -123,15 +123,15 @@ pub(crate) async fn fetch_chunk(
     // It is never closed.
     let _place = snapshot.places.acquire().await;
     let mut reason = "there is no other node".to_owned();
-    let is_lost = |peer: &NodeId| !member.reach.reachable(peer);
-    let peers = snapshot.sources.lock().order(member.asking_order(), is_lost);
+    let is_lost = |peer: &NodeId| !transfers.net.reach.reachable(peer);
+    let peers = snapshot.sources.lock().order(transfers.membership.asking_order(), is_lost);
     for peer in peers {
         // It may have come with one before it while this waited.
         if let Some(plain) = snapshot.take_ahead(chunk) {
             return Ok(plain);
         }
         let begun = Instant::now();
-        match fetch_from(member, snapshot, peer, pack, chunk).await {
+        match fetch_from(transfers, snapshot, peer, pack, chunk).await {
             Ok(chunks) => {
                 let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
                 snapshot.sources.lock().answered(peer, took_ms);
@@ -148,7 +148,7 @@ pub(crate) async fn fetch_chunk(
                 if matches!(error, PartError::Foreign(ForeignError::Wrong { .. })) {
                     tracing::warn!(peer = %peer.short(), pack = %pack.id.short(), reason, "a chunk came wrong");
                     sources.lied(peer);
-                    member.misbehaved(peer, What::WrongBytes);
+                    transfers.net.misbehaved(peer, What::WrongBytes);
                 } else {
                     tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), reason, "no chunk came");
                     sources.failed(peer);
@@ -161,7 +161,7 @@ pub(crate) async fn fetch_chunk(
 
 /// The chunk, and those after it.
 pub(crate) async fn fetch_from(
-    member: &Member,
+    transfers: &Transfers,
     snapshot: &RemoteSnapshot,
     peer: NodeId,
     pack: PackRef,
@@ -171,33 +171,33 @@ pub(crate) async fn fetch_from(
     let directory = match known {
         Some(directory) => directory,
         None => {
-            let directory = read_directory(member, peer, pack, limits::DEMAND_TIMEOUT).await?;
+            let directory = read_directory(transfers, peer, pack, limits::DEMAND_TIMEOUT).await?;
             snapshot.directories.lock().put(peer, directory.clone());
             directory
         }
     };
     let run = directory.run(&chunk, limits::DEMAND_RUN_BYTES).ok_or(PartError::Absent)?;
     let part = run.offset()..run.offset() + run.bytes();
-    let stored = read_part(member, peer, pack, part, limits::DEMAND_TIMEOUT).await?;
+    let stored = read_part(transfers, peer, pack, part, limits::DEMAND_TIMEOUT).await?;
     snapshot.fetched.fetch_add(stored.len() as u64, Ordering::Relaxed);
-    let store = member.store.clone();
-    let opened = member.tasks.blocking(move || store.open_records(&run, &stored)).await;
+    let store = transfers.store.clone();
+    let opened = transfers.net.tasks.blocking(move || store.open_records(&run, &stored)).await;
     Ok(opened.map_err(|_| RequestError::Stopped)??)
 }
 
 /// A pack's directory as this peer gives it.
 pub(crate) async fn read_directory(
-    member: &Member,
+    transfers: &Transfers,
     peer: NodeId,
     pack: PackRef,
     patience: Duration,
 ) -> Result<ForeignDirectory, PartError> {
     let tail = |bytes: u64| pack.bytes.saturating_sub(bytes)..pack.bytes;
-    let end = read_part(member, peer, pack, tail(limits::DIRECTORY_TAIL_BYTES), patience).await?;
-    match member.store.open_directory(pack, &end) {
+    let end = read_part(transfers, peer, pack, tail(limits::DIRECTORY_TAIL_BYTES), patience).await?;
+    match transfers.store.open_directory(pack, &end) {
         Err(ForeignError::Short { bytes }) if bytes <= pack.bytes => {
-            let end = read_part(member, peer, pack, tail(bytes), patience).await?;
-            Ok(member.store.open_directory(pack, &end)?)
+            let end = read_part(transfers, peer, pack, tail(bytes), patience).await?;
+            Ok(transfers.store.open_directory(pack, &end)?)
         }
         decoded => Ok(decoded?),
     }

@@ -14,11 +14,11 @@ use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId};
 use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader};
 use tokio::task::JoinSet;
 
-use crate::cluster::member::Member;
 use crate::error::GatherError;
 use crate::limits;
 use crate::recovery::gather::{self, GatherReport, Packs, boxed};
 use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
+use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Ring, Search};
 use sustain_store::error_chain;
 
@@ -35,23 +35,24 @@ pub(crate) type Holders = BTreeMap<PackId, BTreeSet<NodeId>>;
 pub(crate) type Given = Vec<(NodeId, ForeignDirectory)>;
 
 pub(crate) async fn gather_to_start(
-    member: Arc<Member>,
+    transfers: Arc<Transfers>,
     id: SnapshotId,
     lazy: Vec<RegionName>,
 ) -> Result<Started, GatherError> {
-    let manifests = gather::manifests(&member, id).await?;
-    let (mut lacking, mut report) = gather::lacking(&member, id, &manifests).await?;
+    let manifests = gather::manifests(&transfers, id).await?;
+    let (mut lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;
     if !lacking.is_empty() && !lazy.is_empty() {
         // Not the near ones alone: what a far one has whole need not come before the start.
         let mut search = Search::new(Ring::Reachable);
-        let (holders, lost) = match ask_holders(&mut search, &member, id, &mut lacking, &mut report).await {
+        let (holders, lost) = match ask_holders(&mut search, &transfers, id, &mut lacking, &mut report).await
+        {
             Ok((_, Some(_))) | Err(GatherError::NoPeers { .. }) if search.is_partial => {
-                ask_holders(&mut Search::new(Ring::All), &member, id, &mut lacking, &mut report).await?
+                ask_holders(&mut Search::new(Ring::All), &transfers, id, &mut lacking, &mut report).await?
             }
             found => found?,
         };
         let sought = (&manifests[..], &lazy[..], &lacking, &holders);
-        match (lazily(&member, id, sought, &mut report).await, lost) {
+        match (lazily(&transfers, id, sought, &mut report).await, lost) {
             (Ok(Some(remote)), _) => return Ok(Started { report, remote: Some(remote) }),
             (Err(error @ (GatherError::Store { .. } | GatherError::Cancelled { .. })), _) => {
                 return Err(error);
@@ -61,9 +62,9 @@ pub(crate) async fn gather_to_start(
             (Ok(None), None) => {}
         }
     }
-    let (left, _) = gather::lacking(&member, id, &manifests).await?;
-    gather::fetch_packs(&member, id, left, Arc::new(NoProgress), &mut report).await?;
-    gather::import(&member, id, manifests, &mut report).await?;
+    let (left, _) = gather::lacking(&transfers, id, &manifests).await?;
+    gather::fetch_packs(&transfers, id, left, Arc::new(NoProgress), &mut report).await?;
+    gather::import(&transfers, id, manifests, &mut report).await?;
     Ok(Started { report, remote: None })
 }
 
@@ -72,12 +73,12 @@ pub(crate) async fn gather_to_start(
 /// are most of them, and who knows what a guest will need.
 async fn ask_holders(
     search: &mut Search,
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     lacking: &mut Packs,
     report: &mut GatherReport,
 ) -> Result<(Holders, Option<GatherError>), GatherError> {
-    let (holders, asked) = ask_all(search, member, id, lacking).await?;
+    let (holders, asked) = ask_all(search, transfers, id, lacking).await?;
     let missing: Packs = lacking
         .iter()
         .filter(|(pack, _)| !holders.contains_key(*pack))
@@ -87,8 +88,9 @@ async fn ask_holders(
         return Ok((holders, None));
     }
     let reason = GatherError::Missing { id, missing: missing.keys().copied().collect(), asked };
-    let made = gather::make_packs(search, member, id, (missing, reason), Arc::new(NoProgress), report).await;
-    *lacking = gather::not_here(member, id, std::mem::take(lacking)).await?;
+    let made =
+        gather::make_packs(search, transfers, id, (missing, reason), Arc::new(NoProgress), report).await;
+    *lacking = gather::not_here(transfers, id, std::mem::take(lacking)).await?;
     match made {
         Ok(()) => Ok((holders, None)),
         Err(error @ (GatherError::Missing { .. } | GatherError::TooFew { .. })) => Ok((holders, Some(error))),
@@ -99,14 +101,14 @@ async fn ask_holders(
 /// Fetches what can't wait, and opens the rest by the directories of its packs. None if they are not to be had, or
 /// nothing is left to wait for.
 async fn lazily(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     (manifests, lazy, lacking, holders): (&[Vec<u8>], &[RegionName], &Packs, &Holders),
     report: &mut GatherReport,
 ) -> Result<Option<RemoteSnapshot>, GatherError> {
     let mut suspects = BTreeSet::new();
-    while let Some(given) = directories(member, lacking, holders, &suspects).await {
-        if let Some(reader) = open(member, id, (manifests, lazy, &given), report).await? {
+    while let Some(given) = directories(transfers, lacking, holders, &suspects).await {
+        if let Some(reader) = open(transfers, id, (manifests, lazy, &given), report).await? {
             if reader.packs_elsewhere().is_empty() {
                 return Ok(None);
             }
@@ -122,16 +124,16 @@ async fn lazily(
 
 /// Fetches what is needed whole, and opens the snapshot. None if the directories contradict it.
 async fn open(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     (manifests, lazy, given): (&[Vec<u8>], &[RegionName], &Given),
     report: &mut GatherReport,
 ) -> Result<Option<SnapshotReader>, GatherError> {
     // What is fetched is used by its own directory from then on: each round needs fewer packs, or there is none.
     loop {
-        let (store, manifests, lazy) = (member.store.clone(), manifests.to_vec(), lazy.to_vec());
+        let (store, manifests, lazy) = (transfers.store.clone(), manifests.to_vec(), lazy.to_vec());
         let directories: Vec<_> = given.iter().map(|(_, directory)| directory.clone()).collect();
-        let opened = gather::blocking(member, id, "open the packs", move || {
+        let opened = gather::blocking(transfers, id, "open the packs", move || {
             match store.open_partial(&manifests, &directories, Later::Regions(&lazy)) {
                 Ok(opened) => Ok(Some(opened)),
                 Err(error @ ImportError::Contradiction { .. }) => {
@@ -146,7 +148,7 @@ async fn open(
             Some(Partial::Open(reader)) => return Ok(Some(*reader)),
             Some(Partial::Lacking(packs)) => {
                 let wanted = packs.into_iter().map(|pack| (pack.id, pack)).collect();
-                gather::fetch_packs(member, id, wanted, Arc::new(NoProgress), report).await?;
+                gather::fetch_packs(transfers, id, wanted, Arc::new(NoProgress), report).await?;
             }
         }
     }
@@ -156,11 +158,11 @@ async fn open(
 /// many have answered, too.
 pub(crate) async fn ask_all(
     search: &mut Search,
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     packs: &Packs,
 ) -> Result<(Holders, usize), GatherError> {
-    let mut canvass = FanOut::of_all(member, Request::HavePacks { ids: packs.keys().copied().collect() });
+    let mut canvass = FanOut::of_all(transfers, Request::HavePacks { ids: packs.keys().copied().collect() });
     let mut holders = Holders::new();
     let mut asked = 0;
     while holders.len() < packs.len() {
@@ -181,7 +183,7 @@ pub(crate) async fn ask_all(
 /// The directories of packs, each from a peer that is not suspected; none if one is not to be had, or they are too many
 /// to keep.
 pub(crate) async fn directories(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     packs: &Packs,
     holders: &Holders,
     suspects: &BTreeSet<NodeId>,
@@ -194,12 +196,12 @@ pub(crate) async fn directories(
         while asking.len() < limits::DIRECTORIES_AT_ONCE {
             let Some(pack) = waiting.pop_front() else { break };
             let holds = |peer: &NodeId| holders.get(&pack.id).is_some_and(|holders| holders.contains(peer));
-            let mut peers = member.asking_order();
+            let mut peers = transfers.membership.asking_order();
             peers.retain(|peer| !suspects.contains(peer));
             // Those that gave no answer yet may have it too.
-            peers.sort_by_key(|peer| (!member.reach.reachable(peer), !holds(peer)));
-            let member = member.clone();
-            asking.spawn(async move { directory(&member, pack, peers).await });
+            peers.sort_by_key(|peer| (!transfers.net.reach.reachable(peer), !holds(peer)));
+            let transfers = transfers.clone();
+            asking.spawn(async move { directory(&transfers, pack, peers).await });
         }
         let Some(answer) = asking.join_next().await else { return Some(given) };
         let (peer, directory) = answer.ok()??;
@@ -211,9 +213,13 @@ pub(crate) async fn directories(
     }
 }
 
-async fn directory(member: &Member, pack: PackRef, peers: Vec<NodeId>) -> Option<(NodeId, ForeignDirectory)> {
+async fn directory(
+    transfers: &Transfers,
+    pack: PackRef,
+    peers: Vec<NodeId>,
+) -> Option<(NodeId, ForeignDirectory)> {
     for peer in peers {
-        match read_directory(member, peer, pack, member.request_timeout()).await {
+        match read_directory(transfers, peer, pack, transfers.net.request_timeout()).await {
             Ok(directory) => return Some((peer, directory)),
             Err(error) => {
                 let error = error_chain(&error);

@@ -26,14 +26,14 @@ impl<'a> Auditor<'a> {
 
     /// What is found in so many minutes.
     async fn audit(&mut self, minutes: u64) -> Vec<(NodeId, Finding)> {
-        let member = self.server.cluster.member();
+        let layers = self.server.cluster.layers();
         let until_ms = self.now_ms + minutes * 60_000;
         let mut all = Vec::new();
         while self.now_ms < until_ms {
             self.now_ms += 15_000;
-            let (said, depot) = member.keeping.said().await.unwrap();
-            for audit in self.audits.next(&said, &member.peers.ids(), self.now_ms) {
-                let finding = auditor::carry_out(member, &depot, &audit).await;
+            let (said, depot) = layers.replication.said().await.unwrap();
+            for audit in self.audits.next(&said, &layers.net.peers.ids(), self.now_ms) {
+                let finding = auditor::carry_out(&layers.replication, &depot, &audit).await;
                 self.audits.found(audit.node, finding, self.now_ms);
                 all.push((audit.node, finding));
             }
@@ -100,7 +100,7 @@ async fn in_a_larger_cluster_who_has_nothing_or_rotten_fragments_fails_and_nobod
     let (rotten, liar) = (with_fragments_only(&nodes[3..11]).await, &nodes[11]);
     let (claim, server) = (claim_to_everything(liar, &nodes[0]).await, nodes[0].id());
     // Again and again, as the server forgets what was said in a life after which it hears an older one.
-    let lie = || liar.cluster.member().keeping.post(&server, claim.clone());
+    let lie = || liar.cluster.layers().replication.post(&server, claim.clone());
     auditor.until(liar, false, lie).await;
     auditor.until(rotten, false, || rotten.damage_fragments()).await;
     let failing = auditor.audits.failing();

@@ -6,7 +6,7 @@ use sustain_proto::wire::Lane;
 
 use super::harness;
 use crate::Tuning;
-use crate::cluster::accept::{Call, Served};
+use crate::net::inbound::{Call, Served};
 use crate::net::quic;
 
 /// A gathering that had its answer dropped its other calls, and soon called again. On a busy machine the peer admitted
@@ -14,7 +14,7 @@ use crate::net::quic;
 #[tokio::test]
 async fn a_call_that_is_admitted_late_does_not_end_the_one_after_it() {
     let nodes = harness::start(2, &Tuning::default()).await;
-    let (links, peer) = (&nodes[0].cluster.member().links, nodes[1].id());
+    let (links, peer) = (&nodes[0].cluster.layers().net.links, nodes[1].id());
     let first = links.get(peer, Lane::Control).await.unwrap();
     let second = links.get(peer, Lane::Bulk).await.unwrap();
     let served = Served::default();
@@ -30,7 +30,7 @@ async fn a_call_that_is_admitted_late_does_not_end_the_one_after_it() {
 #[tokio::test]
 async fn who_asks_again_knows_of_the_pause_after_a_connection_that_was_closed() {
     let nodes = harness::start(2, &Tuning::default()).await;
-    let (links, peer) = (&nodes[0].cluster.member().links, nodes[1].id());
+    let (links, peer) = (&nodes[0].cluster.layers().net.links, nodes[1].id());
     let connection = links.get(peer, Lane::Bulk).await.unwrap();
     assert_eq!(links.pause(peer, Lane::Bulk), Duration::ZERO);
     connection.close(quic::CLOSE_REPLACED, b"dialled anew");

@@ -23,7 +23,7 @@ fn start_elsewhere(config: &ClusterConfig) -> TestNode {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_is_refused_and_reported_everywhere_until_it_stops() {
     let nodes = harness::start(3, &tuning()).await;
-    let (peer, original) = (nodes[0].cluster.member(), nodes[2].id());
+    let (peer, original) = (&nodes[0].cluster.layers().net, nodes[2].id());
     let connections = [peer.served.live(original, Lane::Control), peer.links.live(original, Lane::Control)];
     let copy = start_elsewhere(&nodes[2].config);
     until("the refusal", || copy.cluster.is_refused_as_duplicate()).await;

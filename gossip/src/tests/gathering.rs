@@ -10,7 +10,7 @@ use sustain_store::{NoProgress, Progress};
 
 use super::harness::{self, TestNode};
 use crate::net::quic;
-use crate::recovery::gather::SharedProgress;
+use crate::transfer::SharedProgress;
 use crate::{Cluster, ErrorKind, Tuning};
 
 /// Breaks clusters off, without a word to their tasks, once so many bytes have come.
@@ -138,7 +138,7 @@ async fn a_gathering_goes_on_where_an_earlier_one_stopped() {
 fn remember_lists(node: &TestNode, id: SnapshotId) {
     for pack in packs(node, id) {
         let values = node.store.pack_groups(pack.id).unwrap();
-        node.cluster.member().lists.put(Piece::Pack(pack.id), Arc::new(values));
+        node.cluster.layers().transfers.lists.put(Piece::Pack(pack.id), Arc::new(values));
     }
 }
 
@@ -185,8 +185,8 @@ async fn a_node_that_is_there_is_asked_again() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let bytes = harness::noise(5, 1 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
-    let (member, moment) = (nodes[1].cluster.member(), Duration::from_millis(300));
-    member.links.bar(nodes[0].id(), moment, quic::CLOSE_REPLACED, "not for a moment");
+    let (layers, moment) = (nodes[1].cluster.layers(), Duration::from_millis(300));
+    layers.net.links.bar(nodes[0].id(), moment, quic::CLOSE_REPLACED, "not for a moment");
     nodes[1].cluster.gather(id, silent()).await.unwrap();
     assert_eq!(nodes[1].restored(id), bytes);
     harness::stop(&nodes).await;
@@ -200,8 +200,8 @@ async fn a_node_that_gave_no_answer_is_asked_again_once_the_others_are_gone() {
     let bytes = harness::noise(6, 40 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
     copy(&nodes[0], &nodes[1..2], id);
-    let (member, moment) = (nodes[2].cluster.member(), Duration::from_millis(1_500));
-    member.links.bar(nodes[1].id(), moment, quic::CLOSE_REPLACED, "not for a moment");
+    let (layers, moment) = (nodes[2].cluster.layers(), Duration::from_millis(1_500));
+    layers.net.links.bar(nodes[1].id(), moment, quic::CLOSE_REPLACED, "not for a moment");
     let breaker = Breaker::new(vec![nodes[0].cluster.clone()], 1 << 20);
     let report = nodes[2].cluster.gather(id, breaker).await.unwrap();
     assert_eq!(nodes[2].restored(id), bytes);
@@ -227,10 +227,10 @@ async fn three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
         let id = id.unwrap();
         copy(&nodes[0], &nodes[1..2], id);
         assert!(packs(&nodes[0], id).len() >= pushes);
-        let before = nodes[2].cluster.member().requests_sent();
+        let before = nodes[2].cluster.layers().net.requests_sent();
         let report = nodes[2].cluster.gather(id, silent()).await.unwrap();
         assert!(report.bytes_fetched > 300 * 65_536);
-        requests.push(nodes[2].cluster.member().requests_sent() - before);
+        requests.push(nodes[2].cluster.layers().net.requests_sent() - before);
         assert_eq!(nodes[2].restored(id), bytes);
         harness::stop(&nodes).await;
     }

@@ -97,7 +97,7 @@ async fn what_is_no_proper_request_is_refused() {
     ];
     for (bytes, expected) in cases {
         // Each of them counts, and what is looked at here is the answer.
-        target.cluster.member().standing.forget(&caller.id());
+        target.cluster.layers().net.standing.forget(&caller.id());
         let (_send, mut receive) = ask(&connection, bytes).await;
         let reason = refused(&mut receive, Lane::Bulk).await;
         assert!(reason.contains(expected), "{reason} instead of {expected}");

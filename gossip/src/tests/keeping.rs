@@ -11,9 +11,9 @@ use crate::{ReplicationStatus, Tuning};
 
 /// Bytes that a node has sent on the bulk lane, over connections that it dialled and those that it serves.
 fn bulk_bytes_sent(node: &TestNode, others: &[TestNode]) -> u64 {
-    let member = node.cluster.member();
-    let dialled = others.iter().filter_map(|other| member.links.live(other.id(), Lane::Bulk));
-    let served = others.iter().filter_map(|other| member.served.live(other.id(), Lane::Bulk));
+    let layers = node.cluster.layers();
+    let dialled = others.iter().filter_map(|other| layers.net.links.live(other.id(), Lane::Bulk));
+    let served = others.iter().filter_map(|other| layers.net.served.live(other.id(), Lane::Bulk));
     dialled.chain(served).map(|connection| connection.stats().udp_tx.bytes).sum()
 }
 
@@ -24,13 +24,13 @@ async fn a_server_sends_each_byte_about_once_and_all_have_it_without_waiting() {
     let patient = Tuning { request_timeout_ms: 60_000, stall_timeout_ms: 60_000, ..Tuning::default() };
     let start = |((socket, config), number)| {
         let node = TestNode::start(number, socket, config);
-        node.cluster.member().keeping.is_time_frozen.store(true, Ordering::Relaxed);
+        node.cluster.layers().replication.is_time_frozen.store(true, Ordering::Relaxed);
         node
     };
     let nodes: Vec<TestNode> = harness::configs(5, &patient).into_iter().zip(0..).map(start).collect();
     // What is said to a node that can't be reached yet is said again later, by the clock.
     harness::wait_connected(&nodes).await;
-    let passed = || nodes[0].cluster.member().uplink.passed.load(Ordering::Relaxed);
+    let passed = || nodes[0].cluster.layers().net.uplink.passed.load(Ordering::Relaxed);
     let mut bytes = harness::noise(0, 6 << 20);
     for (round, changed) in [0, 64 << 10, 5 << 20, 5_000].into_iter().enumerate() {
         bytes[..changed].copy_from_slice(&harness::noise(round as u64, changed));
@@ -57,7 +57,7 @@ async fn a_server_sends_each_byte_about_once_to_those_who_make_fragments() {
     for node in &nodes {
         node.wait_status("enough fragments around it", |status| status.margin >= 0).await;
     }
-    let passed = || nodes[0].cluster.member().uplink.passed.load(Ordering::Relaxed);
+    let passed = || nodes[0].cluster.layers().net.uplink.passed.load(Ordering::Relaxed);
     let before = passed();
     let pushed = nodes[0].push("files", &harness::noise(3, 6 << 20));
     nodes[0].retain("files", 1);

@@ -12,11 +12,11 @@ use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
 use super::misconduct::others_are_served;
 use crate::Tuning;
-use crate::cluster::serve::summaries;
 use crate::net::frames;
 use crate::net::tls;
 use crate::net::tls::Pinned;
-use crate::recovery::gather::{ask_snapshots, known_manifest, signed_snapshots};
+use crate::recovery::gather::{ask_snapshots, signed_snapshots};
+use crate::transfer::queries::{known_manifest, summaries};
 
 /// What it lies about.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -229,13 +229,13 @@ async fn what_no_server_has_signed_is_not_the_newest() {
     let lineage = PushLineage::Explicit { term, origin: None, parents: Vec::new(), seq: 1 };
     harness::push_to(&store, "mail", lineage, &[("ram", b"forged")]);
     let nodes = two_and_with(Lie::Forgery, Some(store)).await;
-    let (member, service) = (nodes[0].cluster.member(), harness::service_name("mail"));
-    let told = ask_snapshots(member, vec![liar(&nodes)], service.clone()).await;
+    let (layers, service) = (nodes[0].cluster.layers(), harness::service_name("mail"));
+    let told = ask_snapshots(&layers.transfers, vec![liar(&nodes)], service.clone()).await;
     assert_eq!(told[0].1[0].term, term, "it lies");
     let id = nodes[1].push("mail", b"true").snapshot;
     nodes[1].retain("mail", 0);
     nodes[1].wait_level(id, 0).await;
-    let known = signed_snapshots(member, vec![liar(&nodes), nodes[1].id()], &service).await;
+    let known = signed_snapshots(&layers.replication, vec![liar(&nodes), nodes[1].id()], &service).await;
     assert_eq!(known.into_iter().map(|(id, _)| id).collect::<Vec<_>>(), [id]);
     harness::stop(&nodes).await;
 }

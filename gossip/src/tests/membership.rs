@@ -13,6 +13,7 @@ use sustain_proto::{NodeId, encode_frame};
 use super::harness::{self, Event, PATIENCE, TestNode};
 use super::trust::call;
 use crate::membership::Health;
+use crate::membership::driver::startup;
 use crate::net::tls;
 use crate::{ClusterConfig, JoinError, NodeKey, Peer, StartError, Tuning, join, limits};
 
@@ -217,11 +218,11 @@ async fn a_damaged_roster_is_named_and_not_guessed() {
     let (_, config) = &configs[0];
     let path = config.roster.clone().unwrap();
     std::fs::write(&path, b"SURf\x01\x00 something else").unwrap();
-    let error = crate::cluster::startup::roster(config, config.listen).unwrap_err();
+    let error = startup::roster(config, config.listen).unwrap_err();
     assert_eq!(error.kind(), crate::ErrorKind::Corrupt, "{error}");
     std::fs::remove_file(&path).unwrap();
-    crate::cluster::startup::roster(config, config.listen).unwrap();
-    crate::cluster::startup::roster(config, config.listen).unwrap();
+    startup::roster(config, config.listen).unwrap();
+    startup::roster(config, config.listen).unwrap();
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left there");
 }
 

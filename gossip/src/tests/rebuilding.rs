@@ -193,7 +193,7 @@ async fn who_lies_is_named_and_who_is_gone_is_left() {
     for (sheet, fragments) in &cutting.packs {
         let groups = fragments[0].len().div_ceil(65_536);
         let piece = Piece::Fragment(sheet.sheet.fragments[0]);
-        nodes[1].cluster.member().lists.put(piece, Arc::new(vec![[9; 32]; groups]));
+        nodes[1].cluster.layers().transfers.lists.put(piece, Arc::new(vec![[9; 32]; groups]));
     }
     let last = &nodes[6];
     let report = last.cluster.gather(id, silent()).await.unwrap();
@@ -328,9 +328,9 @@ async fn a_hundred_small_packs_take_few_requests() {
     assert!(cutting.packs.len() >= 100);
     (1..4).for_each(|node| cutting.give(&nodes[node], node as u8));
     nodes[0].cluster.shutdown().await;
-    let before = nodes[4].cluster.member().requests_sent();
+    let before = nodes[4].cluster.layers().net.requests_sent();
     nodes[4].cluster.gather(id, silent()).await.unwrap();
-    let requests = nodes[4].cluster.member().requests_sent() - before;
+    let requests = nodes[4].cluster.layers().net.requests_sent() - before;
     assert_eq!(nodes[4].restored(id), bytes);
     assert!(requests < 60, "{requests} requests");
     harness::stop(&nodes).await;

@@ -135,7 +135,7 @@ async fn wrong_bytes_are_refused_and_another_peer_gives_the_chunk() {
     assert!(nodes[0].damage_packs() > 0);
     let mut lies = 0;
     for (position, pack, chunk) in elsewhere(&remote) {
-        match fetch_from(nodes[2].cluster.member(), &remote, nodes[0].id(), pack, chunk).await {
+        match fetch_from(&nodes[2].cluster.layers().transfers, &remote, nodes[0].id(), pack, chunk).await {
             Ok(chunks) => assert!(chunks[0].1 == disk[position * CHUNK..][..CHUNK]),
             Err(PartError::Foreign(ForeignError::Wrong { .. })) => lies += 1,
             Err(error) => panic!("{error}"),
@@ -250,18 +250,18 @@ async fn what_nobody_has_is_named_though_more_is_damaged() {
 async fn a_snapshot_is_opened_while_somebody_fetches_its_packs() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 8);
-    let (member, store) = (&nodes[1].cluster.member, &nodes[1].store);
-    let manifests = gather::manifests(member, id).await.unwrap();
-    let (lacking, _) = gather::lacking(member, id, &manifests).await.unwrap();
+    let (transfers, store) = (&nodes[1].cluster.layers().transfers, &nodes[1].store);
+    let manifests = gather::manifests(transfers, id).await.unwrap();
+    let (lacking, _) = gather::lacking(transfers, id, &manifests).await.unwrap();
     let (sender, opened) = tokio::sync::oneshot::channel();
     let handed_over = Box::new(move |reader| sender.send(reader).unwrap());
-    let opening = ahead::open(member, id, (&manifests, &lacking), handed_over);
+    let opening = ahead::open(transfers, id, (&manifests, &lacking), handed_over);
     // The last ones, which have the indexes, and none of the disk's.
     let lists = manifests.iter().map(|bytes| Manifest::decode(bytes).unwrap().1.packs);
     let last: gather::Packs = lists.map(|packs| *packs.last().unwrap()).map(|pack| (pack.id, pack)).collect();
     let fetching = async {
         let mut report = GatherReport::default();
-        gather::fetch_packs(member, id, last, silent(), &mut report).await.unwrap();
+        gather::fetch_packs(transfers, id, last, silent(), &mut report).await.unwrap();
     };
     tokio::join!(opening, fetching);
     let reader = opened.await.unwrap();

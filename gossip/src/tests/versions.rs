@@ -9,7 +9,7 @@ use sustain_proto::wire::{Lane, Request, Versions};
 use super::gathering::silent;
 use super::harness::{self, PATIENCE, TestNode, service_name};
 use super::membership::until;
-use crate::cluster::member::Member;
+use crate::cluster::Layers;
 use crate::net::protocol;
 use crate::replication::driver::messages;
 use crate::replication::logic::Message;
@@ -25,7 +25,7 @@ fn tuning(versions: Versions) -> Tuning {
 
 /// What the control connection between two nodes speaks.
 fn version(from: &Cluster, to: NodeId) -> Option<u16> {
-    from.member().links.live(to, Lane::Control).map(|connection| protocol::version(&connection))
+    from.layers().net.links.live(to, Lane::Control).map(|connection| protocol::version(&connection))
 }
 
 /// Starts a node again as one that speaks these.
@@ -148,14 +148,14 @@ async fn nodes_without_a_common_version_say_what_to_do_until_it_is_done() {
 }
 
 /// Sends a peer what one keeper says to another; returns how many streams that took.
-async fn streams_for_a_keepers_message(member: &Arc<Member>, to: NodeId) -> u64 {
-    soon(async || member.links.get(to, Lane::Bulk).await.map(drop)).await;
+async fn streams_for_a_keepers_message(layers: &Arc<Layers>, to: NodeId) -> u64 {
+    soon(async || layers.net.links.get(to, Lane::Bulk).await.map(drop)).await;
     let (outbox, waiting) = tokio::sync::mpsc::channel(1);
     outbox.send(Message::Digest { catalogs: Vec::new(), buckets: None }).await.unwrap();
     drop(outbox);
-    messages::send(member.clone(), to, waiting).await;
+    messages::send(layers.net.clone(), to, waiting).await;
     // Streams are numbered as they are opened.
-    member.links.live(to, Lane::Bulk).unwrap().open_uni().await.unwrap().id().index()
+    layers.net.links.live(to, Lane::Bulk).unwrap().open_uni().await.unwrap().id().index()
 }
 
 /// Every kind is there since the first version that was released; a node before it would have none of them.
@@ -173,7 +173,7 @@ async fn what_an_older_peer_does_not_know_is_not_sent_to_it() {
     let request = Request::Snapshots { service: service_name("mail") };
     let error = newer.cluster.request(older, request, PATIENCE).await.unwrap_err();
     assert!(matches!(error, RequestError::Unspoken { version: 2, .. }), "{error}");
-    assert_eq!(streams_for_a_keepers_message(newer.cluster.member(), older).await, 0);
+    assert_eq!(streams_for_a_keepers_message(newer.cluster.layers(), older).await, 0);
     // Probes would be answered.
     tokio::time::sleep(std::time::Duration::from_millis(700)).await;
     assert!(newer.cluster.peers().iter().all(|peer| !peer.reachable));

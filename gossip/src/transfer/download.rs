@@ -12,14 +12,16 @@ use sustain_proto::{
 use sustain_store::{GroupReceiver, ImportError, PackBuilder, Received, error_chain};
 use tokio::sync::mpsc;
 
-use crate::cluster::member::Member;
 use crate::error::ErrorKind;
 use crate::limits;
 use crate::net::exchange::Exchange;
 use crate::net::peer_score::What;
 use crate::net::pump;
-use crate::recovery::gather::SharedProgress;
-use crate::recovery::plan::OrderId;
+use crate::transfer::SharedProgress;
+use crate::transfer::Transfers;
+
+/// Names an order within one plan.
+pub(crate) type OrderId = u64;
 
 /// What a gathering is told.
 pub(crate) enum Event {
@@ -53,8 +55,8 @@ impl Event {
 
 /// What the tasks of a gathering share.
 #[derive(Clone)]
-pub(crate) struct Transfers {
-    pub(crate) member: Arc<Member>,
+pub(crate) struct Downloader {
+    pub(crate) transfers: Arc<Transfers>,
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) progress: SharedProgress,
 }
@@ -126,7 +128,7 @@ struct Load {
     bytes: Vec<u8>,
 }
 
-impl Transfers {
+impl Downloader {
     /// Tells the gathering. If it is over, nobody wants to know.
     pub(crate) async fn tell(&self, event: Event) {
         let _ = self.events.send(event).await;
@@ -143,7 +145,7 @@ impl Transfers {
         let Opened { mut stream, answer, exchange } = self.ask(peer, &request).await?;
         let counts = match answer {
             Response::Groups { counts } if counts.len() == pieces.len() => counts,
-            _ => return Err(exchange.other_answer(&self.member).to_string()),
+            _ => return Err(exchange.other_answer(&self.transfers.net).to_string()),
         };
         for ((piece, bytes), count) in pieces.iter().zip(counts) {
             if count == 0 {
@@ -156,7 +158,7 @@ impl Transfers {
                 return Ok(());
             }
             let room = count as usize * GROUP_VALUE_BYTES;
-            let (raw, end) = pump::fill(&mut stream, room, self.member.stall_timeout()).await;
+            let (raw, end) = pump::fill(&mut stream, room, self.transfers.net.stall_timeout()).await;
             end.map_err(|error| error_chain(&error))?;
             let values =
                 raw.chunks_exact(GROUP_VALUE_BYTES).filter_map(|value| GroupValue::try_from(value).ok());
@@ -182,7 +184,7 @@ impl Transfers {
         let Opened { mut stream, answer, exchange } = self.ask(peer, &request).await?;
         let here = match answer {
             Response::Ranges { here } if here.len() == wanted.len() => here,
-            _ => return Err(exchange.other_answer(&self.member).to_string()),
+            _ => return Err(exchange.other_answer(&self.transfers.net).to_string()),
         };
         for (wanted, _) in wanted.iter().zip(&here).filter(|(_, here)| !**here) {
             self.tell(Event::Absent(id, peer, wanted.piece)).await;
@@ -193,7 +195,8 @@ impl Transfers {
         let wanted = Arc::new(wanted);
         let (loads, filled) = mpsc::channel(limits::PACK_BUFFERS);
         let (writer, targets) = (self.clone(), wanted.clone());
-        let writing = self.member.tasks.blocking(move || writer.write(id, peer, &targets, &absent, filled));
+        let writing =
+            self.transfers.net.tasks.blocking(move || writer.write(id, peer, &targets, &absent, filled));
         let outcome = self.read(&mut stream, &wanted, &here, loads).await;
         writing.await.map_err(|_| "the work with the store was interrupted".to_owned())?;
         outcome
@@ -207,7 +210,7 @@ impl Transfers {
         here: &[bool],
         loads: mpsc::Sender<Load>,
     ) -> Result<(), String> {
-        let stall = self.member.stall_timeout();
+        let stall = self.transfers.net.stall_timeout();
         for (number, target) in wanted.iter().enumerate().filter(|(number, _)| here[*number]) {
             let mut first = target.groups.start;
             while first < target.groups.end {
@@ -269,16 +272,17 @@ impl Transfers {
     }
 
     async fn ask(&self, peer: NodeId, request: &Request) -> Result<Opened, String> {
-        let member = &self.member;
+        let transfers = &self.transfers;
         let exchange = Exchange::new(peer, request);
         let work = async {
-            let (mut send, mut stream) = exchange.open(member, request).await?;
+            let (mut send, mut stream) = exchange.open(&transfers.net, request).await?;
             // Fails only on a stream that is finished already.
             let _ = send.finish();
-            let answer = exchange.answer(member, &mut stream, request.lane().frame_bytes_max()).await?;
+            let answer =
+                exchange.answer(&transfers.net, &mut stream, request.lane().frame_bytes_max()).await?;
             Ok(Opened { stream, answer, exchange })
         };
-        exchange.within(member.request_timeout(), work).await.map_err(|error| error_chain(&error))
+        exchange.within(transfers.net.request_timeout(), work).await.map_err(|error| error_chain(&error))
     }
 }
 

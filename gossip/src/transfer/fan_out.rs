@@ -8,9 +8,9 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::{Request, Response};
 use tokio::task::JoinSet;
 
-use crate::cluster::member::Member;
 use crate::error::RequestError;
 use crate::limits;
+use crate::transfer::Transfers;
 
 /// How often to look whether those who are waited for have been lost meanwhile.
 const LOOK: Duration = Duration::from_millis(20);
@@ -28,12 +28,13 @@ pub(crate) enum Ring {
 
 impl Ring {
     /// Whether it has the peer that is asked in this place.
-    fn has(self, member: &Member, peer: &NodeId, place: usize) -> bool {
+    fn has(self, transfers: &Transfers, peer: &NodeId, place: usize) -> bool {
         match self {
             Self::Near => {
-                place < limits::near_peers(member.tuning.neighbours) && member.reach.reachable(peer)
+                place < limits::near_peers(transfers.net.tuning.neighbours)
+                    && transfers.net.reach.reachable(peer)
             }
-            Self::Reachable => member.reach.reachable(peer),
+            Self::Reachable => transfers.net.reach.reachable(peer),
             Self::All => true,
         }
     }
@@ -63,7 +64,7 @@ pub(crate) type Reply = (NodeId, Result<Response, RequestError>);
 
 /// A question that goes round. Dropping it ends all requests.
 pub(crate) struct FanOut {
-    member: Arc<Member>,
+    transfers: Arc<Transfers>,
     question: Arc<Request>,
     waiting: VecDeque<NodeId>,
     asking: JoinSet<Reply>,
@@ -73,15 +74,15 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     /// Of these peers, in this order.
-    pub(crate) fn new(member: &Arc<Member>, peers: Vec<NodeId>, question: Request) -> Self {
+    pub(crate) fn new(transfers: &Arc<Transfers>, peers: Vec<NodeId>, question: Request) -> Self {
         let open = peers.iter().copied().zip(0..).collect();
-        let (member, question) = (member.clone(), Arc::new(question));
-        Self { member, question, waiting: peers.into(), asking: JoinSet::new(), open }
+        let (transfers, question) = (transfers.clone(), Arc::new(question));
+        Self { transfers, question, waiting: peers.into(), asking: JoinSet::new(), open }
     }
 
     /// Of all peers: neighbours first, lost ones last.
-    pub(crate) fn of_all(member: &Arc<Member>, question: Request) -> Self {
-        Self::new(member, member.asking_order(), question)
+    pub(crate) fn of_all(transfers: &Arc<Transfers>, question: Request) -> Self {
+        Self::new(transfers, transfers.membership.asking_order(), question)
     }
 
     /// Has peers that have replied asked once more, before all others.
@@ -94,7 +95,7 @@ impl FanOut {
 
     /// Whether somebody of a ring has yet to reply.
     pub(crate) fn awaits(&self, ring: Ring) -> bool {
-        self.open.iter().any(|(peer, place)| ring.has(&self.member, peer, *place))
+        self.open.iter().any(|(peer, place)| ring.has(&self.transfers, peer, *place))
     }
 
     /// The next reply, of whomever; none once nobody of this ring is left to wait for. No reply is lost if the future
@@ -118,9 +119,9 @@ impl FanOut {
     fn ask(&mut self) {
         while self.asking.len() < limits::PEERS_ASKED_AT_ONCE {
             let Some(peer) = self.waiting.pop_front() else { return };
-            let (member, question) = (self.member.clone(), self.question.clone());
+            let (transfers, question) = (self.transfers.clone(), self.question.clone());
             self.asking.spawn(async move {
-                let answer = member.question(peer, &question).await;
+                let answer = transfers.net.question(peer, &question).await;
                 if let Err(error) = &answer {
                     tracing::debug!(error = sustain_store::error_chain(error), "a peer did not answer");
                 }

@@ -5,4 +5,44 @@ pub(crate) mod fan_out;
 pub(crate) mod fetch;
 pub(crate) mod in_flight;
 pub(crate) mod list_cache;
+pub(crate) mod queries;
 pub(crate) mod serve;
+
+use std::sync::Arc;
+
+use sustain_proto::Piece;
+use sustain_store::{Progress, Store};
+use tokio::sync::Semaphore;
+
+use crate::limits;
+use crate::membership::driver::Membership;
+use crate::net::Net;
+use in_flight::Gathered;
+use list_cache::ListCache;
+
+/// What watches a gathering.
+pub type SharedProgress = Arc<dyn Progress + Send + Sync>;
+
+/// The state of the transfer layer.
+pub(crate) struct Transfers {
+    pub(crate) net: Arc<Net>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) store: Store,
+    pub(crate) in_flight: Gathered,
+    pub(crate) lists: ListCache<Piece>,
+    /// Limits the bulk requests that are served concurrently.
+    pub(crate) bulk_served: Semaphore,
+}
+
+impl Transfers {
+    pub(crate) fn new(membership: Arc<Membership>, store: Store) -> Arc<Self> {
+        Arc::new(Self {
+            net: membership.net.clone(),
+            membership,
+            store,
+            in_flight: Gathered::default(),
+            lists: ListCache::default(),
+            bulk_served: Semaphore::new(limits::BULK_SERVED_MAX),
+        })
+    }
+}

@@ -9,7 +9,7 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::Lane;
 use tokio::sync::mpsc;
 
-use crate::cluster::member::Member;
+use crate::membership::driver::Membership;
 use crate::membership::{self, Fault, Health, NeighbourView, Swim, SwimAction};
 use crate::net::peer_score::What;
 use crate::placement::overlay::Members;
@@ -65,55 +65,55 @@ impl Healths {
 }
 
 /// The members of the roster with their failure domains, this node among them.
-pub(crate) fn members_of(member: &Member) -> Members {
-    member.registry.members().into_iter().map(|(node, details)| (node, details.domain)).collect()
+pub(crate) fn members_of(membership: &Membership) -> Members {
+    membership.registry.members().into_iter().map(|(node, details)| (node, details.domain)).collect()
 }
 
 /// Runs until the cluster stops.
 pub(crate) async fn run(
-    member: Arc<Member>,
+    membership: Arc<Membership>,
     mut events: mpsc::Receiver<HealthEvent>,
     mut swim: Swim,
     mut circle: NeighbourView,
 ) {
-    publish_neighbours(&member, &circle);
+    publish_neighbours(&membership, &circle);
     loop {
         // SWIM wakes every second or two, which is often enough for the circle.
-        let pause = Duration::from_millis(swim.wake_ms().saturating_sub(member.now_ms()));
+        let pause = Duration::from_millis(swim.wake_ms().saturating_sub(membership.net.now_ms()));
         let (actions, is_new) = tokio::select! {
             () = tokio::time::sleep(pause) => {
                 // Who is shut out is not dead, though nobody may hear it.
-                let is_here = |node: &NodeId| member.reach.reachable(node) || member.shut_out(node).is_some();
-                let is_new = circle.tick(member.now_ms(), is_here);
-                (swim.tick(member.now_ms()), is_new)
+                let is_here = |node: &NodeId| membership.net.reach.reachable(node) || membership.net.shut_out(node).is_some();
+                let is_new = circle.tick(membership.net.now_ms(), is_here);
+                (swim.tick(membership.net.now_ms()), is_new)
             }
             event = events.recv() => {
                 let Some(event) = event else { return };
-                take(&member, event, &mut swim, &mut circle)
+                take(&membership, event, &mut swim, &mut circle)
             }
         };
-        let is_new = act(&member, actions, &mut circle) || is_new;
+        let is_new = act(&membership, actions, &mut circle) || is_new;
         if is_new {
-            publish_neighbours(&member, &circle);
+            publish_neighbours(&membership, &circle);
         }
     }
 }
 
 fn take(
-    member: &Member,
+    membership: &Membership,
     event: HealthEvent,
     swim: &mut Swim,
     circle: &mut NeighbourView,
 ) -> (Vec<SwimAction>, bool) {
-    let now_ms = member.now_ms();
+    let now_ms = membership.net.now_ms();
     match event {
         HealthEvent::Datagram { from, datagram } => {
-            let what = membership::fault(member.id, from, &datagram).map(|fault| match fault {
+            let what = membership::fault(membership.net.id, from, &datagram).map(|fault| match fault {
                 Fault::Strange => What::Datagram,
                 Fault::Impostor => What::Impostor,
             });
             if let Some(what) = what {
-                member.misbehaved(from, what);
+                membership.net.misbehaved(from, what);
                 return (Vec::new(), false);
             }
             (swim.datagram(from, &datagram, now_ms), false)
@@ -121,31 +121,31 @@ fn take(
         HealthEvent::Connected { peer } => (swim.connected(peer, now_ms), false),
         HealthEvent::Leaving => (swim.leave(now_ms), false),
         HealthEvent::Members => {
-            let members = members_of(member);
+            let members = members_of(membership);
             let actions = swim.set_members(&members.keys().copied().collect(), now_ms);
-            member.healths.views.lock().retain(|node, _| members.contains_key(node));
-            member.keeping.members.notify_one();
+            membership.healths.views.lock().retain(|node, _| members.contains_key(node));
+            membership.changed.notify_one();
             (actions, circle.set_members(members, now_ms))
         }
     }
 }
 
-fn act(member: &Member, actions: Vec<SwimAction>, circle: &mut NeighbourView) -> bool {
+fn act(membership: &Membership, actions: Vec<SwimAction>, circle: &mut NeighbourView) -> bool {
     let mut is_new = false;
     for action in actions {
         match action {
             SwimAction::Send { to, datagram } => {
-                if let Some(connection) = member.links.live(to, Lane::Control) {
+                if let Some(connection) = membership.net.links.live(to, Lane::Control) {
                     // It fails where the connection has just ended: the packet is lost, as any may be.
                     let _ = connection.send_datagram(datagram.into());
                 }
             }
             SwimAction::Changed { node, health } => {
-                let now_ms = member.now_ms();
+                let now_ms = membership.net.now_ms();
                 let (short, state) = (node.short(), health.as_str());
                 tracing::debug!(node = short, state, "a node has changed");
-                member.healths.views.lock().insert(node, (health, now_ms));
-                member.keeping.members.notify_one();
+                membership.healths.views.lock().insert(node, (health, now_ms));
+                membership.changed.notify_one();
                 is_new |= circle.changed(node, health, now_ms);
             }
         }
@@ -153,10 +153,10 @@ fn act(member: &Member, actions: Vec<SwimAction>, circle: &mut NeighbourView) ->
     is_new
 }
 
-fn publish_neighbours(member: &Member, circle: &NeighbourView) {
+fn publish_neighbours(membership: &Membership, circle: &NeighbourView) {
     let now = circle.neighbours();
-    let before = std::mem::replace(&mut *member.near.lock(), now.clone());
+    let before = std::mem::replace(&mut *membership.near.lock(), now.clone());
     if before != now {
-        tracing::debug!(cluster = member.cluster, neighbours = now.len(), "the overlay has changed");
+        tracing::debug!(cluster = membership.net.cluster, neighbours = now.len(), "the overlay has changed");
     }
 }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::join::JoinRefusal;
 use sustain_proto::{Format, NodeId};
 
-use crate::error::{MembershipError, StartError};
+use crate::error::{MembershipError, RosterFileError, StartError};
 use crate::limits;
-use crate::membership::roster::file::{self, RosterFileError};
+use crate::membership::roster::file;
 
 const FORMAT: Format = Format {
     name: "list of invitations",

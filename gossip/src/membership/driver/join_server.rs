@@ -11,10 +11,10 @@ use sustain_proto::{Details, NodeId};
 use sustain_store::error_chain;
 use tokio::time::timeout;
 
-use crate::cluster::member::Member;
 use crate::error::MembershipError;
 use crate::limits;
 use crate::membership::RosterError;
+use crate::membership::driver::Membership;
 use crate::membership::driver::registry;
 use crate::net::{frames, quic};
 
@@ -25,24 +25,24 @@ pub(crate) fn wall_ms() -> u64 {
 }
 
 /// Lets strangers through TLS for as long as there is an invitation with which they may come.
-pub(crate) fn open_door(member: &Member) {
-    member.pinned.let_strangers(member.invitations.any_open(wall_ms()));
+pub(crate) fn open_door(membership: &Membership) {
+    membership.net.pinned.let_strangers(membership.invitations.any_open(wall_ms()));
 }
 
 /// Serves a connection of a node that wants to join.
-pub(crate) async fn serve(member: &Arc<Member>, node: NodeId, connection: &Connection) {
-    let Ok(_permit) = member.joins.try_acquire() else {
+pub(crate) async fn serve(membership: &Arc<Membership>, node: NodeId, connection: &Connection) {
+    let Ok(_permit) = membership.joins.try_acquire() else {
         connection.close(quic::CLOSE_REFUSED, b"too many nodes join at once");
         return;
     };
     let address = connection.remote_address();
-    if timeout(limits::JOIN_TIMEOUT, answer(member, node, connection)).await.is_err() {
+    if timeout(limits::JOIN_TIMEOUT, answer(membership, node, connection)).await.is_err() {
         tracing::info!(node = %node.short(), %address, "a node that wants to join takes too long, and is dropped");
     }
     connection.close(quic::CLOSE_REFUSED, b"");
 }
 
-async fn answer(member: &Arc<Member>, node: NodeId, connection: &Connection) {
+async fn answer(membership: &Arc<Membership>, node: NodeId, connection: &Connection) {
     quic::admit_one(connection);
     let Ok((mut send, mut receive)) = connection.accept_bi().await else { return };
     let address = connection.remote_address();
@@ -53,7 +53,7 @@ async fn answer(member: &Arc<Member>, node: NodeId, connection: &Connection) {
             return;
         }
     };
-    let answer = match admit(member, node, address, request).await {
+    let answer = match admit(membership, node, address, request).await {
         Ok(welcome) => {
             let name = &welcome.details.name;
             tracing::info!(node = %node.short(), name, address = %welcome.details.address, "a node has joined");
@@ -75,7 +75,7 @@ async fn answer(member: &Arc<Member>, node: NodeId, connection: &Connection) {
 }
 
 async fn admit(
-    member: &Arc<Member>,
+    membership: &Arc<Membership>,
     node: NodeId,
     from: SocketAddr,
     request: JoinRequest,
@@ -85,26 +85,27 @@ async fn admit(
         details.address.set_ip(from.ip());
     }
     // Who is not invited learns nothing of the members.
-    member.invitations.look(&secret, node, wall_ms())?;
-    check(member, node, &details)?;
-    let known = member.clone();
-    let redeemed = member.tasks.blocking(move || known.invitations.redeem(&secret, node, wall_ms())).await;
+    membership.invitations.look(&secret, node, wall_ms())?;
+    check(membership, node, &details)?;
+    let known = membership.clone();
+    let redeemed =
+        membership.net.tasks.blocking(move || known.invitations.redeem(&secret, node, wall_ms())).await;
     let holder =
         redeemed.map_err(|_| JoinRefusal::Other { reason: "this node is stopping".to_owned() })??;
-    open_door(member);
-    registry::admit(member, node, details.clone()).await.map_err(|error| match error {
+    open_door(membership);
+    registry::admit(membership, node, details.clone()).await.map_err(|error| match error {
         MembershipError::Roster(RosterError::Removed { .. }) => JoinRefusal::Removed,
         error => JoinRefusal::Other { reason: error_chain(&error) },
     })?;
-    let secrets = if holder { None } else { member.handler.secrets() };
-    let (facts, services) = (member.registry.facts_for(node), offered(member, holder));
-    Ok(Welcome { cluster: member.cluster.clone(), details, secrets, facts, services })
+    let secrets = if holder { None } else { membership.observer.secrets() };
+    let (facts, services) = (membership.registry.facts_for(node), offered(membership, holder));
+    Ok(Welcome { cluster: membership.net.cluster.clone(), details, secrets, facts, services })
 }
 
 /// The services, with their definitions for a node that may run them, as far as there is room.
-fn offered(member: &Member, holder: bool) -> Vec<Offered> {
+fn offered(membership: &Membership, holder: bool) -> Vec<Offered> {
     let mut room = sustain_proto::limits::DEFINITIONS_BYTES_MAX;
-    let mut services = member.handler.services();
+    let mut services = membership.observer.services();
     services.truncate(sustain_proto::limits::OFFERED_MAX);
     for service in &mut services {
         let bytes = service.definition.as_ref().map_or(0, String::len);
@@ -118,12 +119,12 @@ fn offered(member: &Member, holder: bool) -> Vec<Offered> {
 }
 
 /// What would spoil it, before the invitation is used up.
-fn check(member: &Member, node: NodeId, details: &Details) -> Result<(), JoinRefusal> {
+fn check(membership: &Membership, node: NodeId, details: &Details) -> Result<(), JoinRefusal> {
     details.check().map_err(|error| JoinRefusal::Other { reason: error.to_string() })?;
-    if member.registry.removed(&node).is_some() {
+    if membership.registry.removed(&node).is_some() {
         return Err(JoinRefusal::Removed);
     }
-    let members = member.registry.members();
+    let members = membership.registry.members();
     if members.iter().any(|(other, known)| *other != node && known.name == details.name) {
         return Err(JoinRefusal::NameTaken { name: details.name.clone() });
     }

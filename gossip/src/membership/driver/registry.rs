@@ -9,20 +9,18 @@ use quinn::{Connection, ConnectionError, VarInt};
 use rand::seq::IteratorRandom;
 use sustain_proto::wire::{Lane, Message, Request, Response};
 use sustain_proto::{Details, Fact, NodeId, Record, Signed};
-use tokio::sync::mpsc;
 
-use crate::cluster::control;
-use crate::cluster::member::Member;
+use super::connection;
 use crate::config::Peer;
 use crate::error::{MembershipError, StartError};
 use crate::identity::random;
 use crate::limits;
+use crate::membership::driver::Membership;
 use crate::membership::driver::health::HealthEvent;
-use crate::membership::{Merged, Outline, RemovedNode, Roster, RosterError, Waiting};
-use crate::net::duplicates;
+use crate::membership::roster::file;
+use crate::membership::{Merged, Outline, RemovedNode, Roster, Waiting};
 use crate::net::peer_score::What;
 use crate::net::quic;
-use crate::replication::driver::messages;
 
 use sustain_store::error_chain;
 
@@ -128,57 +126,61 @@ impl Registry {
 
 /// Admits a node, and keeps and tells it.
 pub(crate) async fn admit(
-    member: &Arc<Member>,
+    membership: &Arc<Membership>,
     node: NodeId,
     details: Details,
 ) -> Result<(), MembershipError> {
-    member.registry.roster.lock().admit(node, details)?;
-    fit(member).await
+    membership.registry.roster.lock().admit(node, details)?;
+    fit(membership).await
 }
 
 /// Removes a node for ever, and keeps and tells it.
-pub(crate) async fn remove(member: &Arc<Member>, node: NodeId) -> Result<(), MembershipError> {
-    member.registry.roster.lock().remove(node)?;
-    fit(member).await
+pub(crate) async fn remove(membership: &Arc<Membership>, node: NodeId) -> Result<(), MembershipError> {
+    membership.registry.roster.lock().remove(node)?;
+    fit(membership).await
 }
 
 /// A peer has told who it is. Only it can have signed that, but another may send it.
-pub(crate) async fn introduced(member: &Arc<Member>, from: NodeId, record: Option<Box<Signed<Record>>>) {
+pub(crate) async fn introduced(
+    membership: &Arc<Membership>,
+    from: NodeId,
+    record: Option<Box<Signed<Record>>>,
+) {
     if let Some(record) = record {
-        take(member, from, vec![Fact::Record(*record)]).await;
+        take(membership, from, vec![Fact::Record(*record)]).await;
     }
 }
 
 /// A peer has told what its roster is.
-pub(crate) async fn heard(member: &Arc<Member>, from: NodeId, digest: [u8; 32], is_reply: bool) {
-    let differs = || *member.registry.roster.lock().digest() != digest;
-    if !differs() || !member.registry.asked.lock().insert(from) {
+pub(crate) async fn heard(membership: &Arc<Membership>, from: NodeId, digest: [u8; 32], is_reply: bool) {
+    let differs = || *membership.registry.roster.lock().digest() != digest;
+    if !differs() || !membership.registry.asked.lock().insert(from) {
         return;
     }
-    pull(member, from).await;
-    member.registry.asked.lock().remove(&from);
+    pull(membership, from).await;
+    membership.registry.asked.lock().remove(&from);
     if differs() && !is_reply {
-        member.send(from, member.registry.summary(true));
+        membership.net.send(from, membership.registry.summary(true));
     }
 }
 
 /// Asks a peer for the facts that are lacking here.
-async fn pull(member: &Arc<Member>, from: NodeId) {
+async fn pull(membership: &Arc<Membership>, from: NodeId) {
     for _ in 0..limits::ROSTER_PULLS_MAX {
         let Ok(nonce) = random() else { return };
-        let outline = member.registry.roster.lock().facts().outline(nonce);
+        let outline = membership.registry.roster.lock().facts().outline(nonce);
         let hashes = outline.hashes.into_iter().take(sustain_proto::limits::OUTLINE_FACTS_MAX).collect();
         let request = Request::Roster { nonce, hashes };
-        let facts = match member.request(from, &request, member.request_timeout()).await {
+        let facts = match membership.net.request(from, &request, membership.net.request_timeout()).await {
             Ok(Response::Facts { facts }) => facts,
-            Ok(_) => return member.misbehaved(from, What::Improper),
+            Ok(_) => return membership.net.misbehaved(from, What::Improper),
             Err(error) => {
                 tracing::debug!(peer = %from.short(), error = error_chain(&error), "the roster was not compared");
                 return;
             }
         };
         let is_full = facts.len() == sustain_proto::limits::MESSAGE_FACTS_MAX;
-        let is_news = take(member, from, facts).await;
+        let is_news = take(membership, from, facts).await;
         if !is_full || !is_news {
             return;
         }
@@ -186,64 +188,64 @@ async fn pull(member: &Arc<Member>, from: NodeId) {
 }
 
 /// Takes facts in that a peer has sent. True if there was news among them.
-async fn take(member: &Arc<Member>, from: NodeId, facts: Vec<Fact>) -> bool {
-    let (merged, own_held) = member.registry.merge(from, facts, member.now_ms());
+async fn take(membership: &Arc<Membership>, from: NodeId, facts: Vec<Fact>) -> bool {
+    let (merged, own_held) = membership.registry.merge(from, facts, membership.net.now_ms());
     for _ in 0..own_held {
-        member.misbehaved(from, What::Flood);
+        membership.net.misbehaved(from, What::Flood);
     }
     if let Some(why) = &merged.why {
         let (count, why) = (merged.refused, error_chain(why));
         tracing::debug!(peer = %from.short(), count, why, "facts of the roster are not believed");
         if merged.is_forged {
-            member.misbehaved(from, What::Forgery);
+            membership.net.misbehaved(from, What::Forgery);
         }
     }
     if merged.is_news {
-        fit_news(member).await;
+        fit_news(membership).await;
     }
     merged.is_news
 }
 
-async fn fit_news(member: &Arc<Member>) {
-    if let Err(error) = fit(member).await {
+async fn fit_news(membership: &Arc<Membership>) {
+    if let Err(error) = fit(membership).await {
         // Other nodes have it, and will tell it again.
         tracing::warn!(error = error_chain(&error), "the roster's news could not be kept");
     }
 }
 
 /// The other side may have closed a connection because this node was removed; it shows the proof.
-pub(crate) fn heed_removal(member: &Arc<Member>, peer: NodeId, connection: &Connection) {
+pub(crate) fn heed_removal(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
     let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else { return };
     if close.error_code != quic::CLOSE_REMOVED {
         return;
     }
     if let Ok(fact) = postcard::from_bytes::<Fact>(&close.reason) {
         // Apart from the peer's own tasks, which may end by it.
-        let known = member.clone();
-        member.tasks.spawn(async move {
+        let known = membership.clone();
+        membership.net.tasks.spawn(async move {
             take(&known, peer, vec![fact]).await;
         });
     }
 }
 
 /// Has peers come and go as the roster says, keeps it in its file, and tells the neighbours.
-pub(crate) async fn fit(member: &Arc<Member>) -> Result<(), MembershipError> {
-    let _fitting = member.registry.fitting.lock().await;
+pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipError> {
+    let _fitting = membership.registry.fitting.lock().await;
     let (mut members, facts): (_, Vec<Fact>) = {
-        let roster = member.registry.roster.lock();
+        let roster = membership.registry.roster.lock();
         (roster.members().clone(), roster.facts().iter().collect())
     };
-    if let Some(file) = member.registry.file.clone() {
-        let saved = member.tasks.blocking(move || crate::membership::roster::file::save(&file, facts)).await;
+    if let Some(path) = membership.registry.file.clone() {
+        let saved = membership.net.tasks.blocking(move || file::save(&path, facts)).await;
         saved.map_err(|_| MembershipError::Stopped)??;
     }
-    let is_member = members.remove(&member.id).is_some();
-    let before = member.peers.list();
+    let is_member = members.remove(&membership.net.id).is_some();
+    let before = membership.net.peers.list();
     let gone = before.iter().filter(|peer| !members.contains_key(&peer.id));
     for peer in gone {
-        let (code, reason) = member.registry.refusal(peer.id);
+        let (code, reason) = membership.registry.refusal(peer.id);
         tracing::info!(node = %peer.id.short(), name = peer.name, "a node belongs to the cluster no longer");
-        part(member, peer.id, code, &reason);
+        membership.net.remove_peer(peer.id, code, &reason);
     }
     for (id, details) in &members {
         let peer = Peer::of(*id, details);
@@ -252,92 +254,64 @@ pub(crate) async fn fit(member: &Arc<Member>) -> Result<(), MembershipError> {
             Some(known) if *known == peer => {}
             Some(known) => {
                 if known.address != address {
-                    member.links.set(*id, address)?;
+                    membership.net.links.set(*id, address)?;
                     tracing::info!(node, name, %address, "a node has another address");
                 }
-                member.peers.update(peer);
+                membership.net.peers.update(peer);
             }
             None => {
                 tracing::info!(node, name, %address, "a node belongs to the cluster");
-                join(member, peer)?;
+                join(membership, peer)?;
             }
         }
     }
-    pin(member);
-    member.healths.insist(HealthEvent::Members).await;
-    member.handler.members_changed(member.peers.list());
-    for neighbour in member.neighbours() {
-        member.send(neighbour, member.registry.summary(false));
+    pin(membership);
+    membership.healths.insist(HealthEvent::Members).await;
+    membership.observer.members_changed(membership.net.peers.list());
+    for neighbour in membership.neighbours() {
+        membership.net.send(neighbour, membership.registry.summary(false));
     }
     if !is_member {
-        if let Some(removed) = member.registry.removed(&member.id) {
-            member.handler.removed(removed);
+        if let Some(removed) = membership.registry.removed(&membership.net.id) {
+            membership.observer.removed(removed);
         }
     }
     Ok(())
 }
 
 /// Whose keys pass: members', and those of removed nodes, which are told so.
-pub(crate) fn pin(member: &Member) {
-    let removed = member.registry.all_removed().into_iter().map(|(node, _)| node);
-    member.pinned.set(member.peers.ids().into_iter().chain(removed).collect());
-}
-
-/// Begins with a peer.
-pub(crate) fn join(member: &Arc<Member>, peer: Peer) -> Result<(), StartError> {
-    let id = peer.id;
-    member.links.set(id, peer.address)?;
-    member.reach.add(id);
-    let messages = member.keeping.add(id);
-    let (outbox, inbox) = mpsc::channel(limits::OUTBOX_MESSAGES_MAX);
-    let end = member.peers.add(peer, outbox);
-    let spawn = |task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
-        let ends = end.clone().run_until_cancelled_owned(task);
-        member.tasks.spawn(async move {
-            ends.await;
-        });
-    };
-    spawn(Box::pin(control::keep_connection(member.clone(), id)));
-    spawn(Box::pin(control::send_messages(member.clone(), id, inbox)));
-    spawn(Box::pin(duplicates::receive_notices(member.clone(), id)));
-    spawn(Box::pin(messages::send(member.clone(), id, messages)));
-    Ok(())
-}
-
-/// Ends with a peer.
-fn part(member: &Member, peer: NodeId, code: VarInt, reason: &[u8]) {
-    member.peers.remove(&peer);
-    member.served.close(peer, code, reason);
-    member.links.remove(peer, code, reason);
-    member.reach.remove(&peer);
-    member.keeping.remove(&peer);
-    member.standing.forget(&peer);
+pub(crate) fn pin(membership: &Membership) {
+    let removed = membership.registry.all_removed().into_iter().map(|(node, _)| node);
+    membership.net.pinned.set(membership.net.peers.ids().into_iter().chain(removed).collect());
 }
 
 /// Compares the roster with some peer's, again and again.
-pub(crate) async fn compare(member: Arc<Member>) {
+pub(crate) async fn compare(membership: Arc<Membership>) {
     loop {
         tokio::time::sleep(limits::ROSTER_INTERVAL).await;
         // Invitations expire.
-        crate::membership::driver::join_server::open_door(&member);
-        if member.registry.merge_due(member.now_ms()) {
-            fit_news(&member).await;
+        crate::membership::driver::join_server::open_door(&membership);
+        if membership.registry.merge_due(membership.net.now_ms()) {
+            fit_news(&membership).await;
         }
-        let reachable = member.peers.ids().into_iter().filter(|peer| member.reach.reachable(peer));
+        let reachable =
+            membership.net.peers.ids().into_iter().filter(|peer| membership.net.reach.reachable(peer));
         let Some(peer) = reachable.choose(&mut rand::rng()) else { continue };
-        if member.served.live(peer, Lane::Control).is_some() {
-            member.send(peer, member.registry.summary(false));
+        if membership.net.served.live(peer, Lane::Control).is_some() {
+            membership.net.send(peer, membership.registry.summary(false));
         } else {
             // The peer does not call back. It may hold a newer record with the address of a copy of this node.
             // Fetching that record makes this node sign one that supersedes it.
-            pull(&member, peer).await;
-            member.send(peer, member.registry.greeting());
+            pull(&membership, peer).await;
+            membership.net.send(peer, membership.registry.greeting());
         }
     }
 }
 
-impl From<RosterError> for MembershipError {
-    fn from(error: RosterError) -> Self {
-        Self::Roster(error)
-    }
+/// Adds a peer and starts to dial it.
+pub(crate) fn join(membership: &Arc<Membership>, peer: Peer) -> Result<(), StartError> {
+    let id = peer.id;
+    membership.net.add_peer(peer)?;
+    membership.net.spawn_for(id, connection::keep_connection(membership.clone(), id));
+    Ok(())
 }

@@ -6,8 +6,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{CodecError, Fact, Format};
+use sustain_proto::{Fact, Format};
 
+use crate::error::RosterFileError;
 use crate::limits;
 use crate::membership::Roster;
 
@@ -17,30 +18,6 @@ const FORMAT: Format =
 #[derive(Serialize, Deserialize)]
 struct Body {
     facts: Vec<Fact>,
-}
-
-/// Why a file that belongs to the roster can't be used.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RosterFileError {
-    /// The disk fails.
-    #[error("can't {action} {path}")]
-    Disk {
-        /// What was being done.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// It is not what it should be.
-    #[error("{path} is damaged")]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: CodecError,
-    },
 }
 
 /// Writes the file of a node that has not started yet.

@@ -15,7 +15,7 @@
 pub(crate) mod deferred;
 pub(super) mod facts;
 pub(crate) mod file;
-pub(crate) mod statement;
+pub(super) mod statement;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -24,11 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::{Admission, Details, Fact, NodeId, Record, Removal};
 
-use crate::error::roster::RosterError;
+use crate::error::{RosterError, StatementError};
 use crate::identity::NodeKey;
 use crate::limits;
 use facts::{Digest, Facts};
-use statement::StatementError;
 use trust::{believable, closure, named, signer};
 
 /// What merging has done.

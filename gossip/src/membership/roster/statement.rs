@@ -1,24 +1,10 @@
 //! Logic: signing statements of the roster, and checking signatures.
 
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
-use sustain_proto::{CodecError, Signature, Signed, Statement};
+use sustain_proto::{Signature, Signed, Statement};
 
+use crate::error::StatementError;
 use crate::identity::NodeKey;
-
-/// Why a statement can't be signed or isn't believed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StatementError {
-    /// It has no encoding.
-    #[error("a statement of the roster can't be encoded")]
-    Encode(#[from] CodecError),
-    /// It is another node's to sign, or the key does not work.
-    #[error("this node's key can't sign the statement")]
-    Key,
-    /// Its signature is not of the node that is said to have signed it.
-    #[error("a statement of the roster has a wrong signature")]
-    Signature,
-}
 
 /// Signs a statement with the key of its signer.
 ///

@@ -7,7 +7,7 @@ use sustain_proto::{Admission, Details, Fact, NodeId, Removal};
 
 use super::statement;
 use super::{Merged, RemovedNode, Roster};
-use crate::error::roster::RosterError;
+use crate::error::RosterError;
 use crate::identity::NodeKey;
 
 fn details(name: &str) -> Details {

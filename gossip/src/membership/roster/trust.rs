@@ -6,7 +6,7 @@ use sustain_proto::{Fact, NodeId};
 
 use super::facts::Facts;
 use super::statement;
-use crate::error::roster::RosterError;
+use crate::error::RosterError;
 
 /// Everyone that these have admitted, and those in turn, as far as they pass.
 pub(super) fn closure(

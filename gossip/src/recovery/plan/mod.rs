@@ -20,6 +20,7 @@ use std::ops::Range;
 
 use sustain_proto::{NodeId, Piece, group_count};
 
+pub(crate) use crate::transfer::download::OrderId;
 use peer::PeerState;
 
 /// How much may be under way at once.
@@ -41,9 +42,6 @@ pub(crate) struct PlanLimits {
     /// row, until it is asked for nothing any more.
     pub(crate) tries: u32,
 }
-
-/// Names an order within one plan.
-pub(crate) type OrderId = u64;
 
 /// Groups of one piece that follow one another.
 #[derive(Debug, Clone, PartialEq, Eq)]

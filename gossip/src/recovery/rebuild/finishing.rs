@@ -27,7 +27,7 @@ impl Rebuilding<'_> {
         }
         self.finishing += 1;
         let (whole, told) = (std::mem::take(&mut self.whole), self.told.clone());
-        drop(self.member.tasks.blocking(move || {
+        drop(self.transfers.net.tasks.blocking(move || {
             let builders: Vec<&PackBuilder> = whole.iter().map(|making| &*making.builder).collect();
             let outcomes = PackBuilder::finish_all(&builders);
             let packs = whole.iter().map(|making| making.sheet.pack.id);

@@ -24,10 +24,11 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use crate::cluster::member::Member;
 use crate::error::GatherError;
 use crate::limits;
-use crate::recovery::gather::{GatherReport, SharedProgress};
+use crate::recovery::gather::GatherReport;
+use crate::transfer::SharedProgress;
+use crate::transfer::Transfers;
 use crate::transfer::fan_out::Search;
 use round::{Job, Making, Round, Told};
 use schedule::{Order, Schedule, Short};
@@ -38,7 +39,7 @@ use work::Work;
 const LOOK: Duration = Duration::from_millis(schedule::LOOK_MS);
 
 struct Rebuilding<'a> {
-    member: Arc<Member>,
+    transfers: Arc<Transfers>,
     id: SnapshotId,
     fragments: Fragments,
     progress: SharedProgress,
@@ -61,22 +62,22 @@ struct Rebuilding<'a> {
 
 /// Rebuilds these packs, of what peers have told by the time that those of the search's ring have.
 pub(crate) async fn rebuild(
-    member: &Arc<Member>,
+    transfers: &Arc<Transfers>,
     search: &mut Search,
     id: SnapshotId,
     packs: BTreeMap<PackId, PackRef>,
     progress: SharedProgress,
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
-    let store = member.store.clone();
-    let fragments = crate::recovery::gather::blocking(member, id, "open the fragments", move || {
+    let store = transfers.store.clone();
+    let fragments = crate::recovery::gather::blocking(transfers, id, "open the fragments", move || {
         store.fragments().map_err(|error| (error.kind().into(), crate::recovery::gather::boxed(error)))
     });
     let fragments = fragments.await?;
-    let survey = Survey::take(member, search, &packs).await;
+    let survey = Survey::take(transfers, search, &packs).await;
     let (told, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
     let mut rebuilding = Rebuilding {
-        member: member.clone(),
+        transfers: transfers.clone(),
         id,
         fragments,
         progress,
@@ -106,7 +107,7 @@ impl Rebuilding<'_> {
         let mut left = packs;
         let mut tried: BTreeMap<PackId, BTreeSet<SheetCheck>> = BTreeMap::new();
         while !left.is_empty() {
-            let sources = self.survey.sheets(&self.member, &left, &tried).await;
+            let sources = self.survey.sheets(&self.transfers, &left, &tried).await;
             if let Some(pack) = left.keys().find(|pack| !sources.contains_key(pack)) {
                 return Err(self.too_few(*pack, self.survey.found(pack), None));
             }
@@ -130,7 +131,7 @@ impl Rebuilding<'_> {
         self.whole.clear();
         let is_in_use =
             |making: &Arc<Making>| Arc::strong_count(making) > 1 || Arc::strong_count(&making.builder) > 1;
-        while self.makings.values().any(is_in_use) && !self.member.tasks.stopping() {
+        while self.makings.values().any(is_in_use) && !self.transfers.net.tasks.stopping() {
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -146,7 +147,7 @@ impl Rebuilding<'_> {
     async fn run(&mut self) -> Result<(), GatherError> {
         let mut look = tokio::time::interval(LOOK);
         loop {
-            if self.progress.cancelled() || self.member.tasks.stopping() {
+            if self.progress.cancelled() || self.transfers.net.tasks.stopping() {
                 return Err(GatherError::Cancelled { id: self.id });
             }
             self.begin().await?;
@@ -178,7 +179,7 @@ impl Rebuilding<'_> {
             }
             let Some((pack, source)) = self.waiting.pop_front() else { return Ok(()) };
             let (fragments, sheet) = (self.fragments.clone(), source.sheet.clone());
-            let opened = self.member.tasks.blocking(move || {
+            let opened = self.transfers.net.tasks.blocking(move || {
                 let held = fragments.of_pack(&sheet.service, &sheet.pack.id).into_iter();
                 let ours = held.filter(|held| held.cut == sheet.cut && held.sheet_check == source.check);
                 let done: BTreeSet<u8> = ours.filter_map(|held| held.index).collect();
@@ -210,8 +211,9 @@ impl Rebuilding<'_> {
         for Order { round: number, peer, fragments } in orders {
             let job = |(pack, index)| Some(Job { making: self.makings.get(&pack)?.clone(), index });
             let jobs = fragments.into_iter().filter_map(job).collect();
-            let (member, progress, told) = (self.member.clone(), self.progress.clone(), self.told.clone());
-            let round = Round { member, progress, number, peer, told };
+            let (transfers, progress, told) =
+                (self.transfers.clone(), self.progress.clone(), self.told.clone());
+            let round = Round { transfers, progress, number, peer, told };
             self.rounds.insert(number, self.tasks.spawn(round.run(jobs)));
         }
         Ok(())

@@ -9,12 +9,12 @@ use sustain_store::{FragmentError, PackBuilder};
 use tokio::sync::mpsc;
 
 use super::survey::SheetCheck;
-use crate::cluster::member::Member;
 use crate::error::ErrorKind;
 use crate::limits;
 use crate::net::peer_score::What;
-use crate::recovery::gather::SharedProgress;
-use crate::transfer::download::{Event, Target, Transfers, Wanted};
+use crate::transfer::SharedProgress;
+use crate::transfer::Transfers;
+use crate::transfer::download::{Downloader, Event, Target, Wanted};
 
 /// A pack that is being made.
 pub(super) struct Making {
@@ -70,7 +70,7 @@ pub(super) enum Told {
 
 /// One round.
 pub(super) struct Round {
-    pub(super) member: Arc<Member>,
+    pub(super) transfers: Arc<Transfers>,
     pub(super) progress: SharedProgress,
     pub(super) number: u64,
     pub(super) peer: NodeId,
@@ -95,9 +95,9 @@ impl Round {
         let _ = self.told.send(told).await;
     }
 
-    fn transfers(&self) -> (Transfers, mpsc::Receiver<Event>) {
+    fn downloader(&self) -> (Downloader, mpsc::Receiver<Event>) {
         let (events, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
-        (Transfers { member: self.member.clone(), events, progress: self.progress.clone() }, inbox)
+        (Downloader { transfers: self.transfers.clone(), events, progress: self.progress.clone() }, inbox)
     }
 
     async fn fetch(&self, jobs: Vec<Job>) -> Result<(), String> {
@@ -120,9 +120,9 @@ impl Round {
         if unlisted.is_empty() {
             return Ok(listed);
         }
-        let (transfers, mut events) = self.transfers();
+        let (downloader, mut events) = self.downloader();
         let pieces = unlisted.iter().map(|job| (job.piece(), job.bytes())).collect();
-        let asking = transfers.lists(self.number, self.peer, pieces);
+        let asking = downloader.lists(self.number, self.peer, pieces);
         let taking = async {
             while let Some(event) = events.recv().await {
                 let find = |piece: Piece| unlisted.iter().find(|job| job.piece() == piece).cloned();
@@ -146,7 +146,7 @@ impl Round {
     fn wrong(&self, what: What) {
         let (peer, words) = (self.peer.short(), what.words());
         tracing::warn!(%peer, what = words, "a peer sent something else than it was asked for");
-        self.member.misbehaved(self.peer, what);
+        self.transfers.net.misbehaved(self.peer, what);
     }
 
     async fn unfit(&self, job: Option<Job>, lied: bool) {
@@ -157,7 +157,7 @@ impl Round {
 
     /// Looks at what is here of them.
     async fn open(&self, listed: Vec<(Job, GroupList)>) -> Result<Vec<Opened>, String> {
-        let opening = self.member.tasks.blocking(move || {
+        let opening = self.transfers.net.tasks.blocking(move || {
             let open = |(job, list): (Job, GroupList)| {
                 let here = job.making.builder.add(job.index, list.clone())?;
                 let count = |is_here: bool| {
@@ -193,7 +193,7 @@ impl Round {
 
     /// Fetches what fits one request.
     async fn groups(&self, some: Vec<(Arc<Opened>, std::ops::Range<usize>)>) -> Result<(), String> {
-        let (transfers, mut events) = self.transfers();
+        let (downloader, mut events) = self.downloader();
         let wanted = some.iter().map(|(opened, groups)| Wanted {
             piece: opened.job.piece(),
             target: Target::Fragment {
@@ -203,7 +203,7 @@ impl Round {
             },
             groups: groups.clone(),
         });
-        let asking = transfers.groups(self.number, self.peer, wanted.collect());
+        let asking = downloader.groups(self.number, self.peer, wanted.collect());
         let mut expected: VecDeque<(usize, usize)> = VecDeque::new();
         for (at, (_, groups)) in some.iter().enumerate() {
             expected.extend(groups.clone().map(|group| (at, group)));

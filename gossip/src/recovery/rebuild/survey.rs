@@ -13,8 +13,8 @@ use sustain_store::error_chain;
 use tokio::task::JoinSet;
 
 use super::lanes::Holders;
-use crate::cluster::member::Member;
 use crate::limits;
+use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Search};
 
 /// The first half of a sheet's hash.
@@ -38,14 +38,14 @@ pub(super) struct Source {
 impl Survey {
     /// Asks peers for their fragments of these packs, until those of a ring have replied.
     pub(super) async fn take(
-        member: &Arc<Member>,
+        transfers: &Arc<Transfers>,
         search: &mut Search,
         packs: &BTreeMap<PackId, PackRef>,
     ) -> Self {
         let ids: Vec<PackId> = packs.keys().copied().collect();
         let mut survey = Self::default();
         for ids in ids.chunks(MESSAGE_PACKS_MAX) {
-            let mut canvass = FanOut::of_all(member, Request::HaveFragments { ids: ids.to_vec() });
+            let mut canvass = FanOut::of_all(transfers, Request::HaveFragments { ids: ids.to_vec() });
             while let Some((peer, answer)) = canvass.next(search.ring).await {
                 if let Ok(Response::Fragments { held }) = answer {
                     survey.note(peer, held, packs);
@@ -93,7 +93,7 @@ impl Survey {
     /// Fetches sheets of these packs, each the best one that was not tried.
     pub(super) async fn sheets(
         &self,
-        member: &Arc<Member>,
+        transfers: &Arc<Transfers>,
         packs: &BTreeMap<PackId, PackRef>,
         tried: &BTreeMap<PackId, BTreeSet<SheetCheck>>,
     ) -> BTreeMap<PackId, Source> {
@@ -115,7 +115,7 @@ impl Survey {
                     true
                 })
             });
-            for (pack, bytes) in ask_sheets(member, of_peer).await {
+            for (pack, bytes) in ask_sheets(transfers, of_peer).await {
                 let Some((check, ..)) = lacking.get(&pack) else { continue };
                 let Some(sheet) = packs.get(&pack).and_then(|pack| good(&bytes, *check, *pack)) else {
                     continue;
@@ -136,7 +136,10 @@ fn good(bytes: &[u8], check: SheetCheck, pack: PackRef) -> Option<Sheet> {
     (sheet.check().is_ok() && sheet.pack == pack).then_some(sheet)
 }
 
-async fn ask_sheets(member: &Arc<Member>, of_peer: BTreeMap<NodeId, Vec<PackId>>) -> Vec<(PackId, Vec<u8>)> {
+async fn ask_sheets(
+    transfers: &Arc<Transfers>,
+    of_peer: BTreeMap<NodeId, Vec<PackId>>,
+) -> Vec<(PackId, Vec<u8>)> {
     let mut asking = JoinSet::new();
     let mut waiting: VecDeque<(NodeId, Vec<PackId>)> = VecDeque::new();
     for (peer, packs) in of_peer {
@@ -146,10 +149,10 @@ async fn ask_sheets(member: &Arc<Member>, of_peer: BTreeMap<NodeId, Vec<PackId>>
     loop {
         while asking.len() < limits::PEERS_ASKED_AT_ONCE {
             let Some((peer, packs)) = waiting.pop_front() else { break };
-            let known = member.clone();
+            let known = transfers.clone();
             asking.spawn(async move {
                 let request = Request::GetSheets { packs: packs.clone() };
-                match known.question(peer, &request).await {
+                match known.net.question(peer, &request).await {
                     Ok(Response::Sheets { sheets }) => packs.into_iter().zip(sheets).collect(),
                     Ok(_) => Vec::new(),
                     Err(error) => {

@@ -8,38 +8,39 @@ use sustain_proto::{GroupList, NodeId, PackId, Piece, Sheet};
 use sustain_store::NoProgress;
 use tokio::sync::mpsc;
 
-use crate::cluster::member::Member;
 use crate::limits;
 use crate::replication::audit::{Audit, Finding, Sample};
+use crate::replication::driver::Replication;
 use crate::replication::logic::{Pack, Which};
 use crate::replication::storage::ReplicaStore;
-use crate::transfer::download::{Event, Target, Transfers, Wanted};
+use crate::transfer::download::{Downloader, Event, Target, Wanted};
 use crate::transfer::serve;
 
 /// Audits until the cluster stops.
-pub(crate) async fn run(member: Arc<Member>) {
+pub(crate) async fn run(replication: Arc<Replication>) {
     let mut told = BTreeSet::new();
     loop {
         tokio::time::sleep(limits::AUDIT_LOOK).await;
-        let Some((said, depot)) = member.keeping.said().await else { continue };
-        let audits = member.audits.lock().next(&said, &member.peers.ids(), member.now_ms());
+        let Some((said, depot)) = replication.said().await else { continue };
+        let audits =
+            replication.audits.lock().next(&said, &replication.net.peers.ids(), replication.net.now_ms());
         for audit in audits {
-            let (known, depot) = (member.clone(), depot.clone());
-            member.tasks.spawn(async move {
+            let (known, depot) = (replication.clone(), depot.clone());
+            replication.net.tasks.spawn(async move {
                 let finding = carry_out(&known, &depot, &audit).await;
                 tracing::debug!(peer = %audit.node.short(), ?finding, "a node was audited");
-                known.audits.lock().found(audit.node, finding, known.now_ms());
+                known.audits.lock().found(audit.node, finding, known.net.now_ms());
             });
         }
-        tell(&member, &mut told).await;
+        tell(&replication, &mut told).await;
     }
 }
 
 /// Tells the keeper whose reports count, if that has changed. Only here, so that what is newer comes later.
-async fn tell(member: &Member, told: &mut BTreeSet<NodeId>) {
-    let failing = member.audits.lock().failing();
+async fn tell(replication: &Replication, told: &mut BTreeSet<NodeId>) {
+    let failing = replication.audits.lock().failing();
     for node in failing.symmetric_difference(told) {
-        let Some(name) = member.peers.get(node).map(|peer| peer.name) else { continue };
+        let Some(name) = replication.net.peers.get(node).map(|peer| peer.name) else { continue };
         if failing.contains(node) {
             tracing::warn!(node = %node.short(), name, "a node lacks what it says it has, or has it damaged");
         } else {
@@ -47,32 +48,36 @@ async fn tell(member: &Member, told: &mut BTreeSet<NodeId>) {
         }
     }
     if failing != *told {
-        member.keeping.doubt(failing.clone()).await;
+        replication.doubt(failing.clone()).await;
         *told = failing;
     }
 }
 
 /// Asks a node for what an audit names; once more if it breaks off. A fragment that proves to be damaged when it is
 /// read breaks off, and is not there the next time.
-pub(crate) async fn carry_out(member: &Arc<Member>, depot: &Arc<ReplicaStore>, audit: &Audit) -> Finding {
-    match ask(member, depot, audit).await {
-        Finding::Silent => ask(member, depot, audit).await,
+pub(crate) async fn carry_out(
+    replication: &Arc<Replication>,
+    depot: &Arc<ReplicaStore>,
+    audit: &Audit,
+) -> Finding {
+    match ask(replication, depot, audit).await {
+        Finding::Silent => ask(replication, depot, audit).await,
         finding => finding,
     }
 }
 
-async fn ask(member: &Arc<Member>, depot: &Arc<ReplicaStore>, audit: &Audit) -> Finding {
-    let Some(pieces) = pieces(member, depot, audit).await else { return Finding::Silent };
-    let mut lists = lists_here(member, &pieces).await;
+async fn ask(replication: &Arc<Replication>, depot: &Arc<ReplicaStore>, audit: &Audit) -> Finding {
+    let Some(pieces) = pieces(replication, depot, audit).await else { return Finding::Silent };
+    let mut lists = lists_here(replication, &pieces).await;
     let unlisted: BTreeMap<Piece, u64> = pieces
         .iter()
         .filter(|(piece, _)| !lists.contains_key(piece))
         .map(|(piece, sample)| (*piece, sample.pack.part_bytes(sample.part.which)))
         .collect();
     if !unlisted.is_empty() {
-        let (transfers, events) = transfers(member);
-        let asking = transfers.lists(0, audit.node, unlisted.into_iter().collect());
-        let ((), (came, finding)) = tokio::join!(asking, hear(member, &pieces, events));
+        let (downloader, events) = downloader(replication);
+        let asking = downloader.lists(0, audit.node, unlisted.into_iter().collect());
+        let ((), (came, finding)) = tokio::join!(asking, hear(replication, &pieces, events));
         if finding != Finding::Sound {
             return finding;
         }
@@ -82,20 +87,20 @@ async fn ask(member: &Arc<Member>, depot: &Arc<ReplicaStore>, audit: &Audit) -> 
         let list = lists.get(piece).filter(|list| *group < list.count())?.clone();
         Some(Wanted { piece: *piece, target: Target::Nowhere(list), groups: *group..*group + 1 })
     });
-    let (transfers, events) = transfers(member);
-    let asking = transfers.groups(0, audit.node, wanted.collect());
-    let ((), (_, finding)) = tokio::join!(asking, hear(member, &pieces, events));
+    let (downloader, events) = downloader(replication);
+    let asking = downloader.groups(0, audit.node, wanted.collect());
+    let ((), (_, finding)) = tokio::join!(asking, hear(replication, &pieces, events));
     finding
 }
 
-fn transfers(member: &Arc<Member>) -> (Transfers, mpsc::Receiver<Event>) {
+fn downloader(replication: &Arc<Replication>) -> (Downloader, mpsc::Receiver<Event>) {
     let (events, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
-    (Transfers { member: member.clone(), events, progress: Arc::new(NoProgress) }, inbox)
+    (Downloader { transfers: replication.transfers.clone(), events, progress: Arc::new(NoProgress) }, inbox)
 }
 
 /// Takes what a peer answers: lists, and whether all was right.
 async fn hear(
-    member: &Member,
+    replication: &Replication,
     pieces: &[(Piece, Sample)],
     mut events: mpsc::Receiver<Event>,
 ) -> (BTreeMap<Piece, Arc<GroupList>>, Finding) {
@@ -105,7 +110,7 @@ async fn hear(
         match event {
             Event::Listed(_, piece, list) => _ = lists.insert(piece, Arc::new(list)),
             Event::Wrong(peer, piece, what) => {
-                member.misbehaved(peer, what);
+                replication.net.misbehaved(peer, what);
                 finding = part(piece).map_or(finding, Finding::Wrong);
             }
             Event::Absent(.., piece) if finding == Finding::Sound => {
@@ -123,14 +128,14 @@ async fn hear(
 
 /// By what hashes the samples are named. None if a sheet that names fragments is neither here nor given by the node.
 async fn pieces(
-    member: &Arc<Member>,
+    replication: &Arc<Replication>,
     depot: &Arc<ReplicaStore>,
     audit: &Audit,
 ) -> Option<Vec<(Piece, Sample)>> {
     let cut = audit.samples.iter().filter(|sample| sample.part.which != Which::Whole);
     let packs: BTreeMap<PackId, Pack> = cut.map(|sample| (sample.pack.id, sample.pack)).collect();
     let (known, wanted) = (depot.clone(), packs.clone());
-    let here = member.tasks.blocking(move || {
+    let here = replication.net.tasks.blocking(move || {
         let sheet = |pack: &Pack| Some((pack.id, known.sheet(pack).ok()??.sheet));
         wanted.values().filter_map(sheet).collect::<BTreeMap<PackId, Sheet>>()
     });
@@ -138,7 +143,7 @@ async fn pieces(
     let lacking: Vec<PackId> = packs.keys().filter(|pack| !sheets.contains_key(pack)).copied().collect();
     if !lacking.is_empty() {
         let request = Request::GetSheets { packs: lacking.clone() };
-        let answer = member.request(audit.node, &request, member.request_timeout()).await;
+        let answer = replication.net.request(audit.node, &request, replication.net.request_timeout()).await;
         let Ok(Response::Sheets { sheets: given }) = answer else { return None };
         let checked = lacking.iter().zip(given).filter_map(|(pack, sheet)| {
             Some((*pack, depot.check_sheet(packs.get(pack)?, sheet).ok()?.sheet))
@@ -157,14 +162,17 @@ async fn pieces(
 
 /// The lists of what is here, too, and of what has a single group. What a node would have to read all of a pack for it
 /// need not give then.
-async fn lists_here(member: &Arc<Member>, pieces: &[(Piece, Sample)]) -> BTreeMap<Piece, Arc<GroupList>> {
+async fn lists_here(
+    replication: &Arc<Replication>,
+    pieces: &[(Piece, Sample)],
+) -> BTreeMap<Piece, Arc<GroupList>> {
     let bytes = |sample: &Sample| sample.pack.part_bytes(sample.part.which);
     let pieces: BTreeMap<Piece, u64> = pieces.iter().map(|(piece, sample)| (*piece, bytes(sample))).collect();
-    let known = member.clone();
-    let made = member.tasks.blocking(move || {
+    let known = replication.clone();
+    let made = replication.net.tasks.blocking(move || {
         let list = |(piece, bytes): (Piece, u64)| {
             let single = GroupList::single(*piece.root(), bytes);
-            Some((piece, Arc::new(single.or_else(|| serve::checked_list(&known, piece))?)))
+            Some((piece, Arc::new(single.or_else(|| serve::checked_list(&known.transfers, piece))?)))
         };
         pieces.into_iter().filter_map(list).collect()
     });

@@ -15,7 +15,7 @@ impl Owner {
     /// Begins what may be done with the disk now.
     pub(super) fn begin_works(&mut self) {
         for start in self.works.begin() {
-            let (member, depot) = (self.member.clone(), self.depot.clone());
+            let (replication, depot) = (self.replication.clone(), self.depot.clone());
             let pack = |part: &Part| self.keeper.pack(&part.pack);
             let work: Box<dyn FnOnce() -> Worked + Send> = match start {
                 Start::Sync(asked) => Box::new(move || {
@@ -43,10 +43,10 @@ impl Owner {
                     Worked::Dropped(parts)
                 }),
             };
-            let done = self.member.tasks.blocking(work);
-            self.member.tasks.spawn(async move {
+            let done = self.replication.net.tasks.blocking(work);
+            self.replication.net.tasks.spawn(async move {
                 if let Ok(worked) = done.await {
-                    member.keeping.tell(Inlet::Worked(worked)).await;
+                    replication.tell(Inlet::Worked(worked)).await;
                 }
             });
         }
@@ -97,7 +97,7 @@ impl Owner {
             self.receivers.remove(&part);
             match outcome {
                 Ok(()) => {
-                    self.member.keeping.troubles.end(Written::Parts);
+                    self.replication.troubles.end(Written::Parts);
                     self.handle(Event::Synced { part });
                 }
                 Err(error) => {
@@ -114,13 +114,13 @@ impl Owner {
                         continue;
                     }
                     if !is_unlisted {
-                        self.member.keeping.troubles.begin(Written::Parts, error);
+                        self.replication.troubles.begin(Written::Parts, error);
                     }
                     // Not at once: where the disk is full it would come again and again.
-                    let member = self.member.clone();
-                    self.member.tasks.spawn(async move {
+                    let replication = self.replication.clone();
+                    self.replication.net.tasks.spawn(async move {
                         tokio::time::sleep(limits::KEEP_AGAIN).await;
-                        member.keeping.tell(Inlet::Event(Event::Lost { part })).await;
+                        replication.tell(Inlet::Event(Event::Lost { part })).await;
                     });
                 }
             }
@@ -132,21 +132,21 @@ impl Owner {
         if std::mem::replace(&mut self.is_looking_at_kept, true) {
             return;
         }
-        let (member, depot) = (self.member.clone(), self.depot.clone());
-        let looked = self.member.tasks.blocking(move || {
+        let (replication, depot) = (self.replication.clone(), self.depot.clone());
+        let looked = self.replication.net.tasks.blocking(move || {
             let lost = depot.lost();
             Worked::Looked { lost, report: depot.sync(&[]) }
         });
-        self.member.tasks.spawn(async move {
+        self.replication.net.tasks.spawn(async move {
             if let Ok(worked) = looked.await {
-                member.keeping.tell(Inlet::Worked(worked)).await;
+                replication.tell(Inlet::Worked(worked)).await;
             }
         });
     }
 
     pub(super) fn tell_imported(&self, snapshots: Vec<SnapshotId>) {
         if !snapshots.is_empty() {
-            self.member.handler.imported(snapshots);
+            self.replication.observer.imported(snapshots);
         }
     }
 }

@@ -8,13 +8,13 @@ use sustain_proto::wire::{Ask, Granted, Request as Question, Response};
 use sustain_store::{Received, error_chain};
 use tokio::sync::oneshot;
 
+use super::Inlet;
 use super::pending_requests::refusal;
-use super::{Inlet, Replication};
-use crate::cluster::member::Member;
 use crate::limits;
 use crate::net::exchange::Exchange;
 use crate::net::peer_score::What;
 use crate::net::pump;
+use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Message, Pack, Part, Ranges, Refusal, Request, Which};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
 
@@ -45,13 +45,13 @@ impl From<String> for Trouble {
 }
 
 /// Runs an errand, and tells the keeper what comes of it.
-pub(super) async fn run(member: Arc<Member>, errand: Errand) {
+pub(super) async fn run(replication: Arc<Replication>, errand: Errand) {
     let (request, to) = (errand.request, errand.to);
-    let event = match fetch(&member, errand).await {
+    let event = match fetch(&replication, errand).await {
         Ok(()) => return,
         Err(Trouble::Refused(why)) => Event::Message { from: to, message: Message::Refuse { request, why } },
         Err(Trouble::Wrong(conduct, what)) => {
-            member.misbehaved(to, conduct);
+            replication.net.misbehaved(to, conduct);
             tracing::warn!(peer = %to.short(), what, "a peer sends what it should not");
             Event::Wrong { request }
         }
@@ -60,10 +60,10 @@ pub(super) async fn run(member: Arc<Member>, errand: Errand) {
             Event::Failed { request }
         }
     };
-    member.keeping.tell(Inlet::Event(event)).await;
+    replication.tell(Inlet::Event(event)).await;
 }
 
-async fn fetch(member: &Arc<Member>, errand: Errand) -> Result<(), Trouble> {
+async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Trouble> {
     let Errand { request, to, pack, part, missing, is_stuck, receiver } = errand;
     let fragment = match part.which {
         Which::Whole => None,
@@ -79,13 +79,14 @@ async fn fetch(member: &Arc<Member>, errand: Errand) -> Result<(), Trouble> {
     });
     let exchange = Exchange::new(to, &question);
     let opening = async {
-        let (mut send, mut stream) = exchange.open(member, &question).await?;
+        let (mut send, mut stream) = exchange.open(&replication.net, &question).await?;
         // Fails only on a stream that is finished already.
         let _ = send.finish();
-        let answer = exchange.answer(member, &mut stream, question.lane().frame_bytes_max()).await?;
+        let answer =
+            exchange.answer(&replication.net, &mut stream, question.lane().frame_bytes_max()).await?;
         Ok((stream, answer))
     };
-    let opened = exchange.within(member.request_timeout(), opening).await;
+    let opened = exchange.within(replication.net.request_timeout(), opening).await;
     let (mut stream, answer) = opened.map_err(|error| error_chain(&error))?;
     let Granted { range, groups, sheet } = match answer {
         Response::Granted(granted) => granted,
@@ -99,23 +100,23 @@ async fn fetch(member: &Arc<Member>, errand: Errand) -> Result<(), Trouble> {
         return Err(Trouble::Wrong(What::Improper, "bytes that were not asked for"));
     }
     let grant = Message::Grant { request, range };
-    member.keeping.tell(Inlet::Event(Event::Message { from: to, message: grant })).await;
+    replication.tell(Inlet::Event(Event::Message { from: to, message: grant })).await;
     let receiver = match receiver {
         Some(receiver) => receiver,
-        None => begin(&member.keeping, request, (part, bytes), PartList { values: groups, sheet }).await?,
+        None => begin(replication, request, (part, bytes), PartList { values: groups, sheet }).await?,
     };
     let mut at = range.0;
     while at < range.1 {
         let room = (range.1 - at).min(limits::PACK_BUFFER_BYTES as u64);
-        let (came, end) = pump::fill(&mut stream, room as usize, member.stall_timeout()).await;
+        let (came, end) = pump::fill(&mut stream, room as usize, replication.net.stall_timeout()).await;
         let is_last = at + room == range.1 && end.is_ok();
         let (writer, stops) = (receiver.clone(), (at, bytes));
-        let written = member.tasks.blocking(move || write(&writer, stops, &came)).await;
+        let written = replication.net.tasks.blocking(move || write(&writer, stops, &came)).await;
         let written = written.map_err(|error| error.to_string())?;
         if written.to > at {
             let range = (at, written.to);
             let event = Event::Fetched { request, range, is_last: is_last && written.trouble.is_none() };
-            member.keeping.tell(Inlet::Event(event)).await;
+            replication.tell(Inlet::Event(event)).await;
         }
         if let Some(trouble) = written.trouble {
             return Err(trouble);

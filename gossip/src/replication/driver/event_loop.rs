@@ -17,11 +17,11 @@ use super::member_changes::{Roll, Standing};
 use super::pending_requests::Answers;
 use super::persistence::Next;
 use super::{BranchView, Inbox, Inlet, Opened, levels};
-use crate::cluster::member::Member;
 use crate::limits;
 use crate::membership::Health;
 use crate::membership::driver::health::members_of;
 use crate::net::peer_score::What;
+use crate::replication::driver::Replication;
 use crate::replication::logic::{
     Action, Branch, Catalog, Event, Message, Part, Refusal, Replicator, Request,
 };
@@ -31,7 +31,7 @@ use crate::replication::storage::{PartList, PartReceiver, ReplicaStore};
 type Opening = (PartList, oneshot::Sender<Opened>);
 
 pub(super) struct Owner {
-    pub(super) member: Arc<Member>,
+    pub(super) replication: Arc<Replication>,
     pub(super) depot: Arc<ReplicaStore>,
     pub(super) keeper: Replicator,
     pub(super) random: StdRng,
@@ -57,13 +57,13 @@ pub(super) struct Owner {
 }
 
 /// Runs until the cluster stops.
-pub(crate) async fn run(
-    member: Arc<Member>,
+pub(super) async fn run(
+    replication: Arc<Replication>,
     mut inbox: Inbox,
     (keeper, depot): (Replicator, ReplicaStore),
     random: StdRng,
 ) {
-    member.tasks.spawn(levels::run(member.clone()));
+    replication.net.tasks.spawn(levels::run(replication.clone()));
     let mut owner = Owner {
         keeper,
         random,
@@ -78,11 +78,10 @@ pub(crate) async fn run(
         looking: BTreeSet::new(),
         lines: BTreeMap::new(),
         levels: BTreeMap::new(),
-        member: member.clone(),
+        replication: replication.clone(),
         depot: Arc::new(depot),
     };
     owner.look_at_members();
-    let keeping = &member.keeping;
     let mut looks = tokio::time::interval(limits::KEPT_LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -95,8 +94,8 @@ pub(crate) async fn run(
                 owner.take(inlet);
             }
             _ = looks.tick() => owner.look_at_kept(),
-            () = keeping.members.notified() => owner.look_at_members(),
-            () = keeping.retain_news.notified() => owner.look_at_store(),
+            () = replication.membership.changed.notified() => owner.look_at_members(),
+            () = replication.retain_news.notified() => owner.look_at_store(),
             inlet = inbox.messages.recv(), if has_room => {
                 let Some(inlet) = inlet else { return };
                 owner.take(inlet);
@@ -110,10 +109,10 @@ impl Owner {
     /// The keeper's time, which never goes back.
     fn now_ms(&self) -> u64 {
         #[cfg(test)]
-        if self.member.keeping.is_time_frozen.load(std::sync::atomic::Ordering::Relaxed) {
+        if self.replication.is_time_frozen.load(std::sync::atomic::Ordering::Relaxed) {
             return 0;
         }
-        self.member.now_ms()
+        self.replication.net.now_ms()
     }
 
     fn take(&mut self, inlet: Inlet) {
@@ -193,11 +192,11 @@ impl Owner {
                 let tolerance = of_service.map(|(_, tolerance)| *tolerance).max().unwrap_or(u32::MAX);
                 let level = level.map(|level| u32::try_from(level).unwrap_or(u32::MAX));
                 self.levels.insert(id, level);
-                self.member.keeping.levels.put(service, id, Level { level, tolerance });
+                self.replication.levels.put(service, id, Level { level, tolerance });
             }
             Action::Misbehaved { node, what } => {
                 tracing::warn!(peer = %node.short(), what, "a peer sends what it should not");
-                self.member.misbehaved(node, What::Improper);
+                self.replication.net.misbehaved(node, What::Improper);
             }
             Action::TooMuch { service, term, what } => {
                 tracing::warn!(%service, %term, what, "not everything is kept");
@@ -211,7 +210,7 @@ impl Owner {
                 let Some(pack) = self.keeper.pack(&part.pack) else {
                     return events.push_back(Event::Failed { request });
                 };
-                if self.member.keeping.gathered.has(&part.pack) {
+                if self.replication.transfers.in_flight.has(&part.pack) {
                     let refuse = Message::Refuse { request, why: Refusal::Busy };
                     return events.push_back(Event::Message { from: to, message: refuse });
                 }
@@ -219,32 +218,32 @@ impl Owner {
                 let errand = Errand { request, to, pack, part, missing, is_stuck, receiver };
                 let end = CancellationToken::new();
                 self.flights.insert(request, end.clone());
-                let work = download::run(self.member.clone(), errand);
-                self.member.tasks.spawn(async move {
+                let work = download::run(self.replication.clone(), errand);
+                self.replication.net.tasks.spawn(async move {
                     end.run_until_cancelled_owned(work).await;
                 });
             }
             // What is given says so itself.
             Message::Grant { .. } => {}
             Message::Refuse { request, why } => self.answers.refuse(to, request, why),
-            message => self.member.keeping.post(&to, message),
+            message => self.replication.post(&to, message),
         }
     }
 
     fn note_capped(&self) {
         let capped = self.lines.keys().flat_map(|line| self.keeper.capped(line)).collect();
-        *self.member.keeping.capped.lock() = capped;
+        *self.replication.capped.lock() = capped;
     }
 
     fn look_at_members(&mut self) {
-        let member = &self.member;
+        let replication = &self.replication;
         let is_alive = |node: &NodeId| {
-            let health = member.healths.view(node).map(|(health, _)| health);
-            *node == member.id
+            let health = replication.membership.healths.view(node).map(|(health, _)| health);
+            *node == replication.net.id
                 || health.is_some_and(|health| health != Health::Down)
-                || member.reach.reachable(node)
+                || replication.net.reach.reachable(node)
         };
-        let standing: Standing = members_of(member)
+        let standing: Standing = members_of(&replication.membership)
             .into_iter()
             .map(|(node, label)| {
                 let is_alive = is_alive(&node);

@@ -8,7 +8,7 @@ use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::{ErrorKind, error_chain};
 use tokio::sync::Notify;
 
-use crate::cluster::member::Member;
+use crate::replication::driver::Replication;
 
 /// What a snapshot survives, and what it is to survive.
 #[derive(Debug, Clone, Copy)]
@@ -32,18 +32,18 @@ impl Levels {
 }
 
 /// Tells the node above, and marks what is durable in the store, until the cluster stops.
-pub(super) async fn run(member: Arc<Member>) {
+pub(super) async fn run(replication: Arc<Replication>) {
     loop {
-        let next = member.keeping.levels.waiting.lock().pop_first();
+        let next = replication.levels.waiting.lock().pop_first();
         let Some(((service, id), Level { level, tolerance })) = next else {
-            member.keeping.levels.news.notified().await;
+            replication.levels.news.notified().await;
             continue;
         };
         // Before it is marked here: others have it, and somebody waits for that.
-        member.handler.level(service, id, level);
+        replication.observer.level(service, id, level);
         if level >= Some(tolerance) {
-            let store = member.store.clone();
-            match member.tasks.blocking(move || store.mark_durable(id, tolerance)).await {
+            let store = replication.transfers.store.clone();
+            match replication.net.tasks.blocking(move || store.mark_durable(id, tolerance)).await {
                 Ok(Ok(())) => {}
                 // A rebase has replaced it here.
                 Ok(Err(error)) if error.kind() == ErrorKind::NotFound => {

@@ -11,10 +11,11 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::Inlet;
-use crate::cluster::member::Member;
+use crate::net::Net;
 use crate::net::peer_score::What;
 use crate::net::protocol;
 use crate::net::pump;
+use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Message, codec};
 
 /// Bytes before each message: how many it has.
@@ -24,12 +25,12 @@ const LENGTH_BYTES: usize = 4;
 const MESSAGE_PRIORITY: i32 = 2;
 
 /// Sends one peer's messages in turn.
-pub(crate) async fn send(member: Arc<Member>, peer: NodeId, mut outbox: mpsc::Receiver<Message>) {
+pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver<Message>) {
     let mut stream = None;
     while let Some(message) = outbox.recv().await {
         // The other side may have started anew meanwhile: then this stream has ended, and another one does.
         for _ in 0..2 {
-            let Ok(connection) = member.links.get(peer, Lane::Bulk).await else { break };
+            let Ok(connection) = net.links.get(peer, Lane::Bulk).await else { break };
             // An older peer does without what it doesn't know.
             let Some(said) = message.in_version(protocol::version(&connection)) else { break };
             let frame = match codec::encode(&said) {
@@ -40,10 +41,10 @@ pub(crate) async fn send(member: Arc<Member>, peer: NodeId, mut outbox: mpsc::Re
                 }
             };
             if stream.is_none() {
-                stream = open(&member, &connection).await;
+                stream = open(&net, &connection).await;
             }
             let Some(open) = &mut stream else { break };
-            if write(&member, open, &frame).await {
+            if write(&net, open, &frame).await {
                 break;
             }
             stream = None;
@@ -51,17 +52,17 @@ pub(crate) async fn send(member: Arc<Member>, peer: NodeId, mut outbox: mpsc::Re
     }
 }
 
-async fn open(member: &Member, connection: &Connection) -> Option<SendStream> {
-    let stream = timeout(member.request_timeout(), connection.open_uni()).await.ok()?.ok()?;
+async fn open(net: &Net, connection: &Connection) -> Option<SendStream> {
+    let stream = timeout(net.request_timeout(), connection.open_uni()).await.ok()?.ok()?;
     // Fails only on a closed stream.
     let _ = stream.set_priority(MESSAGE_PRIORITY);
     Some(stream)
 }
 
-async fn write(member: &Member, stream: &mut SendStream, frame: &[u8]) -> bool {
+async fn write(net: &Net, stream: &mut SendStream, frame: &[u8]) -> bool {
     let mut rest = frame;
     while !rest.is_empty() {
-        match timeout(member.stall_timeout(), stream.write(rest)).await {
+        match timeout(net.stall_timeout(), stream.write(rest)).await {
             Ok(Ok(bytes)) => rest = &rest[bytes..],
             _ => return false,
         }
@@ -70,7 +71,7 @@ async fn write(member: &Member, stream: &mut SendStream, frame: &[u8]) -> bool {
 }
 
 /// Takes a peer's messages from a stream. What comes too fast waits on its way.
-pub(crate) async fn take(member: Arc<Member>, peer: NodeId, mut stream: RecvStream) {
+pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream: RecvStream) {
     loop {
         let mut length = [0; LENGTH_BYTES];
         if stream.read_exact(&mut length).await.is_err() {
@@ -79,27 +80,27 @@ pub(crate) async fn take(member: Arc<Member>, peer: NodeId, mut stream: RecvStre
         let bytes = u32::from_le_bytes(length) as usize;
         if bytes > Lane::Bulk.frame_bytes_max() {
             tracing::debug!(peer = %peer.short(), bytes, "a message is too long");
-            return member.misbehaved(peer, What::Limit);
+            return replication.net.misbehaved(peer, What::Limit);
         }
-        let Ok(room) = member.keeping.room.clone().acquire_many_owned(bytes as u32).await else { return };
-        let (body, end) = pump::fill(&mut stream, bytes, member.stall_timeout()).await;
+        let Ok(room) = replication.room.clone().acquire_many_owned(bytes as u32).await else { return };
+        let (body, end) = pump::fill(&mut stream, bytes, replication.net.stall_timeout()).await;
         if end.is_err() {
             return;
         }
         match codec::decode(&body) {
             // Bytes are asked for on streams of their own.
             Ok(Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. }) => {
-                return member.misbehaved(peer, What::Improper);
+                return replication.net.misbehaved(peer, What::Improper);
             }
             Ok(message) => {
                 let event = Event::Message { from: peer, message };
-                if member.keeping.messages.send(Inlet::Heard { event, _room: room }).await.is_err() {
+                if replication.messages.send(Inlet::Heard { event, _room: room }).await.is_err() {
                     return;
                 }
             }
             Err(error) => {
                 tracing::debug!(peer = %peer.short(), error = error_chain(&error), "a message was refused");
-                return member.misbehaved(peer, What::Frame);
+                return replication.net.misbehaved(peer, What::Frame);
             }
         }
     }

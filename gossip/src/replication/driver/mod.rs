@@ -29,22 +29,47 @@ mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use sustain_proto::wire::Ask;
-use sustain_proto::{NodeId, ServiceName, Term};
+use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
+use sustain_store::Store;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-pub(crate) use event_loop::run;
 pub use retention::Retain;
-pub(crate) use signing::KeySigner;
 pub use status::{BranchView, NewestKept, ReplicationStatus, SnapshotLevel};
 pub(crate) use upload::give;
 
+use crate::config::ClusterConfig;
+use crate::error::StartError;
+use crate::identity::random;
 use crate::limits;
-use crate::replication::logic::{Acknowledgements, Entry, Event, Message, Part};
+use crate::membership::driver::Membership;
+use crate::net::Net;
+use crate::replication::audit::Audits;
+use crate::replication::logic::{
+    Acknowledgements, Entry, Event, Message, OverlayCache, Part, Replicator, ReplicatorConfig,
+};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError, SyncReport};
+use crate::transfer::Transfers;
 use pending_requests::Answer;
+use signing::KeySigner;
+
+/// The directory inside the store that holds the node's claim and the catalogs.
+const STATE_DIRECTORY: &str = "keeping";
+
+/// Receives the events of the replication layer.
+pub(crate) trait ReplicationObserver: Send + Sync {
+    /// Snapshots of other nodes were synced to this node's store, base first.
+    fn imported(&self, snapshots: Vec<SnapshotId>);
+    /// The catalogs of these services no longer list some data, so the store may prune it.
+    fn unlisted(&self, services: BTreeSet<ServiceName>);
+    /// The number of node losses that a snapshot survives has changed.
+    fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>);
+}
 
 /// What the owner is told.
 enum Inlet {
@@ -85,19 +110,21 @@ enum Worked {
 
 /// What others need to talk to the owner.
 pub(crate) struct Replication {
+    pub(crate) net: Arc<Net>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) transfers: Arc<Transfers>,
+    pub(crate) audits: Mutex<Audits>,
+    observer: Arc<dyn ReplicationObserver>,
     local: mpsc::Sender<Inlet>,
     messages: mpsc::Sender<Inlet>,
     /// Bytes of messages that were not yet looked at.
     room: Arc<Semaphore>,
-    /// Members have changed.
-    pub(crate) members: Notify,
     retains: Mutex<BTreeMap<(ServiceName, Term), Retain>>,
     retain_news: Notify,
     outboxes: Mutex<BTreeMap<NodeId, mpsc::Sender<Message>>>,
     levels: levels::Levels,
     /// Peers that their limits keep from holding all that they should of what this node is the server of.
     capped: Mutex<BTreeSet<NodeId>>,
-    pub(crate) gathered: crate::transfer::in_flight::Gathered,
     troubles: disk_errors::Troubles,
     /// The keeper's time stands still: what happens all the same has waited for no timer.
     #[cfg(test)]
@@ -105,49 +132,76 @@ pub(crate) struct Replication {
 }
 
 /// Where the owner hears from.
-pub(crate) struct Inbox {
+struct Inbox {
     local: mpsc::Receiver<Inlet>,
     messages: mpsc::Receiver<Inlet>,
 }
 
+/// The keeper of a node, and where its parts are.
+pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator, ReplicaStore), StartError> {
+    let folder = store.path().join(STATE_DIRECTORY);
+    let (depot, kept) = ReplicaStore::open(store.clone(), config.key.node_id(), &folder)
+        .map_err(|error| StartError::Depot(Box::new(error)))?;
+    let settings = ReplicatorConfig {
+        degree: config.tuning.neighbours,
+        hold_off_ms: config.tuning.hold_off_ms,
+        upload_bytes_per_second: config.share.upload_bytes_per_second,
+        storage_bytes_max: config.share.storage_bytes.unwrap_or(u64::MAX),
+        ..ReplicatorConfig::default()
+    };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let life = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let signer = Arc::new(KeySigner::new(&config.key)?);
+    let me = config.key.node_id();
+    Ok((Replicator::new(me, settings, OverlayCache::default(), life, kept, signer), depot))
+}
+
 impl Replication {
-    pub(crate) fn new() -> (Self, Inbox) {
-        let (local, heard_here) = mpsc::channel(limits::KEEPER_EVENTS_MAX);
-        let (messages, heard) = mpsc::channel(limits::KEEPER_EVENTS_MAX);
-        let keeping = Self {
+    /// Starts the event loop and the auditor, with the state from [`open`].
+    pub(crate) fn start(
+        transfers: Arc<Transfers>,
+        state: (Replicator, ReplicaStore),
+        observer: Arc<dyn ReplicationObserver>,
+    ) -> Result<Arc<Self>, StartError> {
+        let (local, local_inbox) = mpsc::channel(limits::KEEPER_EVENTS_MAX);
+        let (messages, message_inbox) = mpsc::channel(limits::KEEPER_EVENTS_MAX);
+        let replication = Arc::new(Self {
+            net: transfers.net.clone(),
+            membership: transfers.membership.clone(),
+            transfers,
+            audits: Mutex::new(Audits::new(StdRng::seed_from_u64(random()?))),
+            observer,
             local,
             messages,
             room: Arc::new(Semaphore::new(limits::KEEPER_MESSAGES_BYTES_MAX)),
-            members: Notify::new(),
             retains: Mutex::default(),
             retain_news: Notify::new(),
             outboxes: Mutex::default(),
             levels: levels::Levels::default(),
             capped: Mutex::default(),
-            gathered: crate::transfer::in_flight::Gathered::default(),
             troubles: disk_errors::Troubles::default(),
             #[cfg(test)]
             is_time_frozen: Default::default(),
-        };
-        (keeping, Inbox { local: heard_here, messages: heard })
+        });
+        let inbox = Inbox { local: local_inbox, messages: message_inbox };
+        let seed = StdRng::seed_from_u64(random()?);
+        replication.net.tasks.spawn(auditor::run(replication.clone()));
+        replication.net.tasks.spawn(event_loop::run(replication.clone(), inbox, state, seed));
+        Ok(replication)
     }
 
-    /// Begins with a peer: its messages are to be sent by [`messages::send`].
-    pub(crate) fn add(&self, peer: NodeId) -> mpsc::Receiver<Message> {
-        let (outbox, waiting) = mpsc::channel(limits::KEEPER_OUTBOX_MAX);
-        self.outboxes.lock().insert(peer, outbox);
-        waiting
-    }
-
-    /// Forgets a peer.
-    pub(crate) fn remove(&self, peer: &NodeId) {
-        self.outboxes.lock().remove(peer);
-    }
-
-    /// Sends a message, if there is room for it.
+    /// Queues a message, or drops it if the queue is full or the peer is unknown. The first message for a peer starts
+    /// the task that sends to it.
     pub(crate) fn post(&self, to: &NodeId, message: Message) {
-        if let Some(outbox) = self.outboxes.lock().get(to) {
-            // It fails where too much waits, or the node stops.
+        let mut outboxes = self.outboxes.lock();
+        if outboxes.get(to).is_none_or(mpsc::Sender::is_closed) {
+            // Removing a peer ends its task, which closes its outbox.
+            outboxes.retain(|_, outbox| !outbox.is_closed());
+            let (outbox, queued) = mpsc::channel(limits::KEEPER_OUTBOX_MAX);
+            self.net.spawn_for(*to, messages::send(self.net.clone(), *to, queued));
+            outboxes.insert(*to, outbox);
+        }
+        if let Some(outbox) = outboxes.get(to) {
             let _ = outbox.try_send(message);
         }
     }

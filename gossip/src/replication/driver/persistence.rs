@@ -53,9 +53,9 @@ impl Owner {
                 Message::Get { .. } | Message::Have { .. } => true,
                 // What others have published is passed on at once.
                 Message::Digest { catalogs, .. } => {
-                    catalogs.iter().all(|(_, version)| version.term.node != self.member.id)
+                    catalogs.iter().all(|(_, version)| version.term.node != self.replication.net.id)
                 }
-                Message::Catalog(page) => page.catalog.server != self.member.id,
+                Message::Catalog(page) => page.catalog.server != self.replication.net.id,
                 Message::Claims { .. } | Message::SignedClaims { .. } => false,
                 Message::Report(_) | Message::Counted { .. } => false,
             },
@@ -100,21 +100,21 @@ impl Owner {
                 self.lines.remove(&Branch { service: service.clone(), term: *term });
             }
         }
-        let (member, depot) = (self.member.clone(), self.depot.clone());
+        let (replication, depot) = (self.replication.clone(), self.depot.clone());
         let records = Arc::new(records);
-        self.member.tasks.spawn(async move {
+        self.replication.net.tasks.spawn(async move {
             loop {
                 let (depot, now) = (depot.clone(), records.clone());
-                match member.tasks.blocking(move || record(&depot, &now)).await {
+                match replication.net.tasks.blocking(move || record(&depot, &now)).await {
                     Ok(Ok(kept)) => {
-                        member.keeping.troubles.end(Written::Records);
-                        return member.keeping.tell(Inlet::Worked(Worked::Recorded(kept))).await;
+                        replication.troubles.end(Written::Records);
+                        return replication.tell(Inlet::Worked(Worked::Recorded(kept))).await;
                     }
                     Err(_) => return,
                     Ok(Err(error)) => {
                         let error = error_chain(&error);
                         tracing::error!(error, "can't write down what this node keeps");
-                        member.keeping.troubles.begin(Written::Records, error);
+                        replication.troubles.begin(Written::Records, error);
                         tokio::time::sleep(limits::KEEP_AGAIN).await;
                     }
                 }
@@ -126,7 +126,7 @@ impl Owner {
     pub(super) fn recorded(&mut self, Recorded { imported, unlisted }: Recorded) {
         self.is_recording = false;
         if !unlisted.is_empty() {
-            self.member.handler.unlisted(unlisted);
+            self.replication.observer.unlisted(unlisted);
         }
         if !imported.is_empty() {
             self.tell_imported(imported);

@@ -31,29 +31,29 @@ pub struct Retain {
 impl Owner {
     /// Reads what the store retains of the lines of which that is wanted.
     pub(super) fn look_at_store(&mut self) {
-        let retains = std::mem::take(&mut *self.member.keeping.retains.lock());
+        let retains = std::mem::take(&mut *self.replication.retains.lock());
         for (line, retain) in retains {
             if self.looking.contains(&line) {
                 // It is looked at again when that is done.
-                self.member.keeping.retains.lock().entry(line).or_insert(retain);
+                self.replication.retains.lock().entry(line).or_insert(retain);
                 continue;
             }
             self.looking.insert(line);
-            let (member, depot) = (self.member.clone(), self.depot.clone());
+            let (replication, depot) = (self.replication.clone(), self.depot.clone());
             let (service, term, cut) = (retain.service.clone(), retain.term, self.cut(retain.tolerance));
             let known = self.keeper.catalog(&service).cloned();
-            let read = self.member.tasks.blocking(move || {
+            let read = self.replication.net.tasks.blocking(move || {
                 let entries = depot.entries(&service, term, cut, known.as_deref())?;
                 let lacking = depot.lacking(&entries);
                 Ok::<_, ReplicaStoreError>((entries, lacking))
             });
-            self.member.tasks.spawn(async move {
+            self.replication.net.tasks.spawn(async move {
                 let Ok(read) = read.await else { return };
                 let listed = read.map_err(|error| {
                     let (service, error) = (&retain.service, error_chain(&error));
                     tracing::warn!(%service, error, "can't read what is to be kept");
                 });
-                member.keeping.tell(Inlet::Listed { retain, listed: listed.ok() }).await;
+                replication.tell(Inlet::Listed { retain, listed: listed.ok() }).await;
             });
         }
     }
@@ -80,12 +80,12 @@ impl Owner {
                 self.handle(event);
             }
             None => {
-                let member = self.member.clone();
-                self.member.tasks.spawn(async move {
+                let replication = self.replication.clone();
+                self.replication.net.tasks.spawn(async move {
                     tokio::time::sleep(limits::KEEP_AGAIN).await;
                     let line = (retain.service.clone(), retain.term);
-                    member.keeping.retains.lock().entry(line).or_insert(retain);
-                    member.keeping.retain_news.notify_one();
+                    replication.retains.lock().entry(line).or_insert(retain);
+                    replication.retain_news.notify_one();
                 });
             }
         }

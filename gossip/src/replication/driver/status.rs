@@ -148,7 +148,7 @@ impl Owner {
             missing_parts: stock.missing_parts,
             given_by_nobody: stock.given_by_nobody,
             short_bytes: self.keeper.short_bytes(),
-            trouble: self.member.keeping.troubles.first(),
+            trouble: self.replication.troubles.first(),
             snapshots,
             newest,
         }

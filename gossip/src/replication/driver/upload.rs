@@ -11,30 +11,30 @@ use tokio::time::timeout;
 
 use super::Inlet;
 use super::pending_requests::Answer;
-use crate::cluster::control::respond;
-use crate::cluster::member::Member;
 use crate::limits;
 use crate::net::frames;
 use crate::net::pump;
 use crate::net::quic::STREAM_ABANDONED;
+use crate::net::responder::respond;
+use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Pack, Part};
 use crate::replication::storage::{PartList, ReplicaStore, ReplicaStoreError};
 
 /// Answers one request.
-pub(crate) async fn give(member: &Arc<Member>, peer: NodeId, ask: Ask, send: &mut SendStream) {
+pub(crate) async fn give(replication: &Arc<Replication>, peer: NodeId, ask: Ask, send: &mut SendStream) {
     let (answer, told) = oneshot::channel();
     let wants_list = ask.wants_list;
-    if member.keeping.messages.try_send(Inlet::Asked { from: peer, ask, answer }).is_err() {
+    if replication.messages.try_send(Inlet::Asked { from: peer, ask, answer }).is_err() {
         return respond(Lane::Bulk, send, &Response::Denied(Denial::Busy)).await;
     }
     match told.await {
         Ok(Answer::Granted { depot, request, pack, part, range }) => {
-            if let Err(reason) = serve(member, &depot, (pack, part, range), wants_list, send).await {
+            if let Err(reason) = serve(replication, &depot, (pack, part, range), wants_list, send).await {
                 tracing::debug!(peer = %peer.short(), pack = %part.pack.short(), reason, "bytes were not sent");
                 // What was sent must not look whole. Fails only on a closed stream.
                 let _ = send.reset(STREAM_ABANDONED);
             }
-            member.keeping.tell(Inlet::Event(Event::Served { to: peer, request })).await;
+            replication.tell(Inlet::Event(Event::Served { to: peer, request })).await;
         }
         Ok(Answer::Denied(denial)) => respond(Lane::Bulk, send, &Response::Denied(denial)).await,
         Err(_) => respond(Lane::Bulk, send, &Response::refused("the node is stopping")).await,
@@ -42,7 +42,7 @@ pub(crate) async fn give(member: &Arc<Member>, peer: NodeId, ask: Ask, send: &mu
 }
 
 async fn serve(
-    member: &Arc<Member>,
+    replication: &Arc<Replication>,
     depot: &Arc<ReplicaStore>,
     (pack, part, range): (Pack, Part, (u64, u64)),
     wants_list: bool,
@@ -50,7 +50,7 @@ async fn serve(
 ) -> Result<(), String> {
     let list = if wants_list {
         let depot = depot.clone();
-        let listed = member.tasks.blocking(move || depot.list(&part, &pack)).await;
+        let listed = replication.net.tasks.blocking(move || depot.list(&part, &pack)).await;
         let listed = listed.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))?;
         listed.ok_or("it is not here")?
     } else {
@@ -58,12 +58,12 @@ async fn serve(
     };
     let header = Response::Granted(Granted { range, groups: list.values, sheet: list.sheet });
     let write = frames::write(send, &header, Lane::Bulk.frame_bytes_max());
-    let written = timeout(member.request_timeout(), write).await;
+    let written = timeout(replication.net.request_timeout(), write).await;
     written.map_err(|_| "the peer takes nothing")?.map_err(|error| error_chain(&error))?;
     let (buffers, mut filled) = mpsc::channel::<Result<Vec<u8>, ReplicaStoreError>>(limits::PACK_BUFFERS);
     let depot = depot.clone();
     // Ends by itself when this future is dropped: then nobody takes the buffers.
-    drop(member.tasks.blocking(move || {
+    drop(replication.net.tasks.blocking(move || {
         let mut sink = |bytes: Vec<u8>| buffers.blocking_send(Ok(bytes)).is_ok();
         if let Err(error) = depot.read(&part, &pack, range.0..range.1, &mut sink) {
             let _ = buffers.blocking_send(Err(error));
@@ -73,8 +73,8 @@ async fn serve(
     while let Some(buffer) = filled.recv().await {
         let buffer = buffer.map_err(|error| error_chain(&error))?;
         left = left.saturating_sub(buffer.len() as u64);
-        let ways = (&mut *send, &member.uplink);
-        let sent = pump::write_all(ways, &buffer, member.stall_timeout()).await;
+        let ways = (&mut *send, &replication.net.uplink);
+        let sent = pump::write_all(ways, &buffer, replication.net.stall_timeout()).await;
         sent.map_err(|error| error_chain(&error))?;
     }
     if left > 0 {

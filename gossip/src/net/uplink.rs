@@ -1,23 +1,14 @@
-//! What a node gives to its cluster at most: it is somebody's machine.
+//! Enforces the upload limit.
 
 use parking_lot::Mutex;
 use sustain_store::Bucket;
 use tokio::time::Instant;
 
+use crate::config::Share;
+
 /// Most bytes that wait for the uplink as one. Transfers take turns with so much, so that each moves often enough not
 /// to be taken for stalled even if some dozen share the slowest uplink that can be set.
 const TURN_BYTES: usize = 16 << 10;
-
-/// Limits on what a node gives; none is no limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Share {
-    /// Most bytes that it keeps for others: what is newest is left out. What it is the server of, and what is gathered
-    /// here, is not.
-    pub storage_bytes: Option<u64>,
-    /// Bytes a second of packs that it sends, to all others together. Clients' connections that it forwards, heartbeats
-    /// and requests do not count.
-    pub upload_bytes_per_second: Option<u64>,
-}
 
 /// What all bulk transfers of a node go through on their way out.
 pub(crate) struct Uplink {

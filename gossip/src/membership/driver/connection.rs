@@ -1,0 +1,73 @@
+//! Maintains the outbound control connection to each peer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::Connection;
+use sustain_proto::NodeId;
+use sustain_proto::wire::{Lane, Message};
+use tokio::time::timeout;
+
+use super::health::HealthEvent;
+use super::prober::ProbeEvent;
+use super::registry;
+use crate::limits;
+use crate::membership::driver::Membership;
+use crate::net::frames;
+use crate::net::peer_score::What;
+use crate::net::responder::blame;
+
+/// Keeps a control connection to one peer: dials it for ever and takes the answers to probes.
+pub(crate) async fn keep_connection(membership: Arc<Membership>, peer: NodeId) {
+    loop {
+        match membership.net.links.get(peer, Lane::Control).await {
+            Ok(connection) => {
+                membership.healths.tell(HealthEvent::Connected { peer });
+                membership.net.send(peer, membership.registry.greeting());
+                take_answers(&membership, peer, &connection).await;
+                registry::heed_removal(&membership, peer, &connection);
+                membership.net.look_at_end(peer, &connection);
+                if left(&connection) {
+                    let gone = ProbeEvent::Left { peer };
+                    if membership.probe_events.send(gone).await.is_err() {
+                        return;
+                    }
+                }
+            }
+            Err(error) => {
+                tracing::trace!(%error, "no connection yet");
+                membership.net.unreachable(peer, &error);
+                let shortest = Duration::from_millis(1);
+                tokio::time::sleep(membership.net.links.pause(peer, Lane::Control).max(shortest)).await;
+            }
+        }
+    }
+}
+
+async fn take_answers(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
+    while let Ok(mut stream) = connection.accept_uni().await {
+        // Answers are tiny; reading them one by one is enough, and a peer that stalls one harms itself.
+        let read = frames::read::<Message>(&mut stream, Lane::Control.frame_bytes_max());
+        match timeout(limits::FRAME_TIMEOUT, read).await {
+            Ok(Ok(Message::ProbeReply { nonce })) => {
+                membership.net.standing.talks(&peer);
+                let event = ProbeEvent::Answered { peer, nonce, at_ms: membership.net.now_ms() };
+                if membership.probe_events.send(event).await.is_err() {
+                    return;
+                }
+            }
+            Ok(Ok(_)) => membership.net.misbehaved(peer, What::Improper),
+            Ok(Err(error)) => blame(&membership.net, peer, &error),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Whether a connection ended because the peer said that it leaves.
+fn left(connection: &Connection) -> bool {
+    matches!(
+        connection.close_reason(),
+        Some(quinn::ConnectionError::ApplicationClosed(close))
+            if close.error_code == crate::net::quic::CLOSE_LEAVING
+    )
+}

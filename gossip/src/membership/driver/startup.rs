@@ -1,0 +1,50 @@
+//! Loads the roster and the invitations when a node starts.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use sustain_proto::NodeId;
+
+use super::invitations::Invitations;
+use crate::config::ClusterConfig;
+use crate::error::{RosterFileError, StartError};
+use crate::membership::roster::{Roster, file};
+
+/// Loads the open invitations from the file next to the roster.
+pub(crate) fn invitations(config: &ClusterConfig) -> Result<Invitations, RosterFileError> {
+    Invitations::load(config.roster.as_ref().map(|path| path.with_extension("invitations")))
+}
+
+/// The roster of the configuration and of the file.
+pub(crate) fn roster(config: &ClusterConfig, listens: SocketAddr) -> Result<Roster, StartError> {
+    let configured: BTreeMap<NodeId, _> = config.peers.iter().map(|peer| (peer.id, peer.details())).collect();
+    let mut own = config.own.clone();
+    if own.address.port() == 0 {
+        own.address = listens;
+    }
+    let mut roster = Roster::new(config.key.clone(), own, configured)?;
+    if let Some(path) = &config.roster {
+        match file::load(path)? {
+            Some(facts) => {
+                let merged = roster.merge(facts);
+                if let Some(why) = merged.why {
+                    let (count, why) = (merged.refused, sustain_store::error_chain(&why));
+                    tracing::warn!(path = %path.display(), count, why, "facts of the roster are no longer believed");
+                }
+            }
+            None => {
+                tracing::info!(path = %path.display(), "no roster yet: the configuration says who belongs");
+            }
+        }
+        // What the node says of itself is told to others only once it can't be forgotten: versions must not come twice.
+        file::save(path, roster.facts().iter().collect())?;
+    }
+    if let Some(removed) = roster.removed(&config.key.node_id()) {
+        let name = roster.members().get(&removed.by).map(|details| details.name.clone());
+        return Err(StartError::Removed { by: name.unwrap_or_else(|| removed.by.short()) });
+    }
+    for peer in config.peers.iter().filter(|peer| roster.removed(&peer.id).is_some()) {
+        tracing::warn!(name = peer.name, "the configuration names a node that was removed from the cluster");
+    }
+    Ok(roster)
+}

@@ -1,0 +1,45 @@
+//! Sends one-way messages on the control lane.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::Connection;
+use sustain_proto::NodeId;
+use sustain_proto::wire::{Lane, Message};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::net::Net;
+use crate::net::frames::{self, StreamError};
+use crate::net::protocol;
+
+/// How long a message may wait for a peer that is connected and takes nothing. Later it would be stale.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Sends one peer's messages in turn. What can't be sent is dropped: each is followed by a newer one.
+pub(crate) async fn send_messages(net: Arc<Net>, to: NodeId, mut outbox: mpsc::Receiver<Message>) {
+    while let Some(message) = outbox.recv().await {
+        let Some(connection) = net.links.live(to, Lane::Control) else {
+            continue;
+        };
+        // An older peer does without what it doesn't know.
+        if message.since() <= protocol::version(&connection) {
+            send_message(&connection, &message).await;
+        }
+    }
+}
+
+pub(crate) async fn send_message(connection: &Connection, message: &Message) {
+    let work = async {
+        let mut stream = connection.open_uni().await.map_err(quinn::WriteError::from)?;
+        frames::write(&mut stream, message, Lane::Control.frame_bytes_max()).await?;
+        // Fails only on a stream that is finished already.
+        let _ = stream.finish();
+        Ok::<(), StreamError>(())
+    };
+    match timeout(SEND_TIMEOUT, work).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "a message was not sent"),
+        Err(_) => tracing::debug!("a message was not sent: the peer takes none"),
+    }
+}

@@ -1,0 +1,47 @@
+//! The result of the latest probes, for every layer to read.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use sustain_proto::NodeId;
+use tokio::sync::watch;
+
+/// How one peer stands.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PeerView {
+    pub(crate) reachable: bool,
+    pub(crate) since_ms: u64,
+    pub(crate) rtt_ms: Option<u64>,
+}
+
+/// How the peers stand, for all who want to know or to wait.
+#[derive(Debug, Default)]
+pub(crate) struct Reach {
+    views: Mutex<BTreeMap<NodeId, watch::Sender<PeerView>>>,
+}
+
+impl Reach {
+    /// Begins with a peer, as lost.
+    pub(crate) fn add(&self, peer: NodeId) {
+        self.views.lock().entry(peer).or_insert_with(|| watch::Sender::new(PeerView::default()));
+    }
+
+    /// Forgets a peer. Whoever waits for it waits for ever.
+    pub(crate) fn remove(&self, peer: &NodeId) {
+        self.views.lock().remove(peer);
+    }
+
+    pub(crate) fn view(&self, peer: &NodeId) -> PeerView {
+        self.views.lock().get(peer).map_or_else(PeerView::default, |view| *view.borrow())
+    }
+
+    pub(crate) fn publish(&self, peer: &NodeId, now: PeerView) {
+        if let Some(view) = self.views.lock().get(peer) {
+            view.send_replace(now);
+        }
+    }
+
+    pub(crate) fn reachable(&self, peer: &NodeId) -> bool {
+        self.view(peer).reachable
+    }
+}

@@ -1,0 +1,83 @@
+//! The responding side of a request.
+
+use quinn::{RecvStream, SendStream};
+use serde::Serialize;
+use sustain_proto::NodeId;
+use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
+use tokio::time::timeout;
+
+use crate::limits;
+use crate::net::Net;
+use crate::net::frames::{self, StreamError};
+use crate::net::peer_score::What;
+
+/// Reads a request and refuses it if it is none for this lane.
+pub(crate) async fn take_request(
+    net: &Net,
+    peer: NodeId,
+    lane: Lane,
+    send: &mut SendStream,
+    receive: &mut RecvStream,
+) -> Option<Request> {
+    match take_any(net, peer, lane, send, receive).await? {
+        AnyRequest::Request(request) => Some(request),
+        _ => None,
+    }
+}
+
+/// As [`take_request`], on a lane that also carries calls.
+pub(crate) async fn take_any(
+    net: &Net,
+    peer: NodeId,
+    lane: Lane,
+    send: &mut SendStream,
+    receive: &mut RecvStream,
+) -> Option<AnyRequest> {
+    let bytes_max = lane.frame_bytes_max();
+    let read = async { Ok(AnyRequest::decode(&frames::read_body(receive, bytes_max).await?, bytes_max)?) };
+    let refusal = match timeout(limits::FRAME_TIMEOUT, read).await {
+        Ok(Ok(request)) if request.lane() != lane => {
+            net.misbehaved(peer, What::Lane);
+            let name = match &request {
+                AnyRequest::Request(request) => crate::net::exchange::name(request),
+                _ => "the call",
+            };
+            format!("{name} does not belong on the {lane:?} lane")
+        }
+        Ok(Ok(AnyRequest::Request(request))) => match request.check() {
+            Ok(()) => return Some(request.into()),
+            Err(error) => {
+                net.misbehaved(peer, What::Limit);
+                error.to_string()
+            }
+        },
+        Ok(Ok(call)) => return Some(call),
+        Ok(Err(error)) => {
+            blame(net, peer, &error);
+            error.to_string()
+        }
+        Err(_) => "the request did not arrive whole".to_owned(),
+    };
+    tracing::debug!(peer = %peer.short(), refusal, "a request was refused");
+    respond(lane, send, &Response::refused(refusal)).await;
+    None
+}
+
+/// Counts what was no frame or no message; that a stream broke is nobody's fault.
+pub(crate) fn blame(net: &Net, peer: NodeId, error: &StreamError) {
+    if let StreamError::Frame(error) = error {
+        What::of_frame(error).into_iter().for_each(|what| net.misbehaved(peer, what));
+    }
+}
+
+/// Writes a response that nothing follows.
+pub(crate) async fn respond(lane: Lane, send: &mut SendStream, response: &(impl Serialize + Sync)) {
+    let write = frames::write(send, response, lane.frame_bytes_max());
+    match timeout(limits::FRAME_TIMEOUT, write).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "an answer was not sent"),
+        Err(_) => tracing::debug!("an answer was not sent: the peer takes none"),
+    }
+    // Fails only on a stream that is finished already.
+    let _ = send.finish();
+}
