@@ -355,7 +355,7 @@ impl Cluster {
             return Err(RequestError::Raw { what: exchange.what });
         }
         let work = async {
-            let (mut send, mut receive) = exchange.open_any(net, &request).await?;
+            let (mut send, mut receive) = exchange.open(net, &request).await?;
             // Fails only on a stream that is finished already.
             let _ = send.finish();
             exchange.read(net, &mut receive, Lane::Control.frame_bytes_max()).await

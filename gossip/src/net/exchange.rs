@@ -66,19 +66,8 @@ impl Exchange {
         }
     }
 
-    /// Opens a stream and writes the request.
-    pub(crate) async fn open(
-        self,
-        net: &Net,
-        request: &Request,
-    ) -> Result<(SendStream, RecvStream), RequestError> {
-        let unsendable = |source| RequestError::Unsendable { what: self.what, source };
-        request.check().map_err(|error| unsendable(Box::new(error)))?;
-        self.open_any(net, &request.clone().into()).await
-    }
-
     /// Opens a stream and writes a call, or a request whose limits were checked.
-    pub(crate) async fn open_any(
+    pub(crate) async fn open(
         self,
         net: &Net,
         request: &AnyRequest,
@@ -159,12 +148,26 @@ impl Net {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, RequestError> {
+        Ok(self.request_stream(to, request, limit).await?.0)
+    }
+
+    /// Sends a request and waits for its response. Any raw bytes that follow the response are in the returned stream.
+    pub(crate) async fn request_stream(
+        &self,
+        to: NodeId,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<(Response, RecvStream), RequestError> {
         let exchange = Exchange::new(to, request);
         let work = async {
-            let (mut send, mut receive) = exchange.open(self, request).await?;
+            request
+                .check()
+                .map_err(|error| RequestError::Unsendable { what: exchange.what, source: Box::new(error) })?;
+            let (mut send, mut receive) = exchange.open(self, &request.clone().into()).await?;
             // Fails only on a stream that is finished already.
             let _ = send.finish();
-            exchange.answer(self, &mut receive, request.lane().frame_bytes_max()).await
+            let response = exchange.answer(self, &mut receive, request.lane().frame_bytes_max()).await?;
+            Ok((response, receive))
         };
         exchange.within(limit, work).await
     }

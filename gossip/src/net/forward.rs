@@ -145,7 +145,7 @@ pub(crate) async fn open(
     request: AnyRequest,
 ) -> Result<ForwardStream, RequestError> {
     let work = async {
-        let (send, receive) = exchange.open_any(net, &request).await?;
+        let (send, receive) = exchange.open(net, &request).await?;
         // From here on, giving up breaks the stream off.
         let mut stream = ForwardStream::new(send, receive);
         match exchange.answer(net, &mut stream.receive, Lane::Forward.frame_bytes_max()).await? {

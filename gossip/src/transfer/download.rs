@@ -142,10 +142,10 @@ impl Downloader {
 
     async fn fetch_lists(&self, id: OrderId, peer: NodeId, pieces: &[(Piece, u64)]) -> Result<(), String> {
         let request = Request::GetGroups { pieces: pieces.iter().map(|(piece, _)| *piece).collect() };
-        let Opened { mut stream, answer, exchange } = self.ask(peer, &request).await?;
+        let (answer, mut stream) = self.ask(peer, &request).await?;
         let counts = match answer {
             Response::Groups { counts } if counts.len() == pieces.len() => counts,
-            _ => return Err(exchange.other_answer(&self.transfers.net).to_string()),
+            _ => return Err(Exchange::new(peer, &request).other_answer(&self.transfers.net).to_string()),
         };
         for ((piece, bytes), count) in pieces.iter().zip(counts) {
             if count == 0 {
@@ -181,10 +181,10 @@ impl Downloader {
 
     async fn fetch_groups(&self, id: OrderId, peer: NodeId, wanted: Vec<Wanted>) -> Result<(), String> {
         let request = Request::GetRanges { ranges: wanted.iter().map(Wanted::range).collect() };
-        let Opened { mut stream, answer, exchange } = self.ask(peer, &request).await?;
+        let (answer, mut stream) = self.ask(peer, &request).await?;
         let here = match answer {
             Response::Ranges { here } if here.len() == wanted.len() => here,
-            _ => return Err(exchange.other_answer(&self.transfers.net).to_string()),
+            _ => return Err(Exchange::new(peer, &request).other_answer(&self.transfers.net).to_string()),
         };
         for (wanted, _) in wanted.iter().zip(&here).filter(|(_, here)| !**here) {
             self.tell(Event::Absent(id, peer, wanted.piece)).await;
@@ -271,24 +271,8 @@ impl Downloader {
         }
     }
 
-    async fn ask(&self, peer: NodeId, request: &Request) -> Result<Opened, String> {
-        let transfers = &self.transfers;
-        let exchange = Exchange::new(peer, request);
-        let work = async {
-            let (mut send, mut stream) = exchange.open(&transfers.net, request).await?;
-            // Fails only on a stream that is finished already.
-            let _ = send.finish();
-            let answer =
-                exchange.answer(&transfers.net, &mut stream, request.lane().frame_bytes_max()).await?;
-            Ok(Opened { stream, answer, exchange })
-        };
-        exchange.within(transfers.net.request_timeout(), work).await.map_err(|error| error_chain(&error))
+    async fn ask(&self, peer: NodeId, request: &Request) -> Result<(Response, RecvStream), String> {
+        let net = &self.transfers.net;
+        net.request_stream(peer, request, net.request_timeout()).await.map_err(|error| error_chain(&error))
     }
-}
-
-/// An answer that raw bytes follow.
-struct Opened {
-    stream: RecvStream,
-    answer: Response,
-    exchange: Exchange,
 }

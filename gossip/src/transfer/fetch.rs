@@ -22,7 +22,15 @@ pub(crate) async fn read_part(
 ) -> Result<Vec<u8>, RequestError> {
     let end = part.end.min(pack.bytes);
     let bytes = end.saturating_sub(part.start);
-    let mut stream = ask(transfers, peer, pack, part.start, bytes, patience).await?;
+    let request = Request::GetPack { id: pack.id, offset: part.start, bytes };
+    let exchange = Exchange::new(peer, &request);
+    let mut stream = match transfers.net.request_stream(peer, &request, patience).await? {
+        (Response::Pack { bytes }, stream) if bytes == pack.bytes => stream,
+        (Response::Pack { bytes }, _) => {
+            return Err(exchange.improper(format!("its pack has {bytes} bytes instead of {}", pack.bytes)));
+        }
+        _ => return Err(exchange.other_answer(&transfers.net)),
+    };
     let room = usize::try_from(bytes).unwrap_or(usize::MAX);
     match pump::fill(&mut stream, room, patience).await {
         (read, Ok(())) => Ok(read),
@@ -31,30 +39,4 @@ pub(crate) async fn read_part(
             Err(RequestError::Broken { node: peer, what, reason: error_chain(&error) })
         }
     }
-}
-
-/// Asks for so many bytes of a pack from the offset on, which the stream that comes back holds.
-async fn ask(
-    transfers: &Transfers,
-    peer: NodeId,
-    pack: PackRef,
-    offset: u64,
-    bytes: u64,
-    limit: Duration,
-) -> Result<quinn::RecvStream, RequestError> {
-    let request = Request::GetPack { id: pack.id, offset, bytes };
-    let exchange = Exchange::new(peer, &request);
-    let work = async {
-        let (mut send, mut receive) = exchange.open(&transfers.net, &request).await?;
-        // Fails only on a stream that is finished already.
-        let _ = send.finish();
-        match exchange.answer(&transfers.net, &mut receive, request.lane().frame_bytes_max()).await? {
-            Response::Pack { bytes } if bytes == pack.bytes => Ok(receive),
-            Response::Pack { bytes } => {
-                Err(exchange.improper(format!("its pack has {bytes} bytes instead of {}", pack.bytes)))
-            }
-            _ => Err(exchange.other_answer(&transfers.net)),
-        }
-    };
-    exchange.within(limit, work).await
 }

@@ -11,7 +11,6 @@ use tokio::sync::oneshot;
 use super::Inlet;
 use super::pending_requests::refusal;
 use crate::limits;
-use crate::net::exchange::Exchange;
 use crate::net::peer_score::What;
 use crate::net::pump;
 use crate::replication::driver::Replication;
@@ -77,17 +76,8 @@ async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Tro
         is_stuck,
         wants_list,
     });
-    let exchange = Exchange::new(to, &question);
-    let opening = async {
-        let (mut send, mut stream) = exchange.open(&replication.net, &question).await?;
-        // Fails only on a stream that is finished already.
-        let _ = send.finish();
-        let answer =
-            exchange.answer(&replication.net, &mut stream, question.lane().frame_bytes_max()).await?;
-        Ok((stream, answer))
-    };
-    let opened = exchange.within(replication.net.request_timeout(), opening).await;
-    let (mut stream, answer) = opened.map_err(|error| error_chain(&error))?;
+    let opened = replication.net.request_stream(to, &question, replication.net.request_timeout()).await;
+    let (answer, mut stream) = opened.map_err(|error| error_chain(&error))?;
     let Granted { range, groups, sheet } = match answer {
         Response::Granted(granted) => granted,
         Response::Denied(denial) => return Err(Trouble::Refused(refusal(denial))),
