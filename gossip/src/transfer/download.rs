@@ -239,33 +239,17 @@ impl Downloader {
     ) {
         while let Some(load) = loads.blocking_recv() {
             let Wanted { piece, target, .. } = &wanted[load.wanted];
-            let (mut rest, mut group) = (&load.bytes[..], load.first);
-            let mut came = Vec::with_capacity(limits::GROUPS_AT_ONCE);
-            let mut trouble = None;
-            // What broke off within a group is of no use.
-            while let Some((bytes, others)) = rest.split_at_checked(target.group_bytes(group)) {
-                if bytes.is_empty() {
-                    break;
-                }
-                match target.write(group, bytes) {
-                    Ok(Received::Wrong) => {
-                        trouble = Some(Event::Wrong(peer, *piece, What::WrongBytes));
-                        break;
-                    }
-                    Ok(Received::New | Received::Known) => {}
-                    Err(failure) => {
-                        trouble = Some(failure);
-                        break;
-                    }
-                }
-                came.push(bytes.len() as u64);
-                (rest, group) = (others, group + 1);
-            }
+            let group_bytes = |group| target.group_bytes(group);
+            let (came, rejected) =
+                write_groups(load.first, &load.bytes, group_bytes, |group, bytes| target.write(group, bytes));
             if !absent.contains(piece) && !came.is_empty() {
                 let _ = self.events.blocking_send(Event::Came(id, came));
             }
-            if let Some(trouble) = trouble {
-                let _ = self.events.blocking_send(trouble);
+            if let Some(rejected) = rejected {
+                let _ = self.events.blocking_send(match rejected {
+                    Rejected::Mismatch => Event::Wrong(peer, *piece, What::WrongBytes),
+                    Rejected::Store(failure) => failure,
+                });
                 return;
             }
         }
@@ -275,4 +259,35 @@ impl Downloader {
         let net = &self.transfers.net;
         net.request_stream(peer, request, net.request_timeout()).await.map_err(|error| error_chain(&error))
     }
+}
+
+/// The reason why [`write_groups`] stopped early.
+pub(crate) enum Rejected<E> {
+    /// A group does not match its hash.
+    Mismatch,
+    /// The local store failed.
+    Store(E),
+}
+
+/// Splits `bytes` into groups, starting with group `first`, and passes each to `write`, which verifies it.
+///
+/// Returns the sizes of the accepted groups. An incomplete group at the end cannot be verified and is discarded.
+pub(crate) fn write_groups<E>(
+    first: usize,
+    mut bytes: &[u8],
+    group_bytes: impl Fn(usize) -> usize,
+    write: impl Fn(usize, &[u8]) -> Result<Received, E>,
+) -> (Vec<u64>, Option<Rejected<E>>) {
+    let mut sizes = Vec::with_capacity(limits::GROUPS_AT_ONCE);
+    for group in first.. {
+        let next = bytes.split_at_checked(group_bytes(group)).filter(|(head, _)| !head.is_empty());
+        let Some((head, rest)) = next else { break };
+        match write(group, head) {
+            Ok(Received::New | Received::Known) => sizes.push(head.len() as u64),
+            Ok(Received::Wrong) => return (sizes, Some(Rejected::Mismatch)),
+            Err(error) => return (sizes, Some(Rejected::Store(error))),
+        }
+        bytes = rest;
+    }
+    (sizes, None)
 }

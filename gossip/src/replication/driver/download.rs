@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sustain_proto::NodeId;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::wire::{Ask, Granted, Request as Question, Response};
-use sustain_store::{Received, error_chain};
+use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::Inlet;
@@ -16,6 +16,7 @@ use crate::net::pump;
 use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Message, Pack, Part, Ranges, Refusal, Request, Which};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
+use crate::transfer::download::{Rejected, write_groups};
 
 /// What to ask whom for.
 pub(super) struct Errand {
@@ -161,24 +162,15 @@ struct Written {
 }
 
 /// Checks and writes whole groups. What broke off within one is of no use.
-fn write(receiver: &PartReceiver, (from, part_bytes): (u64, u64), mut came: &[u8]) -> Written {
-    let mut at = from;
-    let mut trouble = None;
-    while !came.is_empty() {
-        let room = (part_bytes - at).min(GROUP_BYTES);
-        let Some((bytes, rest)) = came.split_at_checked(room as usize) else { break };
-        match receiver.write((at / GROUP_BYTES) as usize, bytes) {
-            Ok(Received::New | Received::Known) => {}
-            Ok(Received::Wrong) => {
-                trouble = Some(Trouble::Wrong(What::WrongBytes, "a group that is another one"));
-                break;
-            }
-            Err(error) => {
-                trouble = Some(Trouble::Failed(error_chain(&error)));
-                break;
-            }
-        }
-        (at, came) = (at + room, rest);
-    }
-    Written { to: at, trouble }
+fn write(receiver: &PartReceiver, (from, part_bytes): (u64, u64), came: &[u8]) -> Written {
+    let first = (from / GROUP_BYTES) as usize;
+    let start = |group: usize| from + (group - first) as u64 * GROUP_BYTES;
+    let group_bytes = |group| part_bytes.saturating_sub(start(group)).min(GROUP_BYTES) as usize;
+    let (sizes, rejected) =
+        write_groups(first, came, group_bytes, |group, bytes| receiver.write(group, bytes));
+    let trouble = rejected.map(|rejected| match rejected {
+        Rejected::Mismatch => Trouble::Wrong(What::WrongBytes, "a group that is another one"),
+        Rejected::Store(error) => Trouble::Failed(error_chain(&error)),
+    });
+    Written { to: from + sizes.iter().sum::<u64>(), trouble }
 }
