@@ -7,6 +7,7 @@ pub(crate) mod in_flight;
 pub(crate) mod list_cache;
 pub(crate) mod queries;
 pub(crate) mod serve;
+pub(crate) mod upload;
 
 use std::sync::Arc;
 

@@ -7,15 +7,12 @@ use quinn::SendStream;
 use sustain_proto::wire::{Lane, Response};
 use sustain_proto::{GroupList, NodeId, PackId, Piece, PieceRange, group_count};
 use sustain_store::{FragmentError, Fragments, Store, error_chain};
-use tokio::sync::mpsc;
 
-use crate::limits;
-use crate::net::frames;
-use crate::net::pump::{self, Filled, PumpError, ReadAt, ReadFailure};
-use crate::net::quic::STREAM_ABANDONED;
+use crate::net::pump::{self, ReadFailure};
 use crate::net::responder::respond;
 use crate::transfer::Transfers;
 use crate::transfer::list_cache::GroupValues;
+use crate::transfer::upload::{self, Sink, read_range};
 
 /// Parts of packs go before everything else on their connection, which has 0.
 const PART_PRIORITY: i32 = 1;
@@ -47,17 +44,11 @@ pub(crate) async fn get_groups(
         Err(reason) => return respond(Lane::Bulk, send, &Response::refused(reason)).await,
     };
     let counts = lists.iter().map(|list| list.as_ref().map_or(0, |list| list.len() as u32)).collect();
-    if !header(transfers, &Response::Groups { counts }, send).await {
+    if upload::send_header(&transfers.net, send, &Response::Groups { counts }).await.is_err() {
         return;
     }
     for list in lists.into_iter().flatten() {
-        if let Err(error) = pump::write_all(
-            (&mut *send, &transfers.net.uplink),
-            list.as_flattened(),
-            transfers.net.stall_timeout(),
-        )
-        .await
-        {
+        if let Err(error) = pump::write_all(&transfers.net, send, list.as_flattened()).await {
             tracing::debug!(peer = %peer.short(), error = error_chain(&error), "lists of groups were not sent");
             return;
         }
@@ -136,63 +127,33 @@ pub(crate) async fn get_ranges(
     let Ok((mut ranges, here)) = looked.await else { return };
     let mut is_here = here.iter();
     ranges.retain(|_| is_here.next().copied().unwrap_or(false));
-    if !header(transfers, &Response::Ranges { here }, send).await {
-        return;
-    }
-    let (buffers, mut filled) = mpsc::channel::<Filled>(limits::PACK_BUFFERS);
+    let bytes = ranges.iter().map(|range| range.bytes).sum();
     let store = transfers.store.clone();
-    // Ends by itself when this future is dropped: then nobody takes the buffers.
-    drop(transfers.net.tasks.blocking(move || read(&store, &ranges, &buffers)));
-    match pump::write_filled((&mut *send, &transfers.net.uplink), &mut filled, transfers.net.stall_timeout())
-        .await
-    {
-        // Fails only on a stream that is finished already.
-        Ok(()) => drop(send.finish()),
-        Err(error) => {
-            // A peer that has it from elsewhere takes no more.
-            tracing::debug!(peer = %peer.short(), error = error_chain(&error), "ranges were not sent");
-            if !matches!(error, PumpError::Stream(_)) {
-                // What was sent must not look whole. Fails only on a closed stream.
-                let _ = send.reset(STREAM_ABANDONED);
-            }
-        }
+    let read = move |sink: &mut Sink<'_>| read_ranges(&store, &ranges, sink);
+    if let Err(error) = upload::send(&transfers.net, send, &Response::Ranges { here }, bytes, read).await {
+        // This is routine: a peer stops reading once another source has delivered the data.
+        tracing::debug!(peer = %peer.short(), error = error_chain(&error), "ranges were not sent");
     }
 }
 
-fn read(store: &Store, ranges: &[PieceRange], buffers: &mpsc::Sender<Filled>) {
-    for range in ranges {
-        let part = range.offset..range.offset.saturating_add(range.bytes);
-        let done = match open(store, range.piece) {
-            Ok(read) => pump::read_all(&*read, part, buffers),
-            Err(error) => {
-                let _ = buffers.blocking_send(Err(error));
-                false
+fn read_ranges(store: &Store, ranges: &[PieceRange], sink: &mut Sink<'_>) -> Result<(), ReadFailure> {
+    for &PieceRange { piece, offset, bytes } in ranges {
+        let range = offset..offset.saturating_add(bytes);
+        let wants_more = match piece {
+            Piece::Pack(id) => {
+                let reader = store.read_pack(id)?;
+                read_range(range, sink, |at, buffer| reader.read_at(at, buffer))?
+            }
+            Piece::Fragment(id) => {
+                let reader = store.look_at_fragments()?.ok_or(FragmentError::NotFound { id })?.open(&id)?;
+                read_range(range, sink, |at, buffer| reader.read_at(at, buffer))?
             }
         };
-        if !done {
-            return;
+        if !wants_more {
+            break;
         }
     }
-}
-
-fn open(store: &Store, piece: Piece) -> Result<Box<ReadAt<'static>>, ReadFailure> {
-    match piece {
-        Piece::Pack(id) => {
-            let reader = store.read_pack(id)?;
-            Ok(Box::new(move |at, buffer| Ok(reader.read_at(at, buffer)?)))
-        }
-        Piece::Fragment(id) => {
-            let absent = || FragmentError::NotFound { id };
-            let reader = store.look_at_fragments()?.ok_or_else(absent)?.open(&id)?;
-            Ok(Box::new(move |at, buffer| Ok(reader.read_at(at, buffer)?)))
-        }
-    }
-}
-
-/// Writes an answer that raw bytes follow.
-async fn header(transfers: &Transfers, response: &Response, send: &mut SendStream) -> bool {
-    let write = frames::write(send, response, Lane::Bulk.frame_bytes_max());
-    matches!(tokio::time::timeout(transfers.net.request_timeout(), write).await, Ok(Ok(())))
+    Ok(())
 }
 
 pub(crate) async fn get_pack(
@@ -214,23 +175,17 @@ pub(crate) async fn get_pack(
         Err(_) => return,
     };
     let header = Response::Pack { bytes: reader.len() };
-    let write = frames::write(send, &header, Lane::Bulk.frame_bytes_max());
-    if !matches!(tokio::time::timeout(transfers.net.request_timeout(), write).await, Ok(Ok(()))) {
-        return;
-    }
     if part.end < reader.len() {
         // A guest waits for it, while whole packs are fetched for later. Fails only on a closed stream.
         let _ = send.set_priority(PART_PRIORITY);
     }
     let part = part.start..part.end.min(reader.len());
-    let ways = (&transfers.net.tasks, &transfers.net.uplink);
-    match pump::send(ways, reader, part, send, transfers.net.stall_timeout()).await {
-        // Fails only on a stream that is finished already.
-        Ok(()) => drop(send.finish()),
-        Err(error) => {
-            tracing::debug!(peer = %peer.short(), pack = %id.short(), error = error_chain(&error), "not sent");
-            // What was sent must not look whole. Fails only on a closed stream.
-            let _ = send.reset(STREAM_ABANDONED);
-        }
+    let bytes = part.end.saturating_sub(part.start);
+    let read = move |sink: &mut Sink<'_>| {
+        read_range(part, sink, |at, buffer| reader.read_at(at, buffer))?;
+        Ok(())
+    };
+    if let Err(error) = upload::send(&transfers.net, send, &header, bytes, read).await {
+        tracing::debug!(peer = %peer.short(), pack = %id.short(), error = error_chain(&error), "not sent");
     }
 }

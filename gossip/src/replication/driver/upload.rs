@@ -6,19 +6,16 @@ use quinn::SendStream;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Ask, Denial, Granted, Lane, Response};
 use sustain_store::error_chain;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::sync::oneshot;
 
 use super::Inlet;
 use super::pending_requests::Answer;
-use crate::limits;
-use crate::net::frames;
-use crate::net::pump;
 use crate::net::quic::STREAM_ABANDONED;
 use crate::net::responder::respond;
 use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Pack, Part};
-use crate::replication::storage::{PartList, ReplicaStore, ReplicaStoreError};
+use crate::replication::storage::{PartList, ReplicaStore};
+use crate::transfer::upload::{self, Sink};
 
 /// Answers one request.
 pub(crate) async fn give(replication: &Arc<Replication>, peer: NodeId, ask: Ask, send: &mut SendStream) {
@@ -57,30 +54,8 @@ async fn serve(
         PartList { values: Vec::new(), sheet: None }
     };
     let header = Response::Granted(Granted { range, groups: list.values, sheet: list.sheet });
-    let write = frames::write(send, &header, Lane::Bulk.frame_bytes_max());
-    let written = timeout(replication.net.request_timeout(), write).await;
-    written.map_err(|_| "the peer takes nothing")?.map_err(|error| error_chain(&error))?;
-    let (buffers, mut filled) = mpsc::channel::<Result<Vec<u8>, ReplicaStoreError>>(limits::PACK_BUFFERS);
     let depot = depot.clone();
-    // Ends by itself when this future is dropped: then nobody takes the buffers.
-    drop(replication.net.tasks.blocking(move || {
-        let mut sink = |bytes: Vec<u8>| buffers.blocking_send(Ok(bytes)).is_ok();
-        if let Err(error) = depot.read(&part, &pack, range.0..range.1, &mut sink) {
-            let _ = buffers.blocking_send(Err(error));
-        }
-    }));
-    let mut left = range.1 - range.0;
-    while let Some(buffer) = filled.recv().await {
-        let buffer = buffer.map_err(|error| error_chain(&error))?;
-        left = left.saturating_sub(buffer.len() as u64);
-        let ways = (&mut *send, &replication.net.uplink);
-        let sent = pump::write_all(ways, &buffer, replication.net.stall_timeout()).await;
-        sent.map_err(|error| error_chain(&error))?;
-    }
-    if left > 0 {
-        return Err(format!("{left} bytes could not be read here"));
-    }
-    // Fails only on a stream that is finished already.
-    let _ = send.finish();
-    Ok(())
+    let read = move |sink: &mut Sink<'_>| Ok(depot.read(&part, &pack, range.0..range.1, sink)?);
+    let sent = upload::send(&replication.net, send, &header, range.1 - range.0, read).await;
+    sent.map_err(|error| error_chain(&error))
 }
