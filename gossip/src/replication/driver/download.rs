@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use sustain_proto::NodeId;
 use sustain_proto::limits::GROUP_BYTES;
-use sustain_proto::wire::{Ask, Granted, Request as Question, Response};
+use sustain_proto::wire::{Denial, Granted, Request as Question, Response};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::Inlet;
-use super::pending_requests::refusal;
+use super::wire;
 use crate::limits;
 use crate::net::peer_score::What;
 use crate::net::pump;
 use crate::replication::driver::Replication;
-use crate::replication::logic::{Event, Message, Pack, Part, Ranges, Refusal, Request, Which};
+use crate::replication::logic::{Event, Pack, Part, Ranges, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
 use crate::transfer::download::{Rejected, write_groups};
 
@@ -32,7 +32,7 @@ pub(super) struct Errand {
 
 /// How an errand ended badly.
 enum Trouble {
-    Refused(Refusal),
+    Refused(Denial),
     /// The peer sent what it should not.
     Wrong(What, &'static str),
     Failed(String),
@@ -49,7 +49,7 @@ pub(super) async fn run(replication: Arc<Replication>, errand: Errand) {
     let (request, to) = (errand.request, errand.to);
     let event = match fetch(&replication, errand).await {
         Ok(()) => return,
-        Err(Trouble::Refused(why)) => Event::Message { from: to, message: Message::Refuse { request, why } },
+        Err(Trouble::Refused(denial)) => wire::denied(to, request, denial),
         Err(Trouble::Wrong(conduct, what)) => {
             replication.net.misbehaved(to, conduct);
             tracing::warn!(peer = %to.short(), what, "a peer sends what it should not");
@@ -65,23 +65,12 @@ pub(super) async fn run(replication: Arc<Replication>, errand: Errand) {
 
 async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Trouble> {
     let Errand { request, to, pack, part, missing, is_stuck, receiver } = errand;
-    let fragment = match part.which {
-        Which::Whole => None,
-        Which::Fragment(index) => Some(index),
-    };
-    let wants_list = receiver.is_none();
-    let question = Question::Ask(Ask {
-        pack: part.pack,
-        fragment,
-        missing: missing.iter().collect(),
-        is_stuck,
-        wants_list,
-    });
+    let question = Question::Ask(wire::ask(part, &missing, is_stuck, receiver.is_none()));
     let opened = replication.net.request_stream(to, &question, replication.net.request_timeout()).await;
     let (answer, mut stream) = opened.map_err(|error| error_chain(&error))?;
     let Granted { range, groups, sheet } = match answer {
         Response::Granted(granted) => granted,
-        Response::Denied(denial) => return Err(Trouble::Refused(refusal(denial))),
+        Response::Denied(denial) => return Err(Trouble::Refused(denial)),
         _ => return Err(Trouble::Wrong(What::Improper, "another answer")),
     };
     let bytes = pack.part_bytes(part.which);
@@ -90,8 +79,7 @@ async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Tro
     if !is_asked || !is_whole_groups {
         return Err(Trouble::Wrong(What::Improper, "bytes that were not asked for"));
     }
-    let grant = Message::Grant { request, range };
-    replication.tell(Inlet::Event(Event::Message { from: to, message: grant })).await;
+    replication.tell(Inlet::Event(wire::granted(to, request, range))).await;
     let receiver = match receiver {
         Some(receiver) => receiver,
         None => begin(replication, request, (part, bytes), PartList { values: groups, sheet }).await?,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
+use sustain_proto::wire::Denial;
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 use tokio::sync::oneshot;
 use tokio::time::MissedTickBehavior;
@@ -16,15 +17,14 @@ use super::levels::Level;
 use super::member_changes::{Roll, Standing};
 use super::pending_requests::Answers;
 use super::persistence::Next;
+use super::wire;
 use super::{BranchView, Inbox, Inlet, Opened, levels};
 use crate::limits;
 use crate::membership::Health;
 use crate::membership::driver::health::members_of;
 use crate::net::peer_score::What;
 use crate::replication::driver::Replication;
-use crate::replication::logic::{
-    Action, Branch, Catalog, Event, Message, Part, Refusal, Replicator, Request,
-};
+use crate::replication::logic::{Action, Branch, Catalog, Event, Message, Part, Replicator, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore};
 
 /// Whoever wants to receive a part, and its groups.
@@ -211,8 +211,8 @@ impl Owner {
                     return events.push_back(Event::Failed { request });
                 };
                 if self.replication.transfers.in_flight.has(&part.pack) {
-                    let refuse = Message::Refuse { request, why: Refusal::Busy };
-                    return events.push_back(Event::Message { from: to, message: refuse });
+                    // Recovery is already fetching this pack. `Busy` makes the replicator retry later.
+                    return events.push_back(wire::denied(to, request, Denial::Busy));
                 }
                 let receiver = self.receivers.get(&part).cloned();
                 let errand = Errand { request, to, pack, part, missing, is_stuck, receiver };

@@ -26,6 +26,7 @@ mod retention;
 mod signing;
 mod status;
 mod upload;
+mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,7 +7,8 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::{Ask, Denial};
 use tokio::sync::oneshot;
 
-use crate::replication::logic::{Event, Message, Pack, Part, Ranges, Refusal, Request, Which};
+use super::wire;
+use crate::replication::logic::{Event, Pack, Part, Refusal, Request};
 use crate::replication::storage::ReplicaStore;
 
 /// What a peer that asked is given.
@@ -32,23 +33,14 @@ impl Answers {
         self.last += 1;
         let request = self.last;
         self.waiting.insert((from, request), answer);
-        let which = ask.fragment.map_or(Which::Whole, Which::Fragment);
-        let mut missing = Ranges::default();
-        ask.missing.iter().for_each(|range| missing.insert(range.0, range.1));
-        let part = Part { pack: ask.pack, which };
-        Event::Message { from, message: Message::Ask { request, part, missing, is_stuck: ask.is_stuck } }
+        wire::asked(from, request, ask)
     }
 
     /// The keeper refuses.
     pub(super) fn refuse(&mut self, to: NodeId, request: Request, why: Refusal) {
-        let denial = match why {
-            Refusal::Lack { have, is_coming } => Denial::Lack { have: have.iter().collect(), is_coming },
-            Refusal::Busy => Denial::Busy,
-            Refusal::Elsewhere { nodes } => Denial::Elsewhere { nodes },
-        };
         if let Some(answer) = self.waiting.remove(&(to, request)) {
             // It fails where the peer has gone.
-            let _ = answer.send(Answer::Denied(denial));
+            let _ = answer.send(Answer::Denied(wire::denial(why)));
         }
     }
 
@@ -62,18 +54,5 @@ impl Answers {
     ) -> bool {
         let answer = Answer::Granted { depot: depot.clone(), request, pack, part, range };
         self.waiting.remove(&(to, request)).is_some_and(|waiting| waiting.send(answer).is_ok())
-    }
-}
-
-/// What a peer's denial says to the keeper.
-pub(super) fn refusal(denial: Denial) -> Refusal {
-    match denial {
-        Denial::Lack { have, is_coming } => {
-            let mut ranges = Ranges::default();
-            have.iter().for_each(|range| ranges.insert(range.0, range.1));
-            Refusal::Lack { have: ranges, is_coming }
-        }
-        Denial::Busy => Refusal::Busy,
-        Denial::Elsewhere { nodes } => Refusal::Elsewhere { nodes },
     }
 }
