@@ -228,7 +228,7 @@ impl Cluster {
         id: SnapshotId,
         progress: SharedProgress,
     ) -> Result<GatherReport, GatherError> {
-        let work = gather::gather(self.layers.transfers.clone(), id, progress, None);
+        let work = gather::gather(self.layers.transfers.clone(), id, progress);
         self.layers.net.tasks.until_stopped(work).await.unwrap_or(Err(GatherError::Cancelled { id }))
     }
 
@@ -244,7 +244,7 @@ impl Cluster {
         progress: SharedProgress,
         opened: impl FnOnce(SnapshotReader) + Send + 'static,
     ) -> Result<GatherReport, GatherError> {
-        let work = gather::gather(self.layers.transfers.clone(), id, progress, Some(Box::new(opened)));
+        let work = start::gather_and_read(self.layers.transfers.clone(), id, progress, Box::new(opened));
         self.layers.net.tasks.until_stopped(work).await.unwrap_or(Err(GatherError::Cancelled { id }))
     }
 

@@ -1,7 +1,6 @@
 //! Gathers a snapshot: asks who has what, fetches the packs from several peers at once, imports (P11, P21).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -12,7 +11,6 @@ use tokio::time::Instant;
 use crate::error::{ErrorKind, GatherError, RequestError};
 use crate::limits;
 use crate::net::peer_score::What;
-use crate::recovery::ahead::{self, Opened};
 use crate::recovery::pack_download::Gathering;
 use crate::recovery::rebuild;
 use crate::replication::driver::{BranchView, Replication};
@@ -53,20 +51,10 @@ pub(crate) async fn gather(
     transfers: Arc<Transfers>,
     id: SnapshotId,
     progress: SharedProgress,
-    opened: Option<Opened>,
 ) -> Result<GatherReport, GatherError> {
     let manifests = manifests(&transfers, id).await?;
     let (lacking, mut report) = lacking(&transfers, id, &manifests).await?;
-    let opening = async {
-        if let Some(opened) = opened {
-            ahead::open(&transfers, id, (&manifests, &lacking), opened).await;
-        }
-        std::future::pending::<Infallible>().await
-    };
-    tokio::select! {
-        fetched = fetch_packs(&transfers, id, lacking.clone(), progress, &mut report) => fetched?,
-        never = opening => match never {},
-    }
+    fetch_packs(&transfers, id, lacking, progress, &mut report).await?;
     import(&transfers, id, manifests, &mut report).await?;
     Ok(report)
 }

@@ -1,6 +1,5 @@
 //! Fetches snapshots from peers on demand.
 
-pub(crate) mod ahead;
 pub(crate) mod gather;
 mod pack_download;
 pub(crate) mod plan;

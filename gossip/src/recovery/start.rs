@@ -7,6 +7,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use sustain_proto::wire::{Request, Response};
@@ -18,6 +19,7 @@ use crate::error::GatherError;
 use crate::limits;
 use crate::recovery::gather::{self, GatherReport, Packs, boxed};
 use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
+use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Ring, Search};
 use sustain_store::error_chain;
@@ -31,8 +33,8 @@ pub struct Started {
     pub remote: Option<RemoteSnapshot>,
 }
 
-pub(crate) type Holders = BTreeMap<PackId, BTreeSet<NodeId>>;
-pub(crate) type Given = Vec<(NodeId, ForeignDirectory)>;
+type Holders = BTreeMap<PackId, BTreeSet<NodeId>>;
+type Given = Vec<(NodeId, ForeignDirectory)>;
 
 pub(crate) async fn gather_to_start(
     transfers: Arc<Transfers>,
@@ -66,6 +68,72 @@ pub(crate) async fn gather_to_start(
     gather::fetch_packs(&transfers, id, left, Arc::new(NoProgress), &mut report).await?;
     gather::import(&transfers, id, manifests, &mut report).await?;
     Ok(Started { report, remote: None })
+}
+
+/// Gathers a snapshot, and passes a reader to `opened` while the packs are still arriving. See [`open_ahead`].
+pub(crate) async fn gather_and_read(
+    transfers: Arc<Transfers>,
+    id: SnapshotId,
+    progress: SharedProgress,
+    opened: Opened,
+) -> Result<GatherReport, GatherError> {
+    let manifests = gather::manifests(&transfers, id).await?;
+    let (lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;
+    let opening = async {
+        open_ahead(&transfers, id, (&manifests, &lacking), opened).await;
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        fetched = gather::fetch_packs(&transfers, id, lacking.clone(), progress, &mut report) => fetched?,
+        never = opening => match never {},
+    }
+    gather::import(&transfers, id, manifests, &mut report).await?;
+    Ok(report)
+}
+
+/// Is given the snapshot when it can be opened, at most once.
+pub(crate) type Opened = Box<dyn FnOnce(SnapshotReader) + Send>;
+
+/// Hands over the snapshot as soon as its indexes are here, while somebody else fetches its packs. It never does where
+/// little is lacking, or a pack is only to be had as fragments; nor if something is wrong, which shows in the end.
+pub(crate) async fn open_ahead(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+    (manifests, lacking): (&[Vec<u8>], &Packs),
+    opened: Opened,
+) {
+    if lacking.values().map(|pack| pack.bytes).sum::<u64>() < limits::OPENED_AHEAD_BYTES_MIN {
+        return;
+    }
+    let Ok((holders, _)) = ask_all(&mut Search::new(Ring::All), transfers, id, lacking).await else { return };
+    if holders.len() < lacking.len() {
+        return;
+    }
+    let Some(given) = directories(transfers, lacking, &holders, &BTreeSet::new()).await else { return };
+    let directories: Vec<ForeignDirectory> = given.into_iter().map(|(_, directory)| directory).collect();
+    loop {
+        let (store, manifests, directories) =
+            (transfers.store.clone(), manifests.to_vec(), directories.clone());
+        let partial = transfers
+            .net
+            .tasks
+            .blocking(move || store.open_partial(&manifests, &directories, Later::Packs))
+            .await;
+        let mut awaited: Packs = match partial {
+            Ok(Ok(Partial::Open(reader))) => return opened(*reader),
+            Ok(Ok(Partial::Lacking(packs))) => packs.into_iter().map(|pack| (pack.id, pack)).collect(),
+            Ok(Err(error)) => {
+                tracing::debug!(error = error_chain(&error), "a snapshot is only opened when it is here");
+                return;
+            }
+            Err(_) => return,
+        };
+        while !awaited.is_empty() {
+            tokio::time::sleep(limits::OPENED_AHEAD_LOOK).await;
+            let Ok(left) = gather::not_here(transfers, id, awaited).await else { return };
+            awaited = left;
+        }
+    }
 }
 
 /// Who has each of these packs whole. What nobody has is made of fragments, and is lacking no more. Where there are too
@@ -156,7 +224,7 @@ async fn open(
 
 /// Asks all peers, until somebody has said of each pack that it has it, or those of the search's ring have replied. How
 /// many have answered, too.
-pub(crate) async fn ask_all(
+async fn ask_all(
     search: &mut Search,
     transfers: &Arc<Transfers>,
     id: SnapshotId,
@@ -182,7 +250,7 @@ pub(crate) async fn ask_all(
 
 /// The directories of packs, each from a peer that is not suspected; none if one is not to be had, or they are too many
 /// to keep.
-pub(crate) async fn directories(
+async fn directories(
     transfers: &Arc<Transfers>,
     packs: &Packs,
     holders: &Holders,

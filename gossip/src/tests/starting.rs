@@ -9,7 +9,7 @@ use sustain_store::{DirectoryTarget, ForeignError, NoProgress, ReadError};
 use super::gathering::{copy, silent};
 use super::harness::{self, TestNode};
 use crate::recovery::remote::{PartError, RemoteSnapshot, fetch_from};
-use crate::recovery::{ahead, gather};
+use crate::recovery::{gather, start};
 use crate::{Cluster, ErrorKind, GatherReport, Started, Tuning};
 
 const CHUNK: usize = sustain_proto::limits::CHUNK_BYTES;
@@ -255,7 +255,7 @@ async fn a_snapshot_is_opened_while_somebody_fetches_its_packs() {
     let (lacking, _) = gather::lacking(transfers, id, &manifests).await.unwrap();
     let (sender, opened) = tokio::sync::oneshot::channel();
     let handed_over = Box::new(move |reader| sender.send(reader).unwrap());
-    let opening = ahead::open(transfers, id, (&manifests, &lacking), handed_over);
+    let opening = start::open_ahead(transfers, id, (&manifests, &lacking), handed_over);
     // The last ones, which have the indexes, and none of the disk's.
     let lists = manifests.iter().map(|bytes| Manifest::decode(bytes).unwrap().1.packs);
     let last: gather::Packs = lists.map(|packs| *packs.last().unwrap()).map(|pack| (pack.id, pack)).collect();
