@@ -82,9 +82,7 @@ pub(crate) async fn run(
         let pause = Duration::from_millis(swim.wake_ms().saturating_sub(membership.net.now_ms()));
         let (actions, is_new) = tokio::select! {
             () = tokio::time::sleep(pause) => {
-                // Who is shut out is not dead, though nobody may hear it.
-                let is_here = |node: &NodeId| membership.net.reach.reachable(node) || membership.net.shut_out(node).is_some();
-                let is_new = circle.tick(membership.net.now_ms(), is_here);
+                let is_new = circle.tick(membership.net.now_ms(), |node| membership.keeps_place(node));
                 (swim.tick(membership.net.now_ms()), is_new)
             }
             event = events.recv() => {

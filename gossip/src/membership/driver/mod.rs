@@ -21,8 +21,8 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use super::neighbour_view::NeighbourView;
 use super::probe::ProbeTable;
 use super::roster::{RemovedNode, Roster};
-use super::swim::Swim;
 use super::swim::config::SwimConfig;
+use super::swim::{Health, Swim};
 use crate::config::Peer;
 use crate::error::StartError;
 use crate::identity::random;
@@ -105,6 +105,20 @@ impl Membership {
         net.tasks.spawn(registry::compare(membership.clone()));
         debug_assert!(members.len() <= limits::ROSTER_NODES_MAX);
         Ok(membership)
+    }
+
+    /// Whether the replicator may count on a member: SWIM has not declared it down, or it answers this node's probes.
+    pub(crate) fn is_alive(&self, node: &NodeId) -> bool {
+        *node == self.net.id
+            || self.healths.view(node).is_some_and(|(health, _)| health != Health::Down)
+            || self.net.reach.reachable(node)
+    }
+
+    /// Whether a member that SWIM has declared down keeps its place among the neighbours.
+    ///
+    /// Unlike [`is_alive`](Self::is_alive), this includes banned peers: they are silent, but not dead.
+    fn keeps_place(&self, node: &NodeId) -> bool {
+        self.net.reach.reachable(node) || self.net.shut_out(node).is_some()
     }
 
     /// This node's neighbours in the overlay, as it is now.

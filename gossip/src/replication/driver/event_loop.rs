@@ -20,7 +20,6 @@ use super::persistence::Next;
 use super::wire;
 use super::{BranchView, Inbox, Inlet, Opened, levels};
 use crate::limits;
-use crate::membership::Health;
 use crate::membership::driver::health::members_of;
 use crate::net::peer_score::What;
 use crate::replication::driver::Replication;
@@ -236,20 +235,9 @@ impl Owner {
     }
 
     fn look_at_members(&mut self) {
-        let replication = &self.replication;
-        let is_alive = |node: &NodeId| {
-            let health = replication.membership.healths.view(node).map(|(health, _)| health);
-            *node == replication.net.id
-                || health.is_some_and(|health| health != Health::Down)
-                || replication.net.reach.reachable(node)
-        };
-        let standing: Standing = members_of(&replication.membership)
-            .into_iter()
-            .map(|(node, label)| {
-                let is_alive = is_alive(&node);
-                (node, (label, is_alive))
-            })
-            .collect();
+        let membership = &self.replication.membership;
+        let with_liveness = |(node, label)| (node, (label, membership.is_alive(&node)));
+        let standing: Standing = members_of(membership).into_iter().map(with_liveness).collect();
         for event in self.roll.changes(standing) {
             self.handle(event);
         }
