@@ -32,7 +32,7 @@ fn an_unmergeable_branch_is_kept_until_it_is_declared_lost() {
     // Without traffic of its own the second primary would adopt the branch of the first.
     cluster.wait("a count", || cluster.ask(second as u8, "/count"));
     cluster.spawn(first as u8);
-    // The first primary's last snapshot, once the second has resumed from an older one and learned of it.
+    // Wait until the second primary, which resumed from an older snapshot, has the first one's very last.
     let lost = cluster.wait("the first primary's unreplicated snapshot", || {
         let log = cluster.at(second, &["log", "counter"])?;
         let all = log.as_array()?;
@@ -41,7 +41,10 @@ fn an_unmergeable_branch_is_kept_until_it_is_declared_lost() {
             all.iter().filter(|one| counter(one) == Some(2)).filter_map(|one| one["seq"].as_u64()).min()?;
         let mut alone =
             all.iter().filter(|one| counter(one) == Some(1) && one["seq"].as_u64() >= Some(begun));
-        alone.next_back()?["id"].as_str().map(str::to_owned)
+        let last = alone.next_back()?;
+        let own = cluster.at(first, &["log", "counter"])?;
+        let newest = own.as_array()?.iter().rfind(|one| counter(one) == Some(1))?;
+        last["id"].as_str().filter(|id| newest["id"] == *id).map(str::to_owned)
     });
 
     cluster.wait("the restarted node to learn of the primary", || {
