@@ -7,6 +7,7 @@ use std::process::Command;
 use sustain_testkit::example::copy_example;
 
 use crate::cluster::Cluster;
+use crate::resource_limits::add_table;
 use crate::support::{Bench, PROGRAM, files_below, processes_with, run_of, snapctl};
 
 /// Installs the programs of `testdata/command-example`.
@@ -183,9 +184,15 @@ fn an_unrestorable_snapshot_is_skipped_for_the_previous_one() {
     std::fs::copy(programs.join("stop"), programs.join("snapshot")).unwrap();
     std::fs::write(programs.join("snapshot"), CORRUPTING_SNAPSHOT).unwrap();
     std::fs::write(programs.join("restore"), CHECKING_RESTORE).unwrap();
-    let cluster = start(&programs);
+    let mut cluster = planned(&programs);
+    for node in 0..4 {
+        // After all nodes have failed, none stands for election until its penalty ends, by default after 30 s.
+        add_table(&cluster, node, "[timing]\npenalty-ms = 8000");
+        cluster.spawn(node as u8);
+    }
     let primary = cluster.server(None);
     let (counted, id) = count_durably(&cluster, primary);
+
     std::fs::write(programs.join("spoil"), "").unwrap();
     let refused = || cluster.log(primary).contains("nothing more is taken").then_some(());
     cluster.wait("the snapshot after the garbage to fail", refused);

@@ -1,9 +1,11 @@
 //! Round trips through a standalone store. Files are restored bit for bit, also after kills and corruption.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::process::Stdio;
 use std::time::Duration;
+
+use rustix::fs::{SeekFrom, seek};
 
 use crate::support::{Bench, files_below, noise, pack_of, patch, snapctl};
 
@@ -38,8 +40,29 @@ fn a_sparse_gigabyte_is_restored_sparse() {
     assert!(pushed["bytes_new"].as_u64().unwrap() < 300_000, "{pushed}");
     let out = bench.gather("sparse@latest", "out").join("ram");
     assert!(fs::metadata(&out).unwrap().blocks() * 512 < 8 << 20, "zeros were written");
-    let same = std::process::Command::new("cmp").arg(&path).arg(&out).status().unwrap();
-    assert!(same.success());
+    let files = [path, out].map(|path| fs::File::open(path).unwrap());
+    assert_eq!(files[1].metadata().unwrap().len(), 1 << 30);
+    // Holes read as zeros, so the files are equal if they agree wherever either has data.
+    for file in &files {
+        let mut end = 0;
+        while let Some(start) = next_data(file, end) {
+            end = seek(file, SeekFrom::Hole(start)).unwrap();
+            let [pushed, gathered] = files.each_ref().map(|file| {
+                let mut bytes = vec![0; (end - start) as usize];
+                file.read_exact_at(&mut bytes, start).unwrap();
+                bytes
+            });
+            assert!(pushed == gathered, "the files differ in {start}..{end}");
+        }
+        assert_eq!(end, 1 << 30);
+    }
+}
+
+fn next_data(file: &fs::File, offset: u64) -> Option<u64> {
+    match seek(file, SeekFrom::Data(offset)) {
+        Err(rustix::io::Errno::NXIO) => None,
+        result => Some(result.unwrap()),
+    }
 }
 
 #[test]

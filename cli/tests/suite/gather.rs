@@ -92,10 +92,12 @@ fn a_gather_resumes_after_its_node_was_killed() {
 #[test]
 fn an_interrupted_gather_also_stops_at_the_node() {
     let bench = Bench::new();
-    let ram = bench.write("ram", &noise(7, 160 * MIB));
+    let ram = bench.write("ram", &noise(7, 48 * MIB));
     let mut cluster = Cluster::planned(3, &[]);
     // Without this quota the node would fetch the snapshot as a replica.
     share(&cluster, 2, "storage = \"64B\"");
+    // The upload limit makes the gather last for seconds.
+    share(&cluster, 1, "upload = \"12MiB\"");
     (0..2).for_each(|node| cluster.spawn(node));
     let snapshot = push(&cluster, &ram);
     wait_for_copies(&cluster, 1..2, &snapshot);
@@ -109,7 +111,7 @@ fn an_interrupted_gather_also_stops_at_the_node() {
         let mut command = snapctl();
         command.args(["gather", &snapshot, "--to"]).arg(&out).arg("--config").arg(cluster.config(2));
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        while child.try_wait().unwrap().is_none() && bytes_in(&store.join("incoming")) < 20 << 20 {
+        while child.try_wait().unwrap().is_none() && bytes_in(&store.join("incoming")) < 4 << 20 {
             std::thread::sleep(Duration::from_millis(2));
         }
         let pid = rustix::process::Pid::from_child(&child);
@@ -176,10 +178,10 @@ fn the_newest_complete_snapshot_is_gathered_and_skipped_ones_are_reported() {
 #[test]
 fn an_empty_node_gathers_the_latest_snapshot_and_reports_progress() {
     let bench = Bench::new();
-    let ram = bench.write("ram", &noise(6, 96 * MIB));
+    let ram = bench.write("ram", &noise(6, 36 * MIB));
     let mut cluster = Cluster::planned(3, &[]);
     // The upload limit leaves time for progress events.
-    share(&cluster, 1, "upload = \"32MiB\"");
+    share(&cluster, 1, "upload = \"12MiB\"");
     (0..2).for_each(|node| cluster.spawn(node));
     let snapshot = push(&cluster, &ram);
     wait_for_copies(&cluster, 1..2, &snapshot);

@@ -1,4 +1,4 @@
-//! `snapctl demo`: two concurrent runs, and an interrupted one. None leaves processes or files behind.
+//! `snapctl demo`: complete, concurrent and interrupted runs. None leaves processes or files behind.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -35,10 +35,10 @@ fn assert_nothing_is_left(temporary: &Path, service: &str) {
     assert!(left.is_empty(), "files are left over: {left:?}");
 }
 
-#[test]
-fn guest_two_concurrent_demos_resume_from_the_durable_snapshot_and_clean_up() {
+/// Runs one demo per service concurrently. Each must resume from its durable snapshot and clean up.
+fn run_demos(services: &[&str]) {
     let temporary = tempfile::tempdir().unwrap();
-    let demos = ["one", "two"].map(|service| start_demo(temporary.path(), service));
+    let demos: Vec<_> = services.iter().map(|service| start_demo(temporary.path(), service)).collect();
     for demo in demos {
         let output = demo.wait_with_output().unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();
@@ -58,25 +58,44 @@ fn guest_two_concurrent_demos_resume_from_the_durable_snapshot_and_clean_up() {
         }
         assert!(events.iter().any(|event| event["event"] == "kill"), "{printed}");
     }
-    assert_nothing_is_left(temporary.path(), "one");
-    assert_nothing_is_left(temporary.path(), "two");
+    services.iter().for_each(|service| assert_nothing_is_left(temporary.path(), service));
 }
 
 #[test]
-fn guest_ctrl_c_stops_the_demo_and_cleans_up() {
+fn guest_demo_resumes_from_the_durable_snapshot_and_cleans_up() {
+    run_demos(&["single"]);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn guest_long_two_concurrent_demos_resume_and_clean_up() {
+    run_demos(&["one", "two"]);
+}
+
+/// Two demos run at once, which also shows that their addresses and files do not collide.
+#[test]
+fn guest_ctrl_c_stops_concurrent_demos_and_cleans_up() {
     let temporary = tempfile::tempdir().unwrap();
-    let mut demo = start_demo(temporary.path(), "interrupted");
+    let services = ["first-interrupted", "second-interrupted"];
+    let demos = services.map(|service| (service, start_demo(temporary.path(), service)));
+    std::thread::scope(|scope| {
+        for (service, demo) in demos {
+            scope.spawn(move || interrupt(service, demo));
+        }
+    });
+    services.iter().for_each(|service| assert_nothing_is_left(temporary.path(), service));
+}
+
+fn interrupt(service: &str, mut demo: Child) {
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();
     // After the first snapshot, everything exists that could be left behind.
     let taken = lines.any(|line| line.unwrap().contains("\"event\":\"snapshot\""));
     assert!(taken, "the demo ended before its first snapshot");
-    assert!(!processes_with("sustain:interrupted").is_empty(), "no QEMU carries the service's name");
-    let pid = Pid::from_raw(i32::try_from(demo.id()).unwrap()).unwrap();
-    kill_process(pid, Signal::INT).unwrap();
+    assert!(!processes_with(&format!("sustain:{service}")).is_empty(), "no QEMU carries the service's name");
+    kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
     // Keep reading, so that the demo does not block on a full pipe.
     for line in lines {
         line.unwrap();
     }
     assert_eq!(demo.wait().unwrap().code(), Some(130));
-    assert_nothing_is_left(temporary.path(), "interrupted");
 }

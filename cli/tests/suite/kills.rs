@@ -78,7 +78,8 @@ fn a_killed_gather_leaves_no_partial_file() {
     let arguments = ["gather", "s@latest", "--to", out.to_str().unwrap()];
     let mut early = 0;
     for round in 0..rounds() {
-        let done = killed(&bench, &arguments, delay(round + 900, 200));
+        // The bound rises from 20 to 200 ms, so that some kills come early enough on any machine.
+        let done = killed(&bench, &arguments, delay(round + 900, 20 * (round % 10 + 1)));
         early += u64::from(!done);
         for name in names(&out) {
             // A file is complete before it gets its hidden name. The next gather removes such a file.

@@ -242,6 +242,8 @@ fn a_frozen_node_catches_up() {
     world.wait_durable(0);
     world.cluster.signal(2, Signal::STOP);
     world.wait_reachable(0, 2);
+    // The tests that expect no suspicion rely on this log line.
+    world.cluster.wait("the suspicion in the log", || world.has_suspected_a_peer().then_some(()));
     world.push(0, "files", 400_000);
     world.wait_durable(0);
     world.cluster.signal(2, Signal::CONT);
