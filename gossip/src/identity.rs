@@ -45,10 +45,10 @@ impl std::fmt::Debug for NodeKey {
 #[non_exhaustive]
 pub enum KeyError {
     /// The system gives no random bytes.
-    #[error("the system gives no random bytes for a new key")]
+    #[error("cannot generate a key: the system's random number generator failed")]
     Random,
     /// There is a file already.
-    #[error("{path} exists already; a key is never overwritten")]
+    #[error("{path} already exists; a key is never overwritten")]
     Exists {
         /// The file.
         path: PathBuf,
@@ -70,13 +70,13 @@ pub enum KeyError {
         source: CodecError,
     },
     /// The two halves of the key don't belong together.
-    #[error("key file {path} is damaged: its public half is not that of its secret half")]
+    #[error("key file {path} is damaged: the public key does not match the private key")]
     Damaged {
         /// The file.
         path: PathBuf,
     },
     /// The disk fails.
-    #[error("can't {action} key file {path}")]
+    #[error("cannot {action} key file {path}")]
     Disk {
         /// What was being done.
         action: &'static str,
@@ -149,7 +149,7 @@ impl NodeKey {
         removed.map_err(disk("write"))?;
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = folder.unwrap_or_else(|| Path::new("."));
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(disk("sync the folder of"))
+        File::open(folder).and_then(|folder| folder.sync_all()).map_err(disk("sync the directory of"))
     }
 
     /// Reads a key file, which nobody but its owner may be able to use.

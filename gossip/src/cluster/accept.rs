@@ -46,18 +46,18 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
     let connecting = match incoming.accept() {
         Ok(connecting) => connecting,
         Err(error) => {
-            tracing::debug!(%address, %error, "a call was refused");
+            tracing::debug!(%address, %error, "inbound connection refused");
             return;
         }
     };
     let connection = match tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            tracing::debug!(%address, %error, "a call was refused");
+            tracing::debug!(%address, %error, "inbound connection refused");
             return;
         }
         Err(_) => {
-            tracing::debug!(%address, "a caller did not finish its handshake");
+            tracing::debug!(%address, "inbound handshake timed out");
             return;
         }
     };
@@ -81,7 +81,7 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
     }
     // Held until here, so that it also bounds the calls that wait for the check above.
     drop(permit);
-    tracing::debug!(peer = %peer.short(), ?lane, version, "a peer has connected");
+    tracing::debug!(peer = %peer.short(), ?lane, version, "peer connected");
     layers.net.served.replace(peer, lane, Call { number, connection: connection.clone() });
     // It may have been removed or shut out just before it was there to be closed.
     if refuse(layers, peer, &connection) {

@@ -76,10 +76,10 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
         }
         Ok(Ok(message)) => layers.handler.message(peer, message),
         Ok(Err(error)) => {
-            tracing::debug!(peer = %peer.short(), %error, "a message was refused");
+            tracing::debug!(peer = %peer.short(), %error, "message rejected");
             blame(&layers.net, peer, &error);
         }
-        Err(_) => tracing::debug!(peer = %peer.short(), "a message did not arrive whole"),
+        Err(_) => tracing::debug!(peer = %peer.short(), "timed out reading a message"),
     }
 }
 
@@ -98,7 +98,7 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
     let response = match request {
         Request::Claim { term, .. } | Request::Favour { term, .. } if term.node != peer => {
             layers.net.misbehaved(peer, What::Impostor);
-            Response::refused("the term names another node")
+            Response::refused("the term belongs to another node")
         }
         Request::Roster { nonce, hashes } => layers.membership.registry.answer(nonce, hashes),
         request => layers.handler.control(peer, request).await,

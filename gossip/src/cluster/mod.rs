@@ -350,7 +350,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<Reply, RequestError> {
         let (net, request) = (&self.layers.net, AnyRequest::Call(service, call));
-        let exchange = Exchange { to, what: "a call about a service" };
+        let exchange = Exchange { to, what: "a service call" };
         if request.lane() != Lane::Control {
             return Err(RequestError::Raw { what: exchange.what });
         }
@@ -387,7 +387,10 @@ impl Cluster {
             endpoint.close(quic::CLOSE_LEAVING, b"leaving");
         }
         if !self.layers.net.tasks.stop(limits::SHUTDOWN_TIMEOUT).await {
-            tracing::warn!(cluster = self.layers.net.cluster, "some work with the store is still going on");
+            tracing::warn!(
+                cluster = self.layers.net.cluster,
+                "store operations are still running at shutdown"
+            );
         }
         // What was dialled or admitted meanwhile.
         self.say_goodbye();
@@ -408,7 +411,7 @@ impl Cluster {
     #[cfg(test)]
     pub(crate) fn break_off(&self) {
         if let Some(endpoint) = self.say_goodbye() {
-            endpoint.close(quic::CLOSE_LEAVING, b"broken off");
+            endpoint.close(quic::CLOSE_LEAVING, b"aborted");
         }
     }
 

@@ -58,7 +58,7 @@ async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut re
         }
     };
     if let Response::Refused { reason } = &response {
-        tracing::debug!(peer = %peer.short(), reason, "a request was refused");
+        tracing::debug!(peer = %peer.short(), reason, "request refused");
     }
     respond(Lane::Bulk, &mut send, &response).await;
 }
@@ -66,5 +66,5 @@ async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut re
 /// Runs work with the store on a thread that may block.
 async fn blocking(layers: &Layers, work: impl FnOnce() -> Response + Send + 'static) -> Response {
     let done = layers.net.tasks.blocking(work).await;
-    done.unwrap_or_else(|_| Response::refused("the work with the store was interrupted"))
+    done.unwrap_or_else(|_| Response::refused("the store operation was interrupted"))
 }

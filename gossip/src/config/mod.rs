@@ -91,7 +91,7 @@ impl ClusterConfig {
                 return refuse("another peer has the same address");
             }
             if peer.address.port() == 0 || peer.address.ip().is_unspecified() {
-                return refuse("its address can't be called");
+                return refuse("its address cannot be dialled");
             }
         }
         Ok(())
@@ -147,6 +147,6 @@ mod tests {
         assert!(check(twice).unwrap_err().contains("same key"));
         let twice = vec![peer(&other, "127.0.0.1:1"), peer(&third, "127.0.0.1:1")];
         assert!(check(twice).unwrap_err().contains("same address"));
-        assert!(check(vec![peer(&other, "127.0.0.1:0")]).unwrap_err().contains("can't be called"));
+        assert!(check(vec![peer(&other, "127.0.0.1:0")]).unwrap_err().contains("cannot be dialled"));
     }
 }

@@ -95,9 +95,9 @@ impl Tuning {
         let rule = "it must be above keep-alive-ms and at most an hour";
         let fits = self.idle_timeout_ms > self.keep_alive_ms && self.idle_timeout_ms <= 3_600_000;
         ensure("idle-timeout-ms", self.idle_timeout_ms, fits, rule)?;
-        let rule = "it must be retry-ms-min or more";
+        let rule = "it must be at least retry-ms-min";
         ensure("retry-ms-max", self.retry_ms_max, self.retry_ms_max >= self.retry_ms_min, rule)?;
-        let rule = "it must be 2 or more, or the overlay falls apart";
+        let rule = "it must be at least 2 to keep the overlay connected";
         ensure("neighbours", self.neighbours as u64, self.neighbours >= 2, rule)
     }
 }

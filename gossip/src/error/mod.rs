@@ -50,10 +50,10 @@ impl From<sustain_store::ErrorKind> for ErrorKind {
 #[non_exhaustive]
 pub enum StartError {
     /// A setting can't work.
-    #[error("the cluster's settings can't work")]
+    #[error("invalid cluster settings")]
     Tuning(#[from] TuningError),
     /// The list of peers contradicts itself.
-    #[error("peer {name} can't be used: {reason}")]
+    #[error("invalid peer {name}: {reason}")]
     Peer {
         /// The peer's name.
         name: String,
@@ -61,7 +61,7 @@ pub enum StartError {
         reason: &'static str,
     },
     /// Too many peers.
-    #[error("a cluster has at most {max} peers, this one has {found}")]
+    #[error("a cluster supports at most {max} peers, but {found} are configured")]
     TooManyPeers {
         /// The limit.
         max: usize,
@@ -69,7 +69,7 @@ pub enum StartError {
         found: usize,
     },
     /// The UDP port can't be had.
-    #[error("can't listen on UDP {address}")]
+    #[error("cannot listen on UDP {address}")]
     Listen {
         /// Where.
         address: SocketAddr,
@@ -77,13 +77,13 @@ pub enum StartError {
         source: io::Error,
     },
     /// TLS can't be set up.
-    #[error("can't set up the node's identity")]
+    #[error("cannot set up the node's identity")]
     Tls(#[from] TlsError),
     /// The roster can't be read.
-    #[error("can't use the node's roster")]
+    #[error("cannot load or save the roster")]
     RosterFile(#[from] RosterFileError),
     /// What the node says of itself is refused.
-    #[error("can't make the node's roster")]
+    #[error("cannot create the roster")]
     Roster(#[from] RosterError),
     /// The node was removed from the cluster.
     #[error("this node was removed from the cluster by {by}")]
@@ -95,10 +95,10 @@ pub enum StartError {
     #[error("a cluster must be started inside a tokio runtime")]
     NoRuntime,
     /// The system gives no random bytes.
-    #[error("the system gives no random bytes")]
+    #[error("the system's random number generator failed")]
     Random,
     /// What the node keeps for its cluster can't be read.
-    #[error("can't use what the node keeps for its cluster")]
+    #[error("cannot open the replica store")]
     Depot(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -125,13 +125,13 @@ pub enum MembershipError {
     #[error(transparent)]
     Roster(RosterError),
     /// It can't be kept.
-    #[error("can't keep what has changed")]
+    #[error("cannot save the membership change")]
     File(#[from] RosterFileError),
     /// A peer can't be begun with.
-    #[error("can't begin with a node")]
+    #[error("cannot add the peer")]
     Start(#[from] StartError),
     /// There are too many invitations.
-    #[error("{max} invitations are open already; they end when they are used or expire")]
+    #[error("{max} invitations are already open; use one or wait for one to expire")]
     TooManyInvitations {
         /// The limit.
         max: usize,
@@ -169,7 +169,7 @@ pub enum RequestError {
     #[error("this node is leaving the cluster")]
     Stopped,
     /// No connection.
-    #[error("can't reach node {}: {reason}", node.short())]
+    #[error("cannot reach node {}: {reason}", node.short())]
     Unreachable {
         /// The node.
         node: NodeId,
@@ -185,7 +185,7 @@ pub enum RequestError {
         mismatch: String,
     },
     /// The peer speaks an older version of the wire, which has no such request.
-    #[error("node {} speaks version {version} of the wire, which has no {what}", node.short())]
+    #[error("node {} uses wire version {version}, which does not support {what}", node.short())]
     Unspoken {
         /// The node.
         node: NodeId,
@@ -195,7 +195,7 @@ pub enum RequestError {
         version: u16,
     },
     /// No answer in time.
-    #[error("node {} gave no answer to {what} in {timeout_ms} ms", node.short())]
+    #[error("node {} gave no answer to {what} within {timeout_ms} ms", node.short())]
     Timeout {
         /// The node.
         node: NodeId,
@@ -205,7 +205,7 @@ pub enum RequestError {
         timeout_ms: u64,
     },
     /// The connection broke on the way.
-    #[error("the connection to node {} broke during {what}: {reason}", node.short())]
+    #[error("the connection to node {} failed during {what}: {reason}", node.short())]
     Broken {
         /// The node.
         node: NodeId,
@@ -215,7 +215,7 @@ pub enum RequestError {
         reason: String,
     },
     /// The peer says no.
-    #[error("node {} refuses {what}: {reason}", node.short())]
+    #[error("node {} refused {what}: {reason}", node.short())]
     Refused {
         /// The node.
         node: NodeId,
@@ -225,7 +225,7 @@ pub enum RequestError {
         reason: String,
     },
     /// What came is no answer to what was asked.
-    #[error("node {} gave no proper answer to {what}: {reason}", node.short())]
+    #[error("node {} sent an invalid response to {what}: {reason}", node.short())]
     Improper {
         /// The node.
         node: NodeId,
@@ -235,7 +235,7 @@ pub enum RequestError {
         reason: String,
     },
     /// The request doesn't fit a frame.
-    #[error("{what} can't be sent")]
+    #[error("cannot send {what}")]
     Unsendable {
         /// What was asked.
         what: &'static str,
@@ -243,13 +243,13 @@ pub enum RequestError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// Requests that raw bytes follow have calls of their own.
-    #[error("{what} can't be sent as a plain request: raw bytes belong to it")]
+    #[error("cannot send {what} as a plain request: it carries raw bytes")]
     Raw {
         /// What was asked.
         what: &'static str,
     },
     /// This node's own disk fails while it sends.
-    #[error("can't read what {what} needs from this node's store")]
+    #[error("cannot read the data for {what} from the local store")]
     Store {
         /// What was asked.
         what: &'static str,
@@ -280,7 +280,7 @@ impl RequestError {
 #[non_exhaustive]
 pub enum GatherError {
     /// No node could be asked.
-    #[error("can't gather snapshot {}: no other node can be reached", id.short())]
+    #[error("cannot gather snapshot {}: no other node is reachable", id.short())]
     NoPeers {
         /// The snapshot.
         id: SnapshotId,
@@ -295,7 +295,7 @@ pub enum GatherError {
     },
     /// Packs that no node which answered has.
     #[error(
-        "{} of the packs of snapshot {} are on none of {asked} reachable nodes, the first is {}",
+        "{} of the packs of snapshot {} are on none of {asked} reachable nodes; the first is {}",
         missing.len(), id.short(), missing.first().map_or_else(String::new, PackId::short)
     )]
     Missing {
@@ -308,7 +308,7 @@ pub enum GatherError {
     },
     /// Packs whose holders went away or stalled again and again.
     #[error(
-        "{} of the packs of snapshot {} could not be fetched, the first is {}: {reason}",
+        "{} of the packs of snapshot {} could not be fetched; the first is {}: {reason}",
         missing.len(), id.short(), missing.first().map_or_else(String::new, PackId::short)
     )]
     Unreachable {
@@ -321,7 +321,7 @@ pub enum GatherError {
     },
     /// Packs of which every node that has them sends wrong bytes.
     #[error(
-        "{} of the packs of snapshot {} are damaged on every reachable node, the first is {}",
+        "{} of the packs of snapshot {} are damaged on every reachable node; the first is {}",
         damaged.len(), id.short(), damaged.first().map_or_else(String::new, PackId::short)
     )]
     Damaged {
@@ -332,8 +332,8 @@ pub enum GatherError {
     },
     /// A pack that no node which answered has whole, and of which there are too few fragments.
     #[error(
-        "pack {} of snapshot {} is on none of {asked} reachable nodes, and {found} different fragments of it are, \
-         where {} are needed",
+        "pack {} of snapshot {} is on none of {asked} reachable nodes and cannot be rebuilt: found {found} \
+         distinct fragments, need {}",
         pack.short(), id.short(), needed.map_or_else(|| "some".to_owned(), |needed| needed.to_string())
     )]
     TooFew {
@@ -349,7 +349,7 @@ pub enum GatherError {
         asked: usize,
     },
     /// The store here can't take it.
-    #[error("can't {action} of snapshot {}", id.short())]
+    #[error("cannot {action} of snapshot {}", id.short())]
     Store {
         /// The snapshot.
         id: SnapshotId,
@@ -386,7 +386,7 @@ impl GatherError {
 
 /// Why a chunk can't be had now.
 #[derive(Debug, thiserror::Error)]
-#[error("no peer gives chunk {} of pack {}: {reason}", chunk.short(), pack.short())]
+#[error("no peer supplied chunk {} of pack {}: {reason}", chunk.short(), pack.short())]
 pub struct ChunkError {
     /// The chunk.
     pub chunk: ChunkId,
@@ -401,13 +401,13 @@ pub struct ChunkError {
 #[non_exhaustive]
 pub enum TlsError {
     /// No certificate could be made.
-    #[error("can't make a certificate from the node key")]
+    #[error("cannot create a certificate from the node key")]
     Certificate(#[from] rcgen::Error),
     /// TLS refuses the key or the settings.
-    #[error("can't set up TLS with the node key")]
+    #[error("cannot set up TLS with the node key")]
     Setup(#[from] rustls::Error),
     /// The crypto provider lacks what QUIC begins with.
-    #[error("the TLS library lacks the cipher that QUIC begins with")]
+    #[error("the TLS library lacks QUIC's initial cipher suite")]
     Cipher(#[from] NoInitialCipherSuite),
 }
 

@@ -13,10 +13,10 @@ pub enum RosterError {
     #[error(transparent)]
     Statement(#[from] StatementError),
     /// The details that it gives are none.
-    #[error("a node's details are refused")]
+    #[error("invalid node details")]
     Details(#[from] DetailsError),
     /// It is signed by a node that nobody has admitted.
-    #[error("a statement is signed by {signer}, which nobody has admitted", signer = signer.short())]
+    #[error("a statement is signed by {signer}, which was never admitted", signer = signer.short())]
     Stranger {
         /// The signer.
         signer: NodeId,
@@ -36,10 +36,10 @@ pub enum RosterError {
         node: NodeId,
     },
     /// A node can't remove itself: whom it has admitted would go with it.
-    #[error("a node can't remove itself from the cluster")]
+    #[error("a node cannot remove itself from the cluster")]
     Itself,
     /// The node is no member.
-    #[error("node {node} is no member of the cluster", node = node.short())]
+    #[error("node {node} is not a member of the cluster", node = node.short())]
     NoMember {
         /// The node.
         node: NodeId,
@@ -51,13 +51,13 @@ pub enum RosterError {
 #[non_exhaustive]
 pub enum StatementError {
     /// It has no encoding.
-    #[error("a statement of the roster can't be encoded")]
+    #[error("cannot encode a roster statement")]
     Encode(#[from] CodecError),
     /// It is another node's to sign, or the key does not work.
-    #[error("this node's key can't sign the statement")]
+    #[error("cannot sign the statement with this node's key")]
     Key,
     /// Its signature is not of the node that is said to have signed it.
-    #[error("a statement of the roster has a wrong signature")]
+    #[error("a roster statement has an invalid signature")]
     Signature,
 }
 
@@ -66,7 +66,7 @@ pub enum StatementError {
 #[non_exhaustive]
 pub enum RosterFileError {
     /// The disk fails.
-    #[error("can't {action} {path}")]
+    #[error("cannot {action} {path}")]
     Disk {
         /// What was being done.
         action: &'static str,

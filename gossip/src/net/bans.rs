@@ -46,15 +46,15 @@ impl Net {
     pub(crate) fn misbehaved(&self, peer: NodeId, what: What) {
         let Some(known) = self.peers.get(&peer) else { return };
         let (node, name, reason) = (peer.short(), known.name, what.words());
-        tracing::debug!(node, name, reason, "a node misbehaves");
+        tracing::debug!(node, name, reason, "protocol violation");
         let now_ms = self.now_ms();
         let news = self.standing.conduct.lock().misbehaved(peer, what, now_ms);
         let Some(ShutOut { until_ms, times, .. }) = news else { return };
         let time = Duration::from_millis(until_ms.saturating_sub(now_ms));
         let seconds = time.as_secs();
-        tracing::warn!(node, name, reason, seconds, times, "a node misbehaves, and is shut out for a while");
+        tracing::warn!(node, name, reason, seconds, times, "node temporarily banned for protocol violations");
         self.served.close(peer, quic::CLOSE_SHUT_OUT, reason.as_bytes());
-        self.links.bar(peer, time, quic::CLOSE_SHUT_OUT, &format!("it is shut out: {reason}"));
+        self.links.bar(peer, time, quic::CLOSE_SHUT_OUT, &format!("it is banned: {reason}"));
         self.observer.banned(peer, reason, time);
     }
 
@@ -73,7 +73,7 @@ impl Net {
                 let said: String =
                     String::from_utf8_lossy(&close.reason).chars().take(REASON_CHARS_MAX).collect();
                 let said = said.replace(char::is_control, " ");
-                self.hindered(peer, format!("has shut this node out for a while: {said}"));
+                self.hindered(peer, format!("has temporarily banned this node: {said}"));
             }
             Some(ConnectionError::ApplicationClosed(close)) if close.error_code == quic::CLOSE_DUPLICATE => {
                 crate::net::duplicates::refused(self, peer, &close.reason);

@@ -82,7 +82,7 @@ fn describe(net: &Net, node: NodeId, Duplicate { incumbent, copy }: Duplicate) -
     };
     format!(
         "duplicate identity: {finding}; stop one of the two, and add machines with `snapctl invite` and \
-         `snapctl join` instead of copying a node's folder"
+         `snapctl join` instead of copying a node's directory"
     )
 }
 

@@ -18,24 +18,24 @@ use crate::net::protocol;
 pub(crate) fn name(request: &Request) -> &'static str {
     match request {
         Request::Poll { .. } => "a poll",
-        Request::Roster { .. } => "a question about the roster",
+        Request::Roster { .. } => "a roster query",
         Request::Claim { .. } => "a claim",
-        Request::Snapshots { .. } => "a list of snapshots",
-        Request::GetManifest { .. } => "a request for a manifest",
-        Request::HavePacks { .. } => "a question about packs",
-        Request::GetPack { .. } => "a request for a pack",
-        Request::GetGroups { .. } => "a request for lists of groups",
-        Request::GetRanges { .. } => "a request for ranges of pieces",
-        Request::Ask(_) => "a request for a part",
-        Request::HaveFragments { .. } => "a question about fragments",
-        Request::GetSheets { .. } => "a request for sheets",
-        Request::Favour { .. } => "a service to take over",
-        Request::Move { .. } => "a service to hand over",
-        Request::Forks { .. } => "a question about forks",
-        Request::Mark { .. } => "a question about what is saved",
-        Request::Copy { .. } => "a copy to begin or to end",
-        Request::Renamed { .. } => "a question about an old id",
-        Request::Connect { .. } => "a connection to a service",
+        Request::Snapshots { .. } => "a snapshot query",
+        Request::GetManifest { .. } => "a manifest request",
+        Request::HavePacks { .. } => "a pack query",
+        Request::GetPack { .. } => "a pack request",
+        Request::GetGroups { .. } => "a group list request",
+        Request::GetRanges { .. } => "a range request",
+        Request::Ask(_) => "a part request",
+        Request::HaveFragments { .. } => "a fragment query",
+        Request::GetSheets { .. } => "a fragment manifest request",
+        Request::Favour { .. } => "a takeover request",
+        Request::Move { .. } => "a handover request",
+        Request::Forks { .. } => "a fork query",
+        Request::Mark { .. } => "a mark query",
+        Request::Copy { .. } => "a request to start or stop a copy",
+        Request::Renamed { .. } => "a query for a former snapshot id",
+        Request::Connect { .. } => "a service connection",
     }
 }
 
@@ -131,7 +131,7 @@ impl Exchange {
     /// What came answers something else.
     pub(crate) fn other_answer(self, net: &Net) -> RequestError {
         net.misbehaved(self.to, What::Improper);
-        self.improper("another answer was expected")
+        self.improper("unexpected response type")
     }
 
     /// What came is not what was asked for.

@@ -9,10 +9,10 @@ use sustain_proto::{FRAME_HEADER_BYTES, FrameError, FrameHeader, decode_frame, e
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
     /// The stream or its connection broke.
-    #[error("the stream ended within a frame")]
+    #[error("the stream ended in the middle of a frame")]
     Read(#[from] ReadExactError),
     /// The peer takes no more.
-    #[error("the stream takes no more")]
+    #[error("cannot write to the stream")]
     Write(#[from] WriteError),
     /// Not a frame.
     #[error(transparent)]

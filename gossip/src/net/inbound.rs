@@ -32,7 +32,7 @@ impl Served {
         };
         drop(connections);
         if let Some(old) = old {
-            old.connection.close(quic::CLOSE_REPLACED, b"dialled anew");
+            old.connection.close(quic::CLOSE_REPLACED, b"replaced by a newer connection");
         }
     }
 

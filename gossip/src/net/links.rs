@@ -94,7 +94,7 @@ impl Links {
             };
             let old = self.links.lock().insert((peer, lane), Arc::new(link));
             if let Some(old) = old {
-                old.close(quic::CLOSE_REPLACED, b"it has another address");
+                old.close(quic::CLOSE_REPLACED, b"the peer's address changed");
             }
         }
         Ok(())
@@ -159,7 +159,7 @@ impl Links {
                 link.state.lock().current = Some((connection.clone(), Instant::now()));
                 if self.link(peer, lane).is_none_or(|now| !Arc::ptr_eq(&now, link)) {
                     // It was removed, or has moved, while it was dialled.
-                    link.close(quic::CLOSE_REPLACED, b"not where it was");
+                    link.close(quic::CLOSE_REPLACED, b"the peer moved or was removed");
                 } else if let Some((_, reason)) = self.barred(peer) {
                     link.close(quic::CLOSE_SHUT_OUT, reason.as_bytes());
                 }

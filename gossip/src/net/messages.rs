@@ -39,7 +39,7 @@ pub(crate) async fn send_message(connection: &Connection, message: &Message) {
     };
     match timeout(SEND_TIMEOUT, work).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "a message was not sent"),
-        Err(_) => tracing::debug!("a message was not sent: the peer takes none"),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot send a message"),
+        Err(_) => tracing::debug!("timed out sending a message"),
     }
 }

@@ -92,16 +92,16 @@ impl What {
     /// What it is called in logs and in the status.
     pub(crate) const fn words(self) -> &'static str {
         match self {
-            Self::Frame => "it sends what is no message",
+            Self::Frame => "it sends malformed messages",
             Self::Lane => "it sends requests on the wrong lane",
-            Self::Limit => "it sends more than the limits allow",
-            Self::Improper => "it asks or answers improperly",
-            Self::FalseList => "it sends false lists of groups",
-            Self::WrongBytes => "it sends wrong bytes",
-            Self::Impostor => "it speaks in the name of other nodes",
-            Self::Forgery => "it passes on forged statements",
-            Self::Datagram => "it sends datagrams that are no packets",
-            Self::Transport => "it breaks the rules of QUIC",
+            Self::Limit => "it exceeds the protocol limits",
+            Self::Improper => "it sends invalid requests or responses",
+            Self::FalseList => "it sends invalid group lists",
+            Self::WrongBytes => "it sends corrupt data",
+            Self::Impostor => "it impersonates other nodes",
+            Self::Forgery => "it forwards forged statements",
+            Self::Datagram => "it sends malformed datagrams",
+            Self::Transport => "it violates QUIC limits",
             Self::Flood => "it sends too many messages",
         }
     }

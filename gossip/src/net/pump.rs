@@ -16,13 +16,13 @@ pub(crate) type ReadFailure = Box<dyn Error + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PumpError {
     /// The stream broke.
-    #[error("the transfer broke off: {0}")]
+    #[error("the transfer failed: {0}")]
     Stream(String),
     /// Nothing moved for too long.
     #[error("the transfer stalled")]
     Stalled,
     /// This node's store can't give it.
-    #[error("the pack can't be read here")]
+    #[error("cannot read the pack locally")]
     Read(#[source] ReadFailure),
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn fill(
     while filled < room {
         let read = match timeout(stall, stream.read(&mut buffer[filled..])).await {
             Ok(Ok(Some(bytes))) => Ok(bytes),
-            Ok(Ok(None)) => Err(PumpError::Stream("the peer ended it early".to_owned())),
+            Ok(Ok(None)) => Err(PumpError::Stream("the peer closed the stream early".to_owned())),
             Ok(Err(error)) => Err(PumpError::Stream(error.to_string())),
             Err(_) => Err(PumpError::Stalled),
         };

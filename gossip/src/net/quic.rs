@@ -60,7 +60,7 @@ pub(crate) fn endpoint(
     let larger = set_socket_recv_buffer_size(&socket, buffer)
         .and_then(|()| set_socket_send_buffer_size(&socket, buffer));
     if let Err(error) = larger {
-        tracing::debug!(%error, "the socket keeps the system's buffers");
+        tracing::debug!(%error, "cannot resize the socket buffers; using the system defaults");
     }
     let mut seed = [0; 32];
     SystemRandom::new().fill(&mut seed).map_err(|_| StartError::Random)?;

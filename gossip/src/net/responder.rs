@@ -56,9 +56,9 @@ pub(crate) async fn take_any(
             blame(net, peer, &error);
             error.to_string()
         }
-        Err(_) => "the request did not arrive whole".to_owned(),
+        Err(_) => "timed out reading the request".to_owned(),
     };
-    tracing::debug!(peer = %peer.short(), refusal, "a request was refused");
+    tracing::debug!(peer = %peer.short(), refusal, "request refused");
     respond(lane, send, &Response::refused(refusal)).await;
     None
 }
@@ -75,8 +75,8 @@ pub(crate) async fn respond(lane: Lane, send: &mut SendStream, response: &(impl 
     let write = frames::write(send, response, lane.frame_bytes_max());
     match timeout(limits::FRAME_TIMEOUT, write).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "an answer was not sent"),
-        Err(_) => tracing::debug!("an answer was not sent: the peer takes none"),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot send a response"),
+        Err(_) => tracing::debug!("timed out sending a response"),
     }
     // Fails only on a stream that is finished already.
     let _ = send.finish();

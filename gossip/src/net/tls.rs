@@ -93,7 +93,7 @@ impl Pins {
 }
 
 fn old_version() -> Error {
-    Error::General("TLS 1.2 is not spoken here".to_owned())
+    Error::General("TLS 1.2 is not supported".to_owned())
 }
 
 impl ServerCertVerifier for Pins {

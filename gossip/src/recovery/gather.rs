@@ -289,7 +289,7 @@ pub(crate) async fn signed_snapshots(
         let Some((_, peer)) = newest_told.filter(|(told, _)| Some(*told) > newest) else { return signed };
         let now = Instant::now();
         if now >= until {
-            tracing::warn!(peer = %peer.short(), %service, "a peer has a snapshot that no server has signed");
+            tracing::warn!(peer = %peer.short(), %service, "a peer reports a snapshot that no primary has signed");
             return signed;
         }
         if now >= ask_again {

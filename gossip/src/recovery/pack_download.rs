@@ -244,19 +244,19 @@ impl Gathering {
             Event::Came(id, groups) => self.came(id, &groups, report),
             Event::Absent(id, peer, piece) => {
                 let peer = peer.short();
-                tracing::debug!(%peer, ?piece, "a peer does not have what it said, or it is damaged there");
+                tracing::debug!(%peer, ?piece, "a peer lacks a piece that it advertised, or its copy is damaged");
                 self.plan.absent(id, piece);
             }
             Event::Wrong(peer, piece, what) => {
                 let reason = what.words();
                 let node = peer.short();
-                tracing::warn!(node, ?piece, reason, "a peer sent something else than it was asked for");
+                tracing::warn!(node, ?piece, reason, "a peer sent invalid data");
                 self.downloader.transfers.net.misbehaved(peer, what);
                 self.plan.lied(peer, piece);
             }
             Event::Ended(id, failure) => {
                 if let (Some((peer, _)), Some(reason)) = (self.orders.remove(&id), failure) {
-                    tracing::debug!(peer = %peer.short(), reason, "a transfer broke off");
+                    tracing::debug!(peer = %peer.short(), reason, "transfer failed");
                     report.transfers_broken += 1;
                     self.last_failure = reason;
                 }
@@ -269,7 +269,7 @@ impl Gathering {
                 self.keep();
             }
             Event::Store(kind, source) => {
-                return Err(GatherError::Store { id: self.id, action: "keep a pack", source, kind });
+                return Err(GatherError::Store { id: self.id, action: "store a pack", source, kind });
             }
         }
         Ok(())

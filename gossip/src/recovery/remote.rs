@@ -60,7 +60,7 @@ pub(crate) enum PartError {
     #[error(transparent)]
     Foreign(#[from] ForeignError),
     /// By its directory, the chunk is not in the pack.
-    #[error("its pack does not hold the chunk")]
+    #[error("its pack does not contain the chunk")]
     Absent,
 }
 
@@ -146,11 +146,11 @@ pub(crate) async fn fetch_chunk(
                 reason = error_chain(&error);
                 let mut sources = snapshot.sources.lock();
                 if matches!(error, PartError::Foreign(ForeignError::Wrong { .. })) {
-                    tracing::warn!(peer = %peer.short(), pack = %pack.id.short(), reason, "a chunk came wrong");
+                    tracing::warn!(peer = %peer.short(), pack = %pack.id.short(), reason, "received a corrupt chunk");
                     sources.lied(peer);
                     transfers.net.misbehaved(peer, What::WrongBytes);
                 } else {
-                    tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), reason, "no chunk came");
+                    tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), reason, "cannot fetch a chunk");
                     sources.failed(peer);
                 }
             }

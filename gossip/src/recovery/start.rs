@@ -123,7 +123,10 @@ pub(crate) async fn open_ahead(
             Ok(Ok(Partial::Open(reader))) => return opened(*reader),
             Ok(Ok(Partial::Lacking(packs))) => packs.into_iter().map(|pack| (pack.id, pack)).collect(),
             Ok(Err(error)) => {
-                tracing::debug!(error = error_chain(&error), "a snapshot is only opened when it is here");
+                tracing::debug!(
+                    error = error_chain(&error),
+                    "cannot open the snapshot before it is complete"
+                );
                 return;
             }
             Err(_) => return,
@@ -205,7 +208,7 @@ async fn open(
             match store.open_partial(&manifests, &directories, Later::Regions(&lazy)) {
                 Ok(opened) => Ok(Some(opened)),
                 Err(error @ ImportError::Contradiction { .. }) => {
-                    tracing::warn!(error = error_chain(&error), "the directories of packs are false");
+                    tracing::warn!(error = error_chain(&error), "pack directories contradict the manifest");
                     Ok(None)
                 }
                 Err(error) => Err((error.kind().into(), boxed(error))),
@@ -291,7 +294,7 @@ async fn directory(
             Ok(directory) => return Some((peer, directory)),
             Err(error) => {
                 let error = error_chain(&error);
-                tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), error, "no directory came");
+                tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), error, "cannot fetch a pack directory");
             }
         }
     }

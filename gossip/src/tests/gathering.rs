@@ -174,7 +174,7 @@ async fn damaged_packs_of_a_peer_cost_time_at_most() {
     assert_eq!(nodes[2].restored(id), bytes);
     assert!(report.liars.iter().all(|peer| *peer == nodes[0].id()), "{report:?}");
     let error = nodes[2].cluster.request(nodes[0].id(), ask, harness::PATIENCE).await.unwrap_err();
-    assert!(error.to_string().contains("lists of groups"), "raw bytes follow: {error}");
+    assert!(error.to_string().contains("group list request"), "raw bytes follow: {error}");
     harness::stop(&nodes).await;
 }
 

@@ -186,7 +186,7 @@ async fn false_lists_are_not_used_and_shut_out_who_gives_them() {
     let nodes = two_and(Lie::Lists).await;
     let lied = gather_some(&nodes, 12).await;
     assert!(lied >= 3, "it was asked and found out: {lied}");
-    assert_eq!(shut_out(&nodes).as_deref(), Some("it sends false lists of groups"));
+    assert_eq!(shut_out(&nodes).as_deref(), Some("it sends invalid group lists"));
     harness::stop(&nodes).await;
 }
 
@@ -204,7 +204,7 @@ async fn wrong_bytes_are_not_used_and_alone_shut_nobody_out() {
 async fn answers_that_are_no_message_shut_out_who_gives_them() {
     let nodes = two_and(Lie::Frames).await;
     gather_some(&nodes, 6).await;
-    assert_eq!(shut_out(&nodes).as_deref(), Some("it sends what is no message"));
+    assert_eq!(shut_out(&nodes).as_deref(), Some("it sends malformed messages"));
     harness::stop(&nodes).await;
 }
 

@@ -40,7 +40,7 @@ pub(super) async fn is_shut_out(nodes: &[TestNode], reason: &str) {
     assert_eq!(ended(&call).await, CLOSE_SHUT_OUT, "its calls are refused");
     let request = Request::Snapshots { service: service_name("mail") };
     let answer = first.cluster.request(last.id(), request, PATIENCE).await.unwrap_err();
-    assert!(answer.to_string().contains("shut out"), "nothing is asked of it: {answer}");
+    assert!(answer.to_string().contains("banned"), "nothing is asked of it: {answer}");
 }
 
 /// The first two nodes serve each other.
@@ -102,7 +102,7 @@ async fn garbage_on(lane: Lane, bytes: &[u8], reason: &str) {
     let knows = || {
         let peers = nodes[2].cluster.peers();
         let first = peers.iter().find(|peer| peer.peer.id == nodes[0].id()).unwrap();
-        first.obstacle.clone().is_some_and(|it| it.contains("shut this node out") && it.contains(reason))
+        first.obstacle.clone().is_some_and(|it| it.contains("banned this node") && it.contains(reason))
     };
     if lane == Lane::Forward {
         super::membership::until("the reason", knows).await;
@@ -110,7 +110,7 @@ async fn garbage_on(lane: Lane, bytes: &[u8], reason: &str) {
     harness::stop(&nodes).await;
 }
 
-const NO_MESSAGE: &str = "it sends what is no message";
+const NO_MESSAGE: &str = "it sends malformed messages";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_sends_garbage_on_the_control_lane_is_shut_out_and_others_are_served() {
@@ -131,7 +131,7 @@ async fn a_member_that_sends_huge_frames_on_the_forward_lane_is_shut_out_and_oth
     let mut frame =
         encode_frame(&Request::GetManifest { id: SnapshotId::from_bytes([1; 32]) }, 1_000).unwrap();
     frame[6..10].copy_from_slice(&u32::MAX.to_le_bytes());
-    garbage_on(Lane::Forward, &frame, "it sends more than the limits allow").await;
+    garbage_on(Lane::Forward, &frame, "it exceeds the protocol limits").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -160,7 +160,7 @@ async fn who_speaks_for_another_server_is_shut_out_and_not_heard() {
         let _ = stream.finish();
     }
     assert_eq!(ended(&connection).await, CLOSE_SHUT_OUT);
-    is_shut_out(&nodes, "it speaks in the name of other nodes").await;
+    is_shut_out(&nodes, "it impersonates other nodes").await;
     assert!(!nodes[0].recorder.events().iter().any(|event| matches!(event, Event::Message(..))));
     harness::stop(&nodes).await;
 }
@@ -191,7 +191,7 @@ async fn packets_in_the_name_of_others_are_not_heard_and_shut_their_sender_out()
     let connection = connect(&nodes[0], &nodes[2], Lane::Control).await;
     pelt(&connection, &packet(nodes[1].id(), nodes[0].id()), 50).await;
     assert_eq!(ended(&connection).await, CLOSE_SHUT_OUT);
-    is_shut_out(&nodes, "it speaks in the name of other nodes").await;
+    is_shut_out(&nodes, "it impersonates other nodes").await;
     assert!(is_alive());
     harness::stop(&nodes).await;
 }
@@ -202,7 +202,7 @@ async fn datagrams_that_are_no_packets_shut_their_sender_out() {
     let connection = connect(&nodes[0], &nodes[2], Lane::Control).await;
     pelt(&connection, &vec![7; 1_150].into(), 50).await;
     assert_eq!(ended(&connection).await, CLOSE_SHUT_OUT);
-    is_shut_out(&nodes, "it sends datagrams that are no packets").await;
+    is_shut_out(&nodes, "it sends malformed datagrams").await;
     others_are_served(&nodes).await;
     harness::stop(&nodes).await;
 }

@@ -245,7 +245,7 @@ async fn with_too_few_fragments_the_pack_and_their_number_are_named() {
     assert!(cutting.ids().contains(pack));
     assert_eq!((*found, *needed, *asked), (2, Some(3), 2));
     assert_eq!(error.kind(), ErrorKind::Unreachable);
-    assert!(error.to_string().contains("2 different fragments of it are, where 3 are needed"), "{error}");
+    assert!(error.to_string().contains("found 2 distinct fragments, need 3"), "{error}");
     // The third one is its own.
     cutting.give(&nodes[3], 6);
     let report = nodes[3].cluster.gather(id, silent()).await.unwrap();

@@ -199,7 +199,7 @@ async fn peers_that_are_lost_on_the_way_are_replaced_and_their_return_is_noticed
     // Not the first: that one may have come along with another.
     let (_, pack, chunk) = elsewhere(&remote)[0];
     let error = cluster.fetch_chunk(&remote, pack, chunk).await.unwrap_err();
-    assert!(error.to_string().contains("no peer gives chunk"), "{error}");
+    assert!(error.to_string().contains("no peer supplied chunk"), "{error}");
     let back = nodes[1].again().await;
     nodes[2].recorder.forget();
     nodes[2].wait_reachable(&[nodes[1].id()]).await;

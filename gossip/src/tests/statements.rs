@@ -50,7 +50,7 @@ async fn statements_that_are_said_again_change_nothing_and_forged_ones_shut_out_
         introduce(&connection, forged).await;
     }
     assert_eq!(ended(&connection).await, CLOSE_SHUT_OUT);
-    is_shut_out(&nodes, "it passes on forged statements").await;
+    is_shut_out(&nodes, "it forwards forged statements").await;
     assert_eq!(priority(&nodes[0], nodes[1].id()), nodes[1].config.own.priority);
     super::harness::stop(&nodes).await;
 }

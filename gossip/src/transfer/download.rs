@@ -198,7 +198,7 @@ impl Downloader {
         let writing =
             self.transfers.net.tasks.blocking(move || writer.write(id, peer, &targets, &absent, filled));
         let outcome = self.read(&mut stream, &wanted, &here, loads).await;
-        writing.await.map_err(|_| "the work with the store was interrupted".to_owned())?;
+        writing.await.map_err(|_| "the store operation was interrupted".to_owned())?;
         outcome
     }
 

@@ -123,7 +123,7 @@ impl FanOut {
             self.asking.spawn(async move {
                 let answer = transfers.net.question(peer, &question).await;
                 if let Err(error) = &answer {
-                    tracing::debug!(error = sustain_store::error_chain(error), "a peer did not answer");
+                    tracing::debug!(error = sustain_store::error_chain(error), "peer did not respond");
                 }
                 (peer, answer)
             });

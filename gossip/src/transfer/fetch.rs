@@ -35,7 +35,7 @@ pub(crate) async fn read_part(
     match pump::fill(&mut stream, room, patience).await {
         (read, Ok(())) => Ok(read),
         (_, Err(error)) => {
-            let what = "a request for a part of a pack";
+            let what = "a pack range request";
             Err(RequestError::Broken { node: peer, what, reason: error_chain(&error) })
         }
     }

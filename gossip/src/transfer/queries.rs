@@ -15,11 +15,11 @@ pub(crate) fn answer(store: &Store, request: Request) -> Response {
         },
         Request::GetManifest { id } => match known_manifest(store, id) {
             Some(bytes) => Response::Manifest { bytes },
-            None => Response::refused(format!("there is no snapshot {} here", id.short())),
+            None => Response::refused(format!("snapshot {} is not stored on this node", id.short())),
         },
         Request::Renamed { id } => match store.resolve(&id.to_string()).and_then(|id| store.manifest(id)) {
             Ok((manifest, bytes)) => Response::Renamed(manifest.service, SnapshotId::of_manifest(&bytes)),
-            Err(_) => Response::refused(format!("there never was a snapshot {} here", id.short())),
+            Err(_) => Response::refused(format!("snapshot {} was never stored on this node", id.short())),
         },
         Request::HavePacks { ids } => {
             let packs = ids.into_iter().filter(|id| store.has_pack(id)).collect();
@@ -33,7 +33,9 @@ pub(crate) fn answer(store: &Store, request: Request) -> Response {
             Ok(sheets) => Response::Sheets { sheets },
             Err(error) => Response::refused(error_chain(&error)),
         },
-        other => Response::refused(format!("{} is not answered here", crate::net::exchange::name(&other))),
+        other => {
+            Response::refused(format!("{} is not served on this lane", crate::net::exchange::name(&other)))
+        }
     }
 }
 

@@ -49,7 +49,7 @@ pub(crate) async fn get_groups(
     }
     for list in lists.into_iter().flatten() {
         if let Err(error) = pump::write_all(&transfers.net, send, list.as_flattened()).await {
-            tracing::debug!(peer = %peer.short(), error = error_chain(&error), "lists of groups were not sent");
+            tracing::debug!(peer = %peer.short(), error = error_chain(&error), "cannot send group lists");
             return;
         }
     }
@@ -63,7 +63,7 @@ fn make_lists(transfers: &Transfers, pieces: &[Piece]) -> Result<Vec<Option<Grou
     let bytes = |piece: &Piece| piece_bytes(&transfers.store, piece);
     let groups: usize = pieces.iter().filter_map(bytes).map(group_count).sum();
     if groups > sustain_proto::limits::MESSAGE_GROUPS_MAX {
-        return Err(format!("the pieces have {groups} groups together"));
+        return Err(format!("the requested pieces have too many groups: {groups}"));
     }
     Ok(pieces.iter().map(|piece| bytes(piece).and_then(|bytes| list(transfers, *piece, bytes))).collect())
 }
@@ -85,13 +85,13 @@ fn list(transfers: &Transfers, piece: Piece, bytes: u64) -> Option<GroupValues> 
     let values = match transfers.store.pack_groups(id) {
         Ok(values) => values,
         Err(error) => {
-            tracing::debug!(pack = %id.short(), error = error_chain(&error), "a pack could not be read for a peer");
+            tracing::debug!(pack = %id.short(), error = error_chain(&error), "cannot read a pack for a peer");
             return None;
         }
     };
     if group_count(bytes) > 1 && GroupList::check(*piece.root(), bytes, values.clone()).is_err() {
         // It stays where it is: single chunks of it may be sound, and who needs one asks for that alone.
-        tracing::warn!(pack = %id, "a pack is damaged here: `snapctl verify` or the next scrubbing sets it aside");
+        tracing::warn!(pack = %id, "a local pack is damaged; `snapctl verify` or the next scrub will quarantine it");
         return None;
     }
     let values = Arc::new(values);
@@ -132,7 +132,7 @@ pub(crate) async fn get_ranges(
     let read = move |sink: &mut Sink<'_>| read_ranges(&store, &ranges, sink);
     if let Err(error) = upload::send(&transfers.net, send, &Response::Ranges { here }, bytes, read).await {
         // This is routine: a peer stops reading once another source has delivered the data.
-        tracing::debug!(peer = %peer.short(), error = error_chain(&error), "ranges were not sent");
+        tracing::debug!(peer = %peer.short(), error = error_chain(&error), "cannot send ranges");
     }
 }
 
@@ -186,6 +186,6 @@ pub(crate) async fn get_pack(
         Ok(())
     };
     if let Err(error) = upload::send(&transfers.net, send, &header, bytes, read).await {
-        tracing::debug!(peer = %peer.short(), pack = %id.short(), error = error_chain(&error), "not sent");
+        tracing::debug!(peer = %peer.short(), pack = %id.short(), error = error_chain(&error), "cannot send a pack");
     }
 }

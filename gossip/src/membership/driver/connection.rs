@@ -35,7 +35,7 @@ pub(crate) async fn keep_connection(membership: Arc<Membership>, peer: NodeId) {
                 }
             }
             Err(error) => {
-                tracing::trace!(%error, "no connection yet");
+                tracing::trace!(%error, "not connected yet");
                 membership.net.unreachable(peer, &error);
                 let shortest = Duration::from_millis(1);
                 tokio::time::sleep(membership.net.links.pause(peer, Lane::Control).max(shortest)).await;

@@ -141,7 +141,7 @@ fn act(membership: &Membership, actions: Vec<SwimAction>, circle: &mut Neighbour
             SwimAction::Changed { node, health } => {
                 let now_ms = membership.net.now_ms();
                 let (short, state) = (node.short(), health.as_str());
-                tracing::debug!(node = short, state, "a node has changed");
+                tracing::debug!(node = short, state, "member health changed");
                 membership.healths.views.lock().insert(node, (health, now_ms));
                 membership.changed.notify_one();
                 is_new |= circle.changed(node, health, now_ms);
@@ -155,6 +155,6 @@ fn publish_neighbours(membership: &Membership, circle: &NeighbourView) {
     let now = circle.neighbours();
     let before = std::mem::replace(&mut *membership.near.lock(), now.clone());
     if before != now {
-        tracing::debug!(cluster = membership.net.cluster, neighbours = now.len(), "the overlay has changed");
+        tracing::debug!(cluster = membership.net.cluster, neighbours = now.len(), "neighbours changed");
     }
 }

@@ -20,7 +20,7 @@ use crate::net::{frames, quic};
 #[non_exhaustive]
 pub enum JoinError {
     /// Nobody answers where the inviter should be.
-    #[error("the node that made the invitation can't be reached at {address}: {reason}")]
+    #[error("cannot reach the inviting node at {address}: {reason}")]
     Unreachable {
         /// Where.
         address: SocketAddr,
@@ -28,22 +28,22 @@ pub enum JoinError {
         reason: String,
     },
     /// Somebody else answers there.
-    #[error("another node than the one that made the invitation answers at {address}")]
+    #[error("the node at {address} is not the one that issued the invitation")]
     OtherNode {
         /// Where.
         address: SocketAddr,
     },
     /// The inviter lets no stranger in now.
-    #[error("the node at {address} has no open invitation: this one was used, has expired, or was forgotten")]
+    #[error("the node at {address} has no open invitation: this one was used, has expired, or was lost")]
     NoInvitation {
         /// Where.
         address: SocketAddr,
     },
     /// The inviter says why not.
-    #[error("the node that made the invitation refuses")]
+    #[error("the inviting node refused")]
     Refused(#[source] JoinRefusal),
     /// This machine can't call.
-    #[error("can't call from this machine: {reason}")]
+    #[error("cannot connect from this machine: {reason}")]
     Here {
         /// Why.
         reason: String,
@@ -56,7 +56,7 @@ pub enum JoinError {
 /// # Errors
 /// Says what is in the way.
 pub async fn join(key: &NodeKey, token: &Token, details: Details) -> Result<Welcome, JoinError> {
-    let mut last = JoinError::Here { reason: "the invitation names no address".to_owned() };
+    let mut last = JoinError::Here { reason: "the invitation contains no address".to_owned() };
     for address in &token.addresses {
         match join_at(key, token, *address, details.clone()).await {
             Err(error @ (JoinError::Unreachable { .. } | JoinError::OtherNode { .. })) => last = error,
@@ -95,13 +95,14 @@ async fn join_at(
         let _ = send.finish();
         frames::read::<JoinAnswer>(&mut receive, Lane::Control.frame_bytes_max()).await.ok()
     };
-    let answer = timeout(limits::JOIN_TIMEOUT, exchange).await.map_err(|_| silent("it does not answer"))?;
+    let answer =
+        timeout(limits::JOIN_TIMEOUT, exchange).await.map_err(|_| silent("the request timed out"))?;
     let Some(answer) = answer else {
         return Err(match connection.close_reason() {
             // TLS has refused this node's key, which no member knows.
             Some(ConnectionError::ConnectionClosed(_)) => JoinError::NoInvitation { address },
             Some(error) => silent(&error.to_string()),
-            None => silent("it sends something strange"),
+            None => silent("invalid response"),
         });
     };
     connection.close(quic::CLOSE_LEAVING, b"joined");

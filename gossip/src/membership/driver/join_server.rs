@@ -32,12 +32,12 @@ pub(crate) fn open_door(membership: &Membership) {
 /// Serves a connection of a node that wants to join.
 pub(crate) async fn serve(membership: &Arc<Membership>, node: NodeId, connection: &Connection) {
     let Ok(_permit) = membership.joins.try_acquire() else {
-        connection.close(quic::CLOSE_REFUSED, b"too many nodes join at once");
+        connection.close(quic::CLOSE_REFUSED, b"too many concurrent joins");
         return;
     };
     let address = connection.remote_address();
     if timeout(limits::JOIN_TIMEOUT, answer(membership, node, connection)).await.is_err() {
-        tracing::info!(node = %node.short(), %address, "a node that wants to join takes too long, and is dropped");
+        tracing::info!(node = %node.short(), %address, "join request timed out");
     }
     connection.close(quic::CLOSE_REFUSED, b"");
 }
@@ -49,23 +49,23 @@ async fn answer(membership: &Arc<Membership>, node: NodeId, connection: &Connect
     let request = match frames::read::<JoinRequest>(&mut receive, limits::JOIN_REQUEST_BYTES_MAX).await {
         Ok(request) => request,
         Err(error) => {
-            tracing::info!(node = %node.short(), %address, %error, "what a node says to join is refused");
+            tracing::info!(node = %node.short(), %address, %error, "invalid join request");
             return;
         }
     };
     let answer = match admit(membership, node, address, request).await {
         Ok(welcome) => {
             let name = &welcome.details.name;
-            tracing::info!(node = %node.short(), name, address = %welcome.details.address, "a node has joined");
+            tracing::info!(node = %node.short(), name, address = %welcome.details.address, "node joined");
             JoinAnswer::Welcome(welcome)
         }
         Err(refusal) => {
-            tracing::info!(node = %node.short(), %address, %refusal, "a node does not join");
+            tracing::info!(node = %node.short(), %address, %refusal, "join refused");
             JoinAnswer::Refused(refusal)
         }
     };
     if let Err(error) = frames::write(&mut send, &answer, Lane::Control.frame_bytes_max()).await {
-        tracing::info!(node = %node.short(), %address, %error, "the answer to a node that joins was not sent");
+        tracing::info!(node = %node.short(), %address, %error, "cannot send the join response");
         return;
     }
     // Fails only on a stream that is finished already.
@@ -132,7 +132,7 @@ fn check(membership: &Membership, node: NodeId, details: &Details) -> Result<(),
         members.iter().find(|(other, known)| **other != node && known.address == details.address)
     {
         let (name, address) = (&known.name, known.address);
-        return Err(JoinRefusal::Other { reason: format!("{name} has the address {address}") });
+        return Err(JoinRefusal::Other { reason: format!("{name} already has the address {address}") });
     }
     Ok(())
 }

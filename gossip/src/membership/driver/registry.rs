@@ -104,7 +104,7 @@ impl Registry {
         if let Some(removed) = self.removed(&node) {
             if self.spoken_of.lock().insert(node) {
                 let name = removed.name.unwrap_or_default();
-                tracing::info!(node = %node.short(), name, "a node that was removed calls, and is refused");
+                tracing::info!(node = %node.short(), name, "refused a connection from a removed node");
             }
         }
     }
@@ -175,7 +175,7 @@ async fn pull(membership: &Arc<Membership>, from: NodeId) {
             Ok(Response::Facts { facts }) => facts,
             Ok(_) => return membership.net.misbehaved(from, What::Improper),
             Err(error) => {
-                tracing::debug!(peer = %from.short(), error = error_chain(&error), "the roster was not compared");
+                tracing::debug!(peer = %from.short(), error = error_chain(&error), "cannot compare rosters");
                 return;
             }
         };
@@ -195,7 +195,7 @@ async fn take(membership: &Arc<Membership>, from: NodeId, facts: Vec<Fact>) -> b
     }
     if let Some(why) = &merged.why {
         let (count, why) = (merged.refused, error_chain(why));
-        tracing::debug!(peer = %from.short(), count, why, "facts of the roster are not believed");
+        tracing::debug!(peer = %from.short(), count, why, "rejected roster facts");
         if merged.is_forged {
             membership.net.misbehaved(from, What::Forgery);
         }
@@ -209,7 +209,7 @@ async fn take(membership: &Arc<Membership>, from: NodeId, facts: Vec<Fact>) -> b
 async fn fit_news(membership: &Arc<Membership>) {
     if let Err(error) = fit(membership).await {
         // Other nodes have it, and will tell it again.
-        tracing::warn!(error = error_chain(&error), "the roster's news could not be kept");
+        tracing::warn!(error = error_chain(&error), "cannot apply the roster update");
     }
 }
 
@@ -244,7 +244,7 @@ pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipEr
     let gone = before.iter().filter(|peer| !members.contains_key(&peer.id));
     for peer in gone {
         let (code, reason) = membership.registry.refusal(peer.id);
-        tracing::info!(node = %peer.id.short(), name = peer.name, "a node belongs to the cluster no longer");
+        tracing::info!(node = %peer.id.short(), name = peer.name, "node is no longer a member");
         membership.net.remove_peer(peer.id, code, &reason);
     }
     for (id, details) in &members {
@@ -255,12 +255,12 @@ pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipEr
             Some(known) => {
                 if known.address != address {
                     membership.net.links.set(*id, address)?;
-                    tracing::info!(node, name, %address, "a node has another address");
+                    tracing::info!(node, name, %address, "node changed its address");
                 }
                 membership.net.peers.update(peer);
             }
             None => {
-                tracing::info!(node, name, %address, "a node belongs to the cluster");
+                tracing::info!(node, name, %address, "node added to the cluster");
                 join(membership, peer)?;
             }
         }

@@ -29,11 +29,11 @@ pub(crate) fn roster(config: &ClusterConfig, listens: SocketAddr) -> Result<Rost
                 let merged = roster.merge(facts);
                 if let Some(why) = merged.why {
                     let (count, why) = (merged.refused, sustain_store::error_chain(&why));
-                    tracing::warn!(path = %path.display(), count, why, "facts of the roster are no longer believed");
+                    tracing::warn!(path = %path.display(), count, why, "rejected facts in the roster file");
                 }
             }
             None => {
-                tracing::info!(path = %path.display(), "no roster yet: the configuration says who belongs");
+                tracing::info!(path = %path.display(), "no roster file yet; using the configured peers");
             }
         }
         // What the node says of itself is told to others only once it can't be forgotten: versions must not come twice.
@@ -44,7 +44,7 @@ pub(crate) fn roster(config: &ClusterConfig, listens: SocketAddr) -> Result<Rost
         return Err(StartError::Removed { by: name.unwrap_or_else(|| removed.by.short()) });
     }
     for peer in config.peers.iter().filter(|peer| roster.removed(&peer.id).is_some()) {
-        tracing::warn!(name = peer.name, "the configuration names a node that was removed from the cluster");
+        tracing::warn!(name = peer.name, "the configuration lists a node that was removed from the cluster");
     }
     Ok(roster)
 }

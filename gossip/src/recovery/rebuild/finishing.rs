@@ -65,7 +65,7 @@ impl Rebuilding<'_> {
             Err(error) if error.kind() == sustain_store::ErrorKind::Corrupt => {
                 let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };
                 let error = error_chain(&error);
-                tracing::warn!(%pack, error, "a sheet names fragments that make another pack");
+                tracing::warn!(%pack, error, "a fragment manifest produced the wrong pack");
                 for peer in work.holders.values().flatten() {
                     self.schedule.lanes.lied(*peer);
                 }

@@ -200,7 +200,7 @@ impl Rebuilding<'_> {
 
     fn store_failure(&self, error: FragmentError) -> GatherError {
         let kind = error.kind().into();
-        GatherError::Store { id: self.id, action: "make a pack", source: Box::new(error), kind }
+        GatherError::Store { id: self.id, action: "rebuild a pack", source: Box::new(error), kind }
     }
 
     /// Asks for what is lacking.
@@ -237,14 +237,14 @@ impl Rebuilding<'_> {
             Told::Ended { round, failure } => {
                 self.rounds.remove(&round);
                 if let (Some(peer), Some(reason)) = (self.schedule.ended(round, now_ms), failure) {
-                    tracing::debug!(peer = %peer.short(), reason, "a transfer broke off");
+                    tracing::debug!(peer = %peer.short(), reason, "transfer failed");
                     self.report.transfers_broken += 1;
                     self.schedule.lanes.failed(peer);
                 }
             }
             Told::Made(outcomes) => return self.made(outcomes),
             Told::Store(kind, source) => {
-                return Err(GatherError::Store { id: self.id, action: "keep a fragment", source, kind });
+                return Err(GatherError::Store { id: self.id, action: "store a fragment", source, kind });
             }
         }
         Ok(())

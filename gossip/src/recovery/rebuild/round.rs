@@ -145,7 +145,7 @@ impl Round {
 
     fn wrong(&self, what: What) {
         let (peer, words) = (self.peer.short(), what.words());
-        tracing::warn!(%peer, what = words, "a peer sent something else than it was asked for");
+        tracing::warn!(%peer, what = words, "a peer sent invalid data");
         self.transfers.net.misbehaved(self.peer, what);
     }
 
@@ -172,9 +172,7 @@ impl Round {
             named.collect::<Vec<(Job, Result<Opened, FragmentError>)>>()
         });
         let mut all = Vec::new();
-        for (job, opened) in
-            opening.await.map_err(|_| "the work with the store was interrupted".to_owned())?
-        {
+        for (job, opened) in opening.await.map_err(|_| "the store operation was interrupted".to_owned())? {
             match opened {
                 Ok(opened) if opened.missing.is_empty() => self.done(&opened).await,
                 Ok(opened) => all.push(opened),

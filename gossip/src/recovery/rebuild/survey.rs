@@ -156,7 +156,7 @@ async fn ask_sheets(
                     Ok(Response::Sheets { sheets }) => packs.into_iter().zip(sheets).collect(),
                     Ok(_) => Vec::new(),
                     Err(error) => {
-                        tracing::debug!(error = error_chain(&error), "a peer could not be asked for sheets");
+                        tracing::debug!(error = error_chain(&error), "cannot fetch fragment manifests");
                         Vec::new()
                     }
                 }

@@ -28,7 +28,7 @@ pub(crate) async fn run(replication: Arc<Replication>) {
             let (known, depot) = (replication.clone(), depot.clone());
             replication.net.tasks.spawn(async move {
                 let finding = carry_out(&known, &depot, &audit).await;
-                tracing::debug!(peer = %audit.node.short(), ?finding, "a node was audited");
+                tracing::debug!(peer = %audit.node.short(), ?finding, "audit finished");
                 known.audits.lock().found(audit.node, finding, known.net.now_ms());
             });
         }
@@ -42,9 +42,9 @@ async fn tell(replication: &Replication, told: &mut BTreeSet<NodeId>) {
     for node in failing.symmetric_difference(told) {
         let Some(name) = replication.net.peers.get(node).map(|peer| peer.name) else { continue };
         if failing.contains(node) {
-            tracing::warn!(node = %node.short(), name, "a node lacks what it says it has, or has it damaged");
+            tracing::warn!(node = %node.short(), name, "node failed an audit: data that it acknowledged is missing or damaged");
         } else {
-            tracing::info!(node = %node.short(), name, "a node passes audits again");
+            tracing::info!(node = %node.short(), name, "node passes audits again");
         }
     }
     if failing != *told {
@@ -117,7 +117,7 @@ async fn hear(
                 finding = part(piece).map_or(finding, Finding::Absent);
             }
             Event::Ended(_, Some(reason)) if finding == Finding::Sound => {
-                tracing::debug!(reason, "an audit had no answer");
+                tracing::debug!(reason, "audit got no response");
                 finding = Finding::Silent;
             }
             _ => {}

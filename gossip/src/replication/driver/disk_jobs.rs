@@ -38,7 +38,7 @@ impl Owner {
                 }
                 Start::Drop(parts) => Box::new(move || {
                     if let Err(error) = depot.drop_parts(&parts) {
-                        tracing::warn!(error = error_chain(&error), "what is not needed stays for now");
+                        tracing::warn!(error = error_chain(&error), "cannot remove unneeded parts yet");
                     }
                     Worked::Dropped(parts)
                 }),
@@ -71,7 +71,7 @@ impl Owner {
                     Ok(()) => Event::Made { part },
                     Err(error) => {
                         let (pack, error) = (part.pack.short(), error_chain(&error));
-                        tracing::warn!(%pack, error, "a part could not be made");
+                        tracing::warn!(%pack, error, "cannot build a part");
                         Event::NotMade { part }
                     }
                 };
@@ -106,9 +106,9 @@ impl Owner {
                     let is_unlisted = matches!(*error, ReplicaStoreError::Unlisted { .. });
                     let error = error_chain(&error);
                     if is_unlisted {
-                        tracing::debug!(%pack, error, "a part is not kept");
+                        tracing::debug!(%pack, error, "discarded a part that is no longer listed");
                     } else {
-                        tracing::warn!(%pack, error, "a part could not be kept");
+                        tracing::warn!(%pack, error, "cannot store a part");
                     }
                     if is_lasting {
                         continue;

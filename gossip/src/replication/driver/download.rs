@@ -52,11 +52,11 @@ pub(super) async fn run(replication: Arc<Replication>, errand: Errand) {
         Err(Trouble::Refused(denial)) => wire::denied(to, request, denial),
         Err(Trouble::Wrong(conduct, what)) => {
             replication.net.misbehaved(to, conduct);
-            tracing::warn!(peer = %to.short(), what, "a peer sends what it should not");
+            tracing::warn!(peer = %to.short(), what, "a peer sent invalid data");
             Event::Wrong { request }
         }
         Err(Trouble::Failed(reason)) => {
-            tracing::debug!(peer = %to.short(), reason, "bytes did not come");
+            tracing::debug!(peer = %to.short(), reason, "download failed");
             Event::Failed { request }
         }
     };
@@ -71,13 +71,13 @@ async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Tro
     let Granted { range, groups, sheet } = match answer {
         Response::Granted(granted) => granted,
         Response::Denied(denial) => return Err(Trouble::Refused(denial)),
-        _ => return Err(Trouble::Wrong(What::Improper, "another answer")),
+        _ => return Err(Trouble::Wrong(What::Improper, "unexpected response type")),
     };
     let bytes = pack.part_bytes(part.which);
     let is_whole_groups = range.1 % GROUP_BYTES == 0 || range.1 == bytes;
     let is_asked = Ranges::one(range.0, range.1).without(&missing).is_empty();
     if !is_asked || !is_whole_groups {
-        return Err(Trouble::Wrong(What::Improper, "bytes that were not asked for"));
+        return Err(Trouble::Wrong(What::Improper, "a range that was not requested"));
     }
     replication.tell(Inlet::Event(wire::granted(to, request, range))).await;
     let receiver = match receiver {
@@ -115,10 +115,10 @@ async fn begin(
 ) -> Result<Arc<PartReceiver>, Trouble> {
     let (answer, opened) = oneshot::channel();
     keeping.tell(Inlet::Open { part, list, answer }).await;
-    let opened = opened.await.map_err(|_| Trouble::Failed("the part is not wanted any more".to_owned()))?;
+    let opened = opened.await.map_err(|_| Trouble::Failed("the part is no longer wanted".to_owned()))?;
     let receiver = opened.map_err(|error| {
         if is_wrong(&error) {
-            Trouble::Wrong(What::FalseList, "a list or a sheet that is another one")
+            Trouble::Wrong(What::FalseList, "an invalid group list or fragment manifest")
         } else {
             Trouble::Failed(error_chain(&error))
         }
@@ -157,7 +157,7 @@ fn write(receiver: &PartReceiver, (from, part_bytes): (u64, u64), came: &[u8]) -
     let (sizes, rejected) =
         write_groups(first, came, group_bytes, |group, bytes| receiver.write(group, bytes));
     let trouble = rejected.map(|rejected| match rejected {
-        Rejected::Mismatch => Trouble::Wrong(What::WrongBytes, "a group that is another one"),
+        Rejected::Mismatch => Trouble::Wrong(What::WrongBytes, "a group that does not match its hash"),
         Rejected::Store(error) => Trouble::Failed(error_chain(&error)),
     });
     Written { to: from + sizes.iter().sum::<u64>(), trouble }

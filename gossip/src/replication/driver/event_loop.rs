@@ -194,11 +194,11 @@ impl Owner {
                 self.replication.levels.put(service, id, Level { level, tolerance });
             }
             Action::Misbehaved { node, what } => {
-                tracing::warn!(peer = %node.short(), what, "a peer sends what it should not");
+                tracing::warn!(peer = %node.short(), what, "a peer sent invalid data");
                 self.replication.net.misbehaved(node, What::Improper);
             }
             Action::TooMuch { service, term, what } => {
-                tracing::warn!(%service, %term, what, "not everything is kept");
+                tracing::warn!(%service, %term, what, "a limit prevents complete replication");
             }
         }
     }

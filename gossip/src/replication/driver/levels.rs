@@ -47,11 +47,11 @@ pub(super) async fn run(replication: Arc<Replication>) {
                 Ok(Ok(())) => {}
                 // A rebase has replaced it here.
                 Ok(Err(error)) if error.kind() == ErrorKind::NotFound => {
-                    tracing::debug!(snapshot = %id, "durable, and not in this store any more");
+                    tracing::debug!(snapshot = %id, "snapshot is durable but no longer in the local store");
                 }
                 // It is durable all the same: other nodes have it.
                 Ok(Err(error)) => {
-                    tracing::warn!(snapshot = %id, error = error_chain(&error), "not marked as durable here");
+                    tracing::warn!(snapshot = %id, error = error_chain(&error), "cannot mark the snapshot as durable");
                 }
                 Err(_) => return,
             }

@@ -36,7 +36,7 @@ pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver
             let frame = match codec::encode(&said) {
                 Ok(body) => [&(body.len() as u32).to_le_bytes()[..], &body].concat(),
                 Err(error) => {
-                    tracing::warn!(peer = %peer.short(), error = error_chain(&error), "a message can't be sent");
+                    tracing::warn!(peer = %peer.short(), error = error_chain(&error), "cannot encode a message");
                     break;
                 }
             };
@@ -79,7 +79,7 @@ pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream
         }
         let bytes = u32::from_le_bytes(length) as usize;
         if bytes > Lane::Bulk.frame_bytes_max() {
-            tracing::debug!(peer = %peer.short(), bytes, "a message is too long");
+            tracing::debug!(peer = %peer.short(), bytes, "message too long");
             return replication.net.misbehaved(peer, What::Limit);
         }
         let Ok(room) = replication.room.clone().acquire_many_owned(bytes as u32).await else { return };
@@ -99,7 +99,7 @@ pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream
                 }
             }
             Err(error) => {
-                tracing::debug!(peer = %peer.short(), error = error_chain(&error), "a message was refused");
+                tracing::debug!(peer = %peer.short(), error = error_chain(&error), "message rejected");
                 return replication.net.misbehaved(peer, What::Frame);
             }
         }

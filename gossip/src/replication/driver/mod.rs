@@ -229,7 +229,7 @@ impl Replication {
         self.capped
             .lock()
             .contains(peer)
-            .then(|| "its limit on storage leaves no room for all of it".to_owned())
+            .then(|| "its storage limit is too low to hold all of the data".to_owned())
     }
 
     /// This peer seems to know more than this node.

@@ -68,7 +68,7 @@ impl Owner {
         self.next.push_back(Next::Open(part, list, answer));
         let mut events = VecDeque::new();
         self.go_on(&mut events);
-        debug_assert!(events.is_empty(), "to receive a part leads to nothing else");
+        debug_assert!(events.is_empty(), "opening a part produces no events");
     }
 
     /// Does what waits, up to the next records, and begins to write these.
@@ -113,7 +113,7 @@ impl Owner {
                     Err(_) => return,
                     Ok(Err(error)) => {
                         let error = error_chain(&error);
-                        tracing::error!(error, "can't write down what this node keeps");
+                        tracing::error!(error, "cannot persist the replication state");
                         replication.troubles.begin(Written::Records, error);
                         tokio::time::sleep(limits::KEEP_AGAIN).await;
                     }

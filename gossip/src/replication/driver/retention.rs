@@ -51,7 +51,7 @@ impl Owner {
                 let Ok(read) = read.await else { return };
                 let listed = read.map_err(|error| {
                     let (service, error) = (&retain.service, error_chain(&error));
-                    tracing::warn!(%service, error, "can't read what is to be kept");
+                    tracing::warn!(%service, error, "cannot list the snapshots to replicate");
                 });
                 replication.tell(Inlet::Listed { retain, listed: listed.ok() }).await;
             });

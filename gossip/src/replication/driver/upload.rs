@@ -27,7 +27,7 @@ pub(crate) async fn give(replication: &Arc<Replication>, peer: NodeId, ask: Ask,
     match told.await {
         Ok(Answer::Granted { depot, request, pack, part, range }) => {
             if let Err(reason) = serve(replication, &depot, (pack, part, range), wants_list, send).await {
-                tracing::debug!(peer = %peer.short(), pack = %part.pack.short(), reason, "bytes were not sent");
+                tracing::debug!(peer = %peer.short(), pack = %part.pack.short(), reason, "upload failed");
                 // What was sent must not look whole. Fails only on a closed stream.
                 let _ = send.reset(STREAM_ABANDONED);
             }
@@ -49,7 +49,7 @@ async fn serve(
         let depot = depot.clone();
         let listed = replication.net.tasks.blocking(move || depot.list(&part, &pack)).await;
         let listed = listed.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))?;
-        listed.ok_or("it is not here")?
+        listed.ok_or("the part is not stored here")?
     } else {
         PartList { values: Vec::new(), sheet: None }
     };
