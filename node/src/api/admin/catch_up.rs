@@ -61,7 +61,7 @@ pub(super) async fn before_push(state: &AdminState, service: &ServiceName) -> Pu
         return from_newest(node);
     };
     let Err(failure) = fetch(state, snapshot).await else { return from_newest(node) };
-    tracing::warn!(%service, snapshot = %snapshot.short(), error = failure.error, "the newest snapshot is unavailable; the push starts a new branch");
+    tracing::warn!(%service, snapshot = %snapshot.short(), error = failure.error, "pushing to a new branch");
     let term = Term { counter: term.counter.saturating_add(1), node, nonce: rand::random() };
     PushLineage::Explicit { term, origin: None, parents: Vec::new(), seq: 1 }
 }

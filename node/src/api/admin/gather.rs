@@ -158,7 +158,7 @@ pub(super) async fn gather(
         if waiting.peek().is_none() || ![10, 12, 13].contains(&failure.exit_code) {
             return Err(failure);
         }
-        tracing::warn!(snapshot = %candidate.id, reason = failure.error, "skipping this snapshot; gathering an older one");
+        tracing::warn!(snapshot = %candidate.id, reason = failure.error, "falling back to an older snapshot");
         passed_over.push(PassedOver { snapshot: candidate.id, seq: candidate.seq, reason: failure.error });
     }
     Err(operations::resolve(&state.store, &call.snapshot)

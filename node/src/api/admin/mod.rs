@@ -23,7 +23,8 @@
 //! | `POST /v1/declare-lost` [`DeclareLostCall`] | the recorded [`Loss`](crate::Loss) |
 //! | `POST /v1/verify` [`VerifyCall`](crate::ops::verify::VerifyCall) | the amount verified, and any damage |
 //!
-//! Push and gather take an optional `?identities=`, built by [`identity_query`](crate::ops::operations::identity_query).
+//! Push and gather take an optional `?identities=`, built by
+//! [`identity_query`](crate::ops::operations::identity_query).
 //!
 //! An error is a [`Failure`](crate::ops::operations::Failure) with status 400, 404, 409 or 500.
 

@@ -229,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_datagrams_get_a_bounded_response(bytes in proptest::collection::vec(any::<u8>(), 0..80), flips in 0..40_usize) {
+        fn responses_are_bounded(bytes in proptest::collection::vec(any::<u8>(), 0..80), flips in 0..40_usize) {
             let zone = Name::new("home.example").unwrap();
             let mut asked = query("mail.home.example", TYPE::A).build_bytes_vec().unwrap();
             for (at, byte) in bytes.iter().enumerate().take(flips) {
