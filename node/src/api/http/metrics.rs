@@ -1,165 +1,247 @@
-//! Numbers for monitoring, in the text format of Prometheus
-//! (<https://prometheus.io/docs/instrumenting/exposition_formats/>). Names of services need no escaping.
+//! Metrics in the Prometheus text format, version 0.0.4
+//! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
+//!
+//! `prometheus-client` writes OpenMetrics. For gauges, that differs from 0.0.4 only in the final `# EOF`, which is
+//! omitted here. A counter would also differ: its samples get a `_total` suffix that its `# TYPE` line lacks. The
+//! encoder does not escape label values; service names need no escaping.
 
-use std::fmt::Write;
+use std::fmt;
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 use sustain_proto::ServiceName;
 
 use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_health};
 use crate::clock;
 use crate::logic::Role;
-use crate::service::{ServiceHealth, ServiceStatus};
 
-pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> impl IntoResponse {
+pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
     let (status, health) = node_health(&state).await;
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text(&status, &health, clock::wall_ms()))
+    let text = Scrape { status, health, now_ms: clock::wall_ms() }.render();
+    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }
 
-/// A number of a node, or of a service.
-struct Metric<T> {
-    name: &'static str,
-    help: &'static str,
-    /// None: left out.
-    value: fn(&T, u64) -> Option<f64>,
-}
-
-const OF_NODE: [Metric<NodeStatus>; 6] = [
-    Metric {
-        name: "sustain_peers",
-        help: "Other members of the cluster.",
-        value: |node, _| Some(node.peers.len() as f64),
-    },
-    Metric {
-        name: "sustain_peers_reachable",
-        help: "Those that answer.",
-        value: |node, _| Some(node.peers.iter().filter(|peer| peer.reachable).count() as f64),
-    },
-    Metric {
-        name: "sustain_keeping_margin",
-        help: "Copies or fragments around this node beyond those needed; below zero they are short.",
-        value: |node, _| Some(node.keeping.as_ref()?.margin as f64),
-    },
-    Metric {
-        name: "sustain_keeping_missing_parts",
-        help: "Parts of packs that this node is to hold and that are still to come.",
-        value: |node, _| Some(node.keeping.as_ref()?.missing_parts as f64),
-    },
-    Metric {
-        name: "sustain_keeping_unavailable_parts",
-        help: "Parts of packs that this node is to hold and that nobody has given for long.",
-        value: |node, _| Some(node.keeping.as_ref()?.given_by_nobody.values().sum::<usize>() as f64),
-    },
-    Metric {
-        name: "sustain_bad_packs",
-        help: "Packs that are damaged here.",
-        value: |node, _| Some(node.scrub.bad.len() as f64),
-    },
-];
-
-const OF_SERVICE: [Metric<ServiceStatus>; 9] = [
-    Metric {
-        name: "sustain_service_is_server",
-        help: "Whether this node is the server.",
-        value: |service, _| Some(f64::from(u8::from(service.role == Role::Server))),
-    },
-    Metric {
-        name: "sustain_service_has_server",
-        help: "Whether this node knows of a server.",
-        value: |service, _| Some(f64::from(u8::from(service.server.is_some()))),
-    },
-    Metric {
-        name: "sustain_service_problem",
-        help: "Whether something is wrong; snapctl status says what.",
-        value: |service, _| Some(f64::from(u8::from(service.problem.is_some()))),
-    },
-    Metric {
-        name: "sustain_service_running_seq",
-        help: "Number of the newest snapshot taken.",
-        value: |service, _| Some(service.running_seq? as f64),
-    },
-    Metric {
-        name: "sustain_service_durable_seq",
-        help: "Number of the newest durable snapshot.",
-        value: |service, _| Some(service.durable_seq? as f64),
-    },
-    Metric {
-        name: "sustain_service_durable_survives",
-        help: "Losses of nodes that it survives, besides the server's.",
-        value: |service, _| Some(f64::from(service.durable_survives?)),
-    },
-    Metric {
-        name: "sustain_service_pause_seconds",
-        help: "Median pause of the guest for a snapshot.",
-        value: |service, _| Some(service.pause_ms_median? / 1e3),
-    },
-    Metric {
-        name: "sustain_service_drill_passed",
-        help: "Whether the last drill here went well.",
-        value: |service, _| Some(f64::from(u8::from(service.drill.as_ref()?.failure.is_none()))),
-    },
-    Metric {
-        name: "sustain_service_drill_age_seconds",
-        help: "Time since that drill.",
-        value: |service, now_ms| Some(now_ms.saturating_sub(service.drill.as_ref()?.at_ms) as f64 / 1e3),
-    },
-];
-
-const OF_NODE_HEALTH: [Metric<NodeHealth>; 1] = [Metric {
-    name: "sustain_problems",
-    help: "Problems that make snapctl status --check fail.",
-    value: |node, _| Some(node.problems.as_ref()?.len() as f64),
-}];
-
-const OF_SERVICE_HEALTH: [Metric<ServiceHealth>; 2] = [
-    Metric {
-        name: "sustain_service_conflicts",
-        help: "Conflicts and rollbacks that wait for snapctl resolve.",
-        value: |service, _| Some(service.conflicts.len() as f64),
-    },
-    Metric {
-        name: "sustain_service_standbys_ready",
-        help: "Standbys that could take over now.",
-        value: |service, _| Some(service.standbys.iter().filter(|one| one.obstacle.is_none()).count() as f64),
-    },
-];
-
-fn text(status: &NodeStatus, health: &NodeHealth, now_ms: u64) -> String {
-    of_node(&OF_NODE, status, now_ms)
-        + &of_node(&OF_NODE_HEALTH, health, now_ms)
-        + &of_services(&OF_SERVICE, &status.services, |one| &one.service, now_ms)
-        + &of_services(&OF_SERVICE_HEALTH, &health.services, |one| &one.service, now_ms)
-}
-
-fn head(name: &str, help: &str) -> String {
-    format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
-}
-
-fn of_node<T>(metrics: &[Metric<T>], node: &T, now_ms: u64) -> String {
-    let text = |Metric { name, help, value }: &Metric<T>| {
-        Some(format!("{}{name} {}\n", head(name, help), value(node, now_ms)?))
-    };
-    metrics.iter().filter_map(text).collect()
-}
-
-fn of_services<T>(
-    metrics: &[Metric<T>],
-    services: &[T],
-    label: fn(&T) -> &ServiceName,
+/// The node's state at the time of one request.
+#[derive(Debug)]
+struct Scrape {
+    status: NodeStatus,
+    health: NodeHealth,
     now_ms: u64,
-) -> String {
-    let mut text = String::new();
-    for Metric { name, help, value } in metrics {
-        text.push_str(&head(name, help));
-        for service in services {
-            if let Some(value) = value(service, now_ms) {
-                // Writing to a string never fails.
-                let _ = writeln!(text, "{name}{{service=\"{}\"}} {value}", label(service));
+}
+
+impl Scrape {
+    fn render(self) -> Result<String, fmt::Error> {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        encode_registry(&mut text, &registry)?;
+        Ok(text)
+    }
+
+    fn encode_node(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let (peers, replication) = (&self.status.peers, self.status.keeping.as_ref());
+        out.node("sustain_peers", "Other members of the cluster.", Some(peers.len()))?;
+        let reachable = peers.iter().filter(|peer| peer.reachable).count();
+        out.node("sustain_peers_reachable", "Peers that respond to probes.", Some(reachable))?;
+        out.node(
+            "sustain_keeping_margin",
+            "Copies or fragments on this node and its neighbours beyond the target; negative if below it.",
+            replication.map(|status| status.margin),
+        )?;
+        out.node(
+            "sustain_keeping_missing_parts",
+            "Parts of packs that this node should store and has not received yet.",
+            replication.map(|status| status.missing_parts),
+        )?;
+        out.node(
+            "sustain_keeping_unavailable_parts",
+            "Parts of packs that this node should store and that no node has supplied recently.",
+            replication.map(|status| status.given_by_nobody.values().sum::<usize>()),
+        )?;
+        out.node("sustain_bad_packs", "Damaged packs on this node.", Some(self.status.scrub.bad.len()))?;
+        let problems = self.health.problems.as_ref().map(Vec::len);
+        out.node("sustain_problems", "Problems that make snapctl status --check fail.", problems)
+    }
+
+    fn encode_services(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let all: Vec<_> = self.status.services.iter().map(|status| (&status.service, status)).collect();
+        out.services("sustain_service_is_server", "Whether this node is the primary.", &all, |status| {
+            Some(u32::from(status.role == Role::Server))
+        })?;
+        out.services(
+            "sustain_service_has_server",
+            "Whether this node knows of a primary.",
+            &all,
+            |status| Some(u32::from(status.server.is_some())),
+        )?;
+        out.services(
+            "sustain_service_problem",
+            "Whether snapctl status reports a problem.",
+            &all,
+            |status| Some(u32::from(status.problem.is_some())),
+        )?;
+        out.services("sustain_service_running_seq", "Number of the newest snapshot.", &all, |status| {
+            status.running_seq.map(saturating)
+        })?;
+        out.services(
+            "sustain_service_durable_seq",
+            "Number of the newest durable snapshot.",
+            &all,
+            |status| status.durable_seq.map(saturating),
+        )?;
+        let help = "Node losses that the newest durable snapshot survives, besides the primary.";
+        out.services("sustain_service_durable_survives", help, &all, |status| status.durable_survives)?;
+        out.services("sustain_service_pause_seconds", "Median guest pause per snapshot.", &all, |status| {
+            Some(status.pause_ms_median? / 1e3)
+        })?;
+        out.services(
+            "sustain_service_drill_passed",
+            "Whether the last drill here passed.",
+            &all,
+            |status| Some(u32::from(status.drill.as_ref()?.failure.is_none())),
+        )?;
+        out.services(
+            "sustain_service_drill_age_seconds",
+            "Time since the last drill here.",
+            &all,
+            |status| Some(self.now_ms.saturating_sub(status.drill.as_ref()?.at_ms) as f64 / 1e3),
+        )?;
+
+        let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
+        let help = "Conflicts and rollbacks that wait for snapctl resolve.";
+        out.services("sustain_service_conflicts", help, &all, |health| Some(health.conflicts.len()))?;
+        out.services("sustain_service_standbys_ready", "Standbys that could take over now.", &all, |health| {
+            Some(health.standbys.iter().filter(|standby| standby.obstacle.is_none()).count())
+        })
+    }
+}
+
+impl Collector for Scrape {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut out = Gauges(encoder);
+        self.encode_node(&mut out)?;
+        self.encode_services(&mut out)
+    }
+}
+
+/// The encoder rejects values above `i64::MAX`, which would fail the entire response. Peers supply sequence numbers.
+fn saturating(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+/// Writes gauges, omitting the samples whose value is `None`. Integer types are written without a decimal point.
+struct Gauges<'a>(DescriptorEncoder<'a>);
+
+impl Gauges<'_> {
+    fn node(&mut self, name: &str, help: &str, value: Option<impl EncodeGaugeValue>) -> fmt::Result {
+        let Some(value) = value else { return Ok(()) };
+        self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+    }
+
+    /// Writes one sample per service, with the label `service`.
+    fn services<T, V: EncodeGaugeValue>(
+        &mut self,
+        name: &str,
+        help: &str,
+        services: &[(&ServiceName, &T)],
+        value: impl Fn(&T) -> Option<V>,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (service, state) in services {
+            if let Some(value) = value(state) {
+                family.encode_family(&[("service", service.as_str())])?.encode_gauge(&value)?;
             }
         }
+        Ok(())
     }
-    text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use sustain_gossip::KeepingStatus;
+    use sustain_proto::{NodeId, SnapshotId};
+
+    use super::*;
+
+    /// A node that is the primary of `mail`, and a standby of `wiki` that knows nothing about it yet.
+    fn scrape() -> Scrape {
+        let id = NodeId::from_bytes([1; 32]);
+        let drill = json!({
+            "at_ms": 1_000, "snapshot": SnapshotId::from_bytes([2; 32]), "seq": 1, "age_ms": 0, "bytes_fetched": 0,
+            "gather_ms": 0, "restore_ms": 0,
+        });
+        let mail = json!({
+            "service": "mail", "role": "server", "server": id, "running_seq": u64::MAX, "durable_seq": 7,
+            "durable_survives": 1, "pause_ms_median": 12.5, "snapshots_taken": 8, "snapshots_held": 8, "drill": drill,
+            "standbys": [{ "id": id, "node": "b" }, { "id": id, "node": "c", "obstacle": "no key" }],
+        });
+        let wiki =
+            json!({ "service": "wiki", "role": "candidate", "snapshots_taken": 0, "snapshots_held": 0 });
+        let node = json!({
+            "cluster": "home", "name": "a", "id": id, "address": "192.0.2.1:7411", "version": "0", "pid": 1,
+            "peers": [], "problems": ["wiki: there is no primary"], "services": [mail, wiki],
+        });
+        let mut status: NodeStatus = serde_json::from_value(node.clone()).unwrap();
+        status.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
+        Scrape { status, health: serde_json::from_value(node).unwrap(), now_ms: 3_500 }
+    }
+
+    #[test]
+    fn every_series_keeps_its_name_label_and_type() {
+        let text = scrape().render().unwrap();
+        let (mut family, mut samples) = ("", Vec::new());
+        let mut lines = text.lines();
+        while let Some(line) = lines.next() {
+            if let Some(help) = line.strip_prefix("# HELP ") {
+                family = help.split_once(' ').unwrap().0;
+                assert_eq!(lines.next().unwrap(), format!("# TYPE {family} gauge"));
+            } else {
+                assert_eq!(line.split(['{', ' ']).next(), Some(family), "{line} is outside its family");
+                samples.push(line);
+            }
+        }
+        let expected = [
+            "sustain_peers 0",
+            "sustain_peers_reachable 0",
+            "sustain_keeping_margin -2",
+            "sustain_keeping_missing_parts 3",
+            "sustain_keeping_unavailable_parts 0",
+            "sustain_bad_packs 0",
+            "sustain_problems 1",
+            r#"sustain_service_is_server{service="mail"} 1"#,
+            r#"sustain_service_is_server{service="wiki"} 0"#,
+            r#"sustain_service_has_server{service="mail"} 1"#,
+            r#"sustain_service_has_server{service="wiki"} 0"#,
+            r#"sustain_service_problem{service="mail"} 0"#,
+            r#"sustain_service_problem{service="wiki"} 0"#,
+            r#"sustain_service_running_seq{service="mail"} 9223372036854775807"#,
+            r#"sustain_service_durable_seq{service="mail"} 7"#,
+            r#"sustain_service_durable_survives{service="mail"} 1"#,
+            r#"sustain_service_pause_seconds{service="mail"} 0.0125"#,
+            r#"sustain_service_drill_passed{service="mail"} 1"#,
+            r#"sustain_service_drill_age_seconds{service="mail"} 2.5"#,
+            r#"sustain_service_conflicts{service="mail"} 0"#,
+            r#"sustain_service_conflicts{service="wiki"} 0"#,
+            r#"sustain_service_standbys_ready{service="mail"} 1"#,
+            r#"sustain_service_standbys_ready{service="wiki"} 0"#,
+        ];
+        assert_eq!(samples, expected);
+        assert!(text.ends_with('\n'));
+    }
+
+    #[test]
+    fn unknown_node_values_are_omitted() {
+        let mut scrape = scrape();
+        (scrape.status.keeping, scrape.health.problems) = (None, None);
+        let text = scrape.render().unwrap();
+        assert!(!text.contains("sustain_keeping") && !text.contains("sustain_problems"), "{text}");
+    }
 }
