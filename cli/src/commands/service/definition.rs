@@ -14,8 +14,6 @@ use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
 
-use crate::sizes;
-
 /// The definition of a service.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DefinitionArgs {
@@ -40,7 +38,7 @@ pub(crate) struct DefinitionArgs {
     command_dir: Option<PathBuf>,
 
     /// Memory of the VM, such as 512M, 2GiB or 1T
-    #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = memory)]
+    #[arg(long, value_name = "SIZE", default_value = "512MiB")]
     memory: Bytes,
 
     /// Number of virtual CPUs
@@ -134,11 +132,6 @@ impl FromStr for ForwardArg {
         let host = NonZeroU16::new(listen.port()).ok_or_else(wrong)?;
         Ok(Self { address: Some(listen.ip()), host, guest })
     }
-}
-
-/// Parses a memory size. As in QEMU, 512M means 512MiB.
-fn memory(text: &str) -> Result<Bytes, String> {
-    sizes::with_unit(text).parse().map_err(|error: sustain_node::config::UnitError| error.to_string())
 }
 
 fn accel(text: &str) -> Result<Accel, String> {
@@ -296,6 +289,7 @@ mod tests {
 
     #[test]
     fn memory_accepts_short_units() {
+        let memory = |text: &str| text.parse::<Bytes>();
         assert_eq!(memory("512M").unwrap().get(), 512 << 20);
         assert_eq!(memory("2GiB").unwrap().get(), 2 << 30);
         assert_eq!(memory("1T").unwrap().get(), 1 << 40);
