@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use sustain_vmdriver::{CommandDriver, ErrorKind, SnapshotScope, Vm, VmDriver, VmState};
+use sustain_vmdriver::{CommandDriver, CommandSettings, ErrorKind, SnapshotScope, Vm, VmDriver, VmState};
 
 use crate::support::{Fixture, Regions, ask, is_running, spec, wait_until};
 
@@ -165,8 +165,9 @@ fn failed_starts_report_the_cause_and_leave_no_process() {
 
     let fixture = Fixture::new();
     fixture.replace("start", "echo $$ > $SUSTAIN_RUN/pid; exec sleep 600");
-    let error = start(&fixture);
-    assert!(chain(&error).contains("not alive after 5 s"), "{}", chain(&error));
+    let settings = CommandSettings { start_timeout: Duration::from_secs(2), ..fixture.settings() };
+    let error = CommandDriver::new(settings).start(&spec(), &fixture.path("run")).err().unwrap();
+    assert!(chain(&error).contains("not alive after 2 s"), "{}", chain(&error));
     let pid = fs::read_to_string(fixture.path("run/pid")).unwrap().trim().parse().unwrap();
     assert!(!is_running(pid));
 

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::{MEMORY_BYTES, Regions, ask, set_load, spec, wait_for_boot};
+use crate::support::{MEMORY_BYTES, Regions, ask, emulated_spec, set_load, spec, wait_for_boot};
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
@@ -32,6 +32,8 @@ fn snapshots() -> usize {
 #[derive(Default)]
 struct Assembled {
     regions: Regions,
+    /// The reference copy. Buffers of this size are reused, because page faults would dominate the tests' time.
+    witness: Vec<u8>,
     /// Number of calls until the sink fails, if it is to fail.
     fails_after: Option<u32>,
     bytes: u64,
@@ -49,6 +51,10 @@ impl SnapshotSink for Assembled {
             Some(left) => *left -= 1,
             None => {}
         }
+        if name.as_str() == "witness" {
+            self.witness.resize(usize::try_from(source.bytes())?, 0);
+            return Ok(source.read_at(0, &mut self.witness)?);
+        }
         if name.as_str() == "ram" {
             self.bytes +=
                 changed.map_or(source.bytes(), |ranges| ranges.iter().map(|r| r.end - r.start).sum());
@@ -59,7 +65,7 @@ impl SnapshotSink for Assembled {
 
 impl Assembled {
     fn assert_equals_witness(&self, number: usize) {
-        let (ram, witness) = (&self.regions.0["ram"], &self.regions.0["witness"]);
+        let (ram, witness) = (&self.regions.0["ram"], &self.witness);
         assert_eq!((ram.len(), witness.len()), (MEMORY_BYTES as usize, MEMORY_BYTES as usize));
         if ram == witness {
             return;
@@ -74,12 +80,19 @@ impl Assembled {
     }
 }
 
+/// Overwrites regions with others of the same names, reusing their buffers.
+fn copy_regions(from: &Regions, to: &mut Regions) {
+    assert!(from.0.keys().eq(to.0.keys()));
+    to.0.values_mut().zip(from.0.values()).for_each(|(to, from)| to.clone_from(from));
+}
+
 fn take(
     vm: &mut dyn Vm,
     scope: SnapshotScope,
     sink: &mut Assembled,
 ) -> Result<SnapshotTimings, SnapshotError> {
     sink.bytes = 0;
+    sink.witness.clear();
     vm.snapshot(scope, sink)
 }
 
@@ -110,7 +123,7 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
             sink.fails_after = Some(u32::try_from(number % 3).unwrap());
             let failed = take(&mut *vm, SnapshotScope::Changes, &mut sink);
             if failed.is_err() {
-                (sink.regions, sink.fails_after) = (stored.clone(), None);
+                copy_regions(&stored, &mut sink.regions);
             }
             sink.fails_after = None;
         }
@@ -122,10 +135,10 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
         last.clone_from(ram);
         if number % 4 == 0 {
             // The snapshot succeeds but is never committed.
-            sink.regions = stored.clone();
+            copy_regions(&stored, &mut sink.regions);
         } else {
             vm.committed();
-            stored = sink.regions.clone();
+            copy_regions(&sink.regions, &mut stored);
         }
     }
     assert!(changed > 1_000, "the guest must write between snapshots: {changed} pages");
@@ -136,7 +149,7 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
     vm.stop().unwrap();
 
     let prepared = driver.prepare(&spec, &dir.path().join("restored")).unwrap();
-    sink.regions.0.remove("witness");
+
     sink.regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
     // The load resumes with the guest, and only its writes reach the sink.
@@ -157,9 +170,9 @@ fn with_kernel_tracking() {
         return;
     }
     let driver = QemuDriver::new().with_witness();
-    let report = driver.check(&spec("noted")).unwrap();
+    let report = driver.check(&spec("kernel")).unwrap();
     assert_eq!(report.tracking, Some(TrackingReport::Kernel));
-    check_snapshots("noted", &driver, true);
+    check_snapshots("kernel", &driver, true);
 }
 
 #[test]
@@ -170,7 +183,7 @@ fn with_compare_tracking() {
 
 /// A spec whose QEMU is a wrapper script.
 fn with_wrapper(name: &str, dir: &Path, line: &str) -> VmSpec {
-    let mut spec = spec(name);
+    let mut spec = emulated_spec(name);
     let qemu = spec.qemu.take().unwrap_or_else(|| "qemu-system-x86_64".into());
     let script = dir.join("qemu");
     std::fs::write(&script, format!("#!/bin/sh\n{}\n", line.replace("QEMU", qemu.to_str().unwrap())))

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use sustain_testkit::host::{Need, lacks};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, DiskOptions, Unavailable};
-use sustain_vmdriver::{DiskSpec, QemuDriver, SnapshotScope, Vm, VmDriver, VmSpec, VmState};
+use sustain_vmdriver::{Accel, DiskSpec, QemuDriver, SnapshotScope, Vm, VmDriver, VmSpec, VmState};
 
 use crate::agent;
 use crate::support::{Regions, ask, get, spec, wait_for_agent, wait_for_boot};
@@ -374,7 +374,7 @@ fn a_full_file_system_pauses_the_guest_until_there_is_space() {
 #[test]
 fn a_vm_with_a_disk_cannot_be_restored_without_it() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = spec_with_disk("missing", dir.path());
+    let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("missing", dir.path()) };
     let prepared = driver().prepare(&spec, dir.path()).unwrap();
     let regions = Regions([("ram".to_owned(), vec![0; 128 << 20]), ("device".to_owned(), vec![1; 9])].into());
     regions.restore(prepared.target()).unwrap();

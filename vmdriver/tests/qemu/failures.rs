@@ -17,14 +17,14 @@ use sustain_vmdriver::{
     VmDriver, VmSpec, VmState, limits,
 };
 
-use crate::support::{MEMORY_BYTES, Regions, spec};
+use crate::support::{MEMORY_BYTES, Regions, emulated_spec};
 
 fn signal(name: &str, pid: u32) {
     assert!(Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap().success());
 }
 
 fn start(name: &str, dir: &Path) -> Box<dyn Vm> {
-    QemuDriver::new().start(&spec(name), &dir.join(name)).unwrap()
+    QemuDriver::new().start(&emulated_spec(name), &dir.join(name)).unwrap()
 }
 
 /// Maximum time to detect a hung QEMU: the failing command, the attempt to resume and the liveness check, doubled for
@@ -117,8 +117,8 @@ fn fake(dir: &Path, name: &str, script: &str) -> VmSpec {
     // Write from another process: if this one forked while the file was open, executing it would fail with ETXTBSY.
     let write = "printf %s \"$2\" > \"$1\" && chmod 755 \"$1\"";
     assert!(Command::new("sh").args(["-c", write, "sh"]).arg(&path).arg(text).status().unwrap().success());
-    let mut spec = spec("fake");
-    spec.accel = Accel::Tcg;
+    let mut spec = emulated_spec("fake");
+
     spec.qemu = Some(path);
     spec
 }
@@ -165,14 +165,13 @@ fn an_exit_during_a_restore_is_reported() {
     let script =
         format!("case \"$*\" in *-incoming*) echo '{GREETING}'; read -r line <&1; kill -KILL $$ ;; esac");
     let mut dying = fake(dir.path(), "dying", &script);
-    dying.service = spec("saved").service;
+    dying.service = emulated_spec("saved").service;
     let prepared = QemuDriver::new().prepare(&dying, &dir.path().join("run")).unwrap();
     regions.restore(prepared.target()).unwrap();
     let error = prepared.resume().err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Gone, "{error}");
     // The snapshot is still usable.
-    let mut good = spec("saved");
-    good.accel = Accel::Tcg;
+    let good = emulated_spec("saved");
     let prepared = QemuDriver::new().prepare(&good, &dir.path().join("run")).unwrap();
     regions.restore(prepared.target()).unwrap();
     assert_eq!(prepared.resume().unwrap().state(), VmState::Running);
@@ -183,7 +182,7 @@ fn requiring_kvm_fails_where_it_is_unavailable() {
     if lacks(Need::NoKvm) {
         return;
     }
-    let mut kvm = spec("kvm");
+    let mut kvm = emulated_spec("kvm");
     kvm.accel = Accel::Kvm;
     let error = QemuDriver::new().check(&kvm).unwrap_err();
     assert!(matches!(error, CheckError::NoKvm), "{error}");
@@ -193,7 +192,7 @@ fn requiring_kvm_fails_where_it_is_unavailable() {
 fn insufficient_memory_is_detected_before_anything_starts() {
     let driver = QemuDriver::new();
     let dir = tempfile::tempdir().unwrap();
-    let mut large = spec("large");
+    let mut large = emulated_spec("large");
     large.memory_bytes = 1 << 43;
     let refused = [driver.start(&large, dir.path()).err(), driver.prepare(&large, dir.path()).err()];
     for error in refused {

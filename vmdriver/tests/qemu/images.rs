@@ -4,16 +4,16 @@ use std::fs::File;
 use std::process::Command;
 use std::time::SystemTime;
 
-use sustain_vmdriver::{ErrorKind, SnapshotScope, VmDriver, VmState};
+use sustain_vmdriver::{Accel, ErrorKind, SnapshotScope, VmDriver, VmSpec, VmState};
 
 use crate::disk::{driver, spec_with_disk};
-use crate::support::{Regions, wait_for_boot};
+use crate::support::Regions;
 
 /// Regression: the node opened the backing file, and its guest could read it.
 #[test]
 fn an_image_that_refers_to_a_host_file_is_not_booted() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spec = spec_with_disk("backed", dir.path());
+    let mut spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("backed", dir.path()) };
     let disk = spec.disk.as_mut().unwrap();
     let backed = dir.path().join("backed.qcow2");
     let made = Command::new("qemu-img")
@@ -31,9 +31,8 @@ fn an_image_that_refers_to_a_host_file_is_not_booted() {
 #[test]
 fn a_modified_base_image_fails_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = spec_with_disk("changed", dir.path());
+    let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("changed", dir.path()) };
     let mut vm = driver().start(&spec, &dir.path().join("vm")).unwrap();
-    wait_for_boot(&mut *vm);
     vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap();
     File::open(dir.path().join("image")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     let error = vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap_err();

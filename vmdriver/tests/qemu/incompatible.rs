@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use crate::support::{Regions, spec};
+use crate::support::{Regions, emulated_spec};
 use sustain_vmdriver::{ErrorKind, QemuDriver, SnapshotScope, StartError, Vm, VmDriver, VmSpec, VmState};
 
 /// A snapshot of a VM that has just started booting.
 fn saved(dir: &Path) -> Regions {
-    let mut vm = QemuDriver::new().start(&spec("machine"), &dir.join("saved")).unwrap();
+    let mut vm = QemuDriver::new().start(&emulated_spec("machine"), &dir.join("saved")).unwrap();
     let mut regions = Regions::default();
     vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     vm.stop().unwrap();
@@ -51,7 +51,7 @@ fn the_machine_must_match_but_the_qemu_version_may_differ() {
     let dir = tempfile::tempdir().unwrap();
     let regions = saved(dir.path());
     let changed = |change: fn(&mut VmSpec)| {
-        let mut spec = spec("machine");
+        let mut spec = emulated_spec("machine");
         change(&mut spec);
         spec
     };
@@ -63,7 +63,7 @@ fn the_machine_must_match_but_the_qemu_version_may_differ() {
     assert_refused(restore(dir.path(), &two_cpus, &regions), "number of CPUs");
 
     // Differences that one host cannot produce are edited into the description.
-    let same = spec("machine");
+    let same = emulated_spec("machine");
     let other = edited(&regions, r#""accel":"tcg""#, r#""accel":"kvm""#);
     assert_refused(restore(dir.path(), &same, &other), "accelerator");
     let description = String::from_utf8_lossy(&regions.0["device"][..4_096]).into_owned();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{MEMORY_BYTES, Regions, spec};
+use crate::support::{MEMORY_BYTES, Regions, emulated_spec};
 use sustain_proto::{Region, RegionName};
 use sustain_vmdriver::{ErrorKind, QemuDriver, SnapshotError, SnapshotScope, StartError, VmDriver, VmState};
 
@@ -31,7 +31,7 @@ fn process_exists(pid: u32) -> bool {
 
 /// The subprocess that the next test starts and kills.
 fn node_that_will_be_killed(dir: &Path) {
-    let vm = QemuDriver::new().start(&spec("doomed"), &dir.join("vm")).unwrap();
+    let vm = QemuDriver::new().start(&emulated_spec("doomed"), &dir.join("vm")).unwrap();
     fs::write(dir.join("pid.new"), vm.pid().to_string()).unwrap();
     fs::rename(dir.join("pid.new"), dir.join("pid")).unwrap();
     std::thread::sleep(Duration::from_secs(600));
@@ -77,7 +77,7 @@ fn is_running(pid: u32, word: &str) -> bool {
 #[test]
 fn dropping_the_handle_kills_the_vm() {
     let dir = tempfile::tempdir().unwrap();
-    let vm = QemuDriver::new().start(&spec("dropped"), dir.path()).unwrap();
+    let vm = QemuDriver::new().start(&emulated_spec("dropped"), dir.path()).unwrap();
     let pid = vm.pid();
     assert!(process_exists(pid));
     drop(vm);
@@ -87,7 +87,7 @@ fn dropping_the_handle_kills_the_vm() {
 #[test]
 fn a_killed_vm_is_reported_as_exited() {
     let dir = tempfile::tempdir().unwrap();
-    let mut vm = QemuDriver::new().start(&spec("gone"), dir.path()).unwrap();
+    let mut vm = QemuDriver::new().start(&emulated_spec("gone"), dir.path()).unwrap();
     assert_eq!(vm.state(), VmState::Running);
     let killed = Command::new("kill").args(["-KILL", &vm.pid().to_string()]).status().unwrap();
     assert!(killed.success());
@@ -102,7 +102,7 @@ fn a_killed_vm_is_reported_as_exited() {
 #[test]
 fn an_abandoned_restore_leaves_only_its_log() {
     let dir = tempfile::tempdir().unwrap();
-    let prepared = QemuDriver::new().prepare(&spec("given-up"), dir.path()).unwrap();
+    let prepared = QemuDriver::new().prepare(&emulated_spec("given-up"), dir.path()).unwrap();
     let running = || {
         let processes = fs::read_dir("/proc").unwrap();
         let mut pids = processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -123,7 +123,7 @@ fn an_abandoned_restore_leaves_only_its_log() {
 #[test]
 fn regions_of_the_wrong_size_are_rejected_before_writing() {
     let dir = tempfile::tempdir().unwrap();
-    let prepared = QemuDriver::new().prepare(&spec("sizes"), dir.path()).unwrap();
+    let prepared = QemuDriver::new().prepare(&emulated_spec("sizes"), dir.path()).unwrap();
     let open = |name: &str, bytes| {
         let region = Region { name: RegionName::new(name).unwrap(), bytes };
         prepared.target().open(&region).map(drop).map_err(|error| error.to_string())
@@ -141,7 +141,7 @@ fn regions_of_the_wrong_size_are_rejected_before_writing() {
 fn an_incomplete_restore_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
-    let prepare = || driver.prepare(&spec("unfilled"), dir.path()).unwrap();
+    let prepare = || driver.prepare(&emulated_spec("unfilled"), dir.path()).unwrap();
     let region = |name: &str, bytes: usize| (name.to_owned(), vec![0; bytes]);
     let ram_bytes = usize::try_from(MEMORY_BYTES).unwrap();
 
@@ -169,7 +169,7 @@ fn an_incomplete_restore_is_rejected() {
 fn corrupt_device_state_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
-    let mut vm = driver.start(&spec("damaged"), &dir.path().join("saved")).unwrap();
+    let mut vm = driver.start(&emulated_spec("damaged"), &dir.path().join("saved")).unwrap();
     let mut saved = Regions::default();
     vm.snapshot(SnapshotScope::Whole, &mut saved).unwrap();
     vm.stop().unwrap();
@@ -180,7 +180,7 @@ fn corrupt_device_state_is_rejected() {
     flipped[0] ^= 1;
     for (what, device) in [("empty", Vec::new()), ("cut", cut), ("flipped", flipped)] {
         saved.0.insert("device".into(), device);
-        let prepared = driver.prepare(&spec("damaged"), &dir.path().join(what)).unwrap();
+        let prepared = driver.prepare(&emulated_spec("damaged"), &dir.path().join(what)).unwrap();
         saved.restore(prepared.target()).unwrap();
         let error = prepared.resume().err().expect("a corrupt state is rejected");
         println!("{what}: {error}");
@@ -188,7 +188,7 @@ fn corrupt_device_state_is_rejected() {
     }
     // The intact state loads, so the corruption caused the failures above.
     saved.0.insert("device".into(), good);
-    let prepared = driver.prepare(&spec("damaged"), &dir.path().join("whole")).unwrap();
+    let prepared = driver.prepare(&emulated_spec("damaged"), &dir.path().join("whole")).unwrap();
     saved.restore(prepared.target()).unwrap();
     assert_eq!(prepared.resume().unwrap().state(), VmState::Running);
 }
@@ -197,25 +197,25 @@ fn corrupt_device_state_is_rejected() {
 fn a_failed_start_reports_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
-    let mut unknown = spec("refused");
+    let mut unknown = emulated_spec("refused");
     unknown.machine = "no-such-machine".into();
     let error = driver.start(&unknown, dir.path()).err().unwrap();
     assert!(error.to_string().contains("unsupported machine type"), "{error}");
     assert_eq!(error.kind(), ErrorKind::Gone);
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut taken = spec("refused");
+    let mut taken = emulated_spec("refused");
     taken.forwards[0].host = listener.local_addr().unwrap();
     let error = driver.start(&taken, dir.path()).err().unwrap();
     assert!(error.to_string().contains("host forwarding rule"), "{error}");
 
-    let mut missing = spec("refused");
+    let mut missing = emulated_spec("refused");
     missing.kernel = Some("/nowhere/vmlinuz".into());
     assert_eq!(driver.start(&missing, dir.path()).err().unwrap().kind(), ErrorKind::Missing);
-    missing = spec("refused");
+    missing = emulated_spec("refused");
     missing.qemu = Some("/nowhere/qemu".into());
     assert_eq!(driver.check(&missing).unwrap_err().kind(), ErrorKind::Missing);
-    missing = spec("refused");
+    missing = emulated_spec("refused");
     missing.memory_bytes = 1;
     assert_eq!(driver.check(&missing).unwrap_err().kind(), ErrorKind::Invalid);
 }

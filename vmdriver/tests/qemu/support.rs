@@ -16,7 +16,7 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, ServiceName};
 use sustain_store::{RegionSource, RestoreTarget};
 use sustain_testkit::http;
-use sustain_vmdriver::{GuestAgent, GuestError, PortForward, SnapshotSink, Vm, VmSpec};
+use sustain_vmdriver::{Accel, GuestAgent, GuestError, PortForward, SnapshotSink, Vm, VmSpec};
 
 /// Guest memory is small, so that copying and comparing it is fast.
 pub(crate) const MEMORY_BYTES: u64 = 128 << 20;
@@ -44,6 +44,12 @@ pub(crate) fn spec(service: &str) -> VmSpec {
     let host = "127.0.0.1:0".parse().unwrap();
     spec.forwards = vec![PortForward { host, guest_port: 8080 }];
     spec
+}
+
+/// Like [`spec`], for tests that do not wait for a boot. It skips the KVM probe, which takes almost a second in each
+/// test process on a host where KVM does not work.
+pub(crate) fn emulated_spec(service: &str) -> VmSpec {
+    VmSpec { accel: Accel::Tcg, ..spec(service) }
 }
 
 /// The counter's response.
