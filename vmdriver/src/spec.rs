@@ -135,7 +135,10 @@ fn cpu_default() -> String {
 #[non_exhaustive]
 pub enum SpecError {
     /// The memory size is out of range or not a multiple of 1 MiB.
-    #[error("memory of {} is invalid: it must be a whole number of MiB, from {} to {}", Size(*found), Size(*min), Size(*max))]
+    #[error(
+        "memory of {} is invalid: it must be a whole number of MiB, from {} to {}",
+        Size(*found), Size(*min), Size(*max)
+    )]
     Memory {
         /// The requested size.
         found: u64,

@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use sustain_store::RegionSource;
 
-use super::blocks::Server;
+use super::blocks::{BLOCK_SOCKET, Server};
 use super::control::message::{DiskStatus, Reply, Request};
+use super::nbd::NBD_SOCKET;
 use super::ranges::union;
 use super::storage::description::{BaseKind, Description};
 use super::storage::frozen::FrozenSource;
@@ -20,7 +21,6 @@ use super::storage::layer::Layer;
 use super::storage::lazy::{CACHE, cache_geometry};
 use super::storage::stack::Stack;
 use super::supervisor::{Plan, Supervisor};
-use super::{BLOCK_SOCKET, NBD_SOCKET};
 use crate::driver::BlockSource;
 use crate::error::DiskError;
 use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
@@ -104,7 +104,7 @@ pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
 
 impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disk").field("folder", &self.dir).field("bytes", &self.bytes).finish_non_exhaustive()
+        f.debug_struct("Disk").field("dir", &self.dir).field("bytes", &self.bytes).finish_non_exhaustive()
     }
 }
 

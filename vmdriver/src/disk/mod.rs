@@ -34,8 +34,3 @@ pub use image::convert::raw_image;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use nbd::fuzzing::converse as fuzz_nbd;
 pub use server::{ServeError, serve};
-
-/// The NBD socket, in the disk's directory.
-const NBD_SOCKET: &str = "nbd.sock";
-/// The socket on which the disk server requests chunks from the node.
-const BLOCK_SOCKET: &str = "blocks.sock";

@@ -12,7 +12,7 @@
 //! tracker's copy after the pause, and the scan before the pause only reduces the copying during it.
 
 use std::fs::File;
-use std::io;
+
 use std::ops::Range;
 
 use std::path::Path;
@@ -173,18 +173,4 @@ pub(crate) fn offer(
 ) -> Result<(), SnapshotError> {
     let region = RegionName::new(name).map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
     sink.region(&region, source, changed).map_err(|source| SnapshotError::Sink { region, source })
-}
-
-/// The bytes of a small region.
-#[derive(Debug)]
-pub(crate) struct RegionBytes(pub(crate) Vec<u8>);
-
-impl RegionSource for RegionBytes {
-    fn bytes(&self) -> u64 {
-        self.0.len() as u64
-    }
-
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        super::read_slice(&self.0, offset, buf)
-    }
 }

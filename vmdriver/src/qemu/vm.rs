@@ -17,7 +17,8 @@ use crate::driver::{
 };
 use crate::error::{GuestError, QmpError, SnapshotError, StopError};
 use crate::limits;
-use crate::memory::precopy::{GuestMemory, RegionBytes, offer};
+use crate::memory::precopy::{GuestMemory, offer};
+use crate::memory::region_bytes::RegionBytes;
 use crate::qmp::{EXIT_TIMEOUT, Watchdog, exit_report};
 use crate::spec::PortForward;
 

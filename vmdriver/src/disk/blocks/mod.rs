@@ -12,3 +12,6 @@ mod wire;
 pub(crate) use client::Client;
 pub(crate) use server::Server;
 pub use snapshot::SnapshotBlocks;
+
+/// The socket on which the disk server requests chunks from the node.
+pub(crate) const BLOCK_SOCKET: &str = "blocks.sock";

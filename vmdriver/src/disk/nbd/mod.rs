@@ -21,3 +21,6 @@ mod timeouts;
 mod wire;
 
 pub(crate) use server::serve;
+
+/// The NBD socket, in the disk's directory.
+pub(crate) const NBD_SOCKET: &str = "nbd.sock";

@@ -12,14 +12,14 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::blocks::Client;
+use super::blocks::{BLOCK_SOCKET, Client};
 use super::control::message::{CONTROL_VERSION, Reply, Request};
 use super::control::socket::{receive, send};
+use super::nbd;
 use super::server::engine::Engine;
 use super::storage::description::Description;
 use super::storage::read_timeout::ReadTimeout;
 use super::storage::stack::FreezeError;
-use super::{BLOCK_SOCKET, nbd};
 use crate::limits::DEMAND_PATIENCE;
 
 /// Why the disk server failed.

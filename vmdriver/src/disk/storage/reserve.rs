@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use crate::sys::space_reserve::SpaceReserve;
 
-/// A guess: what a busy guest writes in the second that the node needs to notice.
+/// A guess at how much a busy guest writes in the second before the node notices.
 const RESERVE_BYTES: u64 = 32 << 20;
 
 /// Each disk server is a separate process with one directory.

@@ -19,7 +19,7 @@ use super::Tracker;
 use crate::limits::COMPARE_THREADS_MAX;
 use crate::memory::mapping::Mapping;
 use crate::memory::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet, runs};
-use crate::memory::read_slice;
+use crate::memory::region_bytes::read_slice;
 
 const PAGE: usize = PAGE_BYTES as usize;
 
