@@ -77,7 +77,7 @@ impl CommandVm {
         self.failures = failures_after(self.failures, &asked);
         if let Err(error) = asked {
             let error = sustain_store::error_chain(&error);
-            tracing::warn!(service = %self.programs.service(), error, failures = self.failures, "the service's `alive` check failed");
+            tracing::warn!(service = %self.programs.service(), error, failures = self.failures, "`alive` failed");
         }
         self.asked = Instant::now();
         self.failures >= limits::COMMAND_ALIVE_FAILURES
