@@ -1,4 +1,4 @@
-//! A node's identity: an Ed25519 key pair. Its public half is the [`NodeId`] that every peer has pinned.
+//! A node's identity: an Ed25519 key pair. The public key is the [`NodeId`] that every peer pins.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -17,17 +17,17 @@ use crate::limits;
 const FORMAT: Format =
     Format { name: "node key", magic: *b"SUSk", version: 1, bytes_max: limits::KEY_FILE_BYTES_MAX };
 
-/// What a PKCS#8 document of an Ed25519 key has before the 32 secret bytes (RFC 8410, section 7).
+/// The bytes that precede the 32-byte secret in the PKCS#8 document of an Ed25519 key (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// What a key file holds. The public half is there to notice a damaged file.
+/// The contents of a key file. The public key is stored to detect corruption.
 #[derive(Serialize, Deserialize)]
 struct KeyBody {
     secret: [u8; 32],
     public: [u8; 32],
 }
 
-/// A node's key pair. It never appears in a log: its `Debug` shows the public half.
+/// A node's key pair. `Debug` shows only the public key, so the secret never reaches a log.
 #[derive(Clone)]
 pub struct NodeKey {
     secret: [u8; 32],
@@ -40,55 +40,55 @@ impl std::fmt::Debug for NodeKey {
     }
 }
 
-/// Why a key can't be made, kept or read.
+/// An error from generating, saving or loading a key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The system gives no random bytes.
+    /// The system's random number generator failed.
     #[error("cannot generate a key: the system's random number generator failed")]
     Random,
-    /// There is a file already.
+    /// The file already exists.
     #[error("{path} already exists; a key is never overwritten")]
     Exists {
         /// The file.
         path: PathBuf,
     },
-    /// Someone but the owner may use the file.
+    /// The file is accessible to users other than its owner.
     #[error("key file {path} has mode {mode:04o}, so others may read it; it must be 0600")]
     Mode {
         /// The file.
         path: PathBuf,
-        /// Its mode.
+        /// The file's mode.
         mode: u32,
     },
-    /// The file is no key.
+    /// The file is not a key file.
     #[error("{path} is not a usable node key")]
     Format {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The decoding error.
         source: CodecError,
     },
-    /// The two halves of the key don't belong together.
+    /// The public key does not match the private key.
     #[error("key file {path} is damaged: the public key does not match the private key")]
     Damaged {
         /// The file.
         path: PathBuf,
     },
-    /// The disk fails.
+    /// An I/O operation failed.
     #[error("cannot {action} key file {path}")]
     Disk {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
 }
 
 impl KeyError {
-    /// What sort of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -101,10 +101,10 @@ impl KeyError {
 }
 
 impl NodeKey {
-    /// Makes a new key from the system's random bytes.
+    /// Generates a key with the system's random number generator.
     ///
     /// # Errors
-    /// If the system has none.
+    /// Fails if the generator fails.
     pub fn generate() -> Result<Self, KeyError> {
         let mut secret = [0_u8; 32];
         SystemRandom::new().fill(&mut secret).map_err(|_| KeyError::Random)?;
@@ -112,17 +112,16 @@ impl NodeKey {
         Ok(Self { secret, public })
     }
 
-    /// The node that this key makes.
+    /// The id of the node that uses this key.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         NodeId::from_bytes(self.public)
     }
 
-    /// Writes the key to a new file that only its owner may use. What is there is never overwritten, and
-    /// after a crash there is either the whole file or none.
+    /// Atomically writes the key to a new file that only its owner can access. Never overwrites a file.
     ///
     /// # Errors
-    /// The file exists, or the disk fails.
+    /// Fails if the file exists or on an I/O error.
     pub fn save(&self, path: &Path) -> Result<(), KeyError> {
         let disk = |action| move |source| KeyError::Disk { action, path: path.to_owned(), source };
         let body = KeyBody { secret: self.secret, public: self.public };
@@ -137,7 +136,7 @@ impl NodeKey {
             .mode(0o600)
             .open(&temporary)
             .and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()))
-            // A link, unlike a rename, fails where there is a file already.
+            // Unlike a rename, a link fails if the target exists.
             .and_then(|()| fs::hard_link(&temporary, path));
         let removed = fs::remove_file(&temporary);
         match written {
@@ -152,14 +151,14 @@ impl NodeKey {
         File::open(folder).and_then(|folder| folder.sync_all()).map_err(disk("sync the directory of"))
     }
 
-    /// Reads a key file, which nobody but its owner may be able to use.
+    /// Reads a key file, which must be accessible only to its owner.
     ///
     /// # Errors
-    /// No such file, wrong mode, not a key, damaged.
+    /// Fails if the file is missing, has the wrong mode, is not a key file or is damaged.
     pub fn load(path: &Path) -> Result<Self, KeyError> {
         let disk = |source| KeyError::Disk { action: "read", path: path.to_owned(), source };
         let file = File::open(path).map_err(disk)?;
-        // The open file is asked, not the path, which may name another file by now.
+        // Check the open file, because the path may name another file by now.
         let mode = file.metadata().map_err(disk)?.mode() & 0o7777;
         if mode & 0o177 != 0 {
             return Err(KeyError::Mode { path: path.to_owned(), mode });
@@ -174,14 +173,14 @@ impl NodeKey {
         Ok(Self { secret: body.secret, public: body.public })
     }
 
-    /// The key in the form that TLS takes.
+    /// The private key in the format that TLS expects.
     pub(crate) fn private_der(&self) -> PrivateKeyDer<'static> {
         let mut document = PKCS8_PREFIX.to_vec();
         document.extend_from_slice(&self.secret);
         PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(document))
     }
 
-    /// A certificate signed by the key itself. Peers look at nothing in it but the public key.
+    /// A self-signed certificate. Peers use only its public key.
     pub(crate) fn certificate(&self) -> Result<CertificateDer<'static>, rcgen::Error> {
         let PrivateKeyDer::Pkcs8(document) = self.private_der() else {
             return Err(rcgen::Error::CouldNotParseKeyPair);
@@ -193,18 +192,18 @@ impl NodeKey {
         Ok(parameters.self_signed(&pair)?.der().clone())
     }
 
-    /// The secret half, to sign with.
+    /// The private key, for signing.
     pub(crate) fn secret(&self) -> &[u8; 32] {
         &self.secret
     }
 
-    /// A secret for one purpose, the same at each start.
+    /// Derives a secret for one purpose. It is stable across restarts.
     pub(crate) fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.secret)
     }
 }
 
-/// A random number from the system.
+/// A random number from the system's generator.
 pub(crate) fn random() -> Result<u64, StartError> {
     let mut bytes = [0_u8; 8];
     SystemRandom::new().fill(&mut bytes).map_err(|_| StartError::Random)?;

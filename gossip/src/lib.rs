@@ -1,13 +1,22 @@
-//! The cluster: who is in it and can be reached, and how snapshots get from node to node.
+//! The cluster: membership, replication of snapshots between nodes, and recovery of snapshots from peers.
 //!
-//! *Logic* (no I/O, no tasks, no clock): [`audit`], `probe`, `conduct`, `pace`, `overlay`, `code`, `holdings`, `study`
-//! and its rules, `plan`, `rebuilding::schedule`, `sources`, `backoff`, [`membership`], [`keeper`] and its simulator
-//! [`sim`]. *Drivers* turn what it decides into connections, transfers and files, and what comes of these into events:
-//! `transport`, `control` and `serve` below, `prober`, `healths` and `registry` for the membership, `keeping` and
-//! `depot` for the keeper, `auditing`, `gathering`, `rebuilding` and `start` for what is fetched. [`Cluster`] starts
-//! them all.
+//! [`Cluster`] is the entry point. It starts these layers, each of which uses only those before it:
 //!
-//! Requirement numbers (P1–P41) refer to `docs/paper.md`.
+//! | module | responsibility |
+//! |---|---|
+//! | `placement` | the overlay graph, the erasure code, and which node holds which fragment |
+//! | `net` | authenticated QUIC connections, requests, and bans |
+//! | [`membership`] | the signed roster, probes, SWIM, and joining |
+//! | `transfer` | verified byte ranges from and to peers, and fan-out queries |
+//! | `replication` | what each node stores ([`keeper`]), its disk, and [`audit`]s |
+//! | `recovery` | fetching a snapshot on demand, from complete packs or from fragments |
+//! | `cluster` | the public handle, and dispatch of inbound streams |
+//!
+//! `capacity` estimates the cost of a cluster by running the placement and recovery logic. With the `testing`
+//! feature, `sim` runs a cluster of replicators in virtual time.
+//!
+//! A file whose header starts with `Logic:` does no I/O, spawns no tasks and reads no clock. Drivers turn its
+//! decisions into connections, transfers and files, and feed the results back as events.
 
 mod capacity;
 mod cluster;

@@ -1,40 +1,39 @@
-//! Bounds of this crate. Those of messages and packs are in [`sustain_proto::limits`].
+//! Limits of this crate. Message and pack limits are in [`sustain_proto::limits`].
 
 use std::time::Duration;
 
-/// Neighbours of a node in the overlay, unless the cluster is so small that everyone is one. Simulated
-/// with 100 nodes: 8 lets a neighbourhood hold everything with room for lost nodes.
+/// Default number of overlay neighbours per node. In a smaller cluster, all nodes are neighbours. In simulations of
+/// 100 nodes, 8 lets a neighbourhood hold all data with a margin for lost nodes.
 pub const NEIGHBOURS_DEFAULT: usize = 8;
 
-/// Most peers that a configuration may name: up to some hundreds of nodes everyone knows everyone.
+/// Maximum number of configured peers. Every node knows every other, which scales to several hundred nodes.
 pub const PEERS_MAX: usize = 1_024;
 
-/// Most handshakes under way at once, with known peers and strangers together. A handshake holds some
-/// tens of kilobytes.
+/// Maximum concurrent handshakes, with known and unknown peers together. Each holds tens of kilobytes.
 pub const HANDSHAKES_MAX: usize = 64;
 
-/// Handshakes under way from which on a caller must first show that it receives what is sent to its
-/// address, so that forged addresses can't fill [`HANDSHAKES_MAX`].
+/// Above this many concurrent handshakes, a caller must first prove that it receives packets at its address, so that
+/// spoofed addresses cannot exhaust [`HANDSHAKES_MAX`].
 pub const HANDSHAKES_UNVALIDATED_MAX: usize = 32;
 
-/// Most packets' bytes kept for callers whose handshake has not begun.
+/// Maximum bytes buffered for connections whose handshake has not started.
 pub const INCOMING_BUFFER_BYTES_MAX: u64 = 1 << 20;
 
-/// How long a caller may take for its handshake.
+/// Timeout for an inbound handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Streams that a peer may have open at once on the control lane, of each sort. A peer sends some
-/// messages a second; more means that this node is stalled, and then waiting is right.
+/// Maximum open streams of each kind per control connection. A peer sends a few messages per second; a longer backlog
+/// means that this node is stalled, and the peer should wait.
 pub const CONTROL_STREAMS_MAX: u32 = 64;
 
-/// Requests that a peer may have under way at once on the bulk lane.
+/// Maximum concurrent requests per bulk connection.
 pub const BULK_STREAMS_MAX: u32 = 16;
 
-/// Clients' connections that a peer may forward at once: more than the limit of one service, so that a full service
-/// does not block the others. A stream costs little until it carries data.
+/// Maximum client connections that one peer may forward at once. It exceeds the limit of a single service, so that a
+/// full service does not block the others. A stream costs little until it carries data.
 pub const FORWARD_STREAMS_MAX: u32 = 2_048;
 
-/// Most unread bytes of one forwarded client: the bandwidth-delay product of 100 Mbit/s over 20 ms.
+/// Maximum unread bytes of one forwarded client: the bandwidth-delay product of 100 Mbit/s over 20 ms.
 pub(crate) const FORWARD_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// Window of a forward connection. It exceeds the sum of the stream windows, which are the actual bound, so stalled
@@ -45,309 +44,311 @@ pub(crate) const FORWARD_WINDOW_BYTES: u32 = FORWARD_STREAMS_MAX * FORWARD_STREA
 /// for the original's daemon to restart.
 pub(crate) const WITHDRAWAL_LIFETIMES: u64 = 3;
 
-/// Bulk requests served at once for all peers together: each may hold a blocking thread, a file and
-/// [`PACK_BUFFERS`] buffers. Three times what one peer may ask for, so that no peer takes all.
+/// Maximum bulk requests served at once, for all peers together. Each may hold a blocking thread, a file and
+/// [`PACK_BUFFERS`] buffers. It is three times the per-peer limit, so that one peer cannot take all slots.
 pub const BULK_SERVED_MAX: usize = 3 * BULK_STREAMS_MAX as usize;
 
-/// Most unread bytes of one stream: about the bandwidth-delay product of 100 Mbit/s over 150 ms.
+/// Maximum unread bytes of one stream: about the bandwidth-delay product of 100 Mbit/s over 150 ms.
 pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
-/// Bytes of packets that wait in the system to be read, or sent: all peers share them. With the usual 208 KiB 3 % of
-/// what five peers send at once are lost over loopback. The system may allow less (`net.core.rmem_max`).
+/// Size of each kernel socket buffer, which all peers share. With the usual 208 KiB, 3 % of the packets are lost over
+/// loopback when five peers send at once. The kernel may allow less (`net.core.rmem_max`).
 pub const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 
-/// Most unread bytes of a control connection: every stream a full frame.
+/// Maximum unread bytes of a control connection: a full frame on every stream.
 pub const CONTROL_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Most unread bytes of a bulk connection, and most unacknowledged bytes sent on any connection.
+/// Maximum unread bytes of a bulk connection, and maximum unacknowledged bytes sent on any connection.
 pub const DATA_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Bytes read, sent or written at a time when packs travel. Larger gains nothing over loopback.
+/// Buffer size for pack transfers. Larger buffers are no faster over loopback.
 pub const PACK_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Buffers between the disk and the network for each pack that travels.
+/// Buffers between the disk and the network, per transfer.
 pub const PACK_BUFFERS: usize = 4;
 
-/// How long a started request may take to arrive whole (a frame has 1 MiB at most).
+/// Timeout for receiving the rest of a started request. A frame is at most 1 MiB.
 pub const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Messages queued for one peer. They are heartbeats and probes: if so many wait, the oldest are stale.
+/// Maximum messages queued for one peer. They are heartbeats and probes, so a longer queue would hold only stale
+/// ones.
 pub const OUTBOX_MESSAGES_MAX: usize = 64;
 
-/// Answers to probes that were not yet looked at.
+/// Maximum queued probe replies.
 pub const PROBE_EVENTS_MAX: usize = 1_024;
 
-/// Directories of packs fetched at once from all peers together.
+/// Maximum concurrent fetches of pack directories, from all peers together.
 pub const DIRECTORIES_AT_ONCE: usize = 12;
 
-/// Bytes of packs that a snapshot must lack for it to be opened before they are here. With less, writing it afterwards
-/// takes about as long as the opening: a guess.
+/// A snapshot is opened before its packs arrive only if at least this many bytes are missing. Below that, restoring
+/// afterwards takes about as long as opening early. A guess.
 pub const OPENED_AHEAD_BYTES_MIN: u64 = 32 << 20;
 
-/// How often to look whether the packs are here that a snapshot is opened with.
+/// Polling interval while waiting for the packs that are needed to open a snapshot.
 pub const OPENED_AHEAD_LOOK: Duration = Duration::from_millis(10);
 
-/// Orders under way at one peer while gathering: one arrives, one is on its way, and one waits at the peer.
+/// Maximum concurrent orders per peer during a gather: one arriving, one in transit and one queued at the peer.
 pub const ORDERS_PER_PEER: usize = 3;
 
-/// Groups in one order: 4 MiB, which a link of 1 Gbit/s takes 34 ms for.
+/// Groups per order: 4 MiB, or 34 ms at 1 Gbit/s.
 pub const GROUPS_PER_ORDER: usize = 64;
 
-/// Groups of the packs whose lists are asked for at once. The peer reads these packs first: 32 MiB.
+/// Maximum groups covered by one request for group lists. The peer must first read that much: 32 MiB.
 pub const GROUPS_LISTED_AT_ONCE: usize = 512;
 
-/// Pieces that are gathered at once: each has a file open.
+/// Maximum pieces gathered at once. Each holds an open file.
 pub const PIECES_AT_ONCE: usize = 256;
 
-/// Groups that are checked and written at a time.
+/// Groups verified and written per batch.
 pub const GROUPS_AT_ONCE: usize = 2;
 
-/// How often a peer may send nothing of a piece that it was asked for (refuse, break off, stall) before it is not asked
-/// for it any more.
+/// Number of orders for a piece that may yield nothing (refused, aborted or stalled) before the peer is no longer
+/// asked for it.
 pub const PIECE_TRIES_PER_PEER: u32 = 3;
 
-/// Events of a gathering that were not yet looked at.
+/// Maximum queued events of a gather.
 pub const GATHER_EVENTS_MAX: usize = 256;
 
-/// Times that it is looked at once what is here of pieces.
+/// Maximum concurrent jobs that open pieces and check which groups are already present.
 pub const OPENED_AT_ONCE: usize = 2;
 
-/// Times that pieces are synced at once: while some are, others become whole.
+/// Maximum concurrent jobs that sync complete pieces. Other pieces complete in the meantime.
 pub const KEPT_AT_ONCE: usize = 2;
 
-/// Values of groups that a node keeps in memory after they were asked for: 8 MiB, the lists of 16 GiB of packs.
+/// Maximum group hashes cached in memory: 8 MiB, which covers 16 GiB of packs.
 pub const GROUPS_KEPT_MAX: usize = 1 << 18;
 
-/// Sheets of one pack that are known while it is rebuilt. Usually there is one.
+/// Maximum distinct fragment manifests considered when rebuilding one pack. Usually there is one.
 pub const SHEETS_TRIED_MAX: usize = 4;
 
-/// Files open at once for packs that are rebuilt: one for each fragment that comes, and one for the pack.
+/// Maximum open files for rebuilding packs: one per incoming fragment, and one per pack.
 pub const REBUILT_FILES_MAX: usize = 256;
 
-/// Bytes of packs that are rebuilt at once, if it is more than one pack.
+/// Maximum total size of the packs rebuilt at once. A single pack may exceed it.
 pub const REBUILT_BYTES_MAX: u64 = 64 << 20;
 
-/// Fragments that are asked of one peer together.
+/// Maximum fragments requested from one peer in one round.
 pub const FRAGMENTS_PER_ROUND: usize = 64;
 
-/// Most bytes of a file with a catalog. One of a service with a snapshot a second for a minute has about a megabyte.
+/// Maximum size of a catalog file. A minute of snapshots, taken once a second, needs about a megabyte.
 pub const CATALOG_FILE_BYTES_MAX: usize = 128 << 20;
 
-/// Bytes of changes beside a catalog's file with which that is written anew, unless it has more itself.
+/// A catalog file is rewritten once its change log reaches this size, or the size of the file if that is larger.
 pub const CATALOG_CHANGES_BYTES_MIN: u64 = 256 << 10;
 
-/// Actions that wait for records to be written, from which on nothing more is heard that may lead to others.
+/// Once this many actions wait for state to be persisted, the event loop stops accepting input that could add more.
 pub const ACTIONS_WAITING_MAX: usize = 1_024;
 
-/// Parts that are being received at once: each has a file open.
+/// Maximum parts received at once. Each holds an open file.
 pub const PARTS_COMING_MAX: usize = 512;
 
-/// Peers asked at once what they hold.
+/// Maximum concurrent requests of a fan-out query.
 pub const PEERS_ASKED_AT_ONCE: usize = 32;
 
-/// Peers whose answers a gathering waits for at first, at a node with so many neighbours: all of these, and as many
-/// others as take no longer to ask.
+/// The number of peers whose responses a gather first waits for: all of the node's neighbours, plus as many others as
+/// can be queried in the same time.
 #[must_use]
 pub fn near_peers(neighbours: usize) -> usize {
     neighbours.max(PEERS_ASKED_AT_ONCE)
 }
 
-/// How long `shutdown` waits for tasks, and then for peers to hear that this node leaves.
+/// How long `shutdown` waits for tasks to end, and then again for peers to acknowledge the close.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Most bytes of a key file: it has less than 100, anything larger is something else.
+/// Maximum size of a key file. A real one is under 100 bytes.
 pub const KEY_FILE_BYTES_MAX: usize = 4_096;
 
-/// Bytes of a pack's end that are asked for first, where its directory is: 780 records, of 21 KiB each in a pack of
-/// 16 MiB. Where it is longer it takes another request.
+/// Bytes first requested from the end of a pack, where its directory is. That covers 780 records, which average 21
+/// KiB in a 16 MiB pack. A longer directory takes a second request.
 pub const DIRECTORY_TAIL_BYTES: u64 = 32 * 1024;
 
-/// Most records in the directories of packs that are elsewhere, which a snapshot that is not whole keeps: about 220 MB.
-/// With more, all of it is fetched first. 128 GiB of chunks are half as many.
+/// Maximum directory records of remote packs that a partially fetched snapshot keeps in memory: about 220 MB. Above
+/// that, the whole snapshot is fetched first. 128 GiB of chunks need half as many.
 pub const FOREIGN_RECORDS_MAX: usize = 4 << 20;
 
-/// Stored bytes that come with one chunk that a guest waits for, if those after it are chunks too: a guest that reads
-/// on then waits once for four or more. A guess.
+/// Read-ahead for a chunk that a guest waits for, in stored bytes. A guest that reads sequentially then waits once
+/// per four or more chunks. A guess.
 pub const DEMAND_RUN_BYTES: u64 = 256 * 1024;
 
-/// Runs fetched at once for a guest. Each holds its bytes twice, stored and plain.
+/// Maximum concurrent on-demand fetches for a guest. Each holds its data twice, stored and decoded.
 pub const DEMAND_AT_ONCE: usize = 8;
 
-/// How long a peer may send nothing of what a guest waits for, before another one is asked. A peer that is gone is
-/// often known as lost only later; the guest's request has two seconds before the VM is paused.
+/// Stall timeout for an on-demand fetch, after which another peer is tried. Probes often detect a dead peer only
+/// later, and the VM is paused if the guest's request takes more than two seconds.
 pub const DEMAND_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// Chunks kept that came with one that a guest waited for: 4 MiB.
+/// Maximum cached read-ahead chunks: 4 MiB.
 pub const CHUNKS_AHEAD_MAX: usize = 64;
 
-/// Buckets in which claims are compared; at most as many as a number has bits.
+/// Number of buckets in which claims are compared. It must not exceed the width of the bit mask that selects them.
 pub const CLAIM_BUCKETS: usize = 32;
 
-/// Nodes whose claims are known: more than there may be members, as those that left are forgotten late.
+/// Maximum nodes with a known claim. It exceeds the member limit because departed nodes are forgotten late.
 pub const CLAIMS_MAX: usize = 2 * PEERS_MAX;
 
-/// Claims that wait to be passed on together. More come by comparison.
+/// Maximum claims queued for forwarding in one batch. The rest spread by periodic comparison.
 pub const CLAIMS_PASSED_MAX: usize = 64;
 
-/// Services whose catalogs are kept.
+/// Maximum services with a stored catalog.
 pub const SERVICES_KEPT_MAX: usize = 256;
 
-/// Snapshots in a catalog.
+/// Maximum snapshots in a catalog.
 pub const ENTRIES_MAX: usize = 512;
 
-/// Most bytes of an encoded catalog: 512 snapshots with manifests of 4 KiB, and as much again for their packs.
+/// Maximum size of an encoded catalog: 512 snapshots with 4 KiB manifests, and as much again for their packs.
 pub const CATALOG_BYTES_MAX: usize = 8 << 20;
 
-/// Bytes of entries in one message, unless it is a single larger one, which still fits a frame: a manifest and 1,500
-/// packs of under 120 bytes.
+/// Maximum bytes of catalog entries per message. A single entry may be larger and still fits a frame: it has one
+/// manifest and 1,500 packs of under 120 bytes each.
 pub const CATALOG_PAGE_BYTES: usize = 512 << 10;
 
-/// Catalogs that have come in part.
+/// Maximum partially received catalogs.
 pub const DRAFTS_MAX: usize = 4;
 
-/// Lines of a service that are kept at once: more mean that for as many take-overs nothing was merged.
+/// Maximum branches kept per service. Reaching it takes that many takeovers without a merge.
 pub const LINES_MAX: usize = 16;
 
-/// Lines whose newest catalogs are named in one message. Each takes under 130 bytes, so that they fit a frame.
+/// Maximum branches listed in one digest. Each takes under 130 bytes, so that the digest fits a frame.
 pub const LINES_TOLD_MAX: usize = SERVICES_KEPT_MAX * 4;
 
-/// Lines remembered as needed no more, so that they are not asked for again.
+/// Maximum branches remembered as obsolete, so that they are not requested again.
 pub const LINES_COVERED_MAX: usize = 1_024;
 
-/// Term records in a catalog, the last ones.
+/// Maximum term records in a catalog. The newest are kept.
 pub const TERMS_MAX: usize = 128;
 
-/// Heads in a catalog that were merged or released, those of the last terms.
+/// Maximum merged or released heads in a catalog. Those of the newest terms are kept.
 pub const MERGED_MAX: usize = 64;
 
-/// Nodes that hold everything of a service, and nodes that encode.
+/// Maximum nodes that hold all data of a service, and maximum nodes that encode its fragments.
 pub const WARM_MAX: usize = 64;
 
-/// Ranges of bytes, or of numbers, in one list.
+/// Maximum ranges, of bytes or of numbers, in one list.
 pub const RANGES_MAX: usize = 4_096;
 
-/// Nodes remembered that have a catalog which is not here.
+/// Maximum nodes remembered as sources of a missing catalog.
 pub const OFFERS_MAX: usize = 4;
 
-/// Parts that are worked at at once: those after them wait.
+/// Maximum parts in progress at once. Later parts wait.
 pub const JOBS_ACTIVE: usize = 16;
 
-/// Requests under way at once, to all nodes together.
+/// Maximum concurrent replication requests, to all nodes together.
 pub const REQUESTS_MAX: usize = 16;
 
-/// Requests under way at once to one node.
+/// Maximum concurrent replication requests to one node.
 pub const REQUESTS_PER_PEER: usize = 2;
 
-/// Requests served at once.
+/// Maximum replication requests served at once.
 pub const SERVED_MAX: usize = 16;
 
-/// Bytes asked for and given at a time.
+/// Maximum bytes requested or granted at a time.
 pub const ASK_BYTES_MAX: u64 = 1 << 20;
 
-/// Ranges in one request.
+/// Maximum ranges in one replication request.
 pub const ASK_RANGES_MAX: usize = 64;
 
-/// Nodes named to those who are to ask elsewhere.
+/// Maximum alternative sources named in a refusal.
 pub const HINTS_MAX: usize = 8;
 
-/// Parts for which others wait.
+/// Maximum parts that other nodes can wait for.
 pub const WAITED_PARTS_MAX: usize = 1_024;
 
-/// Nodes that wait for one part. Who finds no room asks again.
+/// Maximum nodes that wait for one part. Further nodes ask again later.
 pub const WAITERS_MAX: usize = 64;
 
-/// Parts that are made of fragments at once.
+/// Maximum parts rebuilt from fragments at once.
 pub const REBUILDS_MAX: usize = 2;
 
-/// Parts that are made on the disk at once.
+/// Maximum concurrent disk jobs that build a part.
 pub const MAKES_AT_ONCE: usize = 2;
 
-/// Events for the keeper that were not yet looked at, and as many messages for it: those after them wait.
+/// Capacity of the replicator's local event queue, and of its message queue. Senders wait when a queue is full.
 pub const KEEPER_EVENTS_MAX: usize = 256;
 
-/// Bytes of messages for the keeper that were not yet looked at.
+/// Maximum total bytes of messages queued for the replicator.
 pub const KEEPER_MESSAGES_BYTES_MAX: usize = 16 << 20;
 
-/// Messages of the keeper queued for one peer; more are lost, and said again.
+/// Maximum replicator messages queued for one peer. Further messages are dropped and repeated later.
 pub const KEEPER_OUTBOX_MAX: usize = 128;
 
-/// Streams with keepers' messages that a peer may have open at once: one that breaks may be there beside the next.
+/// Maximum open streams of replicator messages per peer. A broken stream may linger next to its replacement.
 pub const KEEPER_STREAMS_MAX: u32 = 2;
 
-/// How long a server's word of a snapshot that some peer has already may take to get here, and how often that is looked
-/// at. News passes from neighbour to neighbour within some milliseconds.
+/// How long to wait for the primary's signed catalog when a peer already reports a newer snapshot. Catalogs pass
+/// between neighbours within milliseconds.
 pub const SIGNED_PATIENCE: Duration = Duration::from_secs(3);
-/// See [`SIGNED_PATIENCE`].
+/// Polling interval during [`SIGNED_PATIENCE`].
 pub const SIGNED_POLL: Duration = Duration::from_millis(20);
-/// How often the peer that has the snapshot is asked for that word.
+/// Interval between catalog requests to that peer during [`SIGNED_PATIENCE`].
 pub const SIGNED_ASK: Duration = Duration::from_millis(500);
 
-/// How long the keeper may take to say how it stands: it may be waiting for the disk.
+/// Timeout for status queries to the replicator, which may be waiting for the disk.
 pub const KEEPER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two looks at whether what is kept is still here.
+/// Interval between checks that the stored parts still exist.
 pub const KEPT_LOOK: Duration = Duration::from_secs(10);
 
-/// Pause before the disk is tried again that failed to keep something.
+/// Delay before a failed disk operation is retried.
 pub const KEEP_AGAIN: Duration = Duration::from_secs(2);
 
-/// Bytes of datagrams kept for a connection, in each direction; what comes when it is full pushes out the oldest.
+/// Datagram buffer per connection and direction. When it is full, new datagrams displace the oldest.
 pub const DATAGRAM_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Packets of SWIM that one peer may send at once; it sends a few a second. What was sent while this node was stalled
-/// comes together.
+/// Burst limit for one peer's SWIM packets. A peer sends a few per second, but they arrive together after this node
+/// has stalled.
 pub const PACKETS_AT_ONCE: u64 = 256;
 
-/// Packets of SWIM that one peer may send in a minute.
+/// Sustained limit for one peer's SWIM packets.
 pub const PACKETS_PER_MINUTE: u64 = 64 * 60;
 
-/// How often it is looked whether somebody is to be audited.
+/// Interval between checks for due audits.
 pub const AUDIT_LOOK: Duration = Duration::from_secs(15);
 
-/// Messages and requests on the control lane that one peer may send at once.
+/// Burst limit for one peer's messages and requests on the control lane.
 pub const MESSAGES_AT_ONCE: u64 = 4_096;
 
-/// Messages and requests on the control lane that one peer may send in a minute: twice the heartbeats of 256 services.
+/// Sustained limit for one peer's messages and requests on the control lane: twice the heartbeats of 256 services.
 pub const MESSAGES_PER_MINUTE: u64 = 2_048 * 60;
 
-/// Packets of SWIM that were not yet looked at; more are dropped, as the network might.
+/// Maximum queued SWIM packets. Further packets are dropped, which SWIM tolerates.
 pub const SWIM_EVENTS_MAX: usize = 1_024;
 
-/// Facts of one signer that may take the places of others at once: a node that moves or starts again makes one or two.
+/// Burst limit for one signer's facts that replace earlier ones. A node that moves or restarts issues one or two.
 pub const FACTS_REPLACED_AT_ONCE: u64 = 4;
 
-/// Facts of one signer that may take the places of others in a minute. Others wait, and the newest of each is kept.
+/// Sustained limit for one signer's facts that replace earlier ones. Excess facts are deferred, and only the newest
+/// of each is kept.
 pub const FACTS_REPLACED_PER_MINUTE: u64 = 6;
 
-/// Between two comparisons of the roster with some peer.
+/// Interval between roster comparisons with a random peer.
 pub const ROSTER_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Messages of facts that are asked for in a row. The largest roster fits in half as many.
+/// Maximum consecutive requests for roster facts. The largest roster needs half as many.
 pub const ROSTER_PULLS_MAX: usize = 128;
 
-/// Most bytes of a file with a roster: as many facts as it may have, of under 400 bytes each.
+/// Maximum size of a roster file: the maximum number of facts, at under 400 bytes each.
 pub const ROSTER_FILE_BYTES_MAX: usize = (ROSTER_ADMISSIONS_MAX + 2 * ROSTER_NODES_MAX) * 400;
 
-/// Invitations that are open at once.
+/// Maximum open invitations.
 pub const INVITATIONS_MAX: usize = 256;
 
-/// Most bytes of a file with invitations.
+/// Maximum size of the invitations file.
 pub const INVITATIONS_FILE_BYTES_MAX: usize = INVITATIONS_MAX * 128;
 
-/// Facts that a node is told when it joins, in 40 KiB at most; it hears of the others when it talks to its peers.
+/// Maximum facts sent to a joining node (at most 40 KiB). The node learns the rest from its peers.
 pub const JOIN_FACTS: usize = 100;
 
-/// Most bytes of what a node says to join.
+/// Maximum size of a join request.
 pub const JOIN_REQUEST_BYTES_MAX: usize = 1_024;
 
-/// Nodes that join at once.
+/// Maximum concurrent joins.
 pub const JOINS_AT_ONCE: usize = 4;
 
-/// How long a node that joins may take for all that it says.
+/// Timeout for the whole join exchange.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most nodes that a roster names as admitted, members and removed ones together. Removed ones stay for ever.
+/// Maximum nodes in a roster, counting members and removed nodes. Removed nodes stay listed permanently.
 pub const ROSTER_NODES_MAX: usize = 2 * PEERS_MAX;
 
-/// Most admissions in a roster. Usually there is one for each node; where an admitting node was removed there are more.
+/// Maximum admissions in a roster. There is usually one per node, and more if an admitting node was removed.
 pub const ROSTER_ADMISSIONS_MAX: usize = 2 * ROSTER_NODES_MAX;

@@ -1,4 +1,4 @@
-//! Connections that peers have dialled: who calls, on which lane, and what becomes of its streams.
+//! Accepts inbound connections, authenticates them, and dispatches them by lane.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::net::protocol::{Spoken, spoken};
 use crate::net::quic;
 use crate::net::tls;
 
-/// Takes calls until the cluster stops.
+/// Accepts connections until the cluster stops.
 pub(crate) async fn run(layers: Arc<Layers>, endpoint: Endpoint) {
     let handshakes = Arc::new(Semaphore::new(limits::HANDSHAKES_MAX));
     for number in 0.. {
@@ -32,7 +32,7 @@ pub(crate) async fn run(layers: Arc<Layers>, endpoint: Endpoint) {
         let under_way = limits::HANDSHAKES_MAX - handshakes.available_permits();
         let doubtful = under_way > limits::HANDSHAKES_UNVALIDATED_MAX && !incoming.remote_address_validated();
         if doubtful && incoming.may_retry() {
-            // Fails only where `may_retry` is false.
+            // Fails only if `may_retry` is false.
             let _ = incoming.retry();
             continue;
         }
@@ -79,11 +79,11 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
     if duplicates::refuse(&layers.net, peer, &connection).await {
         return;
     }
-    // Held until here, so that it also bounds the calls that wait for the check above.
+    // The permit is held until here, so that it also bounds the connections that wait for the duplicate check.
     drop(permit);
     tracing::debug!(peer = %peer.short(), ?lane, version, "peer connected");
     layers.net.served.replace(peer, lane, Call { number, connection: connection.clone() });
-    // It may have been removed or shut out just before it was there to be closed.
+    // The peer may have been removed or banned just before this connection was registered.
     if refuse(layers, peer, &connection) {
         layers.net.served.remove(peer, lane, number);
         return;
@@ -110,8 +110,8 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
     }
 }
 
-/// Closes the connection of who may not say anything here. TLS lets removed nodes through, too, and strangers while
-/// there is an invitation.
+/// Closes the connection and returns true if the caller is not a member or is banned. TLS also accepts removed nodes,
+/// and unknown nodes while an invitation is open.
 fn refuse(layers: &Layers, peer: NodeId, connection: &Connection) -> bool {
     if !layers.net.peers.contains(&peer) {
         layers.membership.registry.speak_of_call(peer);
@@ -126,7 +126,7 @@ fn refuse(layers: &Layers, peer: NodeId, connection: &Connection) -> bool {
     false
 }
 
-/// The node that is at the other end.
+/// The authenticated id of the caller.
 fn caller(connection: &Connection) -> Option<NodeId> {
     let identity = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     tls::node_of(identity.first()?)

@@ -1,4 +1,4 @@
-//! The control lane: messages out and in, and the requests of elections.
+//! Dispatches inbound control traffic: probes, SWIM packets, roster exchanges, heartbeats and election requests.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::util::rate_limiter::RateLimiter;
 
 const FRAME_MAX: usize = Lane::Control.frame_bytes_max();
 
-/// Serves a control connection that a peer has dialled.
+/// Serves an inbound control connection.
 pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Connection) {
     let now_ms = layers.net.now_ms();
     let mut messages = RateLimiter::new(limits::MESSAGES_AT_ONCE, limits::MESSAGES_PER_MINUTE, now_ms);
@@ -64,13 +64,13 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
     let read = frames::read::<Message>(&mut stream, FRAME_MAX);
     match timeout(limits::FRAME_TIMEOUT, read).await {
         Ok(Ok(Message::Probe { nonce })) => send_message(connection, &Message::ProbeReply { nonce }).await,
-        // Answers come on the connection on which the probe went.
+        // Valid replies arrive on the outbound connection that carried the probe.
         Ok(Ok(Message::ProbeReply { .. })) => {}
         Ok(Ok(Message::Roster { digest, is_reply, record })) => {
             registry::introduced(&layers.membership, peer, record).await;
             registry::heard(&layers.membership, peer, digest, is_reply).await;
         }
-        // Nobody speaks for another node's term.
+        // A node may send heartbeats only for its own term.
         Ok(Ok(Message::Heartbeat(heartbeat))) if heartbeat.term.node != peer => {
             layers.net.misbehaved(peer, What::Impostor);
         }

@@ -1,4 +1,4 @@
-//! What the cluster tells the node above it.
+//! The callbacks from the cluster to the node that embeds it.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -21,25 +21,25 @@ use crate::replication::driver::ReplicationObserver;
 /// A boxed future, so that [`Handler`] can be a trait object.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
 
-/// The node above the cluster. The plain methods are called from the cluster's tasks and must return at
-/// once (hand the event to a queue); the others may take their time.
+/// The node that embeds the cluster. Synchronous methods are called from the cluster's tasks and must return
+/// immediately, for example by queueing the event. Methods that return a future may take longer.
 pub trait Handler: Send + Sync + 'static {
-    /// A one-way message came, such as a heartbeat. Probes are the cluster's own and never seen here.
-    /// Messages may overtake one another.
+    /// Receives a one-way message, such as a heartbeat. Messages may arrive out of order. The cluster handles probes
+    /// itself.
     fn message(&self, from: NodeId, message: Message);
 
-    /// A control request (`Poll`, `Claim`) came; the answer is sent back.
+    /// Handles a control request (`Poll`, `Claim`) and returns the response.
     fn control(&self, from: NodeId, request: Request) -> BoxFuture<Response>;
 
-    /// A peer's call about a service came on the control lane; the reply is sent back.
+    /// Handles a peer's call about a service and returns the reply.
     fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         drop((service, call));
         Box::pin(async { Reply::NoService })
     }
 
-    /// A peer forwards a client to this port of a service, by its number in the guest. [`IncomingForward::accept`] or
-    /// [`IncomingForward::refuse`] it; the stream lives on after the future has ended, if it is kept,
-    /// but a future that carries it is ended with the cluster.
+    /// Handles a client that a peer forwards to a guest port of a service. Call [`IncomingForward::accept`] or
+    /// [`IncomingForward::refuse`]. The stream may outlive the future, but the future is cancelled when the cluster
+    /// stops.
     fn connect(
         &self,
         from: NodeId,
@@ -48,44 +48,47 @@ pub trait Handler: Send + Sync + 'static {
         incoming: IncomingForward,
     ) -> BoxFuture<()>;
 
-    /// A peer became reachable, or was lost. Every peer begins as lost. Calls for one peer come in order.
+    /// A peer became reachable or unreachable. Every peer starts as unreachable. Calls for one peer arrive in order.
     fn peer_changed(&self, peer: NodeId, reachable: bool);
 
-    /// A peer misbehaves, and this node has nothing to do with it for so long.
+    /// A peer was banned for `time` because it violated the protocol.
     fn shut_out(&self, peer: NodeId, reason: &str, time: Duration) {
         let _ = (peer, reason, time);
     }
 
-    /// There are other members now: all of them but this node. What is known of one may be different, too.
+    /// The set of members or their details changed. `peers` lists all members except this node.
     fn members_changed(&self, peers: Vec<Peer>) {
         drop(peers);
     }
 
-    /// This node itself was removed from the cluster. No member talks to it any more.
+    /// This node was removed from the cluster. No member will talk to it again.
     fn removed(&self, removed: RemovedNode) {
         drop(removed);
     }
 
-    /// The text of the file with the cluster's secrets, for a node that joins; none if there is none here.
+    /// The contents of the cluster's secrets file, for a joining node, or `None` if this node has none.
     fn secrets(&self) -> Option<String> {
         None
     }
 
-    /// The services of this node's configuration, for a node that joins: without any secret.
+    /// The services in this node's configuration, without secrets, for a joining node.
     fn services(&self) -> Vec<Offered> {
         Vec::new()
     }
 
-    /// Snapshots of other nodes were synced here, base first.
+    /// Snapshots of other nodes were synced to the local store, base first.
     fn imported(&self, snapshots: Vec<SnapshotId>);
 
-    /// Something of these services, which others had listed, is kept for them no more: the store may let go of it.
+    /// The catalogs of these services no longer list some data that was stored for other nodes, so the store may
+    /// prune it.
     fn unlisted(&self, services: BTreeSet<ServiceName>) {
         let _ = services;
     }
 
-    /// A snapshot of a line whose server is this node survives so many losses of nodes now, besides this one's; none if
-    /// it does not survive even now. Called whenever that changes; of changes that come fast only for the last one.
+    /// Reports how many node losses, in addition to this node, a snapshot survives. `None` means that other nodes
+    /// cannot restore it yet.
+    ///
+    /// Called on every change, for branches whose primary is this node. Rapid changes are coalesced.
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>);
 }
 

@@ -1,4 +1,4 @@
-//! The handle by which a node takes part in its cluster.
+//! The top layer: [`Cluster`] starts the lower layers, exposes their operations, and routes inbound streams to them.
 
 mod accept;
 mod control;
@@ -46,8 +46,8 @@ pub(crate) struct Layers {
     handler: Arc<dyn Handler>,
 }
 
-/// A node's part in its cluster. Clones are one and the same; when the last one is dropped without
-/// [`shutdown`](Self::shutdown), the tasks end, and peers find out by themselves.
+/// A handle to a running cluster node. Clones share the node. If the last clone is dropped without
+/// [`shutdown`](Self::shutdown), the tasks end and peers detect the loss by timeout.
 #[derive(Clone)]
 pub struct Cluster {
     layers: Arc<Layers>,
@@ -62,10 +62,10 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Begins to listen, and calls the peers. Must be called inside a tokio runtime.
+    /// Starts listening and dials the peers. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// A setting can't work, or the port can't be had.
+    /// Fails if a setting is invalid or the port is unavailable.
     pub fn start(config: ClusterConfig, store: Store, handler: Arc<dyn Handler>) -> Result<Self, StartError> {
         let address = config.listen;
         let listen = |source| StartError::Listen { address, source };
@@ -73,11 +73,11 @@ impl Cluster {
         Self::start_on(socket, config, store, handler)
     }
 
-    /// As [`start`](Self::start), on a socket that is bound already: so nodes on free ports can know one
+    /// As [`start`](Self::start), on a socket that is already bound. This lets nodes on ephemeral ports learn one
     /// another's addresses before any of them starts.
     ///
     /// # Errors
-    /// A setting can't work, or the socket can't be used.
+    /// Fails if a setting is invalid or the socket is unusable.
     pub fn start_on(
         socket: UdpSocket,
         config: ClusterConfig,
@@ -107,35 +107,35 @@ impl Cluster {
         Ok(Self { layers, address, _stop: stop })
     }
 
-    /// This node.
+    /// This node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.layers.net.id
     }
 
-    /// Where this node listens.
+    /// The address on which this node listens.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.address
     }
 
-    /// How all peers stand, by id.
+    /// The status of all peers, sorted by id.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStatus> {
         peer_status::all(&self.layers)
     }
 
-    /// Everyone who was removed from the cluster, as far as this node has heard.
+    /// All removed nodes that this node knows of.
     #[must_use]
     pub fn removed(&self) -> Vec<(NodeId, RemovedNode)> {
         self.layers.membership.registry.all_removed()
     }
 
-    /// Makes an invitation, with which one node may join for as long as it is valid. One that is to hold data only
-    /// gets no secret.
+    /// Creates an invitation that lets one node join within `valid_for`. A `holder` only stores data and receives no
+    /// secrets.
     ///
     /// # Errors
-    /// If it can't be kept, or too many are open.
+    /// Fails if the invitation cannot be saved, or too many are open.
     pub async fn invite(&self, holder: bool, valid_for: Duration) -> Result<Token, MembershipError> {
         let layers = self.layers.clone();
         let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
@@ -151,10 +151,10 @@ impl Cluster {
         Ok(Token { inviter: self.layers.net.id, addresses: vec![address], secret: made })
     }
 
-    /// Removes a node from the cluster for ever. It is kept when this returns, and told to the neighbours.
+    /// Permanently removes a node from the cluster. On return, the removal is saved and announced to the neighbours.
     ///
     /// # Errors
-    /// It is no member, or this node itself, or the roster can't be kept.
+    /// Fails if the node is not a member or is this node, or if the roster cannot be saved.
     pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
         registry::remove(&self.layers.membership, node).await
     }
@@ -165,13 +165,13 @@ impl Cluster {
         self.layers.membership.neighbours().into_iter().collect()
     }
 
-    /// Sends a one-way message, without waiting. False if the peer is unknown or not connected, or too
-    /// many messages wait for it; the message is dropped then. True does not mean that it will arrive.
+    /// Queues a one-way message. Returns false and drops the message if the peer is unknown or not connected, or if
+    /// its queue is full. True does not guarantee delivery.
     pub fn send(&self, to: NodeId, message: Message) -> bool {
         self.layers.net.send(to, message)
     }
 
-    /// Sends a one-way message to every peer. Returns to how many it goes.
+    /// Queues a one-way message for every peer. Returns the number of peers for which it was queued.
     pub fn broadcast(&self, message: &Message) -> usize {
         self.layers
             .net
@@ -182,10 +182,10 @@ impl Cluster {
             .count()
     }
 
-    /// Sends a request and waits for its answer. A refusal is an error.
+    /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// Unknown or unreachable peer, no answer in time, or a refusal.
+    /// Fails if the peer is unknown or unreachable, does not respond in time, or refuses.
     pub async fn request(
         &self,
         to: NodeId,
@@ -202,27 +202,27 @@ impl Cluster {
         }
     }
 
-    /// Says that this node is the server of a line, and has what its store retains of the service kept by all. To be
-    /// called again whenever that has changed. Returns at once; [`Handler::level`] tells what becomes of it.
+    /// Declares this node the primary of a branch, and replicates what its store retains of the service. Call it
+    /// again after every change. Returns immediately; [`Handler::level`] reports progress.
     pub fn retain(&self, retain: Retain) {
         self.layers.replication.retain(retain);
     }
 
-    /// What this node holds of what the cluster stores; none if that can't be said now.
+    /// This node's replication status, or `None` if the replicator does not respond in time.
     pub async fn keeping(&self) -> Option<ReplicationStatus> {
         self.layers.replication.status().await
     }
 
-    /// What is known of the lines of a service: what each of their servers has kept by all.
+    /// The known branches of a service, each with the snapshots that its primary has published.
     pub async fn lines(&self, service: &ServiceName) -> Vec<BranchView> {
         self.layers.replication.lines(service.clone()).await
     }
 
-    /// Gathers a snapshot from the other nodes into this node's store. Must run inside a tokio runtime;
-    /// dropping the future stops it.
+    /// Gathers a snapshot from other nodes into the local store. Must run inside a tokio runtime. Dropping the future
+    /// cancels it.
     ///
     /// # Errors
-    /// Says what can't be had, and why.
+    /// Reports which data is unavailable, and why.
     pub async fn gather(
         &self,
         id: SnapshotId,
@@ -232,12 +232,12 @@ impl Cluster {
         self.layers.net.tasks.until_stopped(work).await.unwrap_or(Err(GatherError::Cancelled { id }))
     }
 
-    /// As [`Cluster::gather`], and hands over the snapshot while its packs come, for
-    /// [`SnapshotReader::restore_as_it_comes`]. That is left out where it does not pay or can't be: little is lacking,
-    /// or nobody has all of it whole.
+    /// As [`Cluster::gather`], but passes a reader for [`SnapshotReader::restore_as_it_comes`] to `opened` while the
+    /// packs are still arriving. `opened` is not called if little is missing, or if some pack exists only as
+    /// fragments.
     ///
     /// # Errors
-    /// Says what can't be had, and why.
+    /// Reports which data is unavailable, and why.
     pub async fn gather_and_read(
         &self,
         id: SnapshotId,
@@ -248,12 +248,12 @@ impl Cluster {
         self.layers.net.tasks.until_stopped(work).await.unwrap_or(Err(GatherError::Cancelled { id }))
     }
 
-    /// Gathers what a restore of a snapshot takes that can do without these regions at first. Everything else, which
-    /// some peer that can be reached has, comes by [`Cluster::fetch_chunk`] or by [`Cluster::gather`]. Must run inside
-    /// a tokio runtime; dropping the future stops it.
+    /// Gathers what is needed to restore a snapshot without `lazy_regions`. The remaining data, which reachable peers
+    /// hold, can be fetched by [`Cluster::fetch_chunk`] or [`Cluster::gather`]. Must run inside a tokio runtime.
+    /// Dropping the future cancels it.
     ///
     /// # Errors
-    /// Says what can't be had, and why.
+    /// Reports which data is unavailable, and why.
     pub async fn gather_to_start(
         &self,
         id: SnapshotId,
@@ -263,11 +263,11 @@ impl Cluster {
         self.layers.net.tasks.until_stopped(work).await.unwrap_or(Err(GatherError::Cancelled { id }))
     }
 
-    /// The plain bytes of one chunk of a snapshot that is not whole here, from whichever peer has its pack. Those that
-    /// were quick before are asked first; what a peer sends counts only if it is the chunk.
+    /// Fetches, verifies and decodes one chunk of a partially gathered snapshot. Peers that responded quickly before
+    /// are asked first.
     ///
     /// # Errors
-    /// If no peer gives it now.
+    /// Fails if no peer currently supplies the chunk.
     pub async fn fetch_chunk(
         &self,
         snapshot: &RemoteSnapshot,
@@ -279,36 +279,36 @@ impl Cluster {
         self.layers.net.tasks.until_stopped(work).await.unwrap_or_else(|| Err(stopped()))
     }
 
-    /// The snapshots of a service that its servers have kept by the cluster, newest last. What a peer says it has, and
-    /// no server has signed, does not count.
+    /// The snapshots of a service that its primaries have published, newest last. A snapshot that a peer reports but
+    /// no primary has signed is omitted.
     pub async fn known_snapshots(&self, service: &ServiceName) -> Vec<(SnapshotId, Held)> {
         let work = gather::signed_snapshots(&self.layers.replication, self.reachable(), service);
         self.layers.net.tasks.until_stopped(work).await.unwrap_or_default()
     }
 
-    /// The id that a snapshot has now which had this one before a rebase that this node has not seen; none if nobody
-    /// says so whose word counts.
+    /// The current id of a snapshot that had the id `former` before a rebase that this node has not seen. Returns
+    /// `None` without a trustworthy answer.
     pub async fn renamed(&self, former: SnapshotId) -> Option<SnapshotId> {
         let work = renamed::renamed(&self.layers.replication, self.reachable(), former);
         self.layers.net.tasks.until_stopped(work).await.flatten()
     }
 
-    /// Peers that can be reached, neighbours first.
+    /// The reachable peers, neighbours first.
     fn reachable(&self) -> Vec<NodeId> {
         let reachable = |peer: &NodeId| self.layers.net.reach.reachable(peer);
         self.layers.membership.asking_order().into_iter().filter(reachable).collect()
     }
 
-    /// The snapshots of a service that each reachable peer says it has.
+    /// The snapshots of a service that each reachable peer reports.
     #[cfg(test)]
     pub(crate) async fn told_snapshots(&self, service: &ServiceName) -> Vec<(NodeId, Vec<SnapshotSummary>)> {
         gather::ask_snapshots(&self.layers.transfers, self.reachable(), service.clone()).await
     }
 
-    /// Connects to a port of a service through a peer. Dropping the stream breaks it off.
+    /// Connects to a port of a service through a peer. Dropping the stream resets it.
     ///
     /// # Errors
-    /// Unknown or unreachable peer, no answer in time, or a refusal.
+    /// Fails if the peer is unknown or unreachable, does not respond in time, or refuses.
     pub async fn forward(
         &self,
         to: NodeId,
@@ -356,7 +356,7 @@ impl Cluster {
         }
         let work = async {
             let (mut send, mut receive) = exchange.open(net, &request).await?;
-            // Fails only on a stream that is finished already.
+            // Fails only if the stream is already finished.
             let _ = send.finish();
             exchange.read(net, &mut receive, Lane::Control.frame_bytes_max()).await
         };
@@ -376,10 +376,11 @@ impl Cluster {
         self.layers.net.duplicates.withdrawn().is_some()
     }
 
-    /// Leaves the cluster: tells the peers, ends all tasks, and closes the socket. Work with the disk that
-    /// is under way is waited for, for a while. What is asked of the cluster afterwards fails.
+    /// Notifies the peers, cancels all tasks and closes the socket. Waits a bounded time for disk operations in
+    /// progress. Later calls on the cluster fail.
     pub async fn shutdown(&self) {
-        // So that the others need not find out. What it sends leaves before the farewell.
+        // Announce the departure through SWIM, so that peers need not detect it. The yield lets the packets leave
+        // before the connections close.
         self.layers.membership.healths.tell(HealthEvent::Leaving);
         tokio::task::yield_now().await;
         let endpoint = self.say_goodbye();
@@ -392,22 +393,22 @@ impl Cluster {
                 "store operations are still running at shutdown"
             );
         }
-        // What was dialled or admitted meanwhile.
+        // Close connections that were established in the meantime.
         self.say_goodbye();
         if let Some(endpoint) = endpoint {
-            // Until the peers have heard; those that are gone never will.
+            // Wait for the peers to acknowledge the close. Dead peers never will.
             drop(tokio::time::timeout(limits::SHUTDOWN_TIMEOUT, endpoint.wait_idle()).await);
         }
     }
 
-    /// Tells the peers, and lets nobody dial any more. The endpoint is the first caller's.
+    /// Closes all connections and prevents new dials. Only the first call returns the endpoint.
     pub(crate) fn say_goodbye(&self) -> Option<quinn::Endpoint> {
         let endpoint = self.layers.net.links.leave();
         self.layers.net.served.leave();
         endpoint
     }
 
-    /// Ends all connections at once, as if the node had died right here.
+    /// Closes all connections at once, to simulate a crash.
     #[cfg(test)]
     pub(crate) fn break_off(&self) {
         if let Some(endpoint) = self.say_goodbye() {
@@ -415,13 +416,13 @@ impl Cluster {
         }
     }
 
-    /// How many tasks there are.
+    /// The number of running tasks.
     #[cfg(test)]
     pub(crate) fn tasks_running(&self) -> usize {
         self.layers.net.tasks.running()
     }
 
-    /// What is behind the handle.
+    /// The layers behind the handle.
     #[cfg(test)]
     pub(crate) fn layers(&self) -> &Arc<Layers> {
         &self.layers

@@ -1,4 +1,4 @@
-//! How peers stand, as people are shown.
+//! The status of peers, for display.
 
 use serde::Serialize;
 
@@ -6,35 +6,35 @@ use crate::cluster::Layers;
 use crate::config::Peer;
 use crate::membership::Health;
 
-/// How a peer stands.
+/// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerStatus {
     /// The peer.
     pub peer: Peer,
-    /// Whether it answers probes; else it is on the lost list.
+    /// Whether the peer answers probes.
     pub reachable: bool,
-    /// For how long that has been so.
+    /// Time since `reachable` last changed.
     pub for_ms: u64,
-    /// From the last answered probe to its answer.
+    /// Round-trip time of the last answered probe.
     pub rtt_ms: Option<u64>,
-    /// Whether it is a neighbour of this node in the overlay.
+    /// Whether the peer is an overlay neighbour of this node.
     pub neighbour: bool,
-    /// How it stands by what all nodes tell one another.
+    /// The peer's health according to SWIM.
     pub health: Health,
-    /// For how long that has been so.
+    /// Time since `health` last changed.
     pub health_for_ms: u64,
-    /// Why it does not hold all that it is to hold of what this node is the server of; none if nothing keeps it from
-    /// that, or it has not said so.
+    /// The reason that the peer reports for not holding its full share of the data for which this node is the
+    /// primary.
     pub refuses: Option<String>,
-    /// Why this node has shut it out, and for how much longer (in milliseconds).
+    /// The reason for this node's ban of the peer, and its remaining milliseconds.
     pub shut_out: Option<(String, u64)>,
-    /// Whether it fails audits: what it says that it holds does not count for durability then.
+    /// Whether the peer fails audits. Its acknowledgements then do not count towards durability.
     pub fails_audits: bool,
-    /// What keeps the two from talking, where that is known: another version, or that it has shut this node out.
+    /// The known reason why the two nodes cannot communicate: a version mismatch, or a ban of this node by the peer.
     pub obstacle: Option<String>,
 }
 
-/// How all peers stand, by id.
+/// The status of all peers, sorted by id.
 pub(crate) fn all(layers: &Layers) -> Vec<PeerStatus> {
     let now_ms = layers.net.now_ms();
     let neighbours = layers.membership.neighbours();

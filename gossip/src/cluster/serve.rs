@@ -1,4 +1,4 @@
-//! Answers the bulk requests of peers from the store.
+//! Dispatches inbound bulk traffic to the transfer and replication layers.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::net::responder::{respond, take_request};
 use crate::replication::driver::{self, messages};
 use crate::transfer::{queries, serve};
 
-/// Serves a bulk connection that a peer has dialled.
+/// Serves an inbound bulk connection.
 pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Connection) {
     loop {
         tokio::select! {
@@ -32,7 +32,7 @@ async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut re
     let Some(request) = take_request(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await else {
         return;
     };
-    // It is never closed.
+    // The semaphore is never closed.
     let Ok(_permit) = layers.transfers.bulk_served.acquire().await else { return };
     let response = match request {
         Request::GetPack { id, offset, bytes } => {
@@ -63,7 +63,7 @@ async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut re
     respond(Lane::Bulk, &mut send, &response).await;
 }
 
-/// Runs work with the store on a thread that may block.
+/// Runs a store operation on a blocking thread.
 async fn blocking(layers: &Layers, work: impl FnOnce() -> Response + Send + 'static) -> Response {
     let done = layers.net.tasks.blocking(work).await;
     done.unwrap_or_else(|_| Response::refused("the store operation was interrupted"))

@@ -1,4 +1,4 @@
-//! Who is in the cluster, and how this node takes part.
+//! The configuration of a cluster node: its key, peers, timing and resource limits.
 
 pub(crate) mod tuning;
 
@@ -14,30 +14,30 @@ use crate::error::StartError;
 use crate::identity::NodeKey;
 use crate::limits;
 
-/// Another node, as every node is told at its start (P41).
+/// Another node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its pinned key.
+    /// The pinned public key.
     pub id: NodeId,
-    /// What people call it.
+    /// The display name.
     pub name: String,
-    /// Where it listens (UDP).
+    /// The UDP address.
     pub address: SocketAddr,
-    /// Its static priority in elections (P20).
+    /// The static priority in elections.
     pub priority: u32,
-    /// Its failure domain; empty if it has none.
+    /// The failure domain, or an empty string.
     pub domain: String,
 }
 
 impl Peer {
-    /// What is said of a node.
+    /// Builds a peer from its roster details.
     #[must_use]
     pub fn of(id: NodeId, details: &Details) -> Self {
         let Details { name, address, domain, priority } = details.clone();
         Self { id, name, address, priority, domain }
     }
 
-    /// What others are told of it.
+    /// The peer's details as the roster records them.
     #[must_use]
     pub fn details(&self) -> Details {
         let Self { name, address, domain, priority, .. } = self.clone();
@@ -45,32 +45,32 @@ impl Peer {
     }
 }
 
-/// How a node takes part in its cluster.
+/// The settings with which a node takes part in its cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
     /// This node's key.
     pub key: NodeKey,
-    /// The cluster's name, for people and logs. Who belongs to it is decided by keys alone.
+    /// The cluster's display name. Membership depends only on keys.
     pub cluster: String,
-    /// Where to listen (UDP); port 0 takes a free one.
+    /// The UDP address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// What this node says of itself. An address without a port means the one that it listens on.
+    /// The details that this node advertises. If their port is 0, the bound address is advertised.
     pub own: Details,
-    /// The other nodes that the configuration names. More are known from the roster.
+    /// The configured peers. The roster may add more.
     pub peers: Vec<Peer>,
-    /// Where the roster is kept, and beside it what belongs to it; none if it is not to outlive the process.
+    /// The path of the roster file; related files are stored next to it. `None` keeps the roster in memory only.
     pub roster: Option<PathBuf>,
     /// Intervals and timeouts.
     pub tuning: Tuning,
-    /// What the node gives at most.
+    /// Limits on the resources that the node contributes.
     pub share: Share,
 }
 
 impl ClusterConfig {
-    /// Checks that settings and peers work together.
+    /// Validates the settings and the peer list.
     ///
     /// # Errors
-    /// Names the first thing that can't work.
+    /// Returns the first problem found.
     pub fn check(&self) -> Result<(), StartError> {
         self.tuning.check()?;
         if self.peers.len() > limits::PEERS_MAX {
@@ -98,14 +98,14 @@ impl ClusterConfig {
     }
 }
 
-/// Limits on what a node gives; none is no limit.
+/// Limits on the resources that a node contributes to its cluster. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Share {
-    /// Most bytes that it keeps for others: what is newest is left out. What it is the server of, and what is gathered
-    /// here, is not.
+    /// Maximum bytes stored for other nodes. The newest data is omitted first. The limit never omits data of services
+    /// for which this node is the primary, or data that it gathers.
     pub storage_bytes: Option<u64>,
-    /// Bytes a second of packs that it sends, to all others together. Clients' connections that it forwards, heartbeats
-    /// and requests do not count.
+    /// Maximum upload rate for packs, to all peers together. Forwarded client connections, heartbeats and requests do
+    /// not count.
     pub upload_bytes_per_second: Option<u64>,
 }
 

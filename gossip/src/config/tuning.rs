@@ -1,4 +1,4 @@
-//! Timing: what fits a local network by default and may be set for others.
+//! Intervals and timeouts.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::Versions;
@@ -6,36 +6,36 @@ use sustain_proto::wire::Versions;
 use crate::error::TuningError;
 use crate::limits;
 
-/// Intervals and timeouts. The defaults are for nodes on one network.
+/// Intervals and timeouts. The defaults suit nodes on one local network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Tuning {
-    /// Between two probes of a peer (P15).
+    /// Interval between probes of a peer.
     pub probe_interval_ms: u64,
-    /// A peer that answered no probe for this long is lost.
+    /// A peer that answers no probe for this long is unreachable.
     pub probe_timeout_ms: u64,
-    /// Between two packets on a quiet connection.
+    /// Interval between keep-alive packets on an idle connection.
     pub keep_alive_ms: u64,
-    /// A connection without a packet from the peer for this long is dropped.
+    /// A connection is dropped after this long without a packet from the peer.
     pub idle_timeout_ms: u64,
-    /// The round trip that is assumed before one is measured: too small costs a few packets sent twice, too
-    /// large makes every lost first packet, and every farewell to a dead peer, slow.
+    /// The round-trip time assumed before one is measured. A low value costs a few retransmissions; a high value
+    /// slows recovery from a lost first packet, and closing a connection to a dead peer.
     pub rtt_guess_ms: u64,
-    /// How long one attempt to connect may take.
+    /// Timeout for one connection attempt.
     pub dial_timeout_ms: u64,
-    /// Pause after the first failed attempt; doubled after each further one.
+    /// Delay after the first failed attempt. It doubles after each further failure.
     pub retry_ms_min: u64,
-    /// Longest pause between attempts. Attempts never end, so that a healed partition is noticed.
+    /// Maximum delay between attempts. Attempts never stop, so that the end of a partition is noticed.
     pub retry_ms_max: u64,
-    /// A transfer in which no byte arrives for this long goes on with another peer.
+    /// A transfer that receives nothing for this long continues with another peer.
     pub stall_timeout_ms: u64,
-    /// How long a peer may take to answer a bulk request that needs no disk writes.
+    /// Timeout for a bulk request that needs no disk writes.
     pub request_timeout_ms: u64,
-    /// Neighbours in the overlay.
+    /// Number of overlay neighbours.
     pub neighbours: usize,
-    /// How long a node must be dead before the overlay does without it.
+    /// How long a node must be dead before it leaves the overlay.
     pub hold_off_ms: u64,
-    /// What this node speaks; tests have nodes speak other versions.
+    /// The wire versions that this node supports. Only tests change it.
     #[serde(skip)]
     pub(crate) versions: Versions,
 }
@@ -61,17 +61,17 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// How long it may take until a peer that can't be reached any more counts as lost: its last answer may have been
-    /// the latest possible, and timers run late. Milliseconds.
+    /// The longest time, in milliseconds, until a failed peer is marked unreachable. It allows for a last-moment
+    /// reply and for late timers.
     #[must_use]
     pub const fn noticed_ms(&self) -> u64 {
         self.probe_timeout_ms + 2 * self.probe_interval_ms
     }
 
-    /// Checks that the values work together.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// Names the first setting that can't work.
+    /// Returns the first invalid setting.
     pub fn check(&self) -> Result<(), TuningError> {
         let positive = [
             ("probe-interval-ms", self.probe_interval_ms),

@@ -1,4 +1,4 @@
-//! Errors of the cluster's operations, and their coarse kinds.
+//! The errors of cluster operations, and their coarse categories.
 
 mod roster;
 
@@ -10,25 +10,25 @@ use sustain_proto::{ChunkId, NodeId, PackId, SnapshotId};
 
 pub use roster::{RosterError, RosterFileError, StatementError};
 
-/// What sort of failure an error is; the command line's exit codes go by it.
+/// The category of an error. It determines the exit code of the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// No such node, snapshot or file.
     NotFound,
-    /// A node can't be reached, or too few can.
+    /// A node is unreachable, or too few nodes are reachable.
     Unreachable,
-    /// Data that is not what it should be.
+    /// Data is corrupt.
     Corrupt,
-    /// Asked for something that is not allowed, or the peer won't.
+    /// The operation is not allowed, or the peer refused it.
     Refused,
-    /// Something is in use.
+    /// A resource is in use.
     Busy,
     /// The disk is full.
     NoSpace,
-    /// Given up on request.
+    /// The operation was cancelled.
     Cancelled,
-    /// Anything else.
+    /// Any other failure.
     Failed,
 }
 
@@ -45,65 +45,65 @@ impl From<sustain_store::ErrorKind> for ErrorKind {
     }
 }
 
-/// Why a node can't join its cluster.
+/// An error from starting a cluster node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A setting can't work.
+    /// A setting is invalid.
     #[error("invalid cluster settings")]
     Tuning(#[from] TuningError),
-    /// The list of peers contradicts itself.
+    /// The peer list is inconsistent.
     #[error("invalid peer {name}: {reason}")]
     Peer {
         /// The peer's name.
         name: String,
-        /// Why.
+        /// The cause.
         reason: &'static str,
     },
-    /// Too many peers.
+    /// Too many peers are configured.
     #[error("a cluster supports at most {max} peers, but {found} are configured")]
     TooManyPeers {
         /// The limit.
         max: usize,
-        /// What was found.
+        /// The number of configured peers.
         found: usize,
     },
-    /// The UDP port can't be had.
+    /// The UDP socket cannot be bound or used.
     #[error("cannot listen on UDP {address}")]
     Listen {
-        /// Where.
+        /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// TLS can't be set up.
+    /// TLS cannot be set up.
     #[error("cannot set up the node's identity")]
     Tls(#[from] TlsError),
-    /// The roster can't be read.
+    /// The roster file cannot be read or written.
     #[error("cannot load or save the roster")]
     RosterFile(#[from] RosterFileError),
-    /// What the node says of itself is refused.
+    /// The roster rejects this node's own record.
     #[error("cannot create the roster")]
     Roster(#[from] RosterError),
     /// The node was removed from the cluster.
     #[error("this node was removed from the cluster by {by}")]
     Removed {
-        /// The name of the one who did it, or its id.
+        /// The name of the node that removed it, or that node's id.
         by: String,
     },
     /// There is no tokio runtime.
     #[error("a cluster must be started inside a tokio runtime")]
     NoRuntime,
-    /// The system gives no random bytes.
+    /// The system's random number generator failed.
     #[error("the system's random number generator failed")]
     Random,
-    /// What the node keeps for its cluster can't be read.
+    /// The replica store cannot be opened.
     #[error("cannot open the replica store")]
     Depot(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl StartError {
-    /// What sort of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -117,20 +117,20 @@ impl StartError {
     }
 }
 
-/// Why the members can't be changed as asked.
+/// An error from changing the membership.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipError {
-    /// The roster refuses it.
+    /// The roster rejects the change.
     #[error(transparent)]
     Roster(RosterError),
-    /// It can't be kept.
+    /// The change cannot be saved.
     #[error("cannot save the membership change")]
     File(#[from] RosterFileError),
-    /// A peer can't be begun with.
+    /// A peer cannot be added.
     #[error("cannot add the peer")]
     Start(#[from] StartError),
-    /// There are too many invitations.
+    /// Too many invitations are open.
     #[error("{max} invitations are already open; use one or wait for one to expire")]
     TooManyInvitations {
         /// The limit.
@@ -142,7 +142,7 @@ pub enum MembershipError {
 }
 
 impl MembershipError {
-    /// What sort of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -155,7 +155,7 @@ impl MembershipError {
     }
 }
 
-/// Why a request got no good answer.
+/// An error from a request to a peer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
@@ -168,98 +168,98 @@ pub enum RequestError {
     /// This node is shutting down.
     #[error("this node is leaving the cluster")]
     Stopped,
-    /// No connection.
+    /// No connection could be established.
     #[error("cannot reach node {}: {reason}", node.short())]
     Unreachable {
         /// The node.
         node: NodeId,
-        /// Why, as QUIC says.
+        /// The reason that QUIC reports.
         reason: String,
     },
-    /// The two have no version of the wire in common.
+    /// The two nodes have no wire version in common.
     #[error("node {} {mismatch}", node.short())]
     Version {
         /// The node.
         node: NodeId,
-        /// What each speaks, and what to do.
+        /// The versions of both nodes, and the remedy.
         mismatch: String,
     },
-    /// The peer speaks an older version of the wire, which has no such request.
+    /// The peer uses an older wire version that lacks this request.
     #[error("node {} uses wire version {version}, which does not support {what}", node.short())]
     Unspoken {
         /// The node.
         node: NodeId,
-        /// What was to be asked.
+        /// The kind of request.
         what: &'static str,
-        /// What the connection speaks.
+        /// The wire version of the connection.
         version: u16,
     },
-    /// No answer in time.
+    /// The peer did not respond in time.
     #[error("node {} gave no answer to {what} within {timeout_ms} ms", node.short())]
     Timeout {
         /// The node.
         node: NodeId,
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
-        /// How long it had.
+        /// The timeout.
         timeout_ms: u64,
     },
-    /// The connection broke on the way.
+    /// The connection failed during the request.
     #[error("the connection to node {} failed during {what}: {reason}", node.short())]
     Broken {
         /// The node.
         node: NodeId,
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
-        /// Why, as QUIC says.
+        /// The reason that QUIC reports.
         reason: String,
     },
-    /// The peer says no.
+    /// The peer refused the request.
     #[error("node {} refused {what}: {reason}", node.short())]
     Refused {
         /// The node.
         node: NodeId,
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
-        /// Its reason.
+        /// The peer's reason.
         reason: String,
     },
-    /// What came is no answer to what was asked.
+    /// The response does not match the request.
     #[error("node {} sent an invalid response to {what}: {reason}", node.short())]
     Improper {
         /// The node.
         node: NodeId,
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
-        /// What is wrong with it.
+        /// The defect.
         reason: String,
     },
-    /// The request doesn't fit a frame.
+    /// The request exceeds the protocol's limits.
     #[error("cannot send {what}")]
     Unsendable {
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
-        /// Why.
+        /// The cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// Requests that raw bytes follow have calls of their own.
+    /// The request carries raw bytes and needs its dedicated method.
     #[error("cannot send {what} as a plain request: it carries raw bytes")]
     Raw {
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
     },
-    /// This node's own disk fails while it sends.
+    /// The local store failed while sending.
     #[error("cannot read the data for {what} from the local store")]
     Store {
-        /// What was asked.
+        /// The kind of request.
         what: &'static str,
-        /// Why.
+        /// The cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
 impl RequestError {
-    /// What sort of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -275,25 +275,25 @@ impl RequestError {
     }
 }
 
-/// Why a snapshot can't be gathered.
+/// An error from gathering a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GatherError {
-    /// No node could be asked.
+    /// No peer responded.
     #[error("cannot gather snapshot {}: no other node is reachable", id.short())]
     NoPeers {
         /// The snapshot.
         id: SnapshotId,
     },
-    /// Nodes answered, and none knows it.
+    /// Peers responded, but none knows the snapshot.
     #[error("none of {asked} reachable nodes knows snapshot {}", id.short())]
     Unknown {
         /// The snapshot, or the base that it needs.
         id: SnapshotId,
-        /// How many nodes answered.
+        /// The number of nodes that responded.
         asked: usize,
     },
-    /// Packs that no node which answered has.
+    /// No responding node has these packs.
     #[error(
         "{} of the packs of snapshot {} are on none of {asked} reachable nodes; the first is {}",
         missing.len(), id.short(), missing.first().map_or_else(String::new, PackId::short)
@@ -303,10 +303,10 @@ pub enum GatherError {
         id: SnapshotId,
         /// The packs.
         missing: Vec<PackId>,
-        /// How many nodes answered.
+        /// The number of nodes that responded.
         asked: usize,
     },
-    /// Packs whose holders went away or stalled again and again.
+    /// The holders of these packs failed or stalled repeatedly.
     #[error(
         "{} of the packs of snapshot {} could not be fetched; the first is {}: {reason}",
         missing.len(), id.short(), missing.first().map_or_else(String::new, PackId::short)
@@ -319,7 +319,7 @@ pub enum GatherError {
         /// The last failure.
         reason: String,
     },
-    /// Packs of which every node that has them sends wrong bytes.
+    /// Every holder of these packs sends corrupt data.
     #[error(
         "{} of the packs of snapshot {} are damaged on every reachable node; the first is {}",
         damaged.len(), id.short(), damaged.first().map_or_else(String::new, PackId::short)
@@ -330,7 +330,7 @@ pub enum GatherError {
         /// The packs.
         damaged: Vec<PackId>,
     },
-    /// A pack that no node which answered has whole, and of which there are too few fragments.
+    /// No responding node has the complete pack, and too few of its fragments are available.
     #[error(
         "pack {} of snapshot {} is on none of {asked} reachable nodes and cannot be rebuilt: found {found} \
          distinct fragments, need {}",
@@ -341,26 +341,26 @@ pub enum GatherError {
         id: SnapshotId,
         /// The pack.
         pack: PackId,
-        /// Different fragments that can be had.
+        /// The number of distinct fragments available.
         found: usize,
-        /// Fragments that rebuild it, if a sheet says so.
+        /// The number of fragments needed, if a fragment manifest was found.
         needed: Option<usize>,
-        /// How many nodes answered.
+        /// The number of nodes that responded.
         asked: usize,
     },
-    /// The store here can't take it.
+    /// The local store failed.
     #[error("cannot {action} of snapshot {}", id.short())]
     Store {
         /// The snapshot.
         id: SnapshotId,
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
         /// The store's error.
         source: Box<dyn std::error::Error + Send + Sync>,
-        /// Its kind.
+        /// The category of the store's error.
         kind: ErrorKind,
     },
-    /// Given up on request.
+    /// The gather was cancelled.
     #[error("gathering snapshot {} was cancelled", id.short())]
     Cancelled {
         /// The snapshot.
@@ -369,7 +369,7 @@ pub enum GatherError {
 }
 
 impl GatherError {
-    /// What sort of failure it is.
+    /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -384,42 +384,42 @@ impl GatherError {
     }
 }
 
-/// Why a chunk can't be had now.
+/// A chunk is currently unavailable.
 #[derive(Debug, thiserror::Error)]
 #[error("no peer supplied chunk {} of pack {}: {reason}", chunk.short(), pack.short())]
 pub struct ChunkError {
     /// The chunk.
     pub chunk: ChunkId,
-    /// Its pack.
+    /// The chunk's pack.
     pub pack: PackId,
     /// The last failure.
     pub reason: String,
 }
 
-/// Why TLS can't be set up from a key.
+/// An error from setting up TLS with a node key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// No certificate could be made.
+    /// The certificate cannot be created.
     #[error("cannot create a certificate from the node key")]
     Certificate(#[from] rcgen::Error),
-    /// TLS refuses the key or the settings.
+    /// TLS rejects the key or the settings.
     #[error("cannot set up TLS with the node key")]
     Setup(#[from] rustls::Error),
-    /// The crypto provider lacks what QUIC begins with.
+    /// The crypto provider lacks QUIC's initial cipher suite.
     #[error("the TLS library lacks QUIC's initial cipher suite")]
     Cipher(#[from] NoInitialCipherSuite),
 }
 
-/// A setting that can't work.
+/// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("setting {setting} is {found}, {rule}")]
 pub struct TuningError {
     /// The setting's name.
     pub setting: &'static str,
-    /// Its value.
+    /// The invalid value.
     pub found: u64,
-    /// What it must be.
+    /// The constraint that the value violates.
     pub rule: &'static str,
 }
 

@@ -1,44 +1,44 @@
-//! Why a roster is not changed as asked, or a fact not believed.
+//! The errors of the roster and its files.
 
 use std::io;
 use std::path::PathBuf;
 
 use sustain_proto::{CodecError, DetailsError, NodeId};
 
-/// Why a roster is not changed as asked, or a fact not believed.
+/// The reason why the roster rejects a change or a fact.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RosterError {
-    /// It can't be signed, or is signed wrongly.
+    /// The statement cannot be signed, or its signature is invalid.
     #[error(transparent)]
     Statement(#[from] StatementError),
-    /// The details that it gives are none.
+    /// The node details are invalid.
     #[error("invalid node details")]
     Details(#[from] DetailsError),
-    /// It is signed by a node that nobody has admitted.
+    /// The signer was never admitted.
     #[error("a statement is signed by {signer}, which was never admitted", signer = signer.short())]
     Stranger {
         /// The signer.
         signer: NodeId,
     },
-    /// The roster has no room.
+    /// The roster is full.
     #[error("the roster is full: it has {count} {what}")]
     Full {
-        /// Of what.
+        /// The kind of entry that reached its limit.
         what: &'static str,
-        /// How many there are.
+        /// The number of such entries.
         count: usize,
     },
-    /// The node was removed, which is for ever.
+    /// The node was removed. Removal is permanent.
     #[error("node {node} was removed from the cluster", node = node.short())]
     Removed {
         /// The node.
         node: NodeId,
     },
-    /// A node can't remove itself: whom it has admitted would go with it.
+    /// A node cannot remove itself, because that would also remove the nodes that it admitted.
     #[error("a node cannot remove itself from the cluster")]
     Itself,
-    /// The node is no member.
+    /// The node is not a member.
     #[error("node {node} is not a member of the cluster", node = node.short())]
     NoMember {
         /// The node.
@@ -46,41 +46,41 @@ pub enum RosterError {
     },
 }
 
-/// Why a statement can't be signed or isn't believed.
+/// An error from signing or verifying a statement.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StatementError {
-    /// It has no encoding.
+    /// The statement cannot be encoded.
     #[error("cannot encode a roster statement")]
     Encode(#[from] CodecError),
-    /// It is another node's to sign, or the key does not work.
+    /// The statement names another signer, or the key is unusable.
     #[error("cannot sign the statement with this node's key")]
     Key,
-    /// Its signature is not of the node that is said to have signed it.
+    /// The signature is not that of the named signer.
     #[error("a roster statement has an invalid signature")]
     Signature,
 }
 
-/// Why a file that belongs to the roster can't be used.
+/// An error from reading or writing the roster file or a related file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RosterFileError {
-    /// The disk fails.
+    /// An I/O operation failed.
     #[error("cannot {action} {path}")]
     Disk {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// It is not what it should be.
+    /// The file is corrupt.
     #[error("{path} is damaged")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: CodecError,
     },
 }

@@ -1,9 +1,12 @@
-//! Who belongs to the cluster, and who of them is alive.
+//! The membership layer: which nodes belong to the cluster, and which of them are alive.
 //!
-//! The *roster* says who belongs: a set of signed facts that nodes exchange until all have the same
-//! (`facts`, `roster`). *SWIM* says who is alive: nodes probe one another at random, directly and through others, and
-//! tell what they find (`swim`). The *circle* is whom the overlay is made of: all members but those that have been
-//! dead for long (`circle`). All of it is logic.
+//! - The [`Roster`] defines the members. It is a set of signed facts that nodes exchange until they agree.
+//! - [`Swim`] gives a cluster-wide view of health. Nodes probe one another at random, directly and through others,
+//!   and gossip the results.
+//! - Direct probes tell whether this node itself can reach a peer.
+//! - The [`NeighbourView`] selects the members that form the overlay: all except those that have been down for long.
+//!
+//! These are pure state machines. The private `driver` module runs them, and implements joining.
 
 pub(crate) mod driver;
 mod neighbour_view;

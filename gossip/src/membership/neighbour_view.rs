@@ -1,7 +1,7 @@
-//! Logic: whom the overlay is made of.
+//! Logic: selects the members that form the overlay.
 //!
-//! Everyone who belongs to the cluster, but for those that have been down for longer than a hold-off: a short absence
-//! must not move data about. Who comes back is in again at once.
+//! The overlay includes every member except those that have been down for longer than the hold-off, so that a short
+//! outage moves no data. A returning member is included again immediately.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::swim::Health;
 use crate::placement::membership_view::MembershipView;
 use crate::placement::overlay::{Members, Overlay};
 
-/// The members, as one node sees them. Time comes as an argument, in milliseconds of any clock that never goes back.
+/// One node's view of the overlay. Times are milliseconds on any monotonic clock.
 #[derive(Debug, Clone)]
 pub struct NeighbourView {
     me: NodeId,
@@ -21,8 +21,8 @@ pub struct NeighbourView {
 }
 
 impl NeighbourView {
-    /// A circle of all members, this node among them. Nobody has been heard yet: who stays silent leaves it after the
-    /// hold-off.
+    /// Creates a view of all members, including this node. A member that is never heard from leaves the overlay after
+    /// the hold-off.
     #[must_use]
     pub fn new(me: NodeId, members: Members, degree: usize, hold_off_ms: u64, now_ms: u64) -> Self {
         let mut circle = Self { me, degree, hold_off_ms, attendance: MembershipView::default() };
@@ -30,7 +30,7 @@ impl NeighbourView {
         circle
     }
 
-    /// Who belongs to the cluster now. True if that changes the circle.
+    /// Replaces the set of members. Returns true if the overlay changed.
     pub fn set_members(&mut self, members: Members, now_ms: u64) -> bool {
         let before = self.attendance.members().clone();
         before
@@ -47,7 +47,7 @@ impl NeighbourView {
         self.attendance.count(now_ms, self.hold_off_ms)
     }
 
-    /// A member stands differently. True if that changes the circle.
+    /// Records a change in a member's health. Returns true if the overlay changed.
     pub fn changed(&mut self, node: NodeId, health: Health, now_ms: u64) -> bool {
         match health {
             Health::Down if node != self.me => _ = self.attendance.dead(now_ms, &node),
@@ -63,8 +63,8 @@ impl NeighbourView {
         }
     }
 
-    /// Time has passed. True if that changes the circle. A node that this one reaches is not left out, even if nobody
-    /// calls it alive: it may be of a version that does not take part in that.
+    /// Advances time. Returns true if the overlay changed. A reachable node stays in the overlay even if SWIM reports
+    /// it down, because it may run a version without SWIM.
     pub fn tick(&mut self, now_ms: u64, is_reachable: impl Fn(&NodeId) -> bool) -> bool {
         let reached: Vec<NodeId> = self.attendance.all_dead().filter(is_reachable).collect();
         for node in reached {
@@ -93,7 +93,7 @@ mod tests {
         (0..count).map(|number| (node(number), String::new())).collect()
     }
 
-    /// Nobody can be reached.
+    /// Reports every node as unreachable.
     fn lost(_: &NodeId) -> bool {
         false
     }
@@ -158,7 +158,7 @@ mod tests {
         assert!(circle.tick(122_000, |it| *it == node(1)), "and is in again");
     }
 
-    /// Whoever sees the same members and the same deaths makes the same overlay.
+    /// Nodes that see the same members and failures compute the same overlay.
     #[test]
     fn two_that_see_the_same_are_neighbours_or_not_to_both() {
         let count = 30;

@@ -1,48 +1,48 @@
-//! Logic: which nodes can be reached (P3, P15).
+//! Logic: direct probes, which decide whether a peer is reachable.
 //!
 //! ```text
-//!            answer to a probe
-//!   ┌────────────────────────────────┐
-//!   │                                ▼
-//! lost                           reachable
-//!   ▲                                │
-//!   └────────────────────────────────┘
-//!     no answer for the timeout, or the peer said that it leaves
+//!                a probe is answered
+//!      ┌──────────────────────────────────┐
+//!      │                                  ▼
+//! unreachable                         reachable
+//!      ▲                                  │
+//!      └──────────────────────────────────┘
+//!   the timeout expires, or the peer announces its shutdown
 //! ```
 //!
-//! Both lists are probed for ever, at the same interval.
+//! All peers are probed at the same interval, in both states.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use sustain_proto::NodeId;
 
-/// Probes per peer whose answer still counts. At the default interval and timeout six can be under way.
+/// Maximum outstanding probes per peer. The default interval and timeout allow six.
 const PROBES_AWAITED_MAX: usize = 16;
 
-/// What the driver has to do.
+/// An action for the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProbeAction {
-    /// Send a probe with this number.
+    /// Send a probe with this nonce.
     Probe { peer: NodeId, nonce: u64 },
-    /// Say that the peer is lost.
+    /// Report the peer as unreachable.
     Lost { peer: NodeId },
 }
 
-/// What is known of one peer.
+/// The probe state of one peer.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerState {
-    /// Whether it is in the node table; else it is on the lost list.
+    /// Whether the peer answers probes.
     pub(crate) reachable: bool,
-    /// When that last changed.
+    /// The time at which `reachable` last changed.
     pub(crate) since_ms: u64,
-    /// From the last answered probe to its answer.
+    /// Round-trip time of the last answered probe.
     pub(crate) rtt_ms: Option<u64>,
     heard_ms: u64,
     probe_ms: u64,
     awaited: VecDeque<(u64, u64)>,
 }
 
-/// The node table and the lost list.
+/// The probe state of all peers.
 #[derive(Debug)]
 pub(crate) struct ProbeTable {
     interval_ms: u64,
@@ -53,8 +53,8 @@ pub(crate) struct ProbeTable {
 }
 
 impl ProbeTable {
-    /// A table in which every peer is lost. First probes are spread over one interval; `nonce` is random,
-    /// so that late answers to an earlier run are not taken for answers to this one.
+    /// Creates a table in which every peer is unreachable. The first probes are spread over one interval. `nonce`
+    /// must be random, so that late replies to an earlier process are ignored.
     pub(crate) fn new(
         interval_ms: u64,
         timeout_ms: u64,
@@ -78,7 +78,7 @@ impl ProbeTable {
         Self { interval_ms, timeout_ms, ticked_ms: now_ms, nonce, peers: states.collect() }
     }
 
-    /// Who there is now. Those that were reachable and are gone.
+    /// Replaces the set of peers. Returns the removed peers that were reachable.
     pub(crate) fn set_peers(&mut self, peers: &BTreeSet<NodeId>, now_ms: u64) -> Vec<NodeId> {
         for peer in peers {
             self.peers.entry(*peer).or_insert_with(|| PeerState {
@@ -96,9 +96,9 @@ impl ProbeTable {
         gone
     }
 
-    /// Time has passed: what is due.
+    /// Returns the actions that are due.
     pub(crate) fn tick(&mut self, now_ms: u64) -> Vec<ProbeAction> {
-        // Who was stalled itself can't know who answered meanwhile, and accuses nobody.
+        // If this node itself stalled, it may have missed replies, so it restarts every timeout.
         let stalled = now_ms.saturating_sub(self.ticked_ms) > self.interval_ms + self.timeout_ms / 2;
         self.ticked_ms = now_ms;
         let mut actions = Vec::new();
@@ -116,7 +116,7 @@ impl ProbeTable {
                     state.awaited.pop_front();
                 }
                 state.awaited.push_back((self.nonce, now_ms));
-                // On the beat where possible; after a stall one probe stands for all that were missed.
+                // Keep to the schedule if possible. After a stall, one probe replaces all that were missed.
                 state.probe_ms = (state.probe_ms + self.interval_ms).max(now_ms + self.interval_ms / 2 + 1);
                 actions.push(ProbeAction::Probe { peer: *peer, nonce: self.nonce });
             }
@@ -124,14 +124,13 @@ impl ProbeTable {
         actions
     }
 
-    /// When `tick` is to be called next.
+    /// The time at which `tick` must be called next.
     pub(crate) fn wake_ms(&self) -> u64 {
         let next = self.peers.values().map(|state| state.probe_ms).min();
         next.unwrap_or(self.ticked_ms + self.interval_ms)
     }
 
-    /// A peer answered a probe. True if it became reachable by that. Answers to probes that were never
-    /// sent to it count for nothing.
+    /// Records a reply. Returns true if the peer became reachable. Ignores a nonce that was not sent to this peer.
     pub(crate) fn answered(&mut self, peer: NodeId, nonce: u64, now_ms: u64) -> bool {
         let Some(state) = self.peers.get_mut(&peer) else {
             return false;
@@ -150,18 +149,18 @@ impl ProbeTable {
         true
     }
 
-    /// A peer said that it leaves. True if it was reachable until now.
+    /// Records that a peer is shutting down. Returns true if it was reachable.
     pub(crate) fn left(&mut self, peer: NodeId, now_ms: u64) -> bool {
         let Some(state) = self.peers.get_mut(&peer).filter(|state| state.reachable) else {
             return false;
         };
-        // Answers that are still on their way were sent before it left.
+        // Replies still in flight were sent before the shutdown.
         state.awaited.clear();
         state.change(false, now_ms);
         true
     }
 
-    /// What is known of a peer.
+    /// The state of a peer.
     pub(crate) fn peer(&self, peer: &NodeId) -> Option<&PeerState> {
         self.peers.get(peer)
     }
@@ -270,7 +269,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever answers and pauses there are: changes alternate, and the table says the same as they.
+        /// For any sequence of replies and delays, reported changes alternate and agree with the table.
         #[test]
         fn changes_alternate(steps in prop::collection::vec((0_u8..3, 0_u64..400, any::<bool>()), 1..200)) {
             let mut table = ProbeTable::new(100, 300, 0, 7, (0..3).map(node));

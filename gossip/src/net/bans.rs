@@ -1,4 +1,4 @@
-//! How this node stands with its peers: whom it has shut out for misconduct, and what keeps it from talking with whom.
+//! Bans peers that violate the protocol, and records why a peer refuses to talk to this node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::net::Net;
 use crate::net::peer_score::{PeerScores, ShutOut, What};
 use crate::net::quic;
 
-/// Most characters of what a peer says when it refuses this node.
+/// Maximum characters kept of the reason that a peer gives for banning this node.
 const REASON_CHARS_MAX: usize = 200;
 
-/// How this node stands with all peers.
+/// The scores of all peers, and the known obstacles to talking with them.
 #[derive(Debug, Default)]
 pub(crate) struct Standing {
     conduct: Mutex<PeerScores>,
@@ -23,12 +23,12 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// What keeps this node and a peer from talking, where that is known.
+    /// The known reason why this node and a peer cannot communicate.
     pub(crate) fn obstacle(&self, peer: &NodeId) -> Option<String> {
         self.obstacles.lock().get(peer).cloned()
     }
 
-    /// The two talk.
+    /// Clears the obstacle, because the peer has responded.
     pub(crate) fn talks(&self, peer: &NodeId) {
         self.obstacles.lock().remove(peer);
     }
@@ -41,8 +41,10 @@ impl Standing {
 }
 
 impl Net {
-    /// Counts what a peer did wrong. When it is too much, the peer is shut out for a while: its connections end, its
-    /// calls are refused, and it is asked for nothing. It keeps its place in the overlay: it is not dead.
+    /// Records a protocol violation, and bans the peer temporarily if its score reaches the limit.
+    ///
+    /// A ban closes the peer's connections, refuses new ones and stops requests to it. The peer keeps its place in
+    /// the overlay, because it is not dead.
     pub(crate) fn misbehaved(&self, peer: NodeId, what: What) {
         let Some(known) = self.peers.get(&peer) else { return };
         let (node, name, reason) = (peer.short(), known.name, what.words());
@@ -58,12 +60,12 @@ impl Net {
         self.observer.banned(peer, reason, time);
     }
 
-    /// Whether a peer is shut out now.
+    /// The peer's current ban, if any.
     pub(crate) fn shut_out(&self, peer: &NodeId) -> Option<ShutOut> {
         self.standing.conduct.lock().shut_out(peer, self.now_ms())
     }
 
-    /// Looks why a connection with a peer has ended.
+    /// Acts on the reason why a connection was closed.
     pub(crate) fn look_at_end(&self, peer: NodeId, connection: &Connection) {
         match connection.close_reason() {
             Some(ConnectionError::TransportError(error)) if breaks_rules(error.code) => {
@@ -82,7 +84,7 @@ impl Net {
         }
     }
 
-    /// A peer can't be called, and it may be known why.
+    /// Records the reason for a failed dial, if it is a version mismatch.
     pub(crate) fn unreachable(&self, peer: NodeId, error: &RequestError) {
         if let RequestError::Version { mismatch, .. } = error {
             self.hindered(peer, mismatch.clone());
@@ -98,7 +100,7 @@ impl Net {
     }
 }
 
-/// Whether the other side did what it was told in the handshake, or later, that it may not do.
+/// Whether the peer exceeded the stream or flow control limits that it was given.
 fn breaks_rules(code: TransportErrorCode) -> bool {
     code == TransportErrorCode::STREAM_LIMIT_ERROR || code == TransportErrorCode::FLOW_CONTROL_ERROR
 }

@@ -1,9 +1,8 @@
-//! Connection ids that any later run of the node takes for its own.
+//! Connection ids that remain recognisable after a restart.
 //!
-//! QUIC's usual ids carry a mark of the run that gave them out, and packets with the mark of an earlier run
-//! are dropped in silence. Then the peers of a node that was killed and came back would wait for their
-//! connections to time out. With ids without a mark it answers such packets with a stateless reset, which
-//! the peers believe because it is made with a key that the node has in every run.
+//! quinn's default ids are tagged per process, and packets with the tag of an earlier process are silently dropped.
+//! After a crash and restart, peers would then wait for their connections to time out. With untagged ids, the node
+//! answers such packets with a stateless reset, which peers accept because the reset key is stable across restarts.
 
 use std::time::Duration;
 
@@ -11,10 +10,10 @@ use quinn::{ConnectionId, ConnectionIdGenerator};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
-/// Long enough that no two ids are ever equal.
+/// Long enough that ids do not collide.
 const BYTES: usize = 12;
 
-/// Gives out random ids.
+/// Generates random connection ids.
 #[derive(Debug)]
 pub(crate) struct RandomIds {
     random: StdRng,

@@ -1,4 +1,4 @@
-//! A request and its answer, as the asking side sees them.
+//! The requesting side of a request.
 
 use std::future::Future;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::net::frames::{self, StreamError};
 use crate::net::peer_score::What;
 use crate::net::protocol;
 
-/// What a request is called in errors.
+/// The name of a request in error messages.
 pub(crate) fn name(request: &Request) -> &'static str {
     match request {
         Request::Poll { .. } => "a poll",
@@ -39,7 +39,7 @@ pub(crate) fn name(request: &Request) -> &'static str {
     }
 }
 
-/// One request under way.
+/// The peer and the name of a request in progress, for building errors.
 #[derive(Clone, Copy)]
 pub(crate) struct Exchange {
     pub(crate) to: NodeId,
@@ -51,7 +51,7 @@ impl Exchange {
         Self { to, what: name(request) }
     }
 
-    /// Waits so long and no longer.
+    /// Runs `work` with a timeout.
     pub(crate) async fn within<T>(
         self,
         limit: Duration,
@@ -88,7 +88,7 @@ impl Exchange {
         }
     }
 
-    /// Reads one frame of the answer. A frame that does not decode is misconduct.
+    /// Reads one frame of the response. A malformed frame counts as a violation.
     pub(crate) async fn read<T: DeserializeOwned>(
         self,
         net: &Net,
@@ -104,7 +104,8 @@ impl Exchange {
         })
     }
 
-    /// Reads the answer; a refusal is an error, and one that no node gives which keeps to the protocol is misconduct.
+    /// Reads the response. A refusal becomes an error, and a response beyond the protocol's limits counts as a
+    /// violation.
     pub(crate) async fn answer(
         self,
         net: &Net,
@@ -128,20 +129,20 @@ impl Exchange {
         RequestError::Broken { node: self.to, what: self.what, reason }
     }
 
-    /// What came answers something else.
+    /// Records that the response has the wrong type, and returns the error.
     pub(crate) fn other_answer(self, net: &Net) -> RequestError {
         net.misbehaved(self.to, What::Improper);
         self.improper("unexpected response type")
     }
 
-    /// What came is not what was asked for.
+    /// The error for a response that does not match the request.
     pub(crate) fn improper(self, reason: impl Into<String>) -> RequestError {
         RequestError::Improper { node: self.to, what: self.what, reason: reason.into() }
     }
 }
 
 impl Net {
-    /// Sends a request that nothing follows, and waits for its answer.
+    /// Sends a request and waits for a response that carries no raw bytes.
     pub(crate) async fn request(
         &self,
         to: NodeId,
@@ -164,7 +165,7 @@ impl Net {
                 .check()
                 .map_err(|error| RequestError::Unsendable { what: exchange.what, source: Box::new(error) })?;
             let (mut send, mut receive) = exchange.open(self, &request.clone().into()).await?;
-            // Fails only on a stream that is finished already.
+            // Fails only if the stream is already finished.
             let _ = send.finish();
             let response = exchange.answer(self, &mut receive, request.lane().frame_bytes_max()).await?;
             Ok((response, receive))
@@ -172,13 +173,13 @@ impl Net {
         exchange.within(limit, work).await
     }
 
-    /// Asks something that may be asked twice. No connection may come about with a peer that is there, where the
-    /// machine is busy or packets get lost: if its heartbeats go on, it is asked once more.
+    /// Sends an idempotent request. Load or packet loss can break the connection to a live peer, so the request is
+    /// retried once if the peer still answers probes.
     pub(crate) async fn question(&self, to: NodeId, question: &Request) -> Result<Response, RequestError> {
         let first = self.request(to, question, self.request_timeout()).await;
         let has_failed = matches!(first, Err(RequestError::Unreachable { .. } | RequestError::Broken { .. }));
         let pause = self.links.pause(to, question.lane());
-        // Who is shut out is so for longer.
+        // A longer delay means that the peer is banned.
         if !has_failed || !self.reach.reachable(&to) || pause.as_millis() > self.tuning.retry_ms_max.into() {
             return first;
         }

@@ -1,4 +1,4 @@
-//! The forward lane: clients' connections on their way to the server (P23).
+//! The forward lane, which carries client connections to the primary.
 
 use std::future::Future;
 use std::io;
@@ -19,8 +19,8 @@ use crate::net::frames;
 use crate::net::quic::STREAM_ABANDONED;
 use crate::net::responder::{respond, take_any};
 
-/// A client's bytes both ways. `shutdown` ends the sending side and leaves the other open. A stream that
-/// is dropped before is broken off, so that the other side doesn't take half for the whole.
+/// A client's bidirectional byte stream. `shutdown` closes only the sending side. Dropping the stream before that
+/// resets it, so that the other side cannot mistake truncated data for a clean end.
 #[derive(Debug)]
 pub struct ForwardStream {
     send: SendStream,
@@ -80,13 +80,13 @@ impl AsyncWrite for ForwardStream {
 impl Drop for ForwardStream {
     fn drop(&mut self) {
         if !self.finished {
-            // Fails only on a stream that is closed already.
+            // Fails only if the stream is already closed.
             let _ = self.send.reset(STREAM_ABANDONED);
         }
     }
 }
 
-/// A client that a peer wants to forward to here. Dropping it breaks the stream off without a reason.
+/// A client that a peer wants to forward to this node. Dropping it resets the stream without a reason.
 #[derive(Debug)]
 pub struct IncomingForward {
     stream: ForwardStream,
@@ -100,10 +100,10 @@ impl IncomingForward {
         self.is_probe
     }
 
-    /// Takes the client: its bytes follow.
+    /// Accepts the client and returns its stream.
     ///
     /// # Errors
-    /// If the peer has gone meanwhile.
+    /// Fails if the peer has disconnected.
     pub async fn accept(mut self) -> io::Result<ForwardStream> {
         let frame_max = Lane::Forward.frame_bytes_max();
         let write = frames::write(&mut self.stream.send, &Response::Connected, frame_max);
@@ -120,14 +120,14 @@ impl IncomingForward {
         async move { drop(stopped.await) }
     }
 
-    /// Sends the client away, and says why.
+    /// Refuses the client with a reason.
     pub async fn refuse(mut self, reason: &str) {
         respond(Lane::Forward, &mut self.stream.send, &Response::refused(reason)).await;
         self.stream.finished = true;
     }
 }
 
-/// Asks a peer to connect a client to a port of a service there.
+/// Asks a peer to connect a client to a port of a service.
 pub(crate) async fn connect(
     net: &Net,
     to: NodeId,
@@ -146,7 +146,7 @@ pub(crate) async fn open(
 ) -> Result<ForwardStream, RequestError> {
     let work = async {
         let (send, receive) = exchange.open(net, &request).await?;
-        // From here on, giving up breaks the stream off.
+        // From here on, an early return resets the stream.
         let mut stream = ForwardStream::new(send, receive);
         match exchange.answer(net, &mut stream.receive, Lane::Forward.frame_bytes_max()).await? {
             Response::Connected => Ok(stream),

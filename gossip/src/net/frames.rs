@@ -5,21 +5,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sustain_proto::{FRAME_HEADER_BYTES, FrameError, FrameHeader, decode_frame, encode_frame};
 
-/// Why no frame could be read or written.
+/// An error from reading or writing a frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
-    /// The stream or its connection broke.
+    /// The stream or its connection failed.
     #[error("the stream ended in the middle of a frame")]
     Read(#[from] ReadExactError),
-    /// The peer takes no more.
+    /// The peer no longer accepts data.
     #[error("cannot write to the stream")]
     Write(#[from] WriteError),
-    /// Not a frame.
+    /// The frame is malformed.
     #[error(transparent)]
     Frame(#[from] FrameError),
 }
 
-/// Reads one frame; its length is checked before memory is set aside for it.
+/// Reads one frame. Its length is checked before memory is allocated.
 pub(crate) async fn read<T: DeserializeOwned>(
     stream: &mut RecvStream,
     bytes_max: usize,

@@ -9,21 +9,21 @@ use sustain_proto::wire::Lane;
 
 use super::quic;
 
-/// The served connections: the newest for each peer and lane.
+/// The newest inbound connection for each peer and lane.
 #[derive(Default)]
 pub(crate) struct Served {
     connections: Mutex<BTreeMap<(NodeId, Lane), Call>>,
 }
 
-/// A connection that a peer has dialled, and its number: calls are numbered as they come.
+/// An inbound connection, numbered in order of arrival.
 pub(crate) struct Call {
     pub(crate) number: u64,
     pub(crate) connection: Connection,
 }
 
 impl Served {
-    /// A peer that dials anew has given up its old connection, even if this side hasn't noticed. The old one may be
-    /// admitted after the new one.
+    /// Registers a connection and closes the older of the two. A peer that dials again has abandoned its old
+    /// connection, even if this side has not noticed. The old one may be admitted after the new one.
     pub(crate) fn replace(&self, peer: NodeId, lane: Lane, call: Call) {
         let mut connections = self.connections.lock();
         let old = match connections.get(&(peer, lane)) {
@@ -58,8 +58,10 @@ impl Served {
         }
     }
 
-    /// Says on all connections that the node leaves, and forgets them. Said here and not by the endpoint alone, which
-    /// leaves it to tasks that may be late: a connection of which the last handle goes first ends without a word.
+    /// Closes all connections with the code for leaving, and forgets them.
+    ///
+    /// Closing only the endpoint is not enough: it defers the work to tasks, and a connection whose last handle is
+    /// dropped before they run ends without that code.
     pub(crate) fn leave(&self) {
         for call in std::mem::take(&mut *self.connections.lock()).into_values() {
             call.connection.close(quic::CLOSE_LEAVING, b"leaving");

@@ -1,4 +1,4 @@
-//! Connections that this node has dialled: at most one for each peer and lane.
+//! Outbound connections: at most one per peer and lane.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use crate::util::backoff::Backoff;
 struct Link {
     address: SocketAddr,
     config: ClientConfig,
-    /// Held while dialling, so that many who want the connection dial once.
+    /// Held while dialling, so that concurrent callers share one attempt.
     dialling: tokio::sync::Mutex<()>,
     state: Mutex<LinkState>,
 }
@@ -41,11 +41,11 @@ impl Link {
 struct LinkState {
     current: Option<(Connection, Instant)>,
     backoff: Backoff,
-    /// No attempt before this time, and why the last one failed.
+    /// The earliest time for the next attempt, and the reason why the last one failed.
     pause: Option<(Instant, String)>,
 }
 
-/// All dialled connections.
+/// All outbound connections.
 pub(crate) struct Links {
     endpoint: Mutex<Option<Endpoint>>,
     links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
@@ -53,7 +53,7 @@ pub(crate) struct Links {
     duplicates: Arc<Duplicates>,
     tuning: Tuning,
     random: Mutex<StdRng>,
-    /// Peers that are not called until then, and why.
+    /// Banned peers, with the end and the reason of each ban.
     barred: Mutex<BTreeMap<NodeId, (Instant, String)>>,
 }
 
@@ -75,10 +75,10 @@ impl Links {
         }
     }
 
-    /// Where a peer is, from now on. Connections to where it was before are closed.
+    /// Sets a peer's address, and closes any connections to its previous address.
     ///
     /// # Errors
-    /// If TLS can't be set up.
+    /// Fails if TLS cannot be set up.
     pub(crate) fn set(&self, peer: NodeId, address: SocketAddr) -> Result<(), StartError> {
         for lane in Lane::ALL {
             let state = LinkState {
@@ -100,7 +100,7 @@ impl Links {
         Ok(())
     }
 
-    /// Closes the connections to a peer, and calls it for so long no more.
+    /// Closes the connections to a peer, and refuses to dial it for `time`.
     pub(crate) fn bar(&self, peer: NodeId, time: Duration, code: VarInt, reason: &str) {
         self.barred.lock().insert(peer, (Instant::now() + time, reason.to_owned()));
         for lane in Lane::ALL {
@@ -110,7 +110,7 @@ impl Links {
         }
     }
 
-    /// Until when a peer is not called, and why.
+    /// The end and the reason of a peer's current ban.
     fn barred(&self, peer: NodeId) -> Option<(Instant, String)> {
         let mut barred = self.barred.lock();
         let found = barred.get(&peer).filter(|(until, _)| *until > Instant::now()).cloned();
@@ -120,7 +120,7 @@ impl Links {
         found
     }
 
-    /// Forgets a peer, and closes what connections there are.
+    /// Forgets a peer and closes its connections.
     pub(crate) fn remove(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
         self.barred.lock().remove(&peer);
         for lane in Lane::ALL {
@@ -135,21 +135,21 @@ impl Links {
         self.links.lock().get(&(peer, lane)).cloned()
     }
 
-    /// The connection if there is one, without dialling.
+    /// Returns the open connection, if any, without dialling.
     pub(crate) fn live(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         let link = self.link(peer, lane)?;
         let state = link.state.lock();
         state.current.as_ref().map(|(connection, _)| connection).filter(|it| alive(it)).cloned()
     }
 
-    /// The connection, dialled if there is none. After failures this fails at once until a pause is over.
+    /// Returns the connection, dialling if necessary. Fails immediately while a retry delay is running.
     pub(crate) async fn get(&self, peer: NodeId, lane: Lane) -> Result<Connection, RequestError> {
         let link = &self.link(peer, lane).ok_or(RequestError::UnknownNode { node: peer })?;
         if let Some(connection) = self.ready(peer, link)? {
             return Ok(connection);
         }
         let _dialling = link.dialling.lock().await;
-        // Another one may have dialled meanwhile.
+        // Another caller may have dialled in the meantime.
         if let Some(connection) = self.ready(peer, link)? {
             return Ok(connection);
         }
@@ -158,7 +158,7 @@ impl Links {
             Ok(connection) => {
                 link.state.lock().current = Some((connection.clone(), Instant::now()));
                 if self.link(peer, lane).is_none_or(|now| !Arc::ptr_eq(&now, link)) {
-                    // It was removed, or has moved, while it was dialled.
+                    // The peer was removed or changed its address during the dial.
                     link.close(quic::CLOSE_REPLACED, b"the peer moved or was removed");
                 } else if let Some((_, reason)) = self.barred(peer) {
                     link.close(quic::CLOSE_SHUT_OUT, reason.as_bytes());
@@ -174,10 +174,10 @@ impl Links {
         }
     }
 
-    /// How long the next attempt has to wait.
+    /// The remaining delay before the next attempt.
     pub(crate) fn pause(&self, peer: NodeId, lane: Lane) -> Duration {
         let pause = self.link(peer, lane).and_then(|link| {
-            // Notes the end of a connection, if nobody has wanted it since.
+            // Notice a closed connection that no caller has asked for since it closed.
             let _ = self.ready(peer, &link);
             link.state.lock().pause.clone()
         });
@@ -185,7 +185,7 @@ impl Links {
         pause.map_or(Duration::ZERO, |(until, _)| until.saturating_duration_since(Instant::now()))
     }
 
-    /// The peer has answered: attempts on all its lanes begin anew.
+    /// Resets the backoff on all lanes, because the peer has responded.
     pub(crate) fn answered(&self, peer: NodeId) {
         for lane in Lane::ALL {
             if let Some(link) = self.link(peer, lane) {
@@ -196,8 +196,7 @@ impl Links {
         }
     }
 
-    /// Takes the endpoint away, so that nobody dials any more, says on all connections that the node leaves, and
-    /// forgets them.
+    /// Prevents further dialling, closes all connections with the code for leaving, and returns the endpoint.
     pub(crate) fn leave(&self) -> Option<Endpoint> {
         let endpoint = self.endpoint.lock().take();
         self.close_all(quic::CLOSE_LEAVING, b"leaving");
@@ -221,8 +220,8 @@ impl Links {
                 state.current = Some((connection.clone(), since));
                 return Ok(Some(connection));
             };
-            // A peer that refuses this node does so after the connection seems to stand: without a pause
-            // here it would be dialled again at once, for ever.
+            // A peer refuses this node only after the connection appears established. Without a delay here, it would
+            // be redialled in a tight loop.
             if since.elapsed() < Duration::from_millis(self.tuning.retry_ms_max) {
                 return Err(self.failed(peer, &mut state, reason.to_string()));
             }
@@ -261,14 +260,14 @@ impl Links {
     }
 }
 
-/// Why a peer can't be called.
+/// The reason why a dial failed.
 enum DialError {
     Unreachable(String),
-    /// It speaks these versions of the wire, and none of this node's.
+    /// The peer supports only these wire versions, none of which this node supports.
     Versions(Versions),
 }
 
-/// What a peer has told with which there is no common version. One that refuses this node tells something else.
+/// Extracts the peer's versions from its close reason. A peer that refuses this node closes with a different code.
 fn no_common_version(end: &ConnectionError) -> DialError {
     match end {
         ConnectionError::ApplicationClosed(close) if close.error_code == quic::CLOSE_VERSION => {

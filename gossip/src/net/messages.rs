@@ -13,16 +13,16 @@ use crate::net::Net;
 use crate::net::frames::{self, StreamError};
 use crate::net::protocol;
 
-/// How long a message may wait for a peer that is connected and takes nothing. Later it would be stale.
+/// How long a message may wait for a connected peer that accepts nothing. After that it is stale.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends one peer's messages in turn. What can't be sent is dropped: each is followed by a newer one.
+/// Sends one peer's messages in order. A message that cannot be sent is dropped, because a newer one will follow.
 pub(crate) async fn send_messages(net: Arc<Net>, to: NodeId, mut outbox: mpsc::Receiver<Message>) {
     while let Some(message) = outbox.recv().await {
         let Some(connection) = net.links.live(to, Lane::Control) else {
             continue;
         };
-        // An older peer does without what it doesn't know.
+        // Skip messages that an older peer does not know.
         if message.since() <= protocol::version(&connection) {
             send_message(&connection, &message).await;
         }
@@ -33,7 +33,7 @@ pub(crate) async fn send_message(connection: &Connection, message: &Message) {
     let work = async {
         let mut stream = connection.open_uni().await.map_err(quinn::WriteError::from)?;
         frames::write(&mut stream, message, Lane::Control.frame_bytes_max()).await?;
-        // Fails only on a stream that is finished already.
+        // Fails only if the stream is already finished.
         let _ = stream.finish();
         Ok::<(), StreamError>(())
     };

@@ -137,23 +137,23 @@ impl Net {
         }
     }
 
-    /// Milliseconds since the start, on a clock that never jumps back.
+    /// Monotonic milliseconds since the node started.
     pub(crate) fn now_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Queues a message. False if the peer is unknown or not connected, or too many messages wait.
+    /// Queues a message. Returns false if the peer is unknown or not connected, or if its queue is full.
     pub(crate) fn send(&self, to: NodeId, message: Message) -> bool {
         let connected = self.links.live(to, Lane::Control).is_some();
         connected && self.peers.outbox(&to).is_some_and(|outbox| outbox.try_send(message).is_ok())
     }
 
-    /// Counts a request that is sent.
+    /// Counts an outbound request.
     pub(crate) fn count_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many requests were sent since the start.
+    /// The number of requests sent since the node started.
     #[cfg(test)]
     pub(crate) fn requests_sent(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)

@@ -1,76 +1,75 @@
-//! Logic: how peers behave, and who is shut out for a while.
+//! Logic: scores protocol violations, and decides which peers are banned.
 //!
 //! ```text
-//!              what it does wrong reaches the limit
-//!   ┌────────┐ ─────────────────────────────────────▶ ┌──────────┐
-//!   │ served │                                        │ shut out │  each time for twice as long
-//!   └────────┘ ◀───────────────────────────────────── └──────────┘
-//!                the time is over
+//!               the score reaches the limit
+//!   ┌────────┐ ────────────────────────────▶ ┌────────┐
+//!   │ served │                               │ banned │  each ban lasts twice as long
+//!   └────────┘ ◀──────────────────────────── └────────┘
+//!                     the ban expires
 //! ```
 //!
-//! Each wrong has a weight. Weights add up, and leak away with time, so that what happens now and then never counts.
-//! Wrong bytes may come from an honest node whose disk is damaged, and which does not know it yet: they weigh little,
-//! and alone they never shut anybody out; other nodes are asked instead. What a broken network or an overloaded
-//! machine may do is no misconduct: timeouts, broken connections, other versions, refusals.
+//! Each violation adds its weight to a score that decays over time, so occasional violations never cause a ban.
+//! Corrupt data may come from an honest node with an undetected disk fault. It weighs little and never causes a ban
+//! by itself; other nodes are asked instead. Timeouts, broken connections, version mismatches and refusals are not
+//! violations, because a bad network or an overloaded machine can cause them.
 
 use std::collections::BTreeMap;
 
 use sustain_proto::{CodecError, FrameError, NodeId};
 
-/// The weight at which a node is shut out.
+/// The score at which a node is banned.
 const LIMIT: u64 = 100;
 
-/// Weight that leaks away in a second. So a node is shut out by five frames of garbage in a minute, and not by one an
-/// hour.
+/// Score decay per second. A burst of malformed frames causes a ban; one per hour does not.
 const LEAK_PER_S: u64 = 1;
 
-/// Most that wrongs of a damaged disk count together: below the limit.
+/// The cap on the score from violations that a damaged disk can explain. It is below the limit.
 const DISK_MAX: u64 = LIMIT / 2;
 
-/// For how long a node is shut out the first time.
+/// Duration of the first ban.
 pub(crate) const SHUT_OUT_MS_MIN: u64 = 60_000;
 
-/// For how long it is shut out at most.
+/// Maximum duration of a ban.
 const SHUT_OUT_MS_MAX: u64 = 3_600_000;
 
-/// A node that has done nothing wrong for so long begins anew.
+/// A node's history is cleared after this long without a violation.
 const FORGIVEN_MS: u64 = 4 * 3_600_000;
 
-/// Nodes whose misconduct is kept; more than there are members, as those that were removed are forgotten late.
+/// Maximum nodes with a score. It exceeds the member limit because removed nodes are forgotten late.
 const NODES_MAX: usize = 2 * crate::limits::PEERS_MAX;
 
-/// What a peer did wrong. A node that keeps to the protocol does none of it, whatever the network does.
+/// A protocol violation. A correct node never commits one, whatever the network does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum What {
-    /// It sent what is no frame, or a frame that is no message.
+    /// A malformed frame or message.
     Frame,
-    /// It sent a request on a lane that is not for it.
+    /// A request on the wrong lane.
     Lane,
-    /// It sent a frame, a list or a size over its limit.
+    /// A frame, list or size above its limit.
     Limit,
-    /// It asked for what can't be asked, or gave an answer to something else.
+    /// An invalid request, or a response to a different request.
     Improper,
-    /// It sent a list of groups, or a sheet, that is not what its hash says.
+    /// A group list or fragment manifest that does not match its hash.
     FalseList,
-    /// It sent bytes that are not what their hash says: its disk may be damaged.
+    /// Data that does not match its hash. The peer's disk may be damaged.
     WrongBytes,
-    /// It spoke in the name of another node.
+    /// A message in the name of another node.
     Impostor,
-    /// It passed on a statement whose signature is wrong.
+    /// A forwarded statement with an invalid signature.
     Forgery,
-    /// It sent a datagram that is too large, or is no packet.
+    /// An oversized or malformed datagram.
     Datagram,
-    /// It opened streams, or sent bytes, beyond what was allowed to it.
+    /// More streams or bytes than QUIC flow control allows.
     Transport,
-    /// It sends more messages than any node has reason to.
+    /// More messages than the rate limit allows.
     Flood,
 }
 
 impl What {
-    /// How much it counts.
+    /// The amount that the violation adds to the score.
     const fn weight(self) -> u64 {
         match self {
-            // Whoever speaks QUIC properly does not do that by mistake.
+            // A correct QUIC implementation never does this by accident.
             Self::Transport => LIMIT,
             Self::Impostor | Self::Forgery | Self::FalseList => 34,
             Self::Frame | Self::Lane | Self::Limit | Self::Datagram => 20,
@@ -80,7 +79,7 @@ impl What {
         }
     }
 
-    /// What it is to send such a frame. Another version is none.
+    /// The violation that a frame error implies. A version mismatch is not a violation.
     pub(crate) const fn of_frame(error: &FrameError) -> Option<Self> {
         match error {
             FrameError::Version { .. } | FrameError::Body(CodecError::Version { .. }) => None,
@@ -89,7 +88,7 @@ impl What {
         }
     }
 
-    /// What it is called in logs and in the status.
+    /// The description used in logs and in the status.
     pub(crate) const fn words(self) -> &'static str {
         match self {
             Self::Frame => "it sends malformed messages",
@@ -106,34 +105,34 @@ impl What {
         }
     }
 
-    /// Whether an honest node with a damaged disk may do it.
+    /// Whether a damaged disk on an honest node can cause it.
     const fn may_be_a_disk(self) -> bool {
         matches!(self, Self::WrongBytes)
     }
 }
 
-/// That a node is shut out.
+/// A temporary ban.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ShutOut {
-    /// The last thing that it did wrong.
+    /// The violation that triggered the ban.
     pub(crate) what: What,
-    /// Until when.
+    /// The time at which the ban expires.
     pub(crate) until_ms: u64,
-    /// How often it was, this time included.
+    /// The number of bans so far, including this one.
     pub(crate) times: u32,
 }
 
 impl ShutOut {
-    /// Why, and for how much longer.
+    /// The reason and the remaining milliseconds.
     pub(crate) fn status(&self, now_ms: u64) -> (String, u64) {
         (self.what.words().to_owned(), self.until_ms.saturating_sub(now_ms))
     }
 }
 
-/// What leaks away.
+/// A score that decays over time.
 #[derive(Debug, Clone, Copy, Default)]
 struct Level {
-    /// In thousandths, so that short times leak, too.
+    /// Stored in thousandths, so that short intervals also decay it.
     thousandths: u64,
     at_ms: u64,
 }
@@ -157,14 +156,14 @@ struct Record {
     shut_out: Option<ShutOut>,
 }
 
-/// The misconduct of all peers. Nodes that never did anything wrong are not in it.
+/// The scores of all peers that have committed a violation.
 #[derive(Debug, Default)]
 pub(crate) struct PeerScores {
     nodes: BTreeMap<NodeId, Record>,
 }
 
 impl PeerScores {
-    /// Counts what a node did wrong. Returns that it is shut out if it was not before.
+    /// Records a violation. Returns the ban if this violation starts one.
     pub(crate) fn misbehaved(&mut self, node: NodeId, what: What, now_ms: u64) -> Option<ShutOut> {
         self.make_room(node, now_ms);
         let record = self.nodes.entry(node).or_default();
@@ -177,7 +176,7 @@ impl PeerScores {
         level.add(what.weight(), now_ms, max);
         let is_out = record.shut_out.is_some_and(|it| it.until_ms > now_ms);
         let sum = record.wilful.now(now_ms) + record.disk.now(now_ms);
-        // What is still under way when it is shut out does not make it longer.
+        // Violations that were in flight when a ban started do not extend it.
         if is_out || sum < LIMIT * 1_000 {
             return None;
         }
@@ -188,7 +187,7 @@ impl PeerScores {
         Some(shut_out)
     }
 
-    /// Whether a node is shut out now.
+    /// The node's current ban, if any.
     pub(crate) fn shut_out(&self, node: &NodeId, now_ms: u64) -> Option<ShutOut> {
         self.nodes.get(node)?.shut_out.filter(|it| it.until_ms > now_ms)
     }
@@ -198,8 +197,7 @@ impl PeerScores {
         self.nodes.remove(node);
     }
 
-    /// Makes room for one more: what is forgiven goes, and if that is not enough, whoever did nothing wrong for
-    /// longest.
+    /// Makes space for one more node. Evicts expired histories first, then the nodes with the oldest last violation.
     fn make_room(&mut self, node: NodeId, now_ms: u64) {
         if self.nodes.len() < NODES_MAX || self.nodes.contains_key(&node) {
             return;
@@ -257,14 +255,14 @@ mod tests {
         }
     }
 
-    /// A node with a bad disk would be shut out by everyone who asks it for much, and its good bytes be lost.
+    /// Otherwise every heavy user of a node with a bad disk would ban it and lose access to its intact data.
     #[test]
     fn wrong_bytes_alone_shut_nobody_out_however_many() {
         let mut conduct = PeerScores::default();
         for ms in 0..100_000 {
             assert_eq!(conduct.misbehaved(node(1), What::WrongBytes, ms), None);
         }
-        // Who does other things wrong, too, is no such node.
+        // Together with other violations, corrupt data does count.
         let mut wrong = (0..3).map(|ms| conduct.misbehaved(node(1), What::Frame, 100_000 + ms));
         assert!(wrong.any(|news| news.is_some()));
     }

@@ -1,4 +1,4 @@
-//! The other members, as they come and go while the node runs.
+//! The current set of peers, which changes while the node runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use crate::config::Peer;
 #[derive(Default)]
 pub(crate) struct Peers {
     table: Mutex<BTreeMap<NodeId, Slot>>,
-    /// Told when somebody came or went. One waits.
+    /// Notified when a peer is added or removed. Has a single waiter.
     pub(crate) changed: Notify,
 }
 
 struct Slot {
     peer: Peer,
     outbox: mpsc::Sender<Message>,
-    /// Ends the peer's tasks.
+    /// Cancels the peer's tasks.
     end: CancellationToken,
 }
 
@@ -34,7 +34,7 @@ impl Peers {
         self.table.lock().keys().copied().collect()
     }
 
-    /// All of them, by id.
+    /// All peers, sorted by id.
     pub(crate) fn list(&self) -> Vec<Peer> {
         self.table.lock().values().map(|slot| slot.peer.clone()).collect()
     }
@@ -57,14 +57,14 @@ impl Peers {
         self.changed.notify_one();
     }
 
-    /// What is known of a peer is different now.
+    /// Replaces the details of a known peer.
     pub(crate) fn update(&self, peer: Peer) {
         if let Some(slot) = self.table.lock().get_mut(&peer.id) {
             slot.peer = peer;
         }
     }
 
-    /// Forgets a peer, and ends its tasks.
+    /// Removes a peer and cancels its tasks.
     pub(crate) fn remove(&self, node: &NodeId) {
         if let Some(slot) = self.table.lock().remove(node) {
             slot.end.cancel();

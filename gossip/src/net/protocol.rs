@@ -1,22 +1,22 @@
-//! What a connection speaks, as the handshake has agreed.
+//! The protocol that a connection negotiated through ALPN.
 
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 use sustain_proto::join::JOIN_ALPN;
 use sustain_proto::wire::{Lane, VERSIONS_ALPN};
 
-/// What was agreed on.
+/// A negotiated protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spoken {
-    /// A lane, at a version of the wire.
+    /// A lane and its wire version.
     Lane(Lane, u16),
-    /// The joining protocol.
+    /// The join protocol.
     Join,
-    /// The two have no version in common.
+    /// The two nodes have no wire version in common.
     Nothing,
 }
 
-/// What a connection speaks; none if that is unknown here.
+/// The protocol of a connection, or `None` if it is unknown.
 pub(crate) fn spoken(connection: &Connection) -> Option<Spoken> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let protocol = data.protocol?;
@@ -29,7 +29,7 @@ pub(crate) fn spoken(connection: &Connection) -> Option<Spoken> {
     Lane::of_alpn(&protocol).map(|(lane, version)| Spoken::Lane(lane, version))
 }
 
-/// The version of the wire that a connection speaks; 0 if it is no lane's.
+/// The wire version of a connection, or 0 if it does not carry a lane.
 pub(crate) fn version(connection: &Connection) -> u16 {
     match spoken(connection) {
         Some(Spoken::Lane(_, version)) => version,

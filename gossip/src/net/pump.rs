@@ -1,5 +1,4 @@
-//! Packs between a store and a stream: a thread reads or writes the disk, a task the network, and a few
-//! buffers travel between them.
+//! Reads and writes raw bytes on a stream, with a stall timeout.
 
 use std::error::Error;
 use std::time::Duration;
@@ -9,28 +8,28 @@ use tokio::time::timeout;
 
 use crate::net::Net;
 
-/// Why something can't be read here.
+/// An error from reading local data.
 pub(crate) type ReadFailure = Box<dyn Error + Send + Sync>;
 
-/// Why a pack didn't travel whole.
+/// The reason why a transfer is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PumpError {
-    /// The stream broke.
+    /// The stream failed.
     #[error("the transfer failed: {0}")]
     Stream(String),
-    /// Nothing moved for too long.
+    /// The transfer made no progress within the stall timeout.
     #[error("the transfer stalled")]
     Stalled,
-    /// This node's store can't give it.
+    /// The local store cannot supply the data.
     #[error("cannot read the pack locally")]
     Read(#[source] ReadFailure),
 }
 
-/// Sends bytes. A slow link is no stall as long as it takes anything.
+/// Sends bytes within the upload limit. A slow link does not count as stalled while it makes any progress.
 pub(crate) async fn write_all(net: &Net, stream: &mut SendStream, bytes: &[u8]) -> Result<(), PumpError> {
     let (uplink, stall) = (&net.uplink, net.stall_timeout());
     let mut rest = bytes;
-    // Bytes that have passed, and that the stream has not taken yet: they do not pass again.
+    // Bytes that the upload limit has admitted but the stream has not accepted yet. They are not charged twice.
     let mut passed = 0;
     while !rest.is_empty() {
         if passed == 0 {
@@ -46,7 +45,7 @@ pub(crate) async fn write_all(net: &Net, stream: &mut SendStream, bytes: &[u8]) 
     Ok(())
 }
 
-/// Reads until the buffer has so many bytes, or nothing more comes.
+/// Reads up to `room` bytes. Returns what arrived, and an error if that is less.
 pub(crate) async fn fill(
     stream: &mut RecvStream,
     room: usize,

@@ -19,24 +19,24 @@ use crate::limits;
 use crate::net::connection_ids::RandomIds;
 use crate::net::tls;
 
-/// Close code: the node leaves the cluster.
+/// Close code: the node is shutting down.
 pub(crate) const CLOSE_LEAVING: VarInt = VarInt::from_u32(1);
-/// Close code: the peer has dialled anew.
+/// Close code: a newer connection replaces this one.
 pub(crate) const CLOSE_REPLACED: VarInt = VarInt::from_u32(2);
-/// Close code: a stranger, or a lane that doesn't exist.
+/// Close code: the caller or the lane is unknown.
 pub(crate) const CLOSE_REFUSED: VarInt = VarInt::from_u32(3);
-/// Close code: the caller was removed from the cluster. The reason is the removal, as a fact of the roster.
+/// Close code: the caller was removed from the cluster. The reason is the signed removal.
 pub(crate) const CLOSE_REMOVED: VarInt = VarInt::from_u32(5);
-/// Close code: the two have no version of the wire in common. The reason is what the closing node speaks.
+/// Close code: no common wire version. The reason lists the versions of the closing node.
 pub(crate) const CLOSE_VERSION: VarInt = VarInt::from_u32(6);
-/// Close code: the peer is shut out for a while. The reason is a text that says why.
+/// Close code: the peer is temporarily banned. The reason is a description of the violation.
 pub(crate) const CLOSE_SHUT_OUT: VarInt = VarInt::from_u32(7);
 /// Close code: another running process has the caller's key. The reason names the addresses of both.
 pub(crate) const CLOSE_DUPLICATE: VarInt = VarInt::from_u32(8);
-/// Stream code: the sender or receiver gave up.
+/// Stream code: the sender or the receiver aborted the stream.
 pub(crate) const STREAM_ABANDONED: VarInt = VarInt::from_u32(4);
 
-/// Makes the endpoint on a bound socket.
+/// Creates the endpoint on a bound socket.
 pub(crate) fn endpoint(
     socket: UdpSocket,
     config: &ClusterConfig,
@@ -45,8 +45,8 @@ pub(crate) fn endpoint(
     let address = socket.local_addr().unwrap_or(config.listen);
     let listen = |source| StartError::Listen { address, source };
     let runtime = quinn::default_runtime().ok_or(StartError::NoRuntime)?;
-    // Derived from the node's key: a node that was killed and comes back can then tell its peers at once
-    // that the connections which they still hold are dead.
+    // The reset key is derived from the node key, so that a node that restarts after a crash can tell its peers at
+    // once that their old connections are dead.
     let reset_key = config.key.derive("sustain 2026 quic stateless reset v1");
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
     let mut server =
@@ -81,7 +81,7 @@ pub(crate) fn client_config(
     Ok(config)
 }
 
-/// Settings for calling a node that doesn't know this one yet.
+/// Settings for joining through a node that does not know this one yet.
 pub(crate) fn join_config(key: &NodeKey, inviter: NodeId, tuning: &Tuning) -> Result<ClientConfig, TlsError> {
     let mut config =
         ClientConfig::new(Arc::new(tls::client_speaking(key, inviter, vec![JOIN_ALPN.to_vec()])?));
@@ -89,14 +89,14 @@ pub(crate) fn join_config(key: &NodeKey, inviter: NodeId, tuning: &Tuning) -> Re
     Ok(config)
 }
 
-/// Lets a caller ask one thing, and wait for the answer.
+/// Allows the caller one request stream.
 pub(crate) fn admit_one(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
 }
 
 fn dialled_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
     let mut transport = common_transport(tuning);
-    // Only answers to probes come back on streams that the peer opens.
+    // The only streams that the peer may open carry probe replies.
     let messages = if lane == Lane::Control { limits::CONTROL_STREAMS_MAX } else { 0 };
     if lane == Lane::Forward {
         transport.stream_receive_window(VarInt::from_u32(limits::FORWARD_STREAM_WINDOW_BYTES));
@@ -121,7 +121,7 @@ fn served_transport(tuning: &Tuning) -> TransportConfig {
     transport
 }
 
-/// Lets a known peer open what its lane allows.
+/// Allows a known peer the streams and the window of its lane.
 pub(crate) fn admit(connection: &quinn::Connection, lane: Lane) {
     let (requests, messages) = match lane {
         Lane::Control => (limits::CONTROL_STREAMS_MAX, limits::CONTROL_STREAMS_MAX),
@@ -151,7 +151,7 @@ fn common_transport(tuning: &Tuning) -> TransportConfig {
         .initial_rtt(Duration::from_millis(tuning.rtt_guess_ms))
         .stream_receive_window(VarInt::from_u32(limits::STREAM_WINDOW_BYTES))
         .send_window(u64::from(limits::DATA_WINDOW_BYTES))
-        // SWIM's packets, on the control lane: what is not taken in time is dropped.
+        // Datagrams carry SWIM packets on the control lane. They are dropped if not read in time.
         .datagram_receive_buffer_size(Some(limits::DATAGRAM_BUFFER_BYTES))
         .datagram_send_buffer_size(limits::DATAGRAM_BUFFER_BYTES);
     transport

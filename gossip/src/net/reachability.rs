@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sustain_proto::NodeId;
 use tokio::sync::watch;
 
-/// How one peer stands.
+/// The reachability of one peer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PeerView {
     pub(crate) reachable: bool,
@@ -14,19 +14,19 @@ pub(crate) struct PeerView {
     pub(crate) rtt_ms: Option<u64>,
 }
 
-/// How the peers stand, for all who want to know or to wait.
+/// The reachability of all peers. The prober updates it.
 #[derive(Debug, Default)]
 pub(crate) struct Reach {
     views: Mutex<BTreeMap<NodeId, watch::Sender<PeerView>>>,
 }
 
 impl Reach {
-    /// Begins with a peer, as lost.
+    /// Adds a peer, initially unreachable.
     pub(crate) fn add(&self, peer: NodeId) {
         self.views.lock().entry(peer).or_insert_with(|| watch::Sender::new(PeerView::default()));
     }
 
-    /// Forgets a peer. Whoever waits for it waits for ever.
+    /// Forgets a peer.
     pub(crate) fn remove(&self, peer: &NodeId) {
         self.views.lock().remove(peer);
     }

@@ -11,7 +11,7 @@ use crate::net::Net;
 use crate::net::frames::{self, StreamError};
 use crate::net::peer_score::What;
 
-/// Reads a request and refuses it if it is none for this lane.
+/// Reads a request, and refuses it if it does not belong on this lane.
 pub(crate) async fn take_request(
     net: &Net,
     peer: NodeId,
@@ -63,14 +63,14 @@ pub(crate) async fn take_any(
     None
 }
 
-/// Counts what was no frame or no message; that a stream broke is nobody's fault.
+/// Counts a malformed frame as a violation. A broken stream is not the peer's fault.
 pub(crate) fn blame(net: &Net, peer: NodeId, error: &StreamError) {
     if let StreamError::Frame(error) = error {
         What::of_frame(error).into_iter().for_each(|what| net.misbehaved(peer, what));
     }
 }
 
-/// Writes a response that nothing follows.
+/// Writes a response and finishes the stream.
 pub(crate) async fn respond(lane: Lane, send: &mut SendStream, response: &(impl Serialize + Sync)) {
     let write = frames::write(send, response, lane.frame_bytes_max());
     match timeout(limits::FRAME_TIMEOUT, write).await {
@@ -78,6 +78,6 @@ pub(crate) async fn respond(lane: Lane, send: &mut SendStream, response: &(impl 
         Ok(Err(error)) => tracing::debug!(%error, "cannot send a response"),
         Err(_) => tracing::debug!("timed out sending a response"),
     }
-    // Fails only on a stream that is finished already.
+    // Fails only if the stream is already finished.
     let _ = send.finish();
 }

@@ -1,12 +1,11 @@
-//! TLS: both sides show a key, and nothing counts but whether that key is pinned.
+//! Mutual TLS authentication by pinned public keys.
 //!
-//! Who is pinned changes while the node runs. The keys of removed nodes stay pinned, too, so that these can be told
-//! that they were removed; whoever is let in by TLS is looked up in the list of peers before it may say anything.
-//! While an invitation is open any key passes, for the joining protocol alone.
+//! The pinned set changes while the node runs. Keys of removed nodes stay pinned, so that those nodes can be told of
+//! their removal; every caller that passes TLS is therefore also checked against the peer list. While an invitation
+//! is open, any key passes TLS, but it can use only the join protocol.
 //!
-//! Names, dates and issuers in certificates are ignored: a certificate is only the envelope in which TLS
-//! carries the node's public key. TLS 1.3 only; no session is ever resumed and nothing is sent before
-//! the handshake ends, so there is no way in that skips the check of the key.
+//! Names, dates and issuers in certificates are ignored: a certificate only carries the node's public key. Only TLS
+//! 1.3 is allowed, without session resumption or early data, so no connection can skip the key check.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,13 +27,13 @@ use sustain_proto::wire::{Lane, VERSIONS_ALPN, Versions};
 use crate::error::TlsError;
 use crate::identity::NodeKey;
 
-/// The name that TLS wants for the other side. It is not checked. Members prefix it: see `duplicates.rs`.
+/// The server name that TLS requires. It is not verified. Members add a prefix: see `duplicates.rs`.
 pub(crate) const SERVER_NAME: &str = "sustain";
 
-/// What a SubjectPublicKeyInfo of an Ed25519 key has before the 32 bytes of the key (RFC 8410).
+/// The bytes that precede the 32-byte key in the SubjectPublicKeyInfo of an Ed25519 key (RFC 8410).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
 
-/// The node that a certificate names: its key, if it is an Ed25519 key.
+/// The node id in a certificate, or `None` if its key is not Ed25519.
 pub(crate) fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     let info = parsed.subject_public_key_info();
@@ -42,7 +41,7 @@ pub(crate) fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     Some(NodeId::from_bytes(key.try_into().ok()?))
 }
 
-/// Whose keys pass.
+/// The keys that TLS accepts.
 #[derive(Debug, Default)]
 pub(crate) struct Pinned {
     nodes: Mutex<BTreeSet<NodeId>>,
@@ -50,12 +49,12 @@ pub(crate) struct Pinned {
 }
 
 impl Pinned {
-    /// These, from now on.
+    /// Replaces the pinned keys.
     pub(crate) fn set(&self, nodes: BTreeSet<NodeId>) {
         *self.nodes.lock() = nodes;
     }
 
-    /// Whether any other key passes, too.
+    /// Sets whether unpinned keys are accepted too.
     pub(crate) fn let_strangers(&self, pass: bool) {
         self.strangers.store(pass, Ordering::Release);
     }
@@ -174,8 +173,8 @@ fn pins(provider: &CryptoProvider, pinned: Arc<Pinned>) -> Arc<Pins> {
     Arc::new(Pins { pinned, algorithms: provider.signature_verification_algorithms })
 }
 
-/// The settings with which calls are answered, on every lane and by the joining protocol. What comes first here is
-/// taken if the caller speaks it, too.
+/// The server settings for all lanes and the join protocol. The first listed protocol that the caller also supports
+/// is chosen.
 pub(crate) fn server(
     key: &NodeKey,
     pinned: Arc<Pinned>,
@@ -194,7 +193,7 @@ pub(crate) fn server(
     Ok(QuicServerConfig::try_from(config)?)
 }
 
-/// The settings with which exactly this node is called, on one lane.
+/// The client settings for one lane to exactly this node.
 pub(crate) fn client(
     key: &NodeKey,
     node: NodeId,
@@ -210,7 +209,7 @@ fn only(node: NodeId) -> Arc<Pinned> {
     Arc::new(pinned)
 }
 
-/// As [`client`], with any protocol names; tests call with wrong ones.
+/// As [`client`], with arbitrary ALPN names.
 pub(crate) fn client_speaking(
     key: &NodeKey,
     node: NodeId,
@@ -235,7 +234,7 @@ mod tests {
 
     use super::*;
 
-    /// A cluster that nobody looks after for years would fall apart on one day.
+    /// Expiring keys would break a long-unattended cluster on a single day.
     #[test]
     fn keys_do_not_expire() {
         let (key, stranger) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());

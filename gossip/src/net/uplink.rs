@@ -6,17 +6,17 @@ use tokio::time::Instant;
 
 use crate::config::Share;
 
-/// Most bytes that wait for the uplink as one. Transfers take turns with so much, so that each moves often enough not
-/// to be taken for stalled even if some dozen share the slowest uplink that can be set.
+/// Maximum bytes that a transfer sends per turn. It is small enough that no transfer appears stalled, even when
+/// dozens share the lowest configurable rate.
 const TURN_BYTES: usize = 16 << 10;
 
-/// What all bulk transfers of a node go through on their way out.
+/// The rate limit that all outbound bulk transfers share.
 pub(crate) struct Uplink {
     bucket: Option<Mutex<Bucket>>,
-    /// Who waits for the bucket holds it, so that transfers take turns in the order in which they came.
+    /// Held while waiting for the bucket, so that transfers take turns in arrival order.
     turn: tokio::sync::Mutex<()>,
     started: Instant,
-    /// Bytes that went through.
+    /// Total bytes admitted.
     #[cfg(test)]
     pub(crate) passed: std::sync::atomic::AtomicU64,
 }
@@ -35,12 +35,12 @@ impl Uplink {
         }
     }
 
-    /// How many of these bytes may go at once.
+    /// How many of `bytes` may be sent in one turn.
     pub(crate) fn part(&self, bytes: usize) -> usize {
         if self.bucket.is_some() { bytes.min(TURN_BYTES) } else { bytes }
     }
 
-    /// Waits until so many bytes may go.
+    /// Waits until `bytes` may be sent.
     pub(crate) async fn pass(&self, bytes: usize) {
         #[cfg(test)]
         self.passed.fetch_add(bytes as u64, std::sync::atomic::Ordering::Relaxed);
@@ -71,7 +71,7 @@ mod tests {
     async fn transfers_share_the_uplink_and_keep_to_its_rate() {
         let share = Share { upload_bytes_per_second: Some(1 << 20), ..Share::default() };
         let uplink = Uplink::new(&share);
-        // The first second is saved up; the rest takes a quarter of one.
+        // The bucket starts with one second's worth; the rest takes a quarter of a second.
         let (large, small) = tokio::join!(send(&uplink, 5 << 18), send(&uplink, 64 << 10));
         assert!(small < large, "it waited for the other to end");
         assert!(large >= Duration::from_millis(250), "{large:?}");

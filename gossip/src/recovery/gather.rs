@@ -1,4 +1,4 @@
-//! Gathers a snapshot: asks who has what, fetches the packs from several peers at once, imports (P11, P21).
+//! Gathers a snapshot: locates its packs, fetches them from several peers at once, and imports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,34 +19,34 @@ use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Ring, Search};
 use crate::transfer::queries::known_manifest;
 
-/// Packs by their ids.
+/// Packs by id.
 pub(crate) type Packs = BTreeMap<PackId, PackRef>;
 
-/// What gathering took.
+/// The statistics of a gather.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct GatherReport {
-    /// Bytes of packs received, those for nothing included.
+    /// Bytes received, including duplicates and unused data.
     pub bytes_fetched: u64,
-    /// Bytes of packs that came in an earlier gathering, which did not come to its end.
+    /// Bytes reused from an earlier, interrupted gather.
     pub bytes_resumed: u64,
-    /// Packs that came from other nodes.
+    /// Packs obtained from other nodes.
     pub packs_fetched: usize,
-    /// Those of them that were made of fragments.
+    /// How many of those were rebuilt from fragments.
     pub packs_rebuilt: usize,
-    /// Packs that were here before.
+    /// Packs that were already present.
     pub packs_here: usize,
-    /// Transfers that broke off or stalled and went on with the same or another peer.
+    /// Transfers that failed or stalled and were resumed with the same or another peer.
     pub transfers_broken: usize,
     /// Bytes received from each peer.
     pub peers: BTreeMap<NodeId, u64>,
-    /// Peers that sent wrong bytes.
+    /// Peers that sent corrupt data.
     pub liars: BTreeSet<NodeId>,
-    /// What was imported, the base first.
+    /// The imported snapshots, base first.
     pub snapshots: Vec<SnapshotId>,
 }
 
-/// Gathers a snapshot into this node's store. Dropping the future leaves what came, which the next attempt need not
-/// fetch. Who wants to read what is here meanwhile is given the snapshot.
+/// Gathers a snapshot into the local store. If the future is dropped, the next attempt reuses the data that has
+/// arrived.
 pub(crate) async fn gather(
     transfers: Arc<Transfers>,
     id: SnapshotId,
@@ -59,7 +59,7 @@ pub(crate) async fn gather(
     Ok(report)
 }
 
-/// What is to be had of others for these manifests.
+/// The packs of these manifests that are missing locally.
 pub(crate) async fn lacking(
     transfers: &Transfers,
     id: SnapshotId,
@@ -67,7 +67,7 @@ pub(crate) async fn lacking(
 ) -> Result<(Packs, GatherReport), GatherError> {
     let packs = packs(manifests);
     let (store, copy) = (transfers.store.clone(), manifests.to_vec());
-    // The store looks for the key of their service from then on, by which directories are read.
+    // This also makes the store look up the service's key, which is needed to read pack directories.
     let lacking = blocking(transfers, id, "list the packs", move || {
         store.packs_lacking(&copy).map_err(|error| (error.kind().into(), boxed(error)))
     })
@@ -77,7 +77,7 @@ pub(crate) async fn lacking(
     Ok((wanted.collect(), report))
 }
 
-/// Those of these packs that are not here.
+/// The subset of `packs` that is missing locally.
 pub(crate) async fn not_here(
     transfers: &Transfers,
     id: SnapshotId,
@@ -91,8 +91,8 @@ pub(crate) async fn not_here(
     left.await.map_err(|_| GatherError::Cancelled { id })
 }
 
-/// Fetches packs: whole, from all peers that have them; what none has is made of fragments. Far and lost peers are
-/// waited for only if the near ones don't have enough (P11).
+/// Fetches complete packs from all peers that have them, and rebuilds the rest from fragments. Waits for distant and
+/// unreachable peers only if the near ones do not have enough.
 pub(crate) async fn fetch_packs(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
@@ -112,7 +112,7 @@ pub(crate) async fn fetch_packs(
     let left = not_here(transfers, id, wanted).await?;
     let outcome = fetch_in(&mut Search::new(Ring::All), transfers, id, left, progress, report).await;
     outcome.map_err(|all| match (near, all) {
-        // What became of those who had it says more than that they have it no longer.
+        // The failure of the earlier holders is more informative than the pack's absence afterwards.
         (near @ GatherError::Damaged { .. }, GatherError::Missing { .. })
         | (
             near @ GatherError::Unreachable { .. },
@@ -122,13 +122,13 @@ pub(crate) async fn fetch_packs(
     })
 }
 
-/// Whether other peers might help.
+/// Whether querying more peers might resolve the error.
 fn is_lack(error: &GatherError) -> bool {
     use GatherError::{Damaged, Missing, NoPeers, TooFew, Unreachable};
     matches!(error, NoPeers { .. } | Missing { .. } | Unreachable { .. } | Damaged { .. } | TooFew { .. })
 }
 
-/// Fetches packs, and gives up when those of a ring have neither them nor enough fragments.
+/// Fetches packs, and fails once the peers in the search's scope have neither the packs nor enough fragments.
 async fn fetch_in(
     search: &mut Search,
     transfers: &Arc<Transfers>,
@@ -149,7 +149,7 @@ async fn fetch_in(
     }
 }
 
-/// Makes those packs of fragments that are not here: nobody gives them whole, for this reason.
+/// Rebuilds the missing packs from fragments. `reason` is why they could not be fetched complete.
 pub(crate) async fn make_packs(
     search: &mut Search,
     transfers: &Arc<Transfers>,
@@ -163,7 +163,7 @@ pub(crate) async fn make_packs(
     tidied(transfers, made.map_err(|other| clearer(reason, other))).await
 }
 
-/// Where the disk is full, what fills it and is of no use goes.
+/// Removes partial downloads if the disk is full.
 async fn tidied(transfers: &Transfers, outcome: Result<(), GatherError>) -> Result<(), GatherError> {
     if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace) {
         remove_incoming(transfers).await;
@@ -171,7 +171,7 @@ async fn tidied(transfers: &Transfers, outcome: Result<(), GatherError>) -> Resu
     outcome
 }
 
-/// Where there is no fragment of a pack at all, what was wrong with the whole packs says more.
+/// Picks the more informative error. If no fragment exists at all, that is the one about complete packs.
 fn clearer(whole: GatherError, fragments: GatherError) -> GatherError {
     match fragments {
         GatherError::TooFew { found: 0, .. } => whole,
@@ -179,14 +179,14 @@ fn clearer(whole: GatherError, fragments: GatherError) -> GatherError {
     }
 }
 
-/// Removes what earlier gatherings have left.
+/// Removes the partial downloads of earlier gathers.
 async fn remove_incoming(transfers: &Transfers) {
     let store = transfers.store.clone();
-    // Where that is interrupted, the next one removes it.
+    // If this is interrupted, the next gather removes them.
     let _ = transfers.net.tasks.blocking(move || store.remove_incoming()).await;
 }
 
-/// Makes the snapshot one of this store: all its packs are here.
+/// Imports a snapshot whose packs are all present.
 pub(crate) async fn import(
     transfers: &Transfers,
     id: SnapshotId,
@@ -227,7 +227,7 @@ fn packs(manifests: &[Vec<u8>]) -> Packs {
     manifests.flat_map(|(_, manifest)| manifest.packs).map(|pack| (pack.id, pack)).collect()
 }
 
-/// The snapshot's manifest, after that of its base.
+/// The manifest of the snapshot's base, if it has one, followed by the snapshot's own.
 pub(crate) async fn manifests(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
@@ -240,7 +240,8 @@ pub(crate) async fn manifests(
     })
 }
 
-/// One manifest, from here or from whichever peer answers first. Its id is its hash: nobody can lie.
+/// One manifest, from the local store or the first peer that supplies it. It is verified against its id, which is its
+/// hash.
 async fn manifest(transfers: &Arc<Transfers>, id: SnapshotId) -> Result<Vec<u8>, GatherError> {
     let store = transfers.store.clone();
     if let Ok(Some(bytes)) = transfers.net.tasks.blocking(move || known_manifest(&store, id)).await {
@@ -264,8 +265,8 @@ async fn manifest(transfers: &Arc<Transfers>, id: SnapshotId) -> Result<Vec<u8>,
     Err(if asked == 0 { GatherError::NoPeers { id } } else { GatherError::Unknown { id, asked } })
 }
 
-/// The snapshots of a service that its servers have kept by the cluster, newest last, by what they have signed. Where a
-/// peer has something newer, its server's word of it may be on its way, and is waited for a little.
+/// The snapshots of a service that its primaries have signed, newest last. If a peer reports a newer one, waits
+/// briefly for the signed catalog, which may be in transit.
 pub(crate) async fn signed_snapshots(
     replication: &Replication,
     peers: Vec<NodeId>,
@@ -278,8 +279,8 @@ pub(crate) async fn signed_snapshots(
     let until = ask_again + limits::SIGNED_PATIENCE;
     loop {
         let lines = replication.lines(service.clone()).await;
-        // Of a snapshot that a rebase has described anew, the new form goes before the old one, which may be nowhere
-        // any more; while the new one has not spread, it is the other way round.
+        // If a rebase has rewritten a snapshot, prefer the new form, because the old one may no longer exist. Until
+        // the new form has spread, prefer the old one.
         let kept = lines.into_iter().flat_map(|BranchView { snapshots, replaced, .. }| {
             snapshots.into_iter().map(move |(id, held)| (held, !replaced.contains(&id), id))
         });
@@ -300,7 +301,7 @@ pub(crate) async fn signed_snapshots(
     }
 }
 
-/// What each of these peers has of a service, as far as they answer.
+/// The snapshots of a service that each responding peer reports.
 pub(crate) async fn ask_snapshots(
     transfers: &Arc<Transfers>,
     peers: Vec<NodeId>,
@@ -314,7 +315,7 @@ pub(crate) async fn ask_snapshots(
     lists.collect()
 }
 
-/// What each of these peers answers, as far as they do.
+/// The responses of all peers that respond, sorted by peer.
 pub(crate) async fn ask_all(
     transfers: &Arc<Transfers>,
     peers: Vec<NodeId>,

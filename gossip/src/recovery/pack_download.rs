@@ -1,4 +1,4 @@
-//! Fetches packs from all peers that have them: does what the plan says, and tells the plan what came of it.
+//! Fetches complete packs from all peers that have them: executes the plan's steps and reports the results to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::transfer::Transfers;
 use crate::transfer::download::{Downloader, Event, Target, Wanted};
 use crate::transfer::fan_out::{FanOut, Reply, Ring, Search};
 
-/// How often to look for slow peers, and whether to stop.
+/// Interval between checks for slow peers and for cancellation.
 const LOOK: Duration = Duration::from_millis(20);
 
 const PLAN_LIMITS: PlanLimits = PlanLimits {
@@ -33,7 +33,7 @@ const PLAN_LIMITS: PlanLimits = PlanLimits {
     tries: limits::PIECE_TRIES_PER_PEER,
 };
 
-/// The state of fetching. Dropping it ends all transfers.
+/// A download of complete packs. Dropping it cancels all transfers.
 pub(crate) struct Gathering {
     id: SnapshotId,
     wanted: BTreeMap<PackId, PackRef>,
@@ -42,15 +42,15 @@ pub(crate) struct Gathering {
     plan: Plan,
     tasks: JoinSet<()>,
     orders: BTreeMap<OrderId, (NodeId, AbortHandle)>,
-    /// Pieces whose lists are here, and of which nobody has looked what else is.
+    /// Packs whose lists have arrived and that are not yet opened.
     to_open: Vec<(PackRef, GroupList)>,
     opening: usize,
     receivers: BTreeMap<Piece, Arc<GroupReceiver>>,
-    /// Whole, and not yet being kept.
+    /// Complete packs that wait to be synced.
     whole: Vec<Arc<GroupReceiver>>,
     keeping: usize,
     canvass: FanOut,
-    /// Peers that gave no answer; none once they were asked again.
+    /// The peers that did not respond. `None` once they have been queried again.
     silent: Option<Vec<NodeId>>,
     answers: usize,
     last_failure: String,
@@ -132,7 +132,7 @@ impl Gathering {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// A peer has said what it has, or has not.
+    /// Handles a peer's response to the pack query, or its failure.
     fn hear(&mut self, (peer, answer): Reply) {
         if let Ok(Response::Having { packs }) = answer {
             self.answers += 1;
@@ -142,8 +142,8 @@ impl Gathering {
         }
     }
 
-    /// Has those asked again, once, that gave no answer: one that was busy for a moment may have all that the others
-    /// took with them. True if there are such.
+    /// Queries the silent peers once more: one that was briefly busy may have what the failed peers had. Returns true
+    /// if there are any.
     fn ask_again(&mut self, ring: Ring) -> bool {
         self.canvass.again(self.silent.take().unwrap_or_default());
         self.canvass.awaits(ring)
@@ -196,8 +196,7 @@ impl Gathering {
         }
     }
 
-    /// Looks at what is here of the pieces whose lists are here, of some at a time: orders for many of them together
-    /// are fewer.
+    /// Opens the packs whose lists have arrived. They are opened in batches, which leads to fewer orders.
     fn open(&mut self) {
         if self.to_open.is_empty() || self.opening == limits::OPENED_AT_ONCE {
             return;
@@ -207,7 +206,7 @@ impl Gathering {
         let downloader = self.downloader.clone();
         drop(self.downloader.transfers.net.tasks.blocking(move || {
             let store = &downloader.transfers.store;
-            // Some may have come by other ways since this began.
+            // Some packs may have arrived by other means since the download started.
             let (mut receivers, mut here) = (Vec::new(), Vec::new());
             let opened = pieces.into_iter().try_for_each(|(pack, list)| {
                 match store.receive_groups(pack, list)? {
@@ -299,17 +298,18 @@ impl Gathering {
                 self.whole(piece);
             }
         }
-        // An earlier gathering may have written some of it meanwhile: what counts is what this one had to wait for.
+        // An earlier gather may have written some of the data in the meantime. Progress counts what this one waited
+        // for.
         self.downloader.progress.advance(self.plan.came_bytes() - before);
     }
 
-    /// All of a piece is here.
+    /// Queues a complete piece for syncing.
     fn whole(&mut self, piece: Piece) {
         self.whole.extend(self.receivers.remove(&piece));
         self.keep();
     }
 
-    /// Has what is whole synced, all of it together: the more there is, the less each takes.
+    /// Syncs all complete packs in one batch, which is cheaper per pack.
     fn keep(&mut self) {
         if self.whole.is_empty() || self.keeping == limits::KEPT_AT_ONCE {
             return;
@@ -326,7 +326,7 @@ impl Gathering {
         }));
     }
 
-    /// Nobody is left who could give what is missing.
+    /// The error for a plan that has no sources left.
     fn hopeless(&mut self, stuck: Stuck) -> GatherError {
         let (id, asked) = (self.id, self.answers);
         let packs = |pieces: Vec<Piece>| -> Vec<PackId> { pieces.into_iter().filter_map(pack_of).collect() };

@@ -1,7 +1,7 @@
-//! A snapshot of which a part is here, and the rest on peers: its chunks come one by one when they are needed.
+//! A partially gathered snapshot, whose remaining chunks are fetched from peers on demand.
 //!
-//! A chunk is looked up in the directory of the very peer that is asked for it, so that a peer whose directory and
-//! bytes don't yield the chunk is the one that lied.
+//! A chunk is located through the directory of the same peer that is asked for it. If the directory and the bytes do
+//! not yield the chunk, that peer is at fault.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -21,7 +21,7 @@ use crate::recovery::sources::Sources;
 use crate::transfer::Transfers;
 use crate::transfer::fetch::read_part;
 
-/// A snapshot that is not whole here.
+/// A snapshot of which some packs are still on other nodes.
 pub struct RemoteSnapshot {
     reader: SnapshotReader,
     directories: Mutex<Directories>,
@@ -31,7 +31,7 @@ pub struct RemoteSnapshot {
     fetched: AtomicU64,
 }
 
-/// Directories as peers gave them.
+/// A cache of the pack directories that peers have supplied.
 #[derive(Debug, Default)]
 pub(crate) struct Directories {
     given: BTreeMap<(PackId, NodeId), ForeignDirectory>,
@@ -39,7 +39,7 @@ pub(crate) struct Directories {
 }
 
 impl Directories {
-    /// Keeps one. With too many, those before are forgotten, and would be asked for again.
+    /// Adds a directory. If the cache is full, it is cleared first; directories are fetched again as needed.
     pub(crate) fn put(&mut self, peer: NodeId, directory: ForeignDirectory) {
         if self.records + directory.records() > limits::FOREIGN_RECORDS_MAX {
             self.given.clear();
@@ -50,16 +50,16 @@ impl Directories {
     }
 }
 
-/// Why a peer did not give what it was asked for.
+/// The reason why a peer did not supply a range of a pack.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PartError {
-    /// It did not answer, or says no.
+    /// The peer did not respond, or refused.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// What it sent is something else.
+    /// The peer sent invalid data.
     #[error(transparent)]
     Foreign(#[from] ForeignError),
-    /// By its directory, the chunk is not in the pack.
+    /// The peer's directory does not list the chunk.
     #[error("its pack does not contain the chunk")]
     Absent,
 }
@@ -82,19 +82,19 @@ impl RemoteSnapshot {
         }
     }
 
-    /// Reads what is here, and says where the rest is.
+    /// A reader for the local data, which also reports where the rest is.
     #[must_use]
     pub fn reader(&self) -> &SnapshotReader {
         &self.reader
     }
 
-    /// Bytes of the packs that are not here yet.
+    /// The total size of the packs that are still missing.
     #[must_use]
     pub fn bytes_left(&self) -> u64 {
         self.reader.packs_elsewhere().iter().map(|pack| pack.bytes).sum()
     }
 
-    /// Stored bytes of chunks that came one by one.
+    /// The stored bytes of the chunks fetched on demand.
     #[must_use]
     pub fn bytes_on_demand(&self) -> u64 {
         self.fetched.load(Ordering::Relaxed)
@@ -120,13 +120,13 @@ pub(crate) async fn fetch_chunk(
     pack: PackRef,
     chunk: ChunkId,
 ) -> Result<Vec<u8>, ChunkError> {
-    // It is never closed.
+    // The semaphore is never closed.
     let _place = snapshot.places.acquire().await;
     let mut reason = "there is no other node".to_owned();
     let is_lost = |peer: &NodeId| !transfers.net.reach.reachable(peer);
     let peers = snapshot.sources.lock().order(transfers.membership.asking_order(), is_lost);
     for peer in peers {
-        // It may have come with one before it while this waited.
+        // Read-ahead for an earlier chunk may have fetched it in the meantime.
         if let Some(plain) = snapshot.take_ahead(chunk) {
             return Ok(plain);
         }
@@ -159,7 +159,7 @@ pub(crate) async fn fetch_chunk(
     Err(ChunkError { chunk, pack: pack.id, reason })
 }
 
-/// The chunk, and those after it.
+/// Fetches a chunk, and read-ahead chunks after it, from one peer.
 pub(crate) async fn fetch_from(
     transfers: &Transfers,
     snapshot: &RemoteSnapshot,
@@ -185,7 +185,7 @@ pub(crate) async fn fetch_from(
     Ok(opened.map_err(|_| RequestError::Stopped)??)
 }
 
-/// A pack's directory as this peer gives it.
+/// Fetches a pack's directory from one peer.
 pub(crate) async fn read_directory(
     transfers: &Transfers,
     peer: NodeId,

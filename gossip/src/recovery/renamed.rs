@@ -1,5 +1,5 @@
-//! Ids of snapshots from before a rebase. Nodes whose stores had a snapshot by its old id know what it is called now;
-//! the others ask them.
+//! Resolves snapshot ids from before a rebase. Nodes that stored a snapshot under its old id know the new one; other
+//! nodes ask them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +9,11 @@ use sustain_proto::{NodeId, SnapshotId};
 use crate::recovery::gather::ask_all;
 use crate::replication::driver::Replication;
 
-/// How many nodes must say the same where none of them is the server of a line that lists the snapshot. The server
-/// signs what its line lists, so that its word alone counts no less than that.
+/// The number of nodes that must agree, unless one of them is the primary of a branch that lists the snapshot. A
+/// primary signs its branch's catalog, so its answer alone is sufficient.
 const WITNESSES: usize = 2;
 
-/// The id that a snapshot has now; none if nobody knows it whose word counts.
+/// The current id of a snapshot, or `None` without a trustworthy answer.
 pub(crate) async fn renamed(
     replication: &Replication,
     peers: Vec<NodeId>,

@@ -1,4 +1,4 @@
-//! Logic: whom to ask first for what a guest waits for.
+//! Logic: ranks peers for on-demand fetches.
 
 use std::collections::BTreeMap;
 
@@ -6,22 +6,23 @@ use sustain_proto::NodeId;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Source {
-    /// What it took lately; none if it never answered.
+    /// Recent latency, or `None` if the peer has never responded.
     latency_ms: Option<u64>,
-    /// Failures since it last answered.
+    /// Failures since the last success.
     failures: u32,
     lied: bool,
 }
 
-/// What became of earlier requests.
+/// The history of earlier requests.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
     peers: BTreeMap<NodeId, Source>,
 }
 
 impl Sources {
-    /// The peers to ask, in turn: those that can be reached and neither lied nor failed, of them the quickest. Who lied
-    /// comes last: what it has besides may be good, and is checked all the same. Among equals the given order stays.
+    /// Sorts peers by preference: reachable, then not corrupt, then fewest failures, then fastest. Ties keep the
+    /// given order. A peer that sent corrupt data is still a last resort, because its other data may be intact and is
+    /// verified anyway.
     pub(crate) fn order(&self, peers: Vec<NodeId>, is_lost: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let source = |peer: &NodeId| self.peers.get(peer).copied().unwrap_or_default();
         let mut peers = peers;
@@ -32,21 +33,21 @@ impl Sources {
         peers
     }
 
-    /// It sent what was asked for.
+    /// Records a successful fetch.
     pub(crate) fn answered(&mut self, peer: NodeId, took_ms: u64) {
         let source = self.peers.entry(peer).or_default();
-        // Half of it is the last one: a peer that becomes busy is soon not the quickest any more.
+        // The newest sample has half the weight, so that a peer that becomes busy soon loses its rank.
         source.latency_ms = Some(source.latency_ms.map_or(took_ms, |before| (before + took_ms) / 2));
         source.failures = 0;
     }
 
-    /// It could not be reached, was too slow, or does not have it.
+    /// Records that the peer was unreachable, too slow, or lacked the data.
     pub(crate) fn failed(&mut self, peer: NodeId) {
         let source = self.peers.entry(peer).or_default();
         source.failures = source.failures.saturating_add(1);
     }
 
-    /// It sent something else.
+    /// Records that the peer sent corrupt data.
     pub(crate) fn lied(&mut self, peer: NodeId) {
         self.peers.entry(peer).or_default().lied = true;
     }

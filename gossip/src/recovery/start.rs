@@ -1,9 +1,12 @@
-//! Gathers what a snapshot's restore takes, and leaves what can come while its VM runs.
+//! Opens a snapshot before all of its packs have arrived.
+//!
+//! [`gather_and_read`] lets a restore write data while the gather is running. [`gather_to_start`] fetches only what a
+//! VM needs to start, and leaves the rest to be fetched while it runs:
 //!
 //! ```text
-//! manifests ─▶ who has the packs ─▶ directories ─▶ packs with indexes ─▶ packs with eager regions ─▶ restore
-//!                │                  └ contradict the manifests: those of other peers, or else everything is fetched
-//!                └ nobody has some: these are made of fragments, or else read from what was set aside as damaged
+//! manifests ─▶ locate packs ─▶ directories ─▶ packs with indexes ─▶ packs with eager regions ─▶ restore
+//!                 │              └ contradict the manifests: try other peers, then fetch everything
+//!                 └ some have no holder: rebuild from fragments, or read from quarantined copies
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,12 +27,13 @@ use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Ring, Search};
 use sustain_store::error_chain;
 
-/// What a VM can be started from.
+/// A snapshot that is ready for a VM to start from.
 #[derive(Debug)]
 pub struct Started {
-    /// What it took.
+    /// The statistics of the gather.
     pub report: GatherReport,
-    /// The snapshot, if a part of it is still elsewhere; it is in no list of this store then. None: it is whole here.
+    /// The snapshot, if part of it is still on other nodes. The local store does not list it then. `None` if it is
+    /// complete locally.
     pub remote: Option<RemoteSnapshot>,
 }
 
@@ -44,7 +48,7 @@ pub(crate) async fn gather_to_start(
     let manifests = gather::manifests(&transfers, id).await?;
     let (mut lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;
     if !lacking.is_empty() && !lazy.is_empty() {
-        // Not the near ones alone: what a far one has whole need not come before the start.
+        // Query all reachable peers: a pack that a distant peer has complete need not be rebuilt before the start.
         let mut search = Search::new(Ring::Reachable);
         let (holders, lost) = match ask_holders(&mut search, &transfers, id, &mut lacking, &mut report).await
         {
@@ -59,7 +63,7 @@ pub(crate) async fn gather_to_start(
             (Err(error @ (GatherError::Store { .. } | GatherError::Cancelled { .. })), _) => {
                 return Err(error);
             }
-            // That nobody has some packs says more than what else is wrong with the rest.
+            // Missing packs are more informative than any other error.
             (_, Some(error)) | (Err(error), None) => return Err(error),
             (Ok(None), None) => {}
         }
@@ -91,11 +95,13 @@ pub(crate) async fn gather_and_read(
     Ok(report)
 }
 
-/// Is given the snapshot when it can be opened, at most once.
+/// Receives the snapshot's reader, at most once.
 pub(crate) type Opened = Box<dyn FnOnce(SnapshotReader) + Send>;
 
-/// Hands over the snapshot as soon as its indexes are here, while somebody else fetches its packs. It never does where
-/// little is lacking, or a pack is only to be had as fragments; nor if something is wrong, which shows in the end.
+/// Calls `opened` as soon as the snapshot's indexes have arrived, while another future fetches the packs.
+///
+/// Does not call it if little is missing or some pack exists only as fragments. It also gives up on any error, which
+/// the gather itself will report.
 pub(crate) async fn open_ahead(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
@@ -139,9 +145,11 @@ pub(crate) async fn open_ahead(
     }
 }
 
-/// Who has each of these packs whole. What nobody has is made of fragments, and is lacking no more. Where there are too
-/// few of these, too, the error says so: others may still have set it aside as damaged and give its sound chunks, which
-/// are most of them, and who knows what a guest will need.
+/// Locates the holders of complete packs. Packs without a holder are rebuilt from fragments and removed from
+/// `lacking`.
+///
+/// If there are too few fragments, the error is returned next to the holders instead of failing. Peers may still have
+/// quarantined copies in which most chunks are intact, and the guest may never need the others.
 async fn ask_holders(
     search: &mut Search,
     transfers: &Arc<Transfers>,
@@ -169,8 +177,8 @@ async fn ask_holders(
     }
 }
 
-/// Fetches what can't wait, and opens the rest by the directories of its packs. None if they are not to be had, or
-/// nothing is left to wait for.
+/// Fetches the packs that are needed at once, and opens the rest through their directories. Returns `None` if the
+/// directories are unavailable or no pack remains missing.
 async fn lazily(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
@@ -187,20 +195,20 @@ async fn lazily(
             given.into_iter().for_each(|(peer, directory)| directories.put(peer, directory));
             return Ok(Some(RemoteSnapshot::new(reader, directories)));
         }
-        // Which of them is false nobody can tell.
+        // There is no way to tell which directory is false.
         suspects.extend(given.iter().map(|(peer, _)| *peer));
     }
     Ok(None)
 }
 
-/// Fetches what is needed whole, and opens the snapshot. None if the directories contradict it.
+/// Fetches the packs that must be complete, and opens the snapshot. Returns `None` if the directories contradict it.
 async fn open(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
     (manifests, lazy, given): (&[Vec<u8>], &[RegionName], &Given),
     report: &mut GatherReport,
 ) -> Result<Option<SnapshotReader>, GatherError> {
-    // What is fetched is used by its own directory from then on: each round needs fewer packs, or there is none.
+    // This terminates: a fetched pack is read through its own directory, so each round needs fewer packs.
     loop {
         let (store, manifests, lazy) = (transfers.store.clone(), manifests.to_vec(), lazy.to_vec());
         let directories: Vec<_> = given.iter().map(|(_, directory)| directory.clone()).collect();
@@ -225,8 +233,8 @@ async fn open(
     }
 }
 
-/// Asks all peers, until somebody has said of each pack that it has it, or those of the search's ring have replied. How
-/// many have answered, too.
+/// Queries all peers until every pack has a holder or the search's scope has responded. Also returns the number of
+/// responses.
 async fn ask_all(
     search: &mut Search,
     transfers: &Arc<Transfers>,
@@ -251,8 +259,8 @@ async fn ask_all(
     Ok((holders, asked))
 }
 
-/// The directories of packs, each from a peer that is not suspected; none if one is not to be had, or they are too many
-/// to keep.
+/// Fetches each pack's directory from a peer that is not suspect. Returns `None` if one is unavailable or they exceed
+/// the memory limit.
 async fn directories(
     transfers: &Arc<Transfers>,
     packs: &Packs,
@@ -269,7 +277,7 @@ async fn directories(
             let holds = |peer: &NodeId| holders.get(&pack.id).is_some_and(|holders| holders.contains(peer));
             let mut peers = transfers.membership.asking_order();
             peers.retain(|peer| !suspects.contains(peer));
-            // Those that gave no answer yet may have it too.
+            // Peers that have not responded yet may also have the pack.
             peers.sort_by_key(|peer| (!transfers.net.reach.reachable(peer), !holds(peer)));
             let transfers = transfers.clone();
             asking.spawn(async move { directory(&transfers, pack, peers).await });

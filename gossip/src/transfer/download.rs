@@ -1,4 +1,4 @@
-//! One order of a gathering at one peer: lists of groups, or groups one after the other on a stream.
+//! Executes one order at one peer: downloads group lists, or a sequence of groups on one stream.
 
 use std::error::Error;
 use std::ops::Range;
@@ -20,30 +20,30 @@ use crate::net::pump;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 
-/// Names an order within one plan.
+/// Identifies an order within one plan.
 pub(crate) type OrderId = u64;
 
-/// What a gathering is told.
+/// An event of a download.
 pub(crate) enum Event {
-    /// The next list of an order came.
+    /// The next list of an order arrived.
     Listed(OrderId, Piece, GroupList),
-    /// What is here of some pieces was looked at.
+    /// Pieces were opened for receiving.
     Opened {
         receivers: Vec<Arc<GroupReceiver>>,
-        /// Packs that are here whole by now.
+        /// Packs that are already complete.
         here: Vec<PackRef>,
     },
-    /// The next groups of an order came, of so many bytes each, and are written.
+    /// The next groups of an order, with these sizes, were verified and written.
     Came(OrderId, Vec<u64>),
-    /// The peer does not have the piece, or its own is damaged.
+    /// The peer lacks the piece, or its copy is damaged.
     Absent(OrderId, NodeId, Piece),
-    /// The peer sent something else.
+    /// The peer sent invalid data.
     Wrong(NodeId, Piece, What),
-    /// An order ended, and if it ended badly, why.
+    /// An order ended, with the reason if it failed.
     Ended(OrderId, Option<String>),
-    /// These pieces are synced here.
+    /// These pieces were synced to disk.
     Kept(Vec<Piece>),
-    /// This node's store can't take it.
+    /// The local store failed.
     Store(ErrorKind, Box<dyn Error + Send + Sync>),
 }
 
@@ -53,7 +53,7 @@ impl Event {
     }
 }
 
-/// What the tasks of a gathering share.
+/// The context that the tasks of one download share.
 #[derive(Clone)]
 pub(crate) struct Downloader {
     pub(crate) transfers: Arc<Transfers>,
@@ -61,21 +61,21 @@ pub(crate) struct Downloader {
     pub(crate) progress: SharedProgress,
 }
 
-/// Where groups go.
+/// The destination of received groups.
 #[derive(Clone)]
 pub(crate) enum Target {
-    /// Into a pack.
+    /// A pack.
     Pack(Arc<GroupReceiver>),
-    /// Into a fragment that a pack is made of.
+    /// A fragment from which a pack is rebuilt.
     Fragment {
-        /// What makes the pack.
+        /// The builder of the pack.
         builder: Arc<PackBuilder>,
-        /// Its number.
+        /// The index of the fragment.
         index: u8,
-        /// The list of its groups.
+        /// The fragment's group list.
         list: Arc<GroupList>,
     },
-    /// They are only compared with this list.
+    /// None: the groups are only verified against this list.
     Nowhere(Arc<GroupList>),
 }
 
@@ -103,7 +103,7 @@ impl Target {
     }
 }
 
-/// Groups that are asked for, and where they go.
+/// A range of groups to request, and its destination.
 pub(crate) struct Wanted {
     pub(crate) piece: Piece,
     pub(crate) target: Target,
@@ -121,7 +121,7 @@ impl Wanted {
     }
 }
 
-/// Groups that came, and where they go.
+/// A batch of received groups, on its way to the writer.
 struct Load {
     wanted: usize,
     first: usize,
@@ -129,12 +129,12 @@ struct Load {
 }
 
 impl Downloader {
-    /// Tells the gathering. If it is over, nobody wants to know.
+    /// Reports an event. Drops it if the receiver has finished.
     pub(crate) async fn tell(&self, event: Event) {
         let _ = self.events.send(event).await;
     }
 
-    /// Asks for lists, and tells of each and of the end.
+    /// Requests group lists. Reports each list, then the end of the order.
     pub(crate) async fn lists(self, id: OrderId, peer: NodeId, pieces: Vec<(Piece, u64)>) {
         let outcome = self.fetch_lists(id, peer, &pieces).await;
         self.tell(Event::Ended(id, outcome.err())).await;
@@ -153,7 +153,7 @@ impl Downloader {
                 continue;
             }
             if count as usize != group_count(*bytes) {
-                // Its pack may have been cut off on its disk.
+                // The peer's pack may be truncated on its disk.
                 self.tell(Event::Wrong(peer, *piece, What::WrongBytes)).await;
                 return Ok(());
             }
@@ -173,7 +173,7 @@ impl Downloader {
         Ok(())
     }
 
-    /// Asks for groups, and tells of those that came and of the end.
+    /// Requests groups. Reports them as they arrive, then the end of the order.
     pub(crate) async fn groups(self, id: OrderId, peer: NodeId, wanted: Vec<Wanted>) {
         let outcome = self.fetch_groups(id, peer, wanted).await;
         self.tell(Event::Ended(id, outcome.err())).await;
@@ -189,7 +189,7 @@ impl Downloader {
         for (wanted, _) in wanted.iter().zip(&here).filter(|(_, here)| !**here) {
             self.tell(Event::Absent(id, peer, wanted.piece)).await;
         }
-        // The plan has taken out of the order all of a piece that is absent.
+        // The plan removes all groups of an absent piece from the order, so they must not be reported.
         let absent: Vec<Piece> =
             wanted.iter().zip(&here).filter(|(_, here)| !**here).map(|(wanted, _)| wanted.piece).collect();
         let wanted = Arc::new(wanted);
@@ -202,7 +202,7 @@ impl Downloader {
         outcome
     }
 
-    /// Reads what is here at the peer, some groups at a time.
+    /// Reads the ranges that the peer has, in batches of groups.
     async fn read(
         &self,
         stream: &mut RecvStream,
@@ -217,7 +217,7 @@ impl Downloader {
                 let last = target.groups.end.min(first + limits::GROUPS_AT_ONCE);
                 let room = (first..last).map(|group| target.target.group_bytes(group)).sum();
                 let (bytes, end) = pump::fill(stream, room, stall).await;
-                // It fails when the writer has met something wrong, and told of it.
+                // Sending fails if the writer has stopped on an error, which it has reported.
                 if loads.send(Load { wanted: number, first, bytes }).await.is_err() {
                     return Ok(());
                 }
@@ -228,7 +228,7 @@ impl Downloader {
         Ok(())
     }
 
-    /// Checks and writes what comes. Returns at the first group that is wrong, or can't be written.
+    /// Verifies and writes batches. Stops at the first group that is corrupt or cannot be written.
     fn write(
         &self,
         id: OrderId,

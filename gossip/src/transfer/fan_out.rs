@@ -1,4 +1,4 @@
-//! One question to many peers, some at a time, and whose answers are waited for.
+//! Fan-out queries: one request to many peers, with bounded concurrency.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,22 +12,23 @@ use crate::error::RequestError;
 use crate::limits;
 use crate::transfer::Transfers;
 
-/// How often to look whether those who are waited for have been lost meanwhile.
+/// Interval between checks whether the awaited peers have become unreachable.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Whose answers are waited for. The others are asked all the same, and heard if they are in time.
+/// The peers whose responses are awaited. The others are queried too, and their responses count if they arrive in
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ring {
-    /// Those who are asked first, unless they are lost. The neighbours are among them, and hold everything (P11).
+    /// The reachable peers that are queried first. They include the neighbours, which together hold all data.
     Near,
-    /// All who are not lost.
+    /// All reachable peers.
     Reachable,
-    /// The lost ones, too: each takes as long as a call that nobody answers.
+    /// All peers. Each unreachable one costs a dial timeout.
     All,
 }
 
 impl Ring {
-    /// Whether it has the peer that is asked in this place.
+    /// Whether the scope includes the peer at position `place` in the query order.
     fn has(self, transfers: &Transfers, peer: &NodeId, place: usize) -> bool {
         match self {
             Self::Near => {
@@ -40,11 +41,11 @@ impl Ring {
     }
 }
 
-/// One attempt to find something, over several questions.
+/// One attempt to locate data, which may span several queries.
 #[derive(Debug)]
 pub(crate) struct Search {
     pub(crate) ring: Ring,
-    /// Whether somebody's reply was not waited for: what was not found may be there.
+    /// Whether some response was not awaited, so that the missing data may still exist.
     pub(crate) is_partial: bool,
 }
 
@@ -53,39 +54,39 @@ impl Search {
         Self { ring, is_partial: false }
     }
 
-    /// No more replies to this question are heard.
+    /// Records that no more responses to this query will be read.
     pub(crate) fn close(&mut self, canvass: &FanOut) {
         self.is_partial |= canvass.awaits(Ring::All);
     }
 }
 
-/// Who was asked, and what came of it.
+/// A peer and the result of its request.
 pub(crate) type Reply = (NodeId, Result<Response, RequestError>);
 
-/// A question that goes round. Dropping it ends all requests.
+/// A query in progress. Dropping it cancels all requests.
 pub(crate) struct FanOut {
     transfers: Arc<Transfers>,
     question: Arc<Request>,
     waiting: VecDeque<NodeId>,
     asking: JoinSet<Reply>,
-    /// Who has not replied, with its place in the order.
+    /// The peers that have not responded, each with its position in the query order.
     open: BTreeMap<NodeId, usize>,
 }
 
 impl FanOut {
-    /// Of these peers, in this order.
+    /// Queries these peers, in this order.
     pub(crate) fn new(transfers: &Arc<Transfers>, peers: Vec<NodeId>, question: Request) -> Self {
         let open = peers.iter().copied().zip(0..).collect();
         let (transfers, question) = (transfers.clone(), Arc::new(question));
         Self { transfers, question, waiting: peers.into(), asking: JoinSet::new(), open }
     }
 
-    /// Of all peers: neighbours first, lost ones last.
+    /// Queries all peers: neighbours first, unreachable peers last.
     pub(crate) fn of_all(transfers: &Arc<Transfers>, question: Request) -> Self {
         Self::new(transfers, transfers.membership.asking_order(), question)
     }
 
-    /// Has peers that have replied asked once more, before all others.
+    /// Queries these peers again, ahead of all others.
     pub(crate) fn again(&mut self, peers: Vec<NodeId>) {
         for peer in peers {
             self.open.insert(peer, 0);
@@ -93,13 +94,12 @@ impl FanOut {
         }
     }
 
-    /// Whether somebody of a ring has yet to reply.
+    /// Whether any peer in the scope has yet to respond.
     pub(crate) fn awaits(&self, ring: Ring) -> bool {
         self.open.iter().any(|(peer, place)| ring.has(&self.transfers, peer, *place))
     }
 
-    /// The next reply, of whomever; none once nobody of this ring is left to wait for. No reply is lost if the future
-    /// is dropped.
+    /// Returns the next response from any peer, or `None` once no peer in the scope is outstanding. Cancel-safe.
     pub(crate) async fn next(&mut self, ring: Ring) -> Option<Reply> {
         while self.awaits(ring) {
             self.ask();
@@ -108,7 +108,7 @@ impl FanOut {
                     self.open.remove(&reply.0);
                     return Some(reply);
                 }
-                // Their tasks were ended from outside.
+                // The tasks were cancelled externally.
                 Ok(None) => self.open.clear(),
                 Ok(Some(Err(_))) | Err(_) => {}
             }

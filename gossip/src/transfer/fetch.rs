@@ -1,4 +1,4 @@
-//! Fetches a part of a pack from one peer.
+//! Fetches a byte range of a pack from one peer.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::net::pump;
 use crate::transfer::Transfers;
 use sustain_store::error_chain;
 
-/// Reads a part of a pack into memory. It is worth nothing until it is checked. No byte for so long is an error.
+/// Reads a range of a pack into memory. The caller must verify it. Fails if nothing arrives within `patience`.
 pub(crate) async fn read_part(
     transfers: &Transfers,
     peer: NodeId,

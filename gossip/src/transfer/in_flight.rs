@@ -1,16 +1,16 @@
-//! Packs that somebody at this node waits for, and which are gathered from all who have them: the keeper, which has
-//! time, leaves these alone meanwhile. They would come twice.
+//! The packs that a gather is currently fetching. The replicator, which is not urgent, postpones them so that they
+//! are not downloaded twice.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use sustain_proto::PackId;
 
-/// How many gatherings want each pack.
+/// The number of gathers that want each pack.
 #[derive(Debug, Default)]
 pub(crate) struct Gathered(Mutex<BTreeMap<PackId, usize>>);
 
-/// Packs that are being gathered, until this is dropped.
+/// Keeps packs in the table until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Gathers<'a> {
     all: &'a Gathered,
@@ -18,7 +18,7 @@ pub(crate) struct Gathers<'a> {
 }
 
 impl Gathered {
-    /// These are gathered from now on.
+    /// Adds packs to the table.
     pub(crate) fn begin(&self, packs: impl IntoIterator<Item = PackId>) -> Gathers<'_> {
         let packs: Vec<PackId> = packs.into_iter().collect();
         let mut all = self.0.lock();

@@ -1,4 +1,4 @@
-//! Lists of groups that were asked for lately: making one takes reading all of what it lists.
+//! A cache of recently requested group lists. Computing a list requires reading the whole piece.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::limits;
 
 pub(crate) type GroupValues = Arc<Vec<GroupValue>>;
 
-/// The lists, each by what it lists. Past [`limits::GROUPS_KEPT_MAX`] groups the oldest ones go.
+/// Group lists by key. The oldest are evicted once the total exceeds [`limits::GROUPS_KEPT_MAX`] groups.
 #[derive(Debug)]
 pub(crate) struct ListCache<K> {
     kept: Mutex<Kept<K>>,
@@ -19,12 +19,12 @@ pub(crate) struct ListCache<K> {
 #[derive(Debug)]
 struct Kept<K> {
     lists: BTreeMap<K, GroupValues>,
-    /// In the order in which they were made.
+    /// The keys in insertion order.
     order: VecDeque<K>,
     groups: usize,
 }
 
-/// An empty list takes room, too.
+/// An empty list also counts towards the limit.
 fn weight(values: &GroupValues) -> usize {
     values.len().max(1)
 }
@@ -54,7 +54,7 @@ impl<K: Copy + Ord> ListCache<K> {
         }
     }
 
-    /// Forgets a list: what it lists is gone.
+    /// Removes the list of a piece that no longer exists.
     pub(crate) fn forget(&self, key: &K) {
         let mut kept = self.kept.lock();
         if let Some(gone) = kept.lists.remove(key) {

@@ -1,4 +1,8 @@
-//! Moves verified bytes between nodes.
+//! The transfer layer: moves verified bytes between this node's store and its peers.
+//!
+//! Data travels as *pieces* (packs or fragments) that are divided into fixed-size *groups*. A piece's *group list* is
+//! verified against its id, and each group against the list, so no peer needs to be trusted. This layer executes and
+//! serves single requests. Replication and recovery decide what to request.
 
 pub(crate) mod download;
 pub(crate) mod fan_out;
@@ -21,7 +25,7 @@ use crate::net::Net;
 use in_flight::Gathered;
 use list_cache::ListCache;
 
-/// What watches a gathering.
+/// A shared progress observer for a gather.
 pub type SharedProgress = Arc<dyn Progress + Send + Sync>;
 
 /// The state of the transfer layer.

@@ -6,7 +6,7 @@ use sustain_proto::wire::{HeldFragments, Request, Response, SnapshotSummary};
 use sustain_proto::{Manifest, PackId, ServiceName, SnapshotId};
 use sustain_store::{FragmentError, ReadError, SnapshotInfo, Store, error_chain};
 
-/// The requests that only read.
+/// Answers a metadata request. Blocks on the disk.
 pub(crate) fn answer(store: &Store, request: Request) -> Response {
     match request {
         Request::Snapshots { service } => match summaries(store, &service) {
@@ -39,7 +39,7 @@ pub(crate) fn answer(store: &Store, request: Request) -> Response {
     }
 }
 
-/// The fragments of these packs that are held here.
+/// The locally stored fragments of these packs.
 fn held(store: &Store, ids: &[PackId]) -> Result<Vec<HeldFragments>, FragmentError> {
     let Some(fragments) = store.look_at_fragments()? else { return Ok(Vec::new()) };
     let mut held: BTreeMap<(PackId, [u8; 16]), Vec<u8>> = BTreeMap::new();
@@ -56,19 +56,19 @@ fn held(store: &Store, ids: &[PackId]) -> Result<Vec<HeldFragments>, FragmentErr
     Ok(held)
 }
 
-/// The sheets of these packs; an empty one for each that is not here.
+/// The fragment manifests of these packs, with an empty entry for each that is missing.
 fn sheets(store: &Store, packs: &[PackId]) -> Result<Vec<Vec<u8>>, FragmentError> {
     let Some(fragments) = store.look_at_fragments()? else { return Ok(vec![Vec::new(); packs.len()]) };
     let services = fragments.services();
     let sheet = |pack: &PackId| {
-        // What is damaged here another one has.
+        // Treat a damaged manifest as missing. Another node has a copy.
         let found = services.iter().find_map(|service| fragments.sheet(service, pack).ok().flatten());
         found.filter(|sheet| sheet.len() <= sustain_proto::limits::SHEET_BYTES_MAX).unwrap_or_default()
     };
     Ok(packs.iter().map(sheet).collect())
 }
 
-/// The newest snapshots of a service in this store, and those that it holds fragments of, newest last.
+/// The newest snapshots of a service that this node stores completely or as fragments, newest last.
 pub(crate) fn summaries(store: &Store, service: &ServiceName) -> Result<Vec<SnapshotSummary>, ReadError> {
     let here = store.snapshots(Some(service))?;
     let mut list: Vec<SnapshotSummary> = here.iter().map(SnapshotInfo::summary).collect();
@@ -87,7 +87,7 @@ pub(crate) fn summaries(store: &Store, service: &ServiceName) -> Result<Vec<Snap
     Ok(list)
 }
 
-/// A manifest that is here: of a snapshot of the store, or one of whose packs this node holds fragments.
+/// The manifest of a snapshot that this node stores completely or as fragments.
 pub(crate) fn known_manifest(store: &Store, id: SnapshotId) -> Option<Vec<u8>> {
     if let Ok((_, bytes)) = store.manifest(id) {
         return Some(bytes);

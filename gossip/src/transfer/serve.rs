@@ -1,4 +1,4 @@
-//! Answers peers that gather: lists of groups, and ranges of pieces.
+//! Serves the data requests of a gather: `GetGroups`, `GetRanges` and `GetPack`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::transfer::Transfers;
 use crate::transfer::list_cache::GroupValues;
 use crate::transfer::upload::{self, Sink, read_range};
 
-/// Parts of packs go before everything else on their connection, which has 0.
+/// Stream priority of partial pack reads. They go before other data on the connection, which has priority 0.
 const PART_PRIORITY: i32 = 1;
 
-/// Bytes of a piece, if it is here.
+/// The size of a piece, if it is stored here.
 fn piece_bytes(store: &Store, piece: &Piece) -> Option<u64> {
     match piece {
         Piece::Pack(id) => store.pack_bytes(id),
-        // One that is held, not one that would have to be made.
+        // Only stored fragments count, not those that could be encoded from the pack.
         Piece::Fragment(id) => Some(fragments(store)?.open(id).ok()?.bytes()),
     }
 }
 
-/// The fragments of this node, which its depot has open.
+/// This node's fragments, which the replica store has opened.
 fn fragments(store: &Store) -> Option<Fragments> {
     store.look_at_fragments().ok().flatten()
 }
@@ -53,12 +53,12 @@ pub(crate) async fn get_groups(
             return;
         }
     }
-    // Fails only on a stream that is finished already.
+    // Fails only if the stream is already finished.
     let _ = send.finish();
 }
 
-/// The lists of these pieces; none for one that is not here, or is damaged here. What is too much is refused before
-/// anything is read.
+/// The group lists of these pieces, with `None` for each that is missing or damaged. An oversized request is refused
+/// before anything is read.
 fn make_lists(transfers: &Transfers, pieces: &[Piece]) -> Result<Vec<Option<GroupValues>>, String> {
     let bytes = |piece: &Piece| piece_bytes(&transfers.store, piece);
     let groups: usize = pieces.iter().filter_map(bytes).map(group_count).sum();
@@ -74,11 +74,11 @@ fn list(transfers: &Transfers, piece: Piece, bytes: u64) -> Option<GroupValues> 
     }
     let id = match piece {
         Piece::Pack(id) => id,
-        // The list of one is kept with it, and is checked when it is opened.
+        // A fragment is stored with its list, which is verified on opening.
         Piece::Fragment(id) => {
             let reader = fragments(&transfers.store)?.open(&id).ok()?;
             let values = reader.groups().values();
-            // One of a single group is worth none, but is asked for by mistake at most.
+            // A single-group fragment has no list. Peers ask for one only by mistake, and get its id.
             return Some(Arc::new(if values.is_empty() { vec![*id.as_bytes()] } else { values.to_vec() }));
         }
     };
@@ -90,7 +90,7 @@ fn list(transfers: &Transfers, piece: Piece, bytes: u64) -> Option<GroupValues> 
         }
     };
     if group_count(bytes) > 1 && GroupList::check(*piece.root(), bytes, values.clone()).is_err() {
-        // It stays where it is: single chunks of it may be sound, and who needs one asks for that alone.
+        // Leave the pack in place. Some of its chunks may be intact, and peers can request them individually.
         tracing::warn!(pack = %id, "a local pack is damaged; `snapctl verify` or the next scrub will quarantine it");
         return None;
     }
@@ -99,7 +99,7 @@ fn list(transfers: &Transfers, piece: Piece, bytes: u64) -> Option<GroupValues> 
     Some(values)
 }
 
-/// The list of a piece that is sound here.
+/// The verified group list of a piece that is intact here.
 pub(crate) fn checked_list(transfers: &Transfers, piece: Piece) -> Option<GroupList> {
     let bytes = piece_bytes(&transfers.store, &piece)?;
     if group_count(bytes) == 1 {
@@ -164,7 +164,7 @@ pub(crate) async fn get_pack(
     send: &mut SendStream,
 ) {
     let store = transfers.store.clone();
-    // Single parts are sound where the whole is not: who asks for one checks it.
+    // Ranges of a damaged pack may still be intact. The requester verifies them.
     let reader = match transfers.net.tasks.blocking(move || store.read_remains(id)).await {
         Ok(Ok(reader)) if part.start <= reader.len() => reader,
         Ok(Ok(reader)) => {
@@ -176,7 +176,8 @@ pub(crate) async fn get_pack(
     };
     let header = Response::Pack { bytes: reader.len() };
     if part.end < reader.len() {
-        // A guest waits for it, while whole packs are fetched for later. Fails only on a closed stream.
+        // A guest is waiting for this range, whereas complete packs are fetched in the background. Fails only on a
+        // closed stream.
         let _ = send.set_priority(PART_PRIORITY);
     }
     let part = part.start..part.end.min(reader.len());

@@ -1,9 +1,9 @@
-//! Logic: how long to wait before the next attempt.
+//! Logic: exponential retry backoff.
 
 use rand::Rng;
 
-/// Pauses that double from a least to a greatest one, shortened at random by up to a half, so that nodes
-/// that failed together don't try again together. There is no last attempt.
+/// Delays that double from a minimum to a maximum. Each is randomly shortened by up to half, so that nodes that
+/// failed together do not retry together. The number of attempts is unlimited.
 #[derive(Debug, Clone)]
 pub(crate) struct Backoff {
     ms_min: u64,
@@ -17,14 +17,14 @@ impl Backoff {
         Self { ms_min, ms_max: ms_max.max(ms_min), ms_next: ms_min }
     }
 
-    /// An attempt failed: how long to pause.
+    /// Records a failure and returns the delay in milliseconds.
     pub(crate) fn failed(&mut self, random: &mut impl Rng) -> u64 {
         let pause_ms = self.ms_next;
         self.ms_next = (pause_ms.saturating_mul(2)).min(self.ms_max);
         random.random_range(pause_ms.div_ceil(2)..=pause_ms)
     }
 
-    /// An attempt succeeded: begin anew.
+    /// Records a success and resets the delay.
     pub(crate) fn succeeded(&mut self) {
         self.ms_next = self.ms_min;
     }

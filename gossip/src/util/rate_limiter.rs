@@ -1,11 +1,11 @@
-//! Logic: how often something may happen: so many times at once, and so many a second in the long run.
+//! Logic: a token bucket.
 
-/// What is left of an allowance.
+/// Allows a burst of events, and a sustained rate per minute.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RateLimiter {
     per_minute: u64,
     burst: u64,
-    /// In parts of which 60,000 make one time.
+    /// Remaining tokens, in units of 1/60,000.
     left: u64,
     at_ms: u64,
 }
@@ -13,12 +13,12 @@ pub(crate) struct RateLimiter {
 const ONE: u64 = 60_000;
 
 impl RateLimiter {
-    /// `burst` times at once, and `per_minute` in the long run.
+    /// Creates a full bucket.
     pub(crate) fn new(burst: u64, per_minute: u64, now_ms: u64) -> Self {
         Self { per_minute, burst, left: burst * ONE, at_ms: now_ms }
     }
 
-    /// Whether it may happen now; if so it counts.
+    /// Takes a token. Returns false if none is available.
     pub(crate) fn take(&mut self, now_ms: u64) -> bool {
         let since_ms = now_ms.saturating_sub(self.at_ms);
         self.left = self.left.saturating_add(since_ms.saturating_mul(self.per_minute)).min(self.burst * ONE);
@@ -30,7 +30,7 @@ impl RateLimiter {
         may
     }
 
-    /// Whether nothing is used up, so that a new one would be the same.
+    /// Whether the bucket is full, and therefore equivalent to a new one.
     pub(crate) fn is_full(&self, now_ms: u64) -> bool {
         let since_ms = now_ms.saturating_sub(self.at_ms);
         self.left.saturating_add(since_ms.saturating_mul(self.per_minute)) >= self.burst * ONE

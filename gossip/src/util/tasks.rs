@@ -1,4 +1,4 @@
-//! The cluster's tasks: all of them end with it.
+//! Tracks the cluster's tasks, so that all of them end when it stops.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-/// Starts tasks and ends them together.
+/// Spawns tasks and cancels them together.
 #[derive(Debug, Clone)]
 pub(crate) struct Tasks {
     tracker: TaskTracker,
@@ -16,7 +16,7 @@ pub(crate) struct Tasks {
     runtime: Handle,
 }
 
-/// Ends the tasks when it is dropped.
+/// Cancels the tasks when dropped.
 #[derive(Debug)]
 pub(crate) struct StopOnDrop {
     _guard: DropGuard,
@@ -27,8 +27,7 @@ impl Tasks {
         Self { tracker: TaskTracker::new(), token: CancellationToken::new(), runtime }
     }
 
-    /// Starts a task that is dropped where it stands when the cluster stops. May be called outside the
-    /// runtime.
+    /// Spawns a task that is cancelled when the cluster stops. May be called outside the runtime.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if !self.token.is_cancelled() {
             let ends = self.token.clone().run_until_cancelled_owned(task);
@@ -36,7 +35,7 @@ impl Tasks {
         }
     }
 
-    /// Runs work that blocks, on a thread for such work. It can't be cut short: whoever feeds it must stop.
+    /// Runs `work` on a blocking thread. It cannot be cancelled; it must end when its input or output closes.
     pub(crate) fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -44,7 +43,7 @@ impl Tasks {
         self.tracker.spawn_blocking_on(work, &self.runtime)
     }
 
-    /// For the owner of the cluster to hold.
+    /// A guard for the owner of the cluster to hold.
     pub(crate) fn stop_on_drop(&self) -> StopOnDrop {
         StopOnDrop { _guard: self.token.clone().drop_guard() }
     }
@@ -54,18 +53,18 @@ impl Tasks {
         self.token.is_cancelled()
     }
 
-    /// How many tasks there are, blocking work included.
+    /// The number of running tasks, including blocking ones.
     #[cfg(test)]
     pub(crate) fn running(&self) -> usize {
         self.tracker.len()
     }
 
-    /// Runs until done, or until the cluster stops.
+    /// Runs `work` to completion. Returns `None` if the cluster stops first.
     pub(crate) async fn until_stopped<F: Future>(&self, work: F) -> Option<F::Output> {
         self.token.run_until_cancelled(work).await
     }
 
-    /// Ends all tasks. False if some blocking work is not done after the timeout.
+    /// Cancels all tasks. Returns false if blocking work is still running after the timeout.
     pub(crate) async fn stop(&self, timeout: Duration) -> bool {
         self.token.cancel();
         self.tracker.close();

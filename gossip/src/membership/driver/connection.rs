@@ -17,7 +17,7 @@ use crate::net::frames;
 use crate::net::peer_score::What;
 use crate::net::responder::blame;
 
-/// Keeps a control connection to one peer: dials it for ever and takes the answers to probes.
+/// Dials a peer's control connection, receives probe replies on it, and redials whenever it closes.
 pub(crate) async fn keep_connection(membership: Arc<Membership>, peer: NodeId) {
     loop {
         match membership.net.links.get(peer, Lane::Control).await {
@@ -46,7 +46,7 @@ pub(crate) async fn keep_connection(membership: Arc<Membership>, peer: NodeId) {
 
 async fn take_answers(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
     while let Ok(mut stream) = connection.accept_uni().await {
-        // Answers are tiny; reading them one by one is enough, and a peer that stalls one harms itself.
+        // Replies are tiny, so they are read one at a time. A peer that stalls one harms only itself.
         let read = frames::read::<Message>(&mut stream, Lane::Control.frame_bytes_max());
         match timeout(limits::FRAME_TIMEOUT, read).await {
             Ok(Ok(Message::ProbeReply { nonce })) => {
@@ -63,7 +63,7 @@ async fn take_answers(membership: &Arc<Membership>, peer: NodeId, connection: &C
     }
 }
 
-/// Whether a connection ended because the peer said that it leaves.
+/// Whether the peer closed the connection because it is shutting down.
 fn left(connection: &Connection) -> bool {
     matches!(
         connection.close_reason(),

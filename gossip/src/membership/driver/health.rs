@@ -1,4 +1,4 @@
-//! Drives SWIM and the circle: carries packets, and tells who is alive and who is a neighbour.
+//! Drives SWIM and the neighbour view: carries their packets, and publishes member health and the neighbour set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use crate::membership::{self, Fault, Health, NeighbourView, Swim, SwimAction};
 use crate::net::peer_score::What;
 use crate::placement::overlay::Members;
 
-/// What others tell the driver.
+/// An input of the SWIM task.
 #[derive(Debug)]
 pub(crate) enum HealthEvent {
-    /// A packet came from a peer, over its own connection.
+    /// A packet arrived on a peer's own connection.
     Datagram {
         /// The peer.
         from: NodeId,
         /// The packet.
         datagram: bytes::Bytes,
     },
-    /// There is a connection to a peer anew.
+    /// A connection to a peer was established.
     Connected {
         /// The peer.
         peer: NodeId,
     },
-    /// The roster has other members now.
+    /// The roster's members changed.
     Members,
-    /// The node stops.
+    /// This node is shutting down.
     Leaving,
 }
 
-/// How the members stand, for all who want to know.
+/// The published health of all members, and the queue of the SWIM task.
 pub(crate) struct Healths {
     views: Mutex<BTreeMap<NodeId, (Health, u64)>>,
     events: mpsc::Sender<HealthEvent>,
@@ -46,25 +46,25 @@ impl Healths {
         Self { views: Mutex::default(), events }
     }
 
-    /// Tells the driver something. Where too much waits it is dropped, as a packet on the way might be.
+    /// Queues an event. Drops it if the queue is full, which is equivalent to packet loss.
     pub(crate) fn tell(&self, event: HealthEvent) {
-        // It fails where the queue is full, or the node stops.
+        // Fails if the queue is full or the node is stopping.
         let _ = self.events.try_send(event);
     }
 
-    /// Tells the driver something that must not be lost.
+    /// Queues an event that must not be lost.
     pub(crate) async fn insist(&self, event: HealthEvent) {
-        // It fails where the node stops.
+        // Fails only if the node is stopping.
         let _ = self.events.send(event).await;
     }
 
-    /// How a member stands, and since when (milliseconds since the node's start).
+    /// A member's health, and the time of its last change in milliseconds since the node started.
     pub(crate) fn view(&self, node: &NodeId) -> Option<(Health, u64)> {
         self.views.lock().get(node).copied()
     }
 }
 
-/// The members of the roster with their failure domains, this node among them.
+/// The members of the roster, including this node, with their failure domains.
 pub(crate) fn members_of(membership: &Membership) -> Members {
     membership.registry.members().into_iter().map(|(node, details)| (node, details.domain)).collect()
 }
@@ -78,7 +78,7 @@ pub(crate) async fn run(
 ) {
     publish_neighbours(&membership, &circle);
     loop {
-        // SWIM wakes every second or two, which is often enough for the circle.
+        // SWIM wakes every second or two, which is often enough for the neighbour view.
         let pause = Duration::from_millis(swim.wake_ms().saturating_sub(membership.net.now_ms()));
         let (actions, is_new) = tokio::select! {
             () = tokio::time::sleep(pause) => {
@@ -134,7 +134,7 @@ fn act(membership: &Membership, actions: Vec<SwimAction>, circle: &mut Neighbour
         match action {
             SwimAction::Send { to, datagram } => {
                 if let Some(connection) = membership.net.links.live(to, Lane::Control) {
-                    // It fails where the connection has just ended: the packet is lost, as any may be.
+                    // Fails if the connection has just closed. SWIM tolerates the lost packet.
                     let _ = connection.send_datagram(datagram.into());
                 }
             }

@@ -1,4 +1,4 @@
-//! Invitations of this node: which are open, kept in a file, as hashes, so that who reads it can't join.
+//! This node's invitations. The file stores only hashes, so reading it does not allow joining.
 
 use std::path::PathBuf;
 
@@ -19,26 +19,26 @@ const FORMAT: Format = Format {
     bytes_max: limits::INVITATIONS_FILE_BYTES_MAX,
 };
 
-/// One that was made.
+/// An issued invitation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Invitation {
     hash: [u8; 32],
-    /// By the system's clock.
+    /// Expiry in wall-clock milliseconds.
     expires_ms: u64,
-    /// Whether the node is to hold data only, and gets no secret.
+    /// Whether the invited node only stores data and receives no secrets.
     holder: bool,
-    /// Who has joined with it. That one may ask again: the answer may not have reached it.
+    /// The node that redeemed the invitation. It may retry, because the response may have been lost.
     used_by: Option<NodeId>,
 }
 
-/// All that have not expired.
+/// The invitations that have not expired.
 pub(crate) struct Invitations {
     list: Mutex<Vec<Invitation>>,
     file: Option<PathBuf>,
 }
 
 impl Invitations {
-    /// Those in a file, if there is one.
+    /// Loads the invitations from `file`, if it exists.
     pub(crate) fn load(file: Option<PathBuf>) -> Result<Self, RosterFileError> {
         let bytes = file.as_deref().map(|path| file::read(path, limits::INVITATIONS_FILE_BYTES_MAX));
         let list = match (bytes.transpose()?.flatten(), &file) {
@@ -49,7 +49,7 @@ impl Invitations {
         Ok(Self { list: Mutex::new(list), file })
     }
 
-    /// Makes one. Blocks on the disk.
+    /// Creates an invitation and returns its secret. Blocks on the disk.
     pub(crate) fn make(
         &self,
         holder: bool,
@@ -68,12 +68,12 @@ impl Invitations {
         Ok(secret)
     }
 
-    /// Whether somebody may come with one.
+    /// Whether any invitation is unused and unexpired.
     pub(crate) fn any_open(&self, now_ms: u64) -> bool {
         self.list.lock().iter().any(|it| it.used_by.is_none() && it.expires_ms > now_ms)
     }
 
-    /// Whether this node may join with one.
+    /// Checks that `node` may join with `secret`, without redeeming it.
     pub(crate) fn look(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<(), JoinRefusal> {
         let hash = hash(secret);
         let list = self.list.lock();
@@ -84,7 +84,7 @@ impl Invitations {
         }
     }
 
-    /// Uses one up, for this node. Whether it is to hold data only. Blocks on the disk.
+    /// Redeems an invitation for `node`, and returns whether it is for a holder. Blocks on the disk.
     pub(crate) fn redeem(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<bool, JoinRefusal> {
         let mut list = self.list.lock();
         let hash = hash(secret);
@@ -99,7 +99,7 @@ impl Invitations {
         match self.save(&list) {
             Ok(()) => Ok(holder),
             Err(error) => {
-                // It counts as used until the next start; nobody was let in with it.
+                // The invitation stays used until the next restart, although no node was admitted with it.
                 Err(JoinRefusal::Other { reason: sustain_store::error_chain(&error) })
             }
         }

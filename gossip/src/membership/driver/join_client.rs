@@ -1,4 +1,4 @@
-//! Joining: calls the member that has invited this node.
+//! The joining node's side of the join protocol.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -15,46 +15,45 @@ use crate::limits;
 use crate::net::tls;
 use crate::net::{frames, quic};
 
-/// Why a node can't join.
+/// An error from joining a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// Nobody answers where the inviter should be.
+    /// Nothing responds at the inviter's address.
     #[error("cannot reach the inviting node at {address}: {reason}")]
     Unreachable {
-        /// Where.
+        /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// Somebody else answers there.
+    /// A different node responds at the inviter's address.
     #[error("the node at {address} is not the one that issued the invitation")]
     OtherNode {
-        /// Where.
+        /// The address.
         address: SocketAddr,
     },
-    /// The inviter lets no stranger in now.
+    /// The inviter currently accepts no unknown nodes.
     #[error("the node at {address} has no open invitation: this one was used, has expired, or was lost")]
     NoInvitation {
-        /// Where.
+        /// The address.
         address: SocketAddr,
     },
-    /// The inviter says why not.
+    /// The inviter refused, with a reason.
     #[error("the inviting node refused")]
     Refused(#[source] JoinRefusal),
-    /// This machine can't call.
+    /// A local problem prevents the connection.
     #[error("cannot connect from this machine: {reason}")]
     Here {
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
-/// Joins the cluster that a token is for, with this key, to be known by these details. Must run inside a tokio
-/// runtime.
+/// Joins the cluster that issued `token`, with the given key and details. Must run inside a tokio runtime.
 ///
 /// # Errors
-/// Says what is in the way.
+/// Fails if the inviter is unreachable or refuses.
 pub async fn join(key: &NodeKey, token: &Token, details: Details) -> Result<Welcome, JoinError> {
     let mut last = JoinError::Here { reason: "the invitation contains no address".to_owned() };
     for address in &token.addresses {
@@ -91,7 +90,7 @@ async fn join_at(
         let (mut send, mut receive) = connection.open_bi().await.ok()?;
         let request = JoinRequest { secret: token.secret, details };
         frames::write(&mut send, &request, limits::JOIN_REQUEST_BYTES_MAX).await.ok()?;
-        // Fails only on a stream that is finished already.
+        // Fails only if the stream is already finished.
         let _ = send.finish();
         frames::read::<JoinAnswer>(&mut receive, Lane::Control.frame_bytes_max()).await.ok()
     };
@@ -99,7 +98,7 @@ async fn join_at(
         timeout(limits::JOIN_TIMEOUT, exchange).await.map_err(|_| silent("the request timed out"))?;
     let Some(answer) = answer else {
         return Err(match connection.close_reason() {
-            // TLS has refused this node's key, which no member knows.
+            // The inviter's TLS rejected this node's unknown key.
             Some(ConnectionError::ConnectionClosed(_)) => JoinError::NoInvitation { address },
             Some(error) => silent(&error.to_string()),
             None => silent("invalid response"),

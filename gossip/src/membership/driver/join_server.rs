@@ -1,4 +1,4 @@
-//! Lets nodes in that were invited: the one protocol that strangers may speak, and the least of all.
+//! The inviter's side of the join protocol. An unknown node may send one join request and nothing else.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use crate::membership::driver::Membership;
 use crate::membership::driver::registry;
 use crate::net::{frames, quic};
 
-/// By the system's clock; invitations end by it.
+/// Wall-clock milliseconds, by which invitations expire.
 pub(crate) fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Lets strangers through TLS for as long as there is an invitation with which they may come.
+/// Makes TLS accept unknown keys if, and only if, an invitation is open.
 pub(crate) fn open_door(membership: &Membership) {
     membership.net.pinned.let_strangers(membership.invitations.any_open(wall_ms()));
 }
 
-/// Serves a connection of a node that wants to join.
+/// Serves the connection of a joining node.
 pub(crate) async fn serve(membership: &Arc<Membership>, node: NodeId, connection: &Connection) {
     let Ok(_permit) = membership.joins.try_acquire() else {
         connection.close(quic::CLOSE_REFUSED, b"too many concurrent joins");
@@ -68,9 +68,9 @@ async fn answer(membership: &Arc<Membership>, node: NodeId, connection: &Connect
         tracing::info!(node = %node.short(), %address, %error, "cannot send the join response");
         return;
     }
-    // Fails only on a stream that is finished already.
+    // Fails only if the stream is already finished.
     let _ = send.finish();
-    // Until it has it all, or is gone.
+    // Wait until the node has received the response or has disconnected.
     let _ = send.stopped().await;
 }
 
@@ -84,7 +84,7 @@ async fn admit(
     if details.address.ip().is_unspecified() {
         details.address.set_ip(from.ip());
     }
-    // Who is not invited learns nothing of the members.
+    // Check the invitation first, so that an uninvited node learns nothing about the members.
     membership.invitations.look(&secret, node, wall_ms())?;
     check(membership, node, &details)?;
     let known = membership.clone();
@@ -102,7 +102,7 @@ async fn admit(
     Ok(Welcome { cluster: membership.net.cluster.clone(), details, secrets, facts, services })
 }
 
-/// The services, with their definitions for a node that may run them, as far as there is room.
+/// The services to offer. Definitions are included for nodes that may run them, within the size limits.
 fn offered(membership: &Membership, holder: bool) -> Vec<Offered> {
     let mut room = sustain_proto::limits::DEFINITIONS_BYTES_MAX;
     let mut services = membership.observer.services();
@@ -118,7 +118,7 @@ fn offered(membership: &Membership, holder: bool) -> Vec<Offered> {
     services
 }
 
-/// What would spoil it, before the invitation is used up.
+/// Checks for conflicts before the invitation is redeemed.
 fn check(membership: &Membership, node: NodeId, details: &Details) -> Result<(), JoinRefusal> {
     details.check().map_err(|error| JoinRefusal::Other { reason: error.to_string() })?;
     if membership.registry.removed(&node).is_some() {

@@ -1,4 +1,4 @@
-//! Drives the membership state machines.
+//! The tasks that drive the membership state machines, and the state that they share.
 
 mod connection;
 pub(crate) mod health;
@@ -121,12 +121,12 @@ impl Membership {
         self.net.reach.reachable(node) || self.net.shut_out(node).is_some()
     }
 
-    /// This node's neighbours in the overlay, as it is now.
+    /// This node's current overlay neighbours.
     pub(crate) fn neighbours(&self) -> BTreeSet<NodeId> {
         self.near.lock().clone()
     }
 
-    /// The peers in the order in which to ask them for data: neighbours first, lost ones last.
+    /// The peers in the order in which to request data: neighbours first, unreachable peers last.
     pub(crate) fn asking_order(&self) -> Vec<NodeId> {
         let neighbours = self.neighbours();
         let mut order: Vec<NodeId> = self.net.peers.ids().into_iter().collect();

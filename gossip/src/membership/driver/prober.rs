@@ -1,4 +1,4 @@
-//! Drives the node table: sends probes, takes answers, tells who came and went.
+//! Drives the probe table: sends probes, receives replies, and reports changes in reachability.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::membership::driver::Membership;
 use crate::membership::probe::{PeerState, ProbeAction, ProbeTable};
 use crate::net::reachability::PeerView;
 
-/// What connections tell the prober.
+/// An input of the prober, from a control connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ProbeEvent {
     /// A peer answered a probe.
     Answered { peer: NodeId, nonce: u64, at_ms: u64 },
-    /// A peer said that it leaves.
+    /// A peer announced that it is shutting down.
     Left { peer: NodeId },
 }
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(
 fn act(membership: &Membership, table: &ProbeTable, action: ProbeAction) {
     match action {
         ProbeAction::Probe { peer, nonce } => {
-            // An unconnected peer can't be probed; that counts as no answer.
+            // A probe to an unconnected peer is dropped and counts as unanswered.
             membership.net.send(peer, Message::Probe { nonce });
         }
         ProbeAction::Lost { peer } => changed(membership, table, peer),
@@ -83,7 +83,7 @@ fn changed(membership: &Membership, table: &ProbeTable, peer: NodeId) {
 }
 
 fn tell(membership: &Membership, peer: NodeId, reachable: bool) {
-    // The handler knows its name, and tells people.
+    // The observer knows the peer's name and logs the change for users.
     tracing::debug!(cluster = membership.net.cluster, peer = %peer.short(), reachable, "a peer has changed");
     membership.observer.peer_changed(peer, reachable);
     membership.changed.notify_one();

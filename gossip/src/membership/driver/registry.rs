@@ -1,4 +1,4 @@
-//! Drives the roster: keeps it in a file, compares it with other nodes', and has peers come and go with it.
+//! Drives the roster: persists it, synchronises it with other nodes, and keeps the peer set in line with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -28,13 +28,13 @@ use sustain_store::error_chain;
 pub(crate) struct Registry {
     roster: Mutex<Roster>,
     file: Option<PathBuf>,
-    /// Held while peers are made to fit the roster, and while it is saved, so that the newest state is the last.
+    /// Held while the roster is saved and applied, so that the newest state is applied last.
     fitting: tokio::sync::Mutex<()>,
-    /// Peers that are being asked for facts.
+    /// Peers with a fact request in progress.
     asked: Mutex<BTreeSet<NodeId>>,
-    /// Facts that come too often.
+    /// Facts deferred by the rate limit.
     waiting: Mutex<Waiting>,
-    /// Removed nodes whose calls were spoken of.
+    /// Removed nodes whose connection attempts have been logged.
     spoken_of: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -62,7 +62,7 @@ impl Registry {
         self.roster.lock().all_removed().collect()
     }
 
-    /// Facts for a node that joins: as many as fit one message, its own admission among them.
+    /// The facts for a joining node: its own admission first, then as many others as fit one message.
     pub(crate) fn facts_for(&self, node: NodeId) -> Vec<Fact> {
         let all: Vec<Fact> = self.roster.lock().facts().iter().collect();
         let is_own = |fact: &&Fact| matches!(fact, Fact::Admission(it) if it.body.node == node);
@@ -70,36 +70,36 @@ impl Registry {
         own.into_iter().chain(others).take(limits::JOIN_FACTS).cloned().collect()
     }
 
-    /// What a peer is told when there is a connection to it.
+    /// The roster message for a new connection. It includes this node's signed record.
     pub(crate) fn greeting(&self) -> Message {
         let roster = self.roster.lock();
         let record = roster.facts().signed_record(&roster.me()).cloned().map(Box::new);
         Message::Roster { digest: *roster.digest(), is_reply: false, record }
     }
 
-    /// What a peer is told otherwise.
+    /// The roster message with only the digest.
     fn summary(&self, is_reply: bool) -> Message {
         Message::Roster { digest: *self.roster.lock().digest(), is_reply, record: None }
     }
 
-    /// Answers a question about the roster.
+    /// Responds to a roster query with the facts that the peer lacks.
     pub(crate) fn answer(&self, nonce: u64, hashes: Vec<[u8; 8]>) -> Response {
         let outline = Outline { nonce, hashes: hashes.into_iter().collect() };
         let facts = self.roster.lock().facts().lacking(&outline, sustain_proto::limits::MESSAGE_FACTS_MAX);
         Response::Facts { facts }
     }
 
-    /// How the call of a node that is no member is refused. One that was removed is shown who did it.
+    /// The close code and reason for a caller that is not a member. A removed node receives its signed removal.
     pub(crate) fn refusal(&self, node: NodeId) -> (VarInt, Vec<u8>) {
         let roster = self.roster.lock();
         let Some(removal) = roster.facts().signed_removal(&node).cloned().map(Fact::Removal) else {
             return (quic::CLOSE_REFUSED, b"not in this cluster".to_vec());
         };
-        // It fails only where memory does.
+        // Encoding fails only if memory runs out.
         (quic::CLOSE_REMOVED, postcard::to_allocvec(&removal).unwrap_or_default())
     }
 
-    /// Says once that a removed node calls, which it may do for ever.
+    /// Logs the first connection attempt of a removed node, which may retry indefinitely.
     pub(crate) fn speak_of_call(&self, node: NodeId) {
         if let Some(removed) = self.removed(&node) {
             if self.spoken_of.lock().insert(node) {
@@ -109,14 +109,15 @@ impl Registry {
         }
     }
 
-    /// Takes facts in that a peer has sent, without those that have to wait. And how many of its own do that.
+    /// Merges a peer's facts, except those that the rate limit defers. Also returns how many of the peer's own facts
+    /// were deferred.
     fn merge(&self, from: NodeId, facts: Vec<Fact>, now_ms: u64) -> (Merged, usize) {
         let mut roster = self.roster.lock();
         let sifted = self.waiting.lock().sift(from, facts, roster.facts(), now_ms);
         (roster.merge(sifted.now), sifted.own_held)
     }
 
-    /// Takes facts in that have waited. True if there was news among them.
+    /// Merges deferred facts that are now due. Returns true if the roster changed.
     fn merge_due(&self, now_ms: u64) -> bool {
         let mut roster = self.roster.lock();
         let due = self.waiting.lock().due(roster.facts(), now_ms);
@@ -124,7 +125,7 @@ impl Registry {
     }
 }
 
-/// Admits a node, and keeps and tells it.
+/// Admits a node, then saves and announces the change.
 pub(crate) async fn admit(
     membership: &Arc<Membership>,
     node: NodeId,
@@ -134,13 +135,13 @@ pub(crate) async fn admit(
     fit(membership).await
 }
 
-/// Removes a node for ever, and keeps and tells it.
+/// Permanently removes a node, then saves and announces the change.
 pub(crate) async fn remove(membership: &Arc<Membership>, node: NodeId) -> Result<(), MembershipError> {
     membership.registry.roster.lock().remove(node)?;
     fit(membership).await
 }
 
-/// A peer has told who it is. Only it can have signed that, but another may send it.
+/// Merges the record in a greeting. Only its subject can have signed it, but any peer may send it.
 pub(crate) async fn introduced(
     membership: &Arc<Membership>,
     from: NodeId,
@@ -151,7 +152,7 @@ pub(crate) async fn introduced(
     }
 }
 
-/// A peer has told what its roster is.
+/// Handles a peer's roster digest, and synchronises if it differs.
 pub(crate) async fn heard(membership: &Arc<Membership>, from: NodeId, digest: [u8; 32], is_reply: bool) {
     let differs = || *membership.registry.roster.lock().digest() != digest;
     if !differs() || !membership.registry.asked.lock().insert(from) {
@@ -164,7 +165,7 @@ pub(crate) async fn heard(membership: &Arc<Membership>, from: NodeId, digest: [u
     }
 }
 
-/// Asks a peer for the facts that are lacking here.
+/// Requests the facts that this node lacks from a peer.
 async fn pull(membership: &Arc<Membership>, from: NodeId) {
     for _ in 0..limits::ROSTER_PULLS_MAX {
         let Ok(nonce) = random() else { return };
@@ -187,7 +188,7 @@ async fn pull(membership: &Arc<Membership>, from: NodeId) {
     }
 }
 
-/// Takes facts in that a peer has sent. True if there was news among them.
+/// Merges and applies a peer's facts. Returns true if the roster changed.
 async fn take(membership: &Arc<Membership>, from: NodeId, facts: Vec<Fact>) -> bool {
     let (merged, own_held) = membership.registry.merge(from, facts, membership.net.now_ms());
     for _ in 0..own_held {
@@ -208,19 +209,19 @@ async fn take(membership: &Arc<Membership>, from: NodeId, facts: Vec<Fact>) -> b
 
 async fn fit_news(membership: &Arc<Membership>) {
     if let Err(error) = fit(membership).await {
-        // Other nodes have it, and will tell it again.
+        // Other nodes have the facts and will send them again.
         tracing::warn!(error = error_chain(&error), "cannot apply the roster update");
     }
 }
 
-/// The other side may have closed a connection because this node was removed; it shows the proof.
+/// If the peer closed the connection because this node was removed, merges the signed removal from the close reason.
 pub(crate) fn heed_removal(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
     let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else { return };
     if close.error_code != quic::CLOSE_REMOVED {
         return;
     }
     if let Ok(fact) = postcard::from_bytes::<Fact>(&close.reason) {
-        // Apart from the peer's own tasks, which may end by it.
+        // Use a separate task, because the removal may cancel the peer's own tasks.
         let known = membership.clone();
         membership.net.tasks.spawn(async move {
             take(&known, peer, vec![fact]).await;
@@ -228,7 +229,7 @@ pub(crate) fn heed_removal(membership: &Arc<Membership>, peer: NodeId, connectio
     }
 }
 
-/// Has peers come and go as the roster says, keeps it in its file, and tells the neighbours.
+/// Saves the roster, adds and removes peers to match it, and notifies the neighbours.
 pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipError> {
     let _fitting = membership.registry.fitting.lock().await;
     let (mut members, facts): (_, Vec<Fact>) = {
@@ -279,17 +280,17 @@ pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipEr
     Ok(())
 }
 
-/// Whose keys pass: members', and those of removed nodes, which are told so.
+/// Pins the keys of members, and of removed nodes so that they can be told of their removal.
 pub(crate) fn pin(membership: &Membership) {
     let removed = membership.registry.all_removed().into_iter().map(|(node, _)| node);
     membership.net.pinned.set(membership.net.peers.ids().into_iter().chain(removed).collect());
 }
 
-/// Compares the roster with some peer's, again and again.
+/// Periodically compares the roster with that of a random reachable peer.
 pub(crate) async fn compare(membership: Arc<Membership>) {
     loop {
         tokio::time::sleep(limits::ROSTER_INTERVAL).await;
-        // Invitations expire.
+        // Invitations may have expired.
         crate::membership::driver::join_server::open_door(&membership);
         if membership.registry.merge_due(membership.net.now_ms()) {
             fit_news(&membership).await;

@@ -15,7 +15,7 @@ pub(crate) fn invitations(config: &ClusterConfig) -> Result<Invitations, RosterF
     Invitations::load(config.roster.as_ref().map(|path| path.with_extension("invitations")))
 }
 
-/// The roster of the configuration and of the file.
+/// Builds the roster from the configuration and the roster file.
 pub(crate) fn roster(config: &ClusterConfig, listens: SocketAddr) -> Result<Roster, StartError> {
     let configured: BTreeMap<NodeId, _> = config.peers.iter().map(|peer| (peer.id, peer.details())).collect();
     let mut own = config.own.clone();
@@ -36,7 +36,7 @@ pub(crate) fn roster(config: &ClusterConfig, listens: SocketAddr) -> Result<Rost
                 tracing::info!(path = %path.display(), "no roster file yet; using the configured peers");
             }
         }
-        // What the node says of itself is told to others only once it can't be forgotten: versions must not come twice.
+        // Persist this node's record before any peer sees it, so that a version number is never reused.
         file::save(path, roster.facts().iter().collect())?;
     }
     if let Some(removed) = roster.removed(&config.key.node_id()) {

@@ -1,8 +1,8 @@
-//! Logic: facts that replace others wait where their signer makes too many of them.
+//! Logic: rate-limits facts that replace earlier facts.
 //!
-//! A record has versions, and whoever has a key can sign any number: each would be synced to disk and told to all by
-//! every node. So of one signer only a few are taken a minute; of those that wait the newest is kept. What is new
-//! altogether never waits: the roster's size bounds it.
+//! A key holder can sign any number of versions of a record, and every node would sync each to disk and forward it.
+//! Only a few replacements per signer and minute are therefore accepted. The rest are deferred, and only the newest
+//! is kept. Entirely new facts are never deferred, because the roster's size limit bounds them.
 
 use std::collections::BTreeMap;
 
@@ -13,25 +13,25 @@ use super::trust::{believable, signer};
 use crate::limits;
 use crate::util::rate_limiter::RateLimiter;
 
-/// Facts that wait.
+/// The deferred facts and the rate limits.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
-    /// The newest of each, none that was ever taken.
+    /// The newest deferred fact for each key. None of them has been merged.
     held: Facts,
     paces: BTreeMap<NodeId, RateLimiter>,
 }
 
-/// What may be taken now.
+/// The result of filtering a batch of facts.
 #[derive(Debug, Default)]
 pub(crate) struct Sifted {
-    /// These.
+    /// The facts to merge now.
     pub(crate) now: Vec<Fact>,
-    /// How many wait that are signed by the node that has sent them, and were not seen before.
+    /// The number of newly deferred facts that the sender itself signed.
     pub(crate) own_held: usize,
 }
 
 impl Waiting {
-    /// Takes out what has to wait. Whatever is not believed is left in: it is refused later.
+    /// Defers the facts that exceed their signer's rate. Invalid facts pass through, to be rejected by the merge.
     pub(crate) fn sift(&mut self, from: NodeId, facts: Vec<Fact>, known: &Facts, now_ms: u64) -> Sifted {
         let mut sifted = Sifted::default();
         for fact in facts {
@@ -47,7 +47,7 @@ impl Waiting {
         sifted
     }
 
-    /// What has waited for long enough, and is still news.
+    /// Returns the deferred facts that the rate now allows and that are still new.
     pub(crate) fn due(&mut self, known: &Facts, now_ms: u64) -> Vec<Fact> {
         let held: Vec<Fact> = std::mem::take(&mut self.held).iter().collect();
         let mut due = Vec::new();
@@ -88,7 +88,7 @@ mod tests {
         record.body.version
     }
 
-    /// A node that signs its record over and over, a hundred times a second.
+    /// A node re-signs its record a hundred times per second.
     #[test]
     fn of_a_flood_a_few_versions_pass_a_minute_and_the_newest_at_last() {
         let (key, calm) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
@@ -112,7 +112,7 @@ mod tests {
             }
             assert!(waiting.held.len() <= 1 && waiting.paces.len() <= 1, "one waits, the newest");
         }
-        // Nobody else waits for it.
+        // Other signers are not affected.
         let sifted = waiting.sift(key.node_id(), vec![record(&calm, 2)], &known, 20_000);
         assert_eq!((sifted.now.len(), sifted.own_held), (1, 0));
         let due = waiting.due(&known, 80_000);

@@ -1,22 +1,22 @@
-//! Logic: the facts of a roster, as a set that can be merged in any order, any number of times, with one result.
+//! Logic: the facts of a roster, as a set that converges under any order and repetition of merges.
 //!
-//! For each key (the node of a record or removal; the node and the member of an admission) the greatest fact is kept:
-//! of records that is the one with the greatest version. So merging is taking the greater one, which is commutative,
-//! associative and idempotent.
+//! The greatest fact is kept for each key. The key of a record or a removal is its node; the key of an admission is
+//! its node and its signer. The greatest record is the one with the highest version. Merging takes the maximum, so it
+//! is commutative, associative and idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Admission, Fact, NodeId, Record, Removal, Signed};
 
-/// Tells whether two sets of facts are equal: the BLAKE3 over all of them.
+/// The BLAKE3 hash of all facts, for testing two sets for equality.
 pub type Digest = [u8; 32];
 
-/// The facts that a node has, each as the first bytes of a hash that a number chosen by the asker goes into: nobody
-/// can make a fact that looks like another one to everybody.
+/// A summary of a node's facts as truncated hashes. The hashes include a nonce that the requester chooses, so no one
+/// can craft a fact that collides with another for every requester.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outline {
-    /// The asker's number.
+    /// The requester's nonce.
     pub nonce: u64,
     /// The hashes.
     pub hashes: BTreeSet<[u8; 8]>,
@@ -43,7 +43,7 @@ impl Facts {
         }
     }
 
-    /// Whether the fact would take the place of another one.
+    /// Whether the fact would replace an existing one.
     pub(super) fn is_replaced_by(&self, fact: &Fact) -> bool {
         let has_other = match fact {
             Fact::Record(it) => self.records.contains_key(&it.body.node),
@@ -53,7 +53,7 @@ impl Facts {
         has_other && self.is_news(fact)
     }
 
-    /// Adds a fact. False if that changes nothing.
+    /// Adds a fact. Returns false if nothing changed.
     pub fn add(&mut self, fact: Fact) -> bool {
         let is_news = self.is_news(&fact);
         if is_news {
@@ -66,25 +66,25 @@ impl Facts {
         is_news
     }
 
-    /// What a node says of itself, with its signature.
+    /// A node's own record, with its signature.
     #[must_use]
     pub fn signed_record(&self, node: &NodeId) -> Option<&Signed<Record>> {
         self.records.get(node)
     }
 
-    /// What a node says of itself.
+    /// A node's own record.
     #[must_use]
     pub fn record(&self, node: &NodeId) -> Option<&Record> {
         self.records.get(node).map(|record| &record.body)
     }
 
-    /// Who removed a node, with the signature.
+    /// A node's removal, with its signature.
     #[must_use]
     pub fn signed_removal(&self, node: &NodeId) -> Option<&Signed<Removal>> {
         self.removals.get(node)
     }
 
-    /// Who removed a node, if somebody did.
+    /// A node's removal, if any.
     #[must_use]
     pub fn removal(&self, node: &NodeId) -> Option<&Removal> {
         self.removals.get(node).map(|removal| &removal.body)
@@ -95,49 +95,49 @@ impl Facts {
         self.removals.values().map(|removal| &removal.body)
     }
 
-    /// Who was admitted by whom.
+    /// All admissions.
     pub fn admissions(&self) -> impl Iterator<Item = &Admission> {
         self.admissions.values().map(|admission| &admission.body)
     }
 
-    /// All facts: admissions first, as what others say counts only if they were admitted.
+    /// All facts. Admissions come first, because other facts are valid only if their signer was admitted.
     pub fn iter(&self) -> impl Iterator<Item = Fact> + '_ {
         let admissions = self.admissions.values().cloned().map(Fact::Admission);
         let records = self.records.values().cloned().map(Fact::Record);
         admissions.chain(records).chain(self.removals.values().cloned().map(Fact::Removal))
     }
 
-    /// How many there are.
+    /// The number of facts.
     #[must_use]
     pub fn len(&self) -> usize {
         self.records.len() + self.admissions.len() + self.removals.len()
     }
 
-    /// Whether there are none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether an admission of this node by this member is there.
+    /// Whether the set contains an admission of `node` signed by `by`.
     #[must_use]
     pub fn admitted(&self, node: NodeId, by: NodeId) -> bool {
         self.admissions.contains_key(&(node, by))
     }
 
-    /// How many nodes are named as admitted.
+    /// The number of distinct admitted nodes.
     #[must_use]
     pub fn admitted_count(&self) -> usize {
         self.admissions.keys().map(|(node, _)| node).collect::<BTreeSet<_>>().len()
     }
 
-    /// How many admissions there are.
+    /// The number of admissions.
     #[must_use]
     pub fn admission_count(&self) -> usize {
         self.admissions.len()
     }
 
-    /// What is compared first.
+    /// The digest, which nodes compare first.
     #[must_use]
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 roster digest v1");
@@ -147,13 +147,13 @@ impl Facts {
         *hasher.finalize().as_bytes()
     }
 
-    /// What is compared where digests differ.
+    /// The outline, which nodes exchange if their digests differ.
     #[must_use]
     pub fn outline(&self, nonce: u64) -> Outline {
         Outline { nonce, hashes: self.iter().map(|fact| short_hash(nonce, &fact)).collect() }
     }
 
-    /// Facts that are not in an outline, at most so many.
+    /// Up to `count_max` facts that are missing from an outline.
     #[must_use]
     pub fn lacking(&self, outline: &Outline, count_max: usize) -> Vec<Fact> {
         let lacks = |fact: &Fact| !outline.hashes.contains(&short_hash(outline.nonce, fact));
@@ -162,7 +162,7 @@ impl Facts {
 }
 
 fn encoded(fact: &Fact) -> Vec<u8> {
-    // It fails only where memory does; an empty encoding then is one that matches nothing.
+    // Encoding fails only if memory runs out. The empty fallback matches no real fact.
     postcard::to_allocvec(fact).unwrap_or_default()
 }
 
@@ -182,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// Facts of a few nodes with a few values, so that they contradict one another; merging looks at no signature.
+    /// Facts drawn from few nodes and values, so that they conflict. Merging does not check signatures.
     fn fact() -> impl Strategy<Value = Fact> {
         (0_u8..3, 0_u8..4, 0_u8..4, 0_u64..3, 0_u32..3, 0_u8..2).prop_map(
             |(kind, node, by, version, priority, signature)| {
@@ -226,7 +226,7 @@ mod tests {
             prop_assert_eq!(&merged(&merged(&a, &b), &b), &merged(&a, &b));
         }
 
-        /// Digests tell equal from different, and pulling what an outline lacks, a few facts at a time, makes equal.
+        /// Digests are equal exactly when the sets are, and pulling missing facts in small batches converges.
         #[test]
         fn two_sets_that_pull_from_each_other_become_equal(a in facts(), b in facts(), nonce in any::<u64>()) {
             prop_assert_eq!(a == b, a.digest() == b.digest());

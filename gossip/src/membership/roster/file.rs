@@ -1,4 +1,4 @@
-//! The file with a node's roster: replaced whole, and synced.
+//! The roster file, which is replaced atomically and synced.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -20,10 +20,10 @@ struct Body {
     facts: Vec<Fact>,
 }
 
-/// Writes the file of a node that has not started yet.
+/// Writes the roster file of a node that has not started yet.
 ///
 /// # Errors
-/// If the disk fails.
+/// Fails on an I/O error.
 pub fn save_roster(path: &Path, roster: &Roster) -> Result<(), RosterFileError> {
     save(path, roster.facts().iter().collect())
 }
@@ -35,7 +35,7 @@ pub(crate) fn save(path: &Path, facts: Vec<Fact>) -> Result<(), RosterFileError>
     replace(path, &bytes)
 }
 
-/// The facts in a file; none if there is no file.
+/// Reads the facts, or returns `None` if the file does not exist.
 pub(crate) fn load(path: &Path) -> Result<Option<Vec<Fact>>, RosterFileError> {
     let Some(bytes) = read(path, limits::ROSTER_FILE_BYTES_MAX)? else { return Ok(None) };
     let body: Body = sustain_proto::decode(FORMAT, &bytes)
@@ -43,7 +43,7 @@ pub(crate) fn load(path: &Path) -> Result<Option<Vec<Fact>>, RosterFileError> {
     Ok(Some(body.facts))
 }
 
-/// Reads a file that may have so many bytes and not be there.
+/// Reads a file of bounded size, or returns `None` if it does not exist.
 pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>, RosterFileError> {
     let failed = |source| RosterFileError::Disk { action: "read", path: path.to_owned(), source };
     let file = match File::open(path) {
@@ -56,16 +56,16 @@ pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>, Ros
     Ok(Some(bytes))
 }
 
-/// Replaces such a file, all or nothing.
+/// As [`replace_file`], with the path in the error.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), RosterFileError> {
     let failed = |source| RosterFileError::Disk { action: "write", path: path.to_owned(), source };
     replace_file(path, bytes).map_err(failed)
 }
 
-/// Replaces a file, all or nothing. It has mode 0600.
+/// Atomically replaces a file. The new file has mode 0600.
 ///
 /// # Errors
-/// If it can't be written; then it is as it was.
+/// Fails on an I/O error. The file is never left partly written.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");

@@ -1,16 +1,15 @@
-//! Logic: who belongs to the cluster (P1).
+//! Logic: the roster, which defines the members of the cluster.
 //!
-//! A member is who
-//! - is named by this node's configuration, or was admitted by a member,
-//! - and was not removed.
+//! A node is a member if this node's configuration lists it or a member admitted it, and it has not been removed.
 //!
-//! A removal counts for ever, whoever signed it as long as he was ever admitted, and even if he was removed since. An
-//! admission counts only as long as the one who signed it is a member: who is removed takes along whom he admitted,
-//! and whom he may yet admit with a stolen key. So the one who removes somebody vouches for those that only the
-//! removed one had admitted, as far as he knows them; and everybody else for the one who signed the removal. All that
-//! is a function of the facts and of the configuration, so nodes with the same facts agree, in whichever order these
-//! came: what a configuration says is signed as soon as anybody was admitted, and so becomes a fact, too. Until a
-//! removal has reached a node, that node believes the removed one: no clock says what was first.
+//! A removal is permanent. It is valid if its signer was ever admitted, even if the signer has since been removed. An
+//! admission is valid only while its signer is a member. Removing a node therefore also removes the nodes that it
+//! admitted, and any that it might later admit with a stolen key. To keep legitimate nodes, the remover re-admits
+//! those that only the removed node had admitted, as far as it knows them, and all other nodes re-admit the remover.
+//!
+//! Membership is a function of the facts and the configuration, so nodes with the same facts agree, in whatever order
+//! the facts arrived. As soon as any admission exists, configured peers are signed into facts too. A node trusts a
+//! removed node until the removal reaches it: no clock orders the facts.
 
 pub(crate) mod deferred;
 pub(super) mod facts;
@@ -30,16 +29,16 @@ use crate::limits;
 use facts::{Digest, Facts};
 use trust::{believable, closure, named, signer};
 
-/// What merging has done.
+/// The result of a merge.
 #[derive(Debug, Default)]
 pub struct Merged {
-    /// Whether anything is different now, so that others should hear of it.
+    /// Whether the roster changed, so that other nodes should be told.
     pub is_news: bool,
-    /// Facts that are not believed.
+    /// The number of rejected facts.
     pub refused: usize,
-    /// Why the first of them is not.
+    /// The reason for the first rejection.
     pub why: Option<RosterError>,
-    /// Whether the signature of one is wrong: whoever passes it on has not looked at it, which all do that are honest.
+    /// Whether a fact had an invalid signature. Honest nodes verify every fact before they forward it.
     pub is_forged: bool,
 }
 
@@ -51,16 +50,16 @@ impl Merged {
     }
 }
 
-/// A node that was removed.
+/// A removed node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemovedNode {
-    /// What it was called, where that is known.
+    /// The node's name, if known.
     pub name: Option<String>,
-    /// Who signed its removal.
+    /// The node that signed the removal.
     pub by: NodeId,
 }
 
-/// The roster of one node.
+/// One node's copy of the roster.
 #[derive(Debug, Clone)]
 pub struct Roster {
     key: NodeKey,
@@ -72,10 +71,10 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// A roster of what the configuration says: this node and the others.
+    /// Creates a roster of this node and its configured peers.
     ///
     /// # Errors
-    /// If this node's own details can't be signed.
+    /// Fails if this node's details are invalid or cannot be signed.
     pub fn new(
         key: NodeKey,
         own: Details,
@@ -90,56 +89,55 @@ impl Roster {
         Ok(roster)
     }
 
-    /// This node.
+    /// This node's id.
     #[must_use]
     pub fn me(&self) -> NodeId {
         self.key.node_id()
     }
 
-    /// All members, this node too unless it was removed.
+    /// All members, including this node unless it was removed.
     #[must_use]
     pub fn members(&self) -> &BTreeMap<NodeId, Details> {
         &self.members
     }
 
-    /// What the configuration says of the others.
+    /// The configured peers.
     #[must_use]
     pub fn configured(&self) -> &BTreeMap<NodeId, Details> {
         &self.configured
     }
 
-    /// The key with which it signs.
+    /// The signing key.
     #[cfg(test)]
     pub(crate) fn key(&self) -> &NodeKey {
         &self.key
     }
 
-    /// The facts behind it.
+    /// The underlying facts.
     #[must_use]
     pub fn facts(&self) -> &Facts {
         &self.facts
     }
 
-    /// What is compared with other nodes.
+    /// The digest that nodes compare to detect differences.
     #[must_use]
     pub fn digest(&self) -> &Digest {
         &self.digest
     }
 
-    /// Whether a node was removed, and by whom.
+    /// The removal of a node, if any.
     #[must_use]
     pub fn removed(&self, node: &NodeId) -> Option<RemovedNode> {
         let by = self.facts.removal(node)?.by;
         Some(RemovedNode { name: self.details(node).map(|details| details.name.clone()), by })
     }
 
-    /// Everyone who was removed.
+    /// All removed nodes.
     pub fn all_removed(&self) -> impl Iterator<Item = (NodeId, RemovedNode)> + '_ {
         self.facts.removals().filter_map(|removal| Some((removal.node, self.removed(&removal.node)?)))
     }
 
-    /// Takes facts in. What is not believed is left out: wrong signatures, and statements of nodes that nobody has
-    /// admitted.
+    /// Merges facts. Rejects those with an invalid signature, or whose signer was never admitted.
     pub fn merge(&mut self, facts: impl IntoIterator<Item = Fact>) -> Merged {
         let mut merged = Merged::default();
         let mut waiting: Vec<Fact> = Vec::new();
@@ -181,10 +179,10 @@ impl Roster {
         merged
     }
 
-    /// Admits a node. Nothing changes if it is a member already.
+    /// Admits a node. Does nothing if it is already a member.
     ///
     /// # Errors
-    /// It was removed, its details are refused, or there is no room.
+    /// Fails if the node was removed, its details are invalid, or the roster is full.
     pub fn admit(&mut self, node: NodeId, details: Details) -> Result<(), RosterError> {
         if self.facts.removal(&node).is_some() {
             return Err(RosterError::Removed { node });
@@ -202,10 +200,10 @@ impl Roster {
         Ok(())
     }
 
-    /// Removes a node for ever.
+    /// Permanently removes a node.
     ///
     /// # Errors
-    /// It is no member, or this node itself, or there is no room.
+    /// Fails if the node is not a member or is this node, or if the roster is full.
     pub fn remove(&mut self, node: NodeId) -> Result<(), RosterError> {
         if node == self.me() {
             return Err(RosterError::Itself);
@@ -227,22 +225,22 @@ impl Roster {
         Ok(())
     }
 
-    /// Signs for those that are members only by this node's configuration, so that others who hear of this one's
-    /// admissions can also know of them.
+    /// Signs admissions for nodes that are members only through this node's configuration, so that other nodes learn
+    /// of them.
     ///
     /// # Errors
-    /// If it can't be signed.
+    /// Fails if an admission cannot be signed.
     pub fn settle(&mut self) -> Result<(), RosterError> {
         self.vouch_for(self.members.clone())?;
         self.refresh();
         Ok(())
     }
 
-    /// Signs for those of these that were not removed and that this node's admissions, with those of whom it admits,
-    /// don't reach.
+    /// Signs an admission for each of `nodes` that is not removed and that no chain of admissions from this node
+    /// reaches.
     fn vouch_for(&mut self, nodes: BTreeMap<NodeId, Details>) -> Result<(), RosterError> {
         let admitted_others: BTreeSet<NodeId> = self.facts.admissions().map(|it| it.by).collect();
-        // Those who have admitted others come first: they bring these along.
+        // Start with nodes that have admitted others, because admitting them covers those too.
         let (first, last): (Vec<_>, Vec<_>) =
             nodes.into_iter().partition(|(node, _)| admitted_others.contains(node));
         let me = BTreeSet::from([self.me()]);
@@ -265,7 +263,7 @@ impl Roster {
         Ok(())
     }
 
-    /// What this node has to say to what it has just heard.
+    /// Signs the facts that a merge makes necessary.
     fn answer(
         &mut self,
         before: &BTreeMap<NodeId, Details>,
@@ -284,7 +282,7 @@ impl Roster {
         if self.facts.admission_count() > 0 {
             self.vouch_for(self.configured.clone())?;
         }
-        // A record that this node wrote in an earlier life, which it has forgotten.
+        // Supersede a record that this node signed before a restart and has since lost.
         let said = self.facts.record(&me).map(|record| (record.version, record.details == self.own));
         if let Some((version, false)) = said {
             self.say_own(version)?;
@@ -293,13 +291,13 @@ impl Roster {
         Ok(())
     }
 
-    /// Whether a node was admitted by one that this node has removed.
+    /// Whether `node` was admitted by a node that this node has removed.
     fn lost_by_me(&self, node: &NodeId) -> bool {
         let mut admitted_by = self.facts.admissions().filter(|it| it.node == *node).map(|it| it.by);
         admitted_by.any(|by| self.facts.removal(&by).is_some_and(|removal| removal.by == self.me()))
     }
 
-    /// Signs this node's own record, with a version after this one.
+    /// Signs this node's own record, with the version after `version`.
     fn say_own(&mut self, version: u64) -> Result<(), RosterError> {
         let record =
             Record { node: self.me(), version: version.saturating_add(1), details: self.own.clone() };
@@ -307,12 +305,12 @@ impl Roster {
         Ok(())
     }
 
-    /// Whose statements are believed: all that were ever admitted.
+    /// The nodes whose statements are accepted: all that were ever admitted.
     fn known(&self) -> BTreeSet<NodeId> {
         closure(self.roots(), &self.facts, |_| true)
     }
 
-    /// Who is a member, from these on.
+    /// The members that admissions reach from `roots`.
     fn reached(&self, roots: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let is_in = |node: &NodeId| self.facts.removal(node).is_none();
         closure(roots.iter().copied().filter(is_in).collect(), &self.facts, is_in)
@@ -329,7 +327,7 @@ impl Roster {
         self.digest = self.facts.digest();
     }
 
-    /// What is known of a node: by itself, by the configuration, by whoever has admitted it.
+    /// A node's details: from its own record, else from the configuration, else from its admission.
     fn details(&self, node: &NodeId) -> Option<&Details> {
         if *node == self.me() {
             return Some(&self.own);

@@ -1,4 +1,4 @@
-//! Logic: signing statements of the roster, and checking signatures.
+//! Logic: signs and verifies roster statements.
 
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
 use sustain_proto::{Signature, Signed, Statement};
@@ -9,7 +9,7 @@ use crate::identity::NodeKey;
 /// Signs a statement with the key of its signer.
 ///
 /// # Errors
-/// If it is another node's, or has no encoding.
+/// Fails if the statement names another signer or cannot be encoded.
 pub(crate) fn sign<T: Statement>(key: &NodeKey, body: T) -> Result<Signed<T>, StatementError> {
     if body.signer() != key.node_id() {
         return Err(StatementError::Key);
@@ -21,10 +21,10 @@ pub(crate) fn sign<T: Statement>(key: &NodeKey, body: T) -> Result<Signed<T>, St
     Ok(Signed { body, signature: Signature::from_bytes(&signature) })
 }
 
-/// Checks a statement's signature.
+/// Verifies a statement's signature.
 ///
 /// # Errors
-/// If it is not that of the statement's signer.
+/// Fails if the signature is not that of the named signer.
 pub(crate) fn check<T: Statement>(signed: &Signed<T>) -> Result<(), StatementError> {
     let bytes = signed.body.signed_bytes()?;
     UnparsedPublicKey::new(&ED25519, signed.body.signer().as_bytes())

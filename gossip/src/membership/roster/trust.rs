@@ -1,4 +1,4 @@
-//! Logic: which facts can count, and who is reached by admissions.
+//! Logic: validates facts, and follows chains of admissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::facts::Facts;
 use super::statement;
 use crate::error::RosterError;
 
-/// Everyone that these have admitted, and those in turn, as far as they pass.
+/// The roots and all nodes that they admitted, directly or through nodes that satisfy `passes`.
 pub(super) fn closure(
     roots: BTreeSet<NodeId>,
     facts: &Facts,
@@ -30,7 +30,7 @@ pub(super) fn closure(
     reached
 }
 
-/// Whose key has signed it.
+/// The node that signed the fact.
 pub(super) fn signer(fact: &Fact) -> NodeId {
     match fact {
         Fact::Record(it) => it.body.node,
@@ -39,7 +39,7 @@ pub(super) fn signer(fact: &Fact) -> NodeId {
     }
 }
 
-/// Who must have been admitted for the fact to count.
+/// The nodes that must have been admitted for the fact to be valid.
 pub(super) fn named(fact: &Fact) -> Vec<NodeId> {
     match fact {
         Fact::Removal(it) => vec![it.body.by, it.body.node],
@@ -47,7 +47,7 @@ pub(super) fn named(fact: &Fact) -> Vec<NodeId> {
     }
 }
 
-/// Whether it may be true at all: its details can be, and its signature is right.
+/// Checks the fact in isolation: its details and its signature.
 pub(super) fn believable(fact: &Fact) -> Result<(), RosterError> {
     match fact {
         Fact::Record(it) => it.body.details.check()?,

@@ -5,31 +5,31 @@ use std::time::Duration;
 
 use foca::{Config, PeriodicParams};
 
-/// Most bytes of a packet: it fits a QUIC datagram on any path.
+/// Maximum size of a packet, so that it fits a QUIC datagram on any path.
 pub const PACKET_BYTES_MAX: usize = 1_100;
 
-/// How long a node that is down is remembered by the protocol itself; afterwards it is a stranger that is called.
+/// How long `foca` remembers a down node. After that, the node is contacted as an unknown one.
 const REMEMBERED: Duration = Duration::from_secs(3_600);
 
 /// Intervals and timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SwimConfig {
-    /// Between two probes.
+    /// Interval between probes.
     pub probe_ms: u64,
-    /// After this, others are asked to probe, too.
+    /// Timeout of a direct probe, after which other members probe indirectly.
     pub direct_ms: u64,
-    /// Others that are asked.
+    /// The number of members that probe indirectly.
     pub indirect: usize,
-    /// Between two packets that only carry news.
+    /// Interval between packets that carry only gossip.
     pub gossip_ms: u64,
-    /// How long a suspect may take to deny it, in a cluster of two; more in larger ones.
+    /// How long a suspect has to refute the suspicion in a cluster of two. It grows with the cluster.
     pub suspect_ms: u64,
-    /// Between two calls of nodes that are down.
+    /// Interval between attempts to contact down members.
     pub call_ms: u64,
 }
 
 impl Default for SwimConfig {
-    /// For nodes on one network.
+    /// Defaults for nodes on one local network.
     fn default() -> Self {
         Self {
             probe_ms: 1_000,
@@ -43,13 +43,14 @@ impl Default for SwimConfig {
 }
 
 impl SwimConfig {
-    /// How long a suspect may take to deny it in a cluster of so many: longer where news take longer.
+    /// How long a suspect has to refute the suspicion in a cluster of `nodes`. Gossip takes longer in larger
+    /// clusters.
     #[must_use]
     pub fn suspect_ms(&self, nodes: usize) -> u64 {
         self.suspect_ms + self.suspect_ms / 10 * u64::from(nodes.max(1).ilog2())
     }
 
-    /// The protocol's own settings in a cluster of so many.
+    /// The `foca` settings for a cluster of `nodes`.
     pub(super) fn foca(&self, nodes: usize) -> Config {
         let at_least_one = |count: usize| NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN);
         let transmissions = u8::try_from(6 + 2 * nodes.max(1).ilog2()).unwrap_or(u8::MAX);
@@ -61,10 +62,10 @@ impl SwimConfig {
             suspect_to_down_after: Duration::from_millis(self.suspect_ms(nodes)),
             remove_down_after: REMEMBERED,
             max_packet_size: at_least_one(PACKET_BYTES_MAX),
-            // Done here: the protocol would also tell those that have denied their death in time.
+            // `Swim` does this itself, because `foca` would also notify nodes that refuted the suspicion in time.
             notify_down_members: false,
             periodic_announce: None,
-            // Done here, for nodes that it never heard of, too.
+            // `Swim` does this itself, to include members that `foca` has never heard from.
             periodic_announce_to_down_members: None,
             periodic_gossip: Some(PeriodicParams {
                 frequency: Duration::from_millis(self.gossip_ms),

@@ -1,24 +1,24 @@
-//! Logic: a node as SWIM knows it. Who was taken for dead, or starts again, goes on with a new life.
+//! Logic: a node's identity in SWIM. A node takes a new incarnation when it restarts or was declared down.
 
 use sustain_proto::NodeId;
 
 use serde::{Deserialize, Serialize};
 
-/// Lives that one step may skip. Each is a start or a false alarm, so nobody ever has as many; a greater step is a
-/// lie that would leave its victim without lives.
+/// Maximum increase of an incarnation number in one step. Each increment is a restart or a false alarm, so a larger
+/// step can only be an attempt to exhaust the victim's numbers.
 const SKIPPED_MAX: u64 = 1 << 20;
 
-/// One life of a node. The greater number wins.
+/// One incarnation of a node. The higher number wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
     /// The node.
     pub(crate) node: NodeId,
-    /// Which of its lives.
+    /// The incarnation number.
     pub(crate) number: u64,
 }
 
 impl Incarnation {
-    /// Whether this number may follow one that is known.
+    /// Whether this number may follow the known one.
     pub(crate) fn is_plausible(&self, known: u64) -> bool {
         self.number <= known.saturating_add(SKIPPED_MAX)
     }

@@ -1,20 +1,23 @@
-//! Logic: who of the members is alive, by SWIM.
+//! Logic: cluster-wide failure detection with SWIM.
 //!
 //! ```text
-//!             no answer to a probe, not through others either
-//!   ┌───────┐ ─────────────────────────────────────────────▶ ┌─────────┐
-//!   │ alive │                                                │ suspect │
-//!   └───────┘ ◀───────────────────────────────────────────── └─────────┘
-//!       ▲       it denies it                                      │
-//!       │                                                         │ it does not, for long enough
-//!       │       it is heard again, in a new life             ┌────────┐
-//!       └─────────────────────────────────────────────────── │  down  │
-//!                                                            └────────┘
+//!               direct and indirect probes fail
+//!   ┌───────┐ ──────────────────────────────────▶ ┌─────────┐
+//!   │ alive │                                     │ suspect │
+//!   └───────┘ ◀────────────────────────────────── └─────────┘
+//!       ▲         it refutes the suspicion             │ no refutation in time
+//!       │                                              ▼
+//!       │     it returns with a new incarnation    ┌──────┐
+//!       └───────────────────────────────────────── │ down │
+//!                                                  └──────┘
 //! ```
 //!
-//! The protocol is foca's. Around it: packets count only if they come from a member and only as far as they are about
-//! members; who is down is called for ever, so that cut halves find each other; a node that was stalled itself accuses
-//! nobody; and a node that was taken for dead, or starts again, takes a life after all that others know of.
+//! The `foca` crate implements the protocol. This wrapper adds four rules:
+//!
+//! - Only packets from members, and only updates about members, are accepted.
+//! - Down members are contacted indefinitely, so that the sides of a partition find each other again.
+//! - A node that has stalled suspects no one because of the stall.
+//! - A node that restarts or was declared down takes an incarnation above any that others know.
 
 pub(super) mod config;
 pub(super) mod incarnation;
@@ -37,23 +40,23 @@ use config::{PACKET_BYTES_MAX, SwimConfig};
 use incarnation::Incarnation;
 use packet::Packet;
 
-/// Nodes that are down and are called at once.
+/// Maximum down members contacted per round.
 const CALLED_MAX: usize = 16;
 
-/// How a member stands.
+/// A member's health according to SWIM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
-    /// It answers, to whomever.
+    /// The member responds to some node.
     Alive,
-    /// It did not answer, and has not denied yet that it is dead.
+    /// The member failed a probe and has not refuted the suspicion yet.
     Suspect,
-    /// It is taken for dead, or was never heard.
+    /// The member is considered dead, or was never heard from.
     Down,
 }
 
 impl Health {
-    /// As in status and logs.
+    /// The name used in the status and in logs.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -64,26 +67,26 @@ impl Health {
     }
 }
 
-/// What the driver has to do.
+/// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SwimAction {
-    /// Send this to a member, once, if there is a connection.
+    /// Send a datagram to a member, once, if it is connected.
     Send {
         /// The member.
         to: NodeId,
         /// At most [`PACKET_BYTES_MAX`] bytes.
         datagram: Vec<u8>,
     },
-    /// A member stands differently.
+    /// A member's health changed.
     Changed {
         /// The member.
         node: NodeId,
-        /// How it stands now.
+        /// The new health.
         health: Health,
     },
 }
 
-/// What the protocol wants done.
+/// Collects the output of `foca`.
 #[derive(Default)]
 struct Wishes {
     sends: Vec<(Incarnation, Vec<u8>)>,
@@ -105,7 +108,7 @@ impl Runtime<Incarnation> for Wishes {
     }
 }
 
-/// One node's part in it. Time comes as an argument, in milliseconds of any clock that never goes back.
+/// One node's SWIM state. Times are milliseconds on any monotonic clock.
 pub struct Swim {
     foca: Foca<Incarnation, PostcardCodec, StdRng, NoCustomBroadcast>,
     config: SwimConfig,
@@ -116,7 +119,7 @@ pub struct Swim {
     call_ms: u64,
 }
 
-/// What is known of a member.
+/// The last known state of a member.
 #[derive(Debug, Clone, Copy)]
 struct Known {
     life: u64,
@@ -125,7 +128,8 @@ struct Known {
 }
 
 impl Swim {
-    /// A node that has heard of nobody yet, and calls all members. `seed` makes it repeatable.
+    /// Creates the state of a node that has heard from no one yet and will contact all members. `seed` makes it
+    /// deterministic.
     #[must_use]
     pub fn new(me: NodeId, members: &BTreeSet<NodeId>, config: SwimConfig, now_ms: u64, seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
@@ -135,12 +139,12 @@ impl Swim {
         let call_ms = now_ms + random.random_range(0..=config.call_ms);
         let (members_known, timers) = (BTreeMap::new(), BTreeMap::new());
         let mut swim = Self { foca, config, random, members: members_known, timers, timers_made: 0, call_ms };
-        // There is nobody yet who could be removed, so that there is nothing to do.
+        // No member can be removed yet, so there are no actions.
         drop(swim.set_members(members, now_ms));
         swim
     }
 
-    /// Who belongs to the cluster now; this node itself may be among them.
+    /// Replaces the set of members, which may include this node.
     pub fn set_members(&mut self, members: &BTreeSet<NodeId>, now_ms: u64) -> Vec<SwimAction> {
         let me = self.me();
         let gone: Vec<NodeId> = self.members.keys().filter(|node| !members.contains(node)).copied().collect();
@@ -148,7 +152,7 @@ impl Swim {
         for node in gone {
             if let Some(known) = self.members.remove(&node) {
                 let down = Member::new(Incarnation { node, number: known.life }, 0, State::Down);
-                // It fails only where nothing can be encoded.
+                // Fails only if encoding fails.
                 let _ = self.foca.apply_many(std::iter::once(down), false, &mut wishes);
             }
         }
@@ -156,12 +160,12 @@ impl Swim {
             let unheard = Known { life: 0, health: Health::Down, since_ms: now_ms };
             self.members.entry(*node).or_insert(unheard);
         }
-        // It fails only where intervals change.
+        // Fails only if the intervals change.
         let _ = self.foca.set_config(self.config.foca(self.members.len() + 1));
         self.act(wishes, now_ms)
     }
 
-    /// There is a connection to a member anew: it is called at once if it is not alive.
+    /// Handles a new connection to a member. A member that is down is contacted immediately.
     pub fn connected(&mut self, node: NodeId, now_ms: u64) -> Vec<SwimAction> {
         match self.members.get(&node) {
             Some(known) if known.health == Health::Down => {
@@ -174,8 +178,7 @@ impl Swim {
         }
     }
 
-    /// A datagram came from a node that has shown that it is that one. What it says counts only as far as it is about
-    /// members.
+    /// Handles a datagram from an authenticated node. Updates about non-members are ignored.
     pub fn datagram(&mut self, from: NodeId, bytes: &[u8], now_ms: u64) -> Vec<SwimAction> {
         let Some(mut packet) = Packet::decode(bytes).filter(|_| bytes.len() <= PACKET_BYTES_MAX) else {
             return Vec::new();
@@ -192,7 +195,7 @@ impl Swim {
         let newest = about_me.chain([dst]).max().unwrap_or(dst);
         self.outlive(newest, &mut wishes);
         if src.number < known.life {
-            // It has started again and does not know what it was: this tells it.
+            // The sender has restarted and lost its incarnation. The announcement tells it the known one.
             let _ = self.foca.announce(Incarnation { node: from, number: known.life }, &mut wishes);
             return self.act(wishes, now_ms);
         }
@@ -205,7 +208,7 @@ impl Swim {
             }
         }
         if let Some(bytes) = packet.encode() {
-            // What it refuses was sent by a node that does not keep to the protocol.
+            // An error means that the sender violates the protocol.
             let _ = self.foca.handle_data(&bytes, &mut wishes);
         }
         if !has_updates && known.health == Health::Alive && !wishes.renewed {
@@ -216,27 +219,27 @@ impl Swim {
         actions
     }
 
-    /// Tells a node that is taken for dead that it is, so that it goes on in another life.
+    /// Tells a node that it is considered down, so that it takes a new incarnation.
     fn tell_if_dead(&self, node: Incarnation) -> Option<SwimAction> {
         let known = self.members.get(&node.node)?;
         if known.health != Health::Down || known.life != node.number {
             return None;
         }
         let src = *self.foca.identity();
-        // Nothing in the packet speaks of this node's own incarnation: it may be an old one.
+        // The receiver takes nothing about this node from the packet, so a stale `src_incarnation` is harmless.
         let header = Header { src, src_incarnation: 0, dst: node, message: Message::TurnUndead };
         let datagram = Packet { header, updates: None }.encode()?;
         Some(SwimAction::Send { to: node.node, datagram })
     }
 
-    /// Tells a node that is heard and suspected that it is, so that it denies it. The suspicion's own news may have
-    /// gone to everybody else, and its end is forgotten where the node that began it has begun another life since.
+    /// Tells a suspected node of the suspicion, so that it refutes it. The gossip may have reached every other node
+    /// instead, and the suspicion never expires if the node that raised it has since changed its own incarnation.
     fn tell_if_suspect(&self, node: Incarnation) -> Option<SwimAction> {
         let mut members = self.foca.iter_membership_state();
         let doubt = members.find(|member| *member.id() == node && member.state() == State::Suspect)?.clone();
         let header = Header {
             src: *self.foca.identity(),
-            // It may be an old one, as above.
+            // Possibly stale, as above.
             src_incarnation: 0,
             dst: node,
             message: Message::Gossip,
@@ -245,13 +248,13 @@ impl Swim {
         Some(SwimAction::Send { to: node.node, datagram })
     }
 
-    /// Time has passed: what is due.
+    /// Returns the actions that are due.
     pub fn tick(&mut self, now_ms: u64) -> Vec<SwimAction> {
         self.excuse(now_ms);
         let mut wishes = Wishes::default();
         let mut actions = Vec::new();
         while let Some(timer) = self.timers.first_entry().filter(|entry| entry.key().0 <= now_ms) {
-            // Its errors are about timers that came late, and it goes on after them.
+            // Errors concern late timers, from which `foca` recovers.
             let _ = self.foca.handle_timer(timer.remove(), &mut wishes);
             actions.extend(self.take(std::mem::take(&mut wishes), now_ms));
         }
@@ -263,20 +266,20 @@ impl Swim {
         actions
     }
 
-    /// When `tick` is to be called next.
+    /// The time at which `tick` must be called next.
     #[must_use]
     pub fn wake_ms(&self) -> u64 {
         self.timers.keys().next().map_or(self.call_ms, |(due_ms, _)| self.call_ms.min(*due_ms))
     }
 
-    /// The node stops: tells some others, who tell the rest.
+    /// Announces this node's shutdown to a few members, which gossip it.
     pub fn leave(&mut self, now_ms: u64) -> Vec<SwimAction> {
         let mut wishes = Wishes::default();
         let _ = self.foca.leave_cluster(&mut wishes);
         self.take(wishes, now_ms)
     }
 
-    /// How a member stands, and since when.
+    /// A member's health, and the time of its last change.
     #[must_use]
     pub fn health(&self, node: &NodeId) -> Option<(Health, u64)> {
         self.members.get(node).map(|known| (known.health, known.since_ms))
@@ -286,18 +289,18 @@ impl Swim {
         self.foca.identity().node
     }
 
-    /// Takes a life after this one if others know of it: this node began anew, and has forgotten it.
+    /// Moves past an incarnation of this node that others remember from before its restart.
     fn outlive(&mut self, known: Incarnation, wishes: &mut Wishes) {
         let own = *self.foca.identity();
         if known.number > own.number && known.is_plausible(own.number) {
             let next = Incarnation { node: own.node, number: known.number.saturating_add(1) };
-            // It fails only for the same identity.
+            // Fails only if the identity is unchanged.
             let _ = self.foca.change_identity(next, &mut *wishes);
             wishes.renewed = true;
         }
     }
 
-    /// Whether an update is about a member, in a life that can be.
+    /// Whether an update concerns a member and has a plausible incarnation.
     fn counts(&self, update: &Member<Incarnation>) -> bool {
         let life = update.id();
         if life.node == self.me() {
@@ -306,7 +309,7 @@ impl Swim {
         self.members.get(&life.node).is_some_and(|known| life.is_plausible(known.life))
     }
 
-    /// Calls some of those that are down.
+    /// Contacts a random sample of the members that are down.
     fn call(&mut self, wishes: &mut Wishes) {
         let down = self.members.iter().filter(|(_, known)| known.health == Health::Down);
         let lives = down.map(|(node, known)| Incarnation { node: *node, number: known.life });
@@ -315,7 +318,7 @@ impl Swim {
         }
     }
 
-    /// Who was stalled itself can't know who answered meanwhile: everything waits for as much longer.
+    /// Postpones all timers by the length of a local stall, during which replies may have been missed.
     fn excuse(&mut self, now_ms: u64) {
         let late_ms = now_ms.saturating_sub(self.wake_ms());
         if late_ms > self.config.direct_ms / 2 {
@@ -325,10 +328,11 @@ impl Swim {
         }
     }
 
-    /// Does what the protocol wants.
+    /// Schedules the timers and returns the packets that `foca` has produced.
     fn take(&mut self, mut wishes: Wishes, now_ms: u64) -> Vec<SwimAction> {
         if wishes.renewed {
-            // A new life is not lived before somebody answers, unless it is pushed: all that knows of it may be lost.
+            // Activate the new incarnation now. Otherwise it stays idle until a peer responds, and every packet that
+            // names it may be lost.
             let _ = self.foca.apply_many(std::iter::empty(), false, &mut wishes);
         }
         for (after, timer) in wishes.timers {
@@ -337,7 +341,7 @@ impl Swim {
             self.timers.insert((now_ms.saturating_add(after_ms), self.timers_made), timer);
         }
         if wishes.renewed {
-            // In a new life it is to be known soon.
+            // Announce the new incarnation soon.
             self.call_ms = self.call_ms.min(now_ms + self.config.gossip_ms);
         }
         let belongs = |(to, _): &(Incarnation, _)| self.members.contains_key(&to.node);
@@ -345,7 +349,7 @@ impl Swim {
         sends.map(|(to, datagram)| SwimAction::Send { to: to.node, datagram }).collect()
     }
 
-    /// Does what the protocol wants, and says who stands differently by now.
+    /// As `take`, and also reports the members whose health has changed.
     fn act(&mut self, wishes: Wishes, now_ms: u64) -> Vec<SwimAction> {
         let mut actions = self.take(wishes, now_ms);
         let mut found: BTreeMap<NodeId, Health> = BTreeMap::new();

@@ -1,6 +1,6 @@
-//! Logic: SWIM's packets, taken apart so that nothing in them is believed of who doesn't belong to the cluster.
+//! Logic: parses SWIM packets, so that anything about non-members can be filtered out.
 //!
-//! A packet is a header, and for most messages a count (two bytes, big endian) and as many updates on members.
+//! A packet is a header, followed for most messages by a two-byte big-endian count and that many member updates.
 
 use foca::{Header, Member, Message};
 use sustain_proto::NodeId;
@@ -8,16 +8,16 @@ use sustain_proto::NodeId;
 use super::config::PACKET_BYTES_MAX;
 use super::incarnation::Incarnation;
 
-/// What is wrong with a packet whoever looks at it.
+/// A defect of a packet that does not depend on the receiver's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// It is none, or too large.
+    /// The packet is malformed or too large.
     Strange,
-    /// It is not from the node that sent it, or not for the one that has it.
+    /// The packet's source is not its sender, or its destination is not its receiver.
     Impostor,
 }
 
-/// What is wrong with a packet that a node has sent to this one.
+/// Checks a packet that `from` sent to `me`.
 pub(crate) fn fault(me: NodeId, from: NodeId, bytes: &[u8]) -> Option<Fault> {
     match Packet::decode(bytes).filter(|_| bytes.len() <= PACKET_BYTES_MAX) {
         None => Some(Fault::Strange),
@@ -28,7 +28,7 @@ pub(crate) fn fault(me: NodeId, from: NodeId, bytes: &[u8]) -> Option<Fault> {
     }
 }
 
-/// A packet.
+/// A decoded packet.
 #[derive(Debug, Clone)]
 pub(crate) struct Packet {
     pub(crate) header: Header<Incarnation>,
@@ -36,7 +36,7 @@ pub(crate) struct Packet {
 }
 
 impl Packet {
-    /// Reads a packet; none if it isn't one to the last byte.
+    /// Decodes a packet. Returns `None` if it is malformed or has trailing bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (header, rest) = postcard::take_from_bytes::<Header<Incarnation>>(bytes).ok()?;
         let Some((count, mut rest)) = rest.split_first_chunk::<2>() else {
@@ -51,7 +51,7 @@ impl Packet {
         rest.is_empty().then_some(Self { header, updates: Some(updates) })
     }
 
-    /// The packet's bytes.
+    /// Encodes the packet.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = postcard::to_extend(&self.header, Vec::with_capacity(256)).ok()?;
         if let Some(updates) = &self.updates {
@@ -63,7 +63,7 @@ impl Packet {
         Some(bytes)
     }
 
-    /// The other node that the message is about, if it is about one.
+    /// The third node that an indirect probe involves.
     pub(crate) fn third(&self) -> Option<NodeId> {
         match &self.header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target.node),
@@ -94,7 +94,7 @@ mod tests {
             bytes.push(0);
             assert!(Packet::decode(&bytes).is_none());
             for end in 0..bytes.len() - 1 {
-                // What is cut off within the count or an update is none; a header alone is one.
+                // Truncation within the count or an update is an error, but a bare header is a valid packet.
                 assert!(Packet::decode(&bytes[..end]).is_none_or(|read| read.updates.is_none()));
             }
         }

@@ -1,4 +1,4 @@
-//! Logic: whom to ask for what next.
+//! Logic: chooses the next order and its peer.
 
 use std::collections::VecDeque;
 
@@ -7,20 +7,20 @@ use sustain_proto::{NodeId, Piece};
 
 use super::{Order, OrderId, PieceState, Placed, PlacedKind, Plan, Run, Stage, Step};
 
-/// What asking takes beside the bytes, when it is weighed whether to ask a second peer.
+/// The assumed overhead of a request, when deciding whether to ask a second peer.
 const ASKING_MS: f64 = 40.0;
 
-/// A list that has not come for so long is asked for elsewhere, too: the peer has read its pack meanwhile.
+/// A list that takes longer than this is also requested elsewhere. That is enough time for a peer to read its pack.
 const LATE_MS: f64 = 150.0;
 
-/// A second peer is asked if it would be done in less than one part in so many of the first one's time.
+/// A second peer is asked if it would be at least this many times faster than the first.
 const TIMES_QUICKER: f64 = 2.0;
 
-/// Peers that are asked at once for one group.
+/// Maximum peers asked for one group at once.
 const ASKED_MAX: u8 = 2;
 
 impl Plan {
-    /// What is to be done next, if there is anything.
+    /// Returns the next action, if any.
     pub(crate) fn next(&mut self, now_ms: u64) -> Option<Step> {
         if let Some(step) = self.steps.pop_front() {
             return Some(step);
@@ -30,7 +30,7 @@ impl Plan {
         }
         let mut idle: Vec<NodeId> =
             self.peers.keys().copied().filter(|id| self.may_ask(id, now_ms)).collect();
-        // The idlest first, and of those the quickest.
+        // Least loaded peers first, then the fastest.
         let key = |id: &NodeId| {
             let peer = &self.peers[id];
             (peer.orders, peer.rate.map_or(0, |rate| u64::MAX - rate as u64), *id)
@@ -54,7 +54,7 @@ impl Plan {
         })
     }
 
-    /// Whether to ask this peer for a piece. Who lied is asked only for what no other has.
+    /// Whether to ask this peer for a piece. A peer that sent corrupt data is asked only as a last resort.
     fn suits(&self, peer: &NodeId, state: &PieceState) -> bool {
         let fit = |peer: &NodeId| state.holders.get(peer).is_some_and(|holder| self.is_fit(peer, holder));
         let honest = |peer: &NodeId| self.peers.get(peer).is_some_and(|peer| !peer.lied);
@@ -65,7 +65,7 @@ impl Plan {
         self.begun.len() < self.limits.pieces
     }
 
-    /// Begins a piece that needs no list, and that somebody has.
+    /// Starts a piece that needs no list and has a source.
     fn open_single(&mut self) -> Option<Piece> {
         if !self.has_room() {
             return None;
@@ -80,11 +80,11 @@ impl Plan {
         Some(piece)
     }
 
-    /// Lists to ask this peer for: one order at a time.
+    /// Selects lists to request from this peer, one order at a time.
     fn lists(&mut self, peer: NodeId) -> Option<PlacedKind> {
         let known = self.peers.get(&peer)?;
         let mut room = self.limits.pieces.saturating_sub(self.begun.len());
-        // Room comes piece by piece, and a request for each would be many.
+        // Slots become free one piece at a time. Wait for several, to avoid many small requests.
         let is_little = room < self.waiting.len().min(self.limits.pieces / 4);
         if known.lists > 0 || room == 0 || (is_little && !self.orders.is_empty()) {
             return None;
@@ -118,7 +118,7 @@ impl Plan {
         Some(PlacedKind::Lists(pieces))
     }
 
-    /// Lists that another peer is asked for and does not send.
+    /// Selects lists that are overdue from another peer.
     fn owed_lists(&self, peer: NodeId, now_ms: u64) -> Option<PlacedKind> {
         let is_late = |placed: &&Placed| {
             placed.peer != peer && now_ms.saturating_sub(placed.moved_ms) as f64 >= LATE_MS
@@ -138,13 +138,13 @@ impl Plan {
         None
     }
 
-    /// How many peers are asked for the list of a piece.
+    /// The number of orders that request the list of a piece.
     pub(super) fn lists_asked(&self, piece: &Piece) -> usize {
         let has = |kind: &PlacedKind| matches!(kind, PlacedKind::Lists(pieces) if pieces.contains(piece));
         self.orders.values().filter(|placed| has(&placed.kind)).count()
     }
 
-    /// Groups that nobody is asked for, of the pieces begun first.
+    /// Selects unrequested groups, from the oldest started pieces first.
     fn groups(&mut self, peer: NodeId) -> Option<PlacedKind> {
         let wanted = self.peers.get(&peer)?.groups(self.limits.groups);
         let mut taken = VecDeque::new();
@@ -170,8 +170,8 @@ impl Plan {
         (!taken.is_empty()).then_some(PlacedKind::Groups(taken))
     }
 
-    /// Whether to wait until there is more for this peer: groups become free piece by piece, and many small orders
-    /// would cost a round trip each.
+    /// Whether to wait until more groups are available for this peer. They become available one piece at a time, and
+    /// each small order costs a round trip.
     fn is_held_back(&self, peer: &NodeId) -> bool {
         self.peers.get(peer).is_some_and(|known| {
             let wanted = known.groups(self.limits.groups);
@@ -179,7 +179,8 @@ impl Plan {
         })
     }
 
-    /// Whether more groups become free without an order's failing: in a moment or, for a peer that is busy, later.
+    /// Whether more groups will become available without an order failing: imminently or, for a busy peer,
+    /// eventually.
     fn is_more_coming(&self, is_busy: bool) -> bool {
         let is_coming = |piece: &Piece| {
             self.pieces.get(piece).is_some_and(|state| match state.stage {
@@ -191,14 +192,15 @@ impl Plan {
         (is_busy && !self.waiting.is_empty()) || self.begun.iter().any(is_coming)
     }
 
-    /// Groups that nobody is asked for and that this peer has.
+    /// The number of unrequested groups that this peer can supply.
     fn free_for(&self, peer: &NodeId) -> usize {
         let states = self.begun.iter().filter_map(|piece| self.pieces.get(piece));
         let states = states.filter(|state| !state.free.is_empty() && self.suits(peer, state));
         states.flat_map(|state| &state.free).map(ExactSizeIterator::len).sum()
     }
 
-    /// What another peer owes and this one would send much sooner: the later half of its order that takes longest.
+    /// Selects groups that are outstanding at another peer and that this one would deliver much sooner: the second
+    /// half of the slowest order.
     fn owed(&self, peer: NodeId, now_ms: u64) -> Option<PlacedKind> {
         let quick = self.peers.get(&peer)?;
         let mut best: Option<(f64, Vec<(Piece, usize)>)> = None;
@@ -223,17 +225,17 @@ impl Plan {
         best.map(|(_, groups)| PlacedKind::Groups(groups.into()))
     }
 
-    /// How long what an order still owes is expected to take.
+    /// The expected remaining time of an order.
     fn takes_ms(&self, placed: &Placed, now_ms: u64) -> f64 {
         let idle_ms = now_ms.saturating_sub(placed.moved_ms) as f64;
         let owes = |placed: &Placed| match &placed.kind {
             PlacedKind::Groups(left) => left.len() as u64 * GROUP_BYTES,
             PlacedKind::Lists(_) => 0,
         };
-        // Its orders share what it can send.
+        // A peer's orders share its bandwidth.
         let all: u64 = self.orders.values().filter(|other| other.peer == placed.peer).map(owes).sum();
         let known = self.peers.get(&placed.peer).and_then(|peer| peer.needs_ms(all));
-        // Who sends nothing may go on like that for as long again.
+        // Assume that a silent peer stays silent for as long again.
         known.unwrap_or(0.0).max(idle_ms)
     }
 

@@ -1,11 +1,11 @@
-//! Logic: how orders end, well or badly, and what becomes of what they still owed.
+//! Logic: ends orders, and returns their outstanding groups to the plan.
 
 use sustain_proto::{NodeId, Piece};
 
 use super::{OrderId, PieceState, Placed, PlacedKind, Plan, Stage, Step};
 
 impl Plan {
-    /// The peer has no such piece, or its own is damaged.
+    /// Records that the peer lacks the piece, or that its copy is damaged.
     pub(crate) fn absent(&mut self, id: OrderId, piece: Piece) {
         let Some(placed) = self.orders.get_mut(&id) else { return };
         placed.answered = true;
@@ -28,7 +28,7 @@ impl Plan {
         self.wait_again(piece);
     }
 
-    /// A piece whose list nobody is asked for any more waits again.
+    /// Returns a piece to the queue if no order requests its list any more.
     fn wait_again(&mut self, piece: Piece) {
         if self.lists_asked(&piece) > 0 {
             return;
@@ -40,8 +40,8 @@ impl Plan {
         }
     }
 
-    /// The next list of an order came, and it is the right one. True if it is the first: what is here of the piece is
-    /// to be looked at then.
+    /// Records that the next list of an order arrived and was verified. Returns true for the first copy of the list,
+    /// in which case the driver must open the piece.
     pub(crate) fn listed(&mut self, id: OrderId, piece: Piece, now_ms: u64) -> bool {
         let Some(placed) = self.orders.get_mut(&id) else { return false };
         placed.answered = true;
@@ -63,7 +63,8 @@ impl Plan {
         state.map(|state| state.stage = Stage::Opening).is_some()
     }
 
-    /// An order ended: all of it came, or it broke off, stalled or was refused. What it still owed is asked for again.
+    /// Records that an order completed, failed, stalled or was refused. Its outstanding groups will be requested
+    /// again.
     pub(crate) fn ended(&mut self, id: OrderId, now_ms: u64) {
         let Some(placed) = self.orders.remove(&id) else { return };
         let Placed { peer, begun_ms, bytes, moved_ms, answered, kind } = placed;
@@ -77,7 +78,7 @@ impl Plan {
         state.orders -= 1;
         state.lists -= usize::from(is_lists);
         if !is_lists {
-            // What was cut short says how quick it was up to then.
+            // For an interrupted order, measure only up to its last progress.
             let until_ms = if first.is_some() { moved_ms } else { now_ms };
             state.measure(begun_ms, bytes, until_ms);
         }
@@ -89,7 +90,7 @@ impl Plan {
         }
     }
 
-    /// The peer sent something else than this piece. It is asked for nothing any more that others have.
+    /// Records that the peer sent corrupt data for a piece. It is no longer asked for anything that others have.
     pub(crate) fn lied(&mut self, peer: NodeId, piece: Piece) {
         self.peers.entry(peer).or_default().lied = true;
         if let Some(state) = self.pieces.get_mut(&piece) {
@@ -100,7 +101,7 @@ impl Plan {
         orders.into_iter().for_each(|id| self.cancel(id));
     }
 
-    /// Cancels orders of which everything came by others.
+    /// Cancels orders whose groups have all arrived from other peers.
     pub(super) fn cancel_unneeded(&mut self) {
         let is_here = |(piece, group): &(Piece, usize)| {
             self.pieces.get(piece).is_none_or(|state| state.here.get(*group).copied().unwrap_or(true))
@@ -114,7 +115,7 @@ impl Plan {
         orders.into_iter().for_each(|id| self.cancel(id));
     }
 
-    /// Ends an order from this side, which is nobody's fault.
+    /// Cancels an order without penalising the peer.
     fn cancel(&mut self, id: OrderId) {
         let Some(placed) = self.orders.remove(&id) else { return };
         let is_lists = matches!(placed.kind, PlacedKind::Lists(_));
@@ -147,7 +148,7 @@ impl Plan {
 }
 
 impl PieceState {
-    /// Groups that an order does not wait for any more.
+    /// Releases groups that an order no longer waits for.
     pub(super) fn release(&mut self, groups: impl Iterator<Item = usize>) {
         for group in groups {
             self.asked[group] = self.asked[group].saturating_sub(1);

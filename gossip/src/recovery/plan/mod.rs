@@ -1,11 +1,13 @@
-//! Logic: which groups of which pieces are asked of which peer next, and when gathering is hopeless.
+//! Logic: schedules the download of complete packs. Decides which groups to request from which peer, and when to give
+//! up.
 //!
 //! ```text
-//! waiting ──list asked──▶ listing ──list──▶ opening ──what is here already──▶ open ──all groups──▶ whole ──▶ kept
-//!    └──of one group: no list───────────────────▲
+//! waiting ──list requested──▶ listing ──list──▶ opening ──local groups known──▶ open ──all groups──▶ complete ──▶ stored
+//!    └──single group: no list needed────────────────▲
 //! ```
-//! Each peer has a few orders under way, each as large as it serves in a moment. When nothing is left to ask for, what
-//! slow peers still owe is asked of quick ones, too, and who comes second is told to stop.
+//! An *order* is one request to one peer. Each peer has a few orders in progress, each sized to take it a fraction of
+//! a second. When nothing else is left to request, the outstanding groups of slow peers are also requested from fast
+//! peers, and the slower request is cancelled.
 
 mod choice;
 mod ending;
@@ -23,72 +25,72 @@ use sustain_proto::{NodeId, Piece, group_count};
 pub(crate) use crate::transfer::download::OrderId;
 use peer::PeerState;
 
-/// How much may be under way at once.
+/// Limits on concurrent work.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PlanLimits {
-    /// Orders at one peer.
+    /// Orders per peer.
     pub(crate) orders: usize,
-    /// Pieces that are begun and not yet kept.
+    /// Pieces that are started but not yet stored.
     pub(crate) pieces: usize,
-    /// Groups in one order.
+    /// Groups per order.
     pub(crate) groups: usize,
-    /// Ranges in one order.
+    /// Ranges per order.
     pub(crate) ranges: usize,
-    /// Groups of the pieces in one order of lists.
+    /// Groups covered by one order for lists.
     pub(crate) listed_groups: usize,
-    /// Pieces in one order of lists.
+    /// Pieces per order for lists.
     pub(crate) listed_pieces: usize,
-    /// Orders in which nothing came of a piece, until the peer is not asked for it any more; twice as many of them in a
-    /// row, until it is asked for nothing any more.
+    /// After this many fruitless orders for a piece, a peer is no longer asked for it. After twice as many in a row,
+    /// it is no longer asked for anything.
     pub(crate) tries: u32,
 }
 
-/// Groups of one piece that follow one another.
+/// Consecutive groups of one piece.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) piece: Piece,
     pub(crate) groups: Range<usize>,
 }
 
-/// What a peer is asked for.
+/// A request to one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// The lists of these pieces' groups.
+    /// The group lists of these pieces.
     Lists(Vec<Piece>),
     /// These groups, in this order.
     Groups(Vec<Run>),
 }
 
-/// What is to be done now.
+/// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// See what is here of this piece, which needs no list.
+    /// Open this piece, which needs no list, and report which groups are present.
     Open(Piece),
-    /// Ask a peer.
+    /// Send an order to a peer.
     Ask(OrderId, NodeId, Order),
-    /// What this order still waits for is not needed any more.
+    /// Cancel an order whose remaining data is no longer needed.
     Cancel(OrderId),
 }
 
-/// How things stand.
+/// The overall state of a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Something is under way, or can be.
+    /// Work is in progress, or can start.
     Going,
-    /// Every piece is here.
+    /// Every piece is stored.
     Finished,
     /// Nothing more can be fetched from the peers known so far.
     Stuck(Stuck),
 }
 
-/// What can't be had.
+/// The pieces that are unavailable, by cause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Stuck {
     /// Pieces that no peer has.
     pub(crate) missing: Vec<Piece>,
     /// Pieces whose holders failed too often.
     pub(crate) unreachable: Vec<Piece>,
-    /// Pieces of which every holder sends wrong bytes, or says that its own are damaged.
+    /// Pieces for which every holder sends corrupt data or reports its copy as damaged.
     pub(crate) damaged: Vec<Piece>,
 }
 
@@ -102,11 +104,11 @@ enum Stage {
     Kept,
 }
 
-/// What became of asking one peer for one piece.
+/// The history of requests to one peer for one piece.
 #[derive(Debug, Clone, Copy, Default)]
 struct Holder {
     tries: u32,
-    /// It sent something else, or lost what it said that it has.
+    /// The peer sent corrupt data, or no longer has the piece.
     unfit: bool,
 }
 
@@ -115,11 +117,11 @@ struct PieceState {
     bytes: u64,
     stage: Stage,
     holders: BTreeMap<NodeId, Holder>,
-    /// Whether each group is here.
+    /// Whether each group is present.
     here: Vec<bool>,
-    /// How many orders each group is in.
+    /// The number of orders that include each group.
     asked: Vec<u8>,
-    /// Groups that are neither here nor asked for, in ascending order.
+    /// Groups that are neither present nor requested, in ascending order.
     free: VecDeque<Range<usize>>,
     left: usize,
 }
@@ -142,15 +144,15 @@ impl PieceState {
     }
 }
 
-/// An order under way.
+/// An order in progress.
 #[derive(Debug)]
 struct Placed {
     peer: NodeId,
     begun_ms: u64,
-    /// When something of it came last, or it was placed.
+    /// The time of the order's last progress, or of its start.
     moved_ms: u64,
     bytes: u64,
-    /// Whether there was any answer.
+    /// Whether the peer has responded at all.
     answered: bool,
     kind: PlacedKind,
 }
@@ -158,20 +160,20 @@ struct Placed {
 #[derive(Debug)]
 enum PlacedKind {
     Lists(Vec<Piece>),
-    /// What has not come, in the order in which it comes.
+    /// The outstanding groups, in order of arrival.
     Groups(VecDeque<(Piece, usize)>),
 }
 
-/// The state of one gathering.
+/// The download plan of one gather.
 #[derive(Debug)]
 pub(crate) struct Plan {
     limits: PlanLimits,
     pieces: BTreeMap<Piece, PieceState>,
-    /// Those that wait, the rarest first, and of these the smallest.
+    /// Pieces not yet started: rarest first, then smallest.
     waiting: VecDeque<Piece>,
-    /// Those that are begun and not kept, in the order in which they were begun.
+    /// Pieces that are started but not yet stored, in start order.
     begun: Vec<Piece>,
-    /// How many are not kept.
+    /// The number of pieces not yet stored.
     unfinished: usize,
     came_bytes: u64,
     peers: BTreeMap<NodeId, PeerState>,
@@ -199,7 +201,7 @@ impl Plan {
         }
     }
 
-    /// A peer says that it has these pieces. Those that nobody wants are passed over.
+    /// Records that a peer has these pieces. Unwanted pieces are ignored.
     pub(crate) fn holds(&mut self, peer: NodeId, pieces: impl IntoIterator<Item = Piece>) {
         self.peers.entry(peer).or_default();
         for piece in pieces {
@@ -207,13 +209,13 @@ impl Plan {
                 state.holders.entry(peer).or_default();
             }
         }
-        // Of equally rare ones the smallest: a snapshot's indexes are in its last pack, which is seldom full, and with
-        // them what comes can be read at once.
+        // Among equally rare pieces, prefer the smallest. A snapshot's indexes are in its last pack, which is seldom
+        // full, and they allow reading data as it arrives.
         let key = |piece: &Piece| self.pieces.get(piece).map(|state| (state.holders.len(), state.bytes));
         self.waiting.make_contiguous().sort_by_key(|piece| (key(piece), *piece));
     }
 
-    /// What is here of a piece, whose list is known. True if that is all of it.
+    /// Records which groups of a piece are already present. Returns true if the piece is complete.
     pub(crate) fn opened(&mut self, piece: Piece, here: Vec<bool>) -> bool {
         let Some(state) = self.pieces.get_mut(&piece) else { return false };
         state.left = here.iter().filter(|here| !**here).count();
@@ -230,7 +232,7 @@ impl Plan {
         state.left == 0
     }
 
-    /// The next group of an order came, and it is the right one. Its piece, if that is now whole.
+    /// Records that the next group of an order arrived and was verified. Returns its piece if that is now complete.
     pub(crate) fn came(&mut self, id: OrderId, bytes: u64, now_ms: u64) -> Option<Piece> {
         let placed = self.orders.get_mut(&id)?;
         placed.moved_ms = now_ms;
@@ -258,12 +260,12 @@ impl Plan {
         whole.then_some(piece)
     }
 
-    /// Bytes of all groups that came, each counted once.
+    /// Total bytes of the received groups, without duplicates.
     pub(crate) fn came_bytes(&self) -> u64 {
         self.came_bytes
     }
 
-    /// A piece that is whole is kept for good.
+    /// Records that a complete piece is durably stored.
     pub(crate) fn kept(&mut self, piece: Piece) {
         if let Some(state) = self.pieces.get_mut(&piece) {
             if state.stage != Stage::Kept {
@@ -274,7 +276,7 @@ impl Plan {
         self.begun.retain(|begun| *begun != piece);
     }
 
-    /// How things stand. `Stuck` is final only when no more peers will say what they hold.
+    /// The overall state. `Stuck` is final only once no more peers will report their holdings.
     pub(crate) fn verdict(&self) -> Verdict {
         if self.unfinished == 0 {
             return Verdict::Finished;
@@ -293,12 +295,12 @@ impl Plan {
         Verdict::Stuck(stuck)
     }
 
-    /// Peers that sent something else than they were asked for.
+    /// The peers that sent corrupt data.
     pub(crate) fn liars(&self) -> BTreeSet<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.lied).map(|(id, _)| *id).collect()
     }
 
-    /// Whether somebody may still be asked for it, be it later.
+    /// Whether some peer can still be asked for the piece, now or later.
     fn has_source(&self, state: &PieceState) -> bool {
         state.holders.iter().any(|(peer, holder)| self.is_fit(peer, holder))
     }

@@ -1,68 +1,68 @@
-//! Logic: what one peer has shown so far of its speed and manners.
+//! Logic: the measured speed and reliability of one peer.
 
 use sustain_proto::limits::GROUP_BYTES;
 
-/// How long an order is to take a peer: long enough that the next one is there before it is done with this one, and
-/// short enough that what a peer owes that turns slow is little.
+/// Target duration of an order. It is long enough that the next order arrives before this one ends, and short enough
+/// that little is outstanding if the peer slows down.
 const ORDER_MS: f64 = 300.0;
 
-/// Groups of an order to a peer whose speed is not known.
+/// Groups per order while the peer's speed is unknown.
 const FIRST_GROUPS: usize = 4;
 
-/// Fewer bytes say nothing of a peer's speed, unless they take long.
+/// Minimum bytes for a speed sample, unless they take at least [`MEASURED_MS`].
 const MEASURED_BYTES: u64 = 256 << 10;
 
 /// See [`MEASURED_BYTES`].
 const MEASURED_MS: u64 = 50;
 
-/// Pause after the first failure of a row; doubled after each further one.
+/// Delay after a first failure. It doubles with each consecutive failure.
 const PAUSE_MS: u64 = 100;
 
-/// Longest pause.
+/// Maximum delay after a failure.
 const PAUSE_MS_MAX: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct PeerState {
-    /// Orders under way.
+    /// Orders in progress.
     pub(super) orders: usize,
-    /// Of those, orders of lists.
+    /// How many of those request lists.
     pub(super) lists: usize,
-    /// It sent something else than it was asked for.
+    /// Whether the peer has sent corrupt data.
     pub(super) lied: bool,
-    /// Orders in a row in which nothing came.
+    /// Consecutive fruitless orders.
     pub(super) failures: u32,
-    /// It is not asked before this time.
+    /// The earliest time for the next order.
     pub(super) pause_until_ms: u64,
-    /// Bytes a millisecond, if that is known.
+    /// The estimated speed, in bytes per millisecond.
     pub(super) rate: Option<f64>,
-    /// What orders yielded that were too small to say anything by themselves, and the time that they took.
+    /// Accumulated bytes and time of orders that were too small for a sample.
     measured_bytes: u64,
     measured_ms: u64,
-    /// When its last order ended.
+    /// The time at which the last order ended.
     ended_ms: u64,
 }
 
 impl PeerState {
-    /// Something came.
+    /// Records progress.
     pub(super) fn moved(&mut self) {
         self.failures = 0;
     }
 
-    /// Nothing came of an order.
+    /// Records a fruitless order.
     pub(super) fn failed(&mut self, now_ms: u64) {
         let pause_ms = PAUSE_MS.saturating_mul(1 << self.failures.min(16)).min(PAUSE_MS_MAX);
         self.failures = self.failures.saturating_add(1);
         self.pause_until_ms = now_ms.saturating_add(pause_ms);
     }
 
-    /// An order of groups ended that was placed at this time, after so many bytes.
+    /// Updates the speed estimate when an order for groups ends.
     pub(super) fn measure(&mut self, begun_ms: u64, bytes: u64, now_ms: u64) {
-        // Before that it was busy with the one before.
+        // Until then, the peer was busy with the previous order.
         let took_ms = now_ms.saturating_sub(begun_ms.max(self.ended_ms));
         self.ended_ms = now_ms;
         self.measured_bytes += bytes;
         self.measured_ms += took_ms;
-        // What is little says more of the way there and back than of the peer's speed.
+        // Small transfers measure latency rather than speed.
         if self.measured_bytes >= MEASURED_BYTES
             || (self.measured_bytes > 0 && self.measured_ms >= MEASURED_MS)
         {
@@ -72,18 +72,18 @@ impl PeerState {
         }
     }
 
-    /// How many groups its next order should have, of at most so many.
+    /// The number of groups for the next order.
     pub(super) fn groups(&self, groups_max: usize) -> usize {
         let Some(rate) = self.rate else { return FIRST_GROUPS.min(groups_max) };
         ((rate * ORDER_MS) as u64 / GROUP_BYTES).clamp(1, groups_max as u64) as usize
     }
 
-    /// How many orders it may have at once, of at most so many: one until its speed is known.
+    /// The allowed number of concurrent orders: one until the speed is known.
     pub(super) fn orders(&self, orders_max: usize) -> usize {
         if self.rate.is_some() { orders_max } else { 1 }
     }
 
-    /// How long it takes for so many bytes, if that is known.
+    /// The estimated time for `bytes`, if the speed is known.
     pub(super) fn needs_ms(&self, bytes: u64) -> Option<f64> {
         self.rate.map(|rate| bytes as f64 / rate.max(0.001))
     }

@@ -1,4 +1,4 @@
-//! Logic: a gathering from peers that exist in virtual time only, each with its own speed, delay and vices.
+//! Logic: runs a plan in virtual time against simulated peers, each with its own speed, latency and faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,20 +19,20 @@ pub(super) const LIMITS: PlanLimits = PlanLimits {
     tries: 3,
 };
 
-/// After so long without a byte an order is given up.
+/// An order is abandoned after this long without data.
 const STALL_MS: u64 = 3_000;
 
-/// What a peer is like.
+/// A simulated peer.
 #[derive(Debug, Clone)]
 pub(super) struct Peer {
     pub(super) pieces: BTreeSet<Piece>,
     pub(super) bytes_per_ms: f64,
     pub(super) delay_ms: u64,
-    /// From then on it sends nothing and does not say so.
+    /// From this time, the peer silently sends nothing.
     pub(super) freezes_ms: Option<u64>,
-    /// From then on every order fails at once.
+    /// From this time, every order fails immediately.
     pub(super) dies_ms: Option<u64>,
-    /// One group in so many is wrong.
+    /// One in this many groups is corrupt.
     pub(super) lies: Option<u32>,
 }
 
@@ -63,12 +63,12 @@ enum Happening {
     Tick,
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) verdict: Verdict,
     pub(super) took_ms: u64,
-    /// Bytes that came, those for nothing included.
+    /// Bytes received, including duplicates.
     pub(super) bytes: u64,
     pub(super) orders: usize,
     pub(super) liars: BTreeSet<NodeId>,
@@ -78,7 +78,7 @@ pub(super) struct Simulation {
     plan: Plan,
     sizes: BTreeMap<Piece, u64>,
     peers: BTreeMap<NodeId, Peer>,
-    /// When each peer is done with what it has to send.
+    /// The time at which each peer finishes its queued data.
     busy_until: BTreeMap<NodeId, f64>,
     queue: BTreeMap<(u64, u64), Happening>,
     queued_ever: u64,
@@ -134,7 +134,7 @@ impl Simulation {
         self.outcome
     }
 
-    /// What holds at every moment.
+    /// Checks the invariants.
     fn check(&self) {
         let mut orders: BTreeMap<NodeId, usize> = BTreeMap::new();
         for placed in self.plan.orders.values() {

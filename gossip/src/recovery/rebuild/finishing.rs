@@ -1,5 +1,4 @@
-//! The end of a pack that is rebuilt: of enough fragments it is made, and what was still on its way for it is not
-//! needed.
+//! Finishes packs that have enough fragments, and cancels their remaining transfers.
 
 use sustain_proto::{PackId, PackRef};
 use sustain_store::{FragmentError, PackBuilder, error_chain};
@@ -20,7 +19,7 @@ impl Rebuilding<'_> {
         self.finish_next();
     }
 
-    /// Ends the packs that are whole, all together; those that become whole meanwhile are next.
+    /// Finishes the ready packs in one batch. Packs that become ready in the meantime form the next batch.
     fn finish_next(&mut self) {
         if self.finishing >= limits::KEPT_AT_ONCE || self.whole.is_empty() {
             return;
@@ -56,7 +55,7 @@ impl Rebuilding<'_> {
                 self.report.packs_rebuilt += 1;
                 self.progress.advance(work.pack_bytes);
             }
-            // One that was held could not be read: others make up for it.
+            // A locally stored fragment could not be read. Fetch one more.
             Err(FragmentError::Incomplete { .. }) => {
                 let Some(work) = self.schedule.works.get_mut(&pack) else { return Ok(()) };
                 work.is_finishing = false;

@@ -1,28 +1,28 @@
-//! Logic: which fragments of a pack are fetched from which peers, so that all of them are done at about the same time.
+//! Logic: assigns the fragments of a pack to peers, so that all transfers finish at about the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::NodeId;
 
-/// Who holds each fragment.
+/// The holders of each fragment.
 pub(crate) type Holders = BTreeMap<u8, BTreeSet<NodeId>>;
 
-/// What a peer of which nothing is known is taken to send. A guess: a home connection's uplink.
+/// The assumed speed of an unmeasured peer, in bytes per millisecond. A guess, based on a residential uplink.
 const RATE_UNKNOWN: f64 = 2_000.0;
-/// Transfers that broke off, one after the other, after which a peer is asked for nothing any more.
+/// Consecutive failed transfers after which a peer is no longer used.
 const FAILURES_MAX: u32 = 2;
 
 #[derive(Debug, Clone, Default)]
 struct Lane {
-    /// Bytes that it was asked for and that have not come.
+    /// Bytes requested but not yet received.
     owed: u64,
-    /// Bytes a millisecond.
+    /// The estimated speed, in bytes per millisecond.
     rate: Option<f64>,
     failures: u32,
     lied: bool,
 }
 
-/// What is known of the peers.
+/// The load, speed and reliability of all peers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Lanes {
     peers: BTreeMap<NodeId, Lane>,
@@ -33,35 +33,35 @@ impl Lanes {
         self.peers.entry(peer).or_default()
     }
 
-    /// Whether a peer is asked for anything.
+    /// Whether a peer may still be used.
     pub(crate) fn is_fit(&self, peer: &NodeId) -> bool {
         self.peers.get(peer).is_none_or(|lane| !lane.lied && lane.failures < FAILURES_MAX)
     }
 
-    /// A peer is asked for so many bytes.
+    /// Records a request for `bytes`.
     pub(crate) fn asked(&mut self, peer: NodeId, bytes: u64) {
         self.lane(peer).owed += bytes;
     }
 
-    /// So many bytes came.
+    /// Records that `bytes` arrived.
     pub(crate) fn came(&mut self, peer: NodeId, bytes: u64) {
         let lane = self.lane(peer);
         lane.owed = lane.owed.saturating_sub(bytes);
         lane.failures = 0;
     }
 
-    /// It owes so many bytes no more.
+    /// Records that `bytes` are no longer expected.
     pub(crate) fn released(&mut self, peer: NodeId, bytes: u64) {
         let lane = self.lane(peer);
         lane.owed = lane.owed.saturating_sub(bytes);
     }
 
-    /// So many bytes took so long.
+    /// Updates the speed estimate with one transfer.
     pub(crate) fn measured(&mut self, peer: NodeId, bytes: u64, took_ms: u64) {
         if bytes > 0 {
             let rate = bytes as f64 / took_ms.max(1) as f64;
             let lane = self.lane(peer);
-            // Half of it is the last one: a peer that becomes busy is soon not the quickest any more.
+            // The newest sample has half the weight, so that a peer that becomes busy soon loses its rank.
             lane.rate = Some(lane.rate.map_or(rate, |before| (before + rate) / 2.0));
         }
     }
@@ -78,23 +78,22 @@ impl Lanes {
         self.peers.iter().filter(|(_, lane)| lane.lied).map(|(peer, _)| *peer).collect()
     }
 
-    /// Bytes a millisecond of the quickest peer that was measured.
+    /// The speed of the fastest measured peer, in bytes per millisecond.
     pub(crate) fn quickest(&self) -> Option<f64> {
         self.peers.values().filter_map(|lane| lane.rate).reduce(f64::max)
     }
 
-    /// When a peer would be done with so many bytes more, in milliseconds.
+    /// The estimated milliseconds until a peer would finish `bytes` in addition to its current load.
     pub(crate) fn done_ms(&self, peer: &NodeId, bytes: u64) -> f64 {
-        // Who was never asked may be as quick as the quickest.
+        // Assume that an unmeasured peer is as fast as the fastest.
         let unknown = self.quickest().unwrap_or(RATE_UNKNOWN);
         let lane = self.peers.get(peer);
         let owed = lane.map_or(0, |lane| lane.owed);
         (owed + bytes) as f64 / lane.and_then(|lane| lane.rate).unwrap_or(unknown).max(0.001)
     }
 
-    /// So many fragments of a pack, each of a peer that has it and is fit, the ones that would be done first; fewer
-    /// where there are not so many. Those that are left out are not among them, and no peer for a fragment that it
-    /// failed at.
+    /// Chooses up to `count` fragments of a pack, each with the usable holder that would finish it first. Skips the
+    /// fragments for which `without` is true, and the pairs of fragment and peer for which `failed` is true.
     pub(crate) fn choose(
         &self,
         holders: &Holders,
@@ -110,7 +109,7 @@ impl Lanes {
         }
         best.sort_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
         let mut taken = BTreeSet::new();
-        // Each of another peer, as far as there are so many: one that holds several would be waited for.
+        // Prefer distinct peers, because a peer with several fragments would be the bottleneck.
         let (first, second): (Vec<_>, Vec<_>) = best.into_iter().partition(|(.., peer)| taken.insert(*peer));
         first.into_iter().chain(second).take(count).map(|(_, index, peer)| (index, peer)).collect()
     }

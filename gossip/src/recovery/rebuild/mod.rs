@@ -1,11 +1,11 @@
-//! Rebuilds packs that nobody has whole, of any `needed` of their fragments, from the peers that give them soonest.
+//! Rebuilds packs that no peer has complete, from whichever `needed` fragments arrive soonest.
 //!
 //! ```text
-//! who has which fragments ─▶ sheets ─▶ fragments, each from another peer ─▶ packs, compared with their ids
-//!                                          └ slow, gone, false: another fragment instead
+//! locate fragments ─▶ fragment manifests ─▶ fragments, from distinct peers ─▶ packs, verified by id
+//!                                              └ slow, gone or corrupt: fetch another fragment
 //! ```
-//! Each group is compared with its fragment's id before it counts, and each extent is decoded as soon as enough of it
-//! is here. What came stays: who rebuilds the pack later goes on from there.
+//! Each group is verified against its fragment's id, and each extent is decoded as soon as enough of it has arrived.
+//! Received data is kept, so a later attempt resumes from it.
 
 mod finishing;
 pub(crate) mod lanes;
@@ -35,7 +35,7 @@ use schedule::{Order, Schedule, Short};
 use survey::{SheetCheck, Source, Survey};
 use work::Work;
 
-/// How often to look for slow peers, and whether to stop.
+/// Interval between checks for slow peers and for cancellation.
 const LOOK: Duration = Duration::from_millis(schedule::LOOK_MS);
 
 struct Rebuilding<'a> {
@@ -48,11 +48,11 @@ struct Rebuilding<'a> {
     schedule: Schedule,
     waiting: VecDeque<(PackRef, Source)>,
     makings: BTreeMap<PackId, Arc<Making>>,
-    /// Packs of which enough is here, until they are ended together; and how often that is being done now.
+    /// Packs with enough fragments that wait to be finished in a batch, and the number of batches in progress.
     whole: Vec<Arc<Making>>,
     finishing: usize,
     rounds: BTreeMap<u64, AbortHandle>,
-    /// Packs whose sheet made another pack.
+    /// Packs whose fragment manifest produced the wrong pack.
     false_sheets: Vec<(PackRef, SheetCheck)>,
     told: mpsc::Sender<Told>,
     inbox: mpsc::Receiver<Told>,
@@ -60,7 +60,7 @@ struct Rebuilding<'a> {
     started: Instant,
 }
 
-/// Rebuilds these packs, of what peers have told by the time that those of the search's ring have.
+/// Rebuilds packs from the fragments that peers have reported once the search's scope has responded.
 pub(crate) async fn rebuild(
     transfers: &Arc<Transfers>,
     search: &mut Search,
@@ -113,7 +113,7 @@ impl Rebuilding<'_> {
             }
             self.waiting = sources.into_iter().filter_map(|(pack, s)| Some((*left.get(&pack)?, s))).collect();
             self.run().await?;
-            // Again with other sheets, if there are any.
+            // Retry with other fragment manifests, if there are any.
             left.clear();
             for (pack, check) in std::mem::take(&mut self.false_sheets) {
                 tried.entry(pack.id).or_default().insert(check);
@@ -123,8 +123,8 @@ impl Rebuilding<'_> {
         Ok(())
     }
 
-    /// Waits for what still writes to unfinished packs: a fragment has one receiver at a time, and the next attempt
-    /// would take it for one that can't be had.
+    /// Waits for writers of unfinished packs. A fragment has one receiver at a time, so the next attempt would
+    /// otherwise consider it unavailable.
     async fn let_go(mut self) {
         self.inbox.close();
         self.tasks.shutdown().await;
@@ -168,7 +168,7 @@ impl Rebuilding<'_> {
         }
     }
 
-    /// Begins packs, as many as there is room for.
+    /// Starts as many packs as the limits allow.
     async fn begin(&mut self) -> Result<(), GatherError> {
         if !self.schedule.wants_packs() {
             return Ok(());
@@ -203,7 +203,7 @@ impl Rebuilding<'_> {
         GatherError::Store { id: self.id, action: "rebuild a pack", source: Box::new(error), kind }
     }
 
-    /// Asks for what is lacking.
+    /// Requests the missing fragments.
     fn place(&mut self) -> Result<(), GatherError> {
         let orders = self.schedule.place(self.now_ms());
         let orders =

@@ -1,4 +1,4 @@
-//! One round at one peer: lists of the groups of some fragments, and then what is missing of each.
+//! One round at one peer: fetches the group lists of some fragments, then their missing groups.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::download::{Downloader, Event, Target, Wanted};
 
-/// A pack that is being made.
+/// A pack that is being rebuilt.
 pub(super) struct Making {
     pub(super) sheet: Sheet,
     pub(super) check: SheetCheck,
     pub(super) builder: Arc<PackBuilder>,
 }
 
-/// A fragment of it that is fetched.
+/// One fragment to fetch.
 #[derive(Clone)]
 pub(super) struct Job {
     pub(super) making: Arc<Making>,
@@ -49,22 +49,22 @@ impl Job {
     }
 }
 
-/// Each pack is here, or why not; or why nothing could be kept.
+/// The result for each pack of a batch, or an error for the whole batch.
 pub(super) type Outcomes = Result<Vec<(PackId, Result<PackRef, FragmentError>)>, FragmentError>;
 
-/// What the rebuilding is told.
+/// An event of a rebuild.
 pub(super) enum Told {
-    /// Groups with so many bytes came.
+    /// Groups with this total size arrived.
     Came { round: u64, bytes: u64 },
-    /// A fragment is here whole; so many bytes of it were here before.
+    /// A fragment is complete. `resumed` bytes of it were already present.
     Done { round: u64, pack: PackId, index: u8, resumed: u64 },
-    /// The peer does not have it, or sent something else.
+    /// The peer lacks the fragment, or sent corrupt data.
     Unfit { round: u64, pack: PackId, index: u8, lied: bool },
-    /// All is done, or it broke off, and why.
+    /// The round ended, with the reason if it failed.
     Ended { round: u64, failure: Option<String> },
-    /// What became of packs that were made together.
+    /// A batch of packs was finished.
     Made(Outcomes),
-    /// This node's store can't take it.
+    /// The local store failed.
     Store(ErrorKind, Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Round {
     pub(super) told: mpsc::Sender<Told>,
 }
 
-/// A fragment whose list is here, and what is missing of it.
+/// A fragment with its group list and its missing groups.
 struct Opened {
     job: Job,
     list: Arc<GroupList>,
@@ -108,7 +108,7 @@ impl Round {
         Ok(())
     }
 
-    /// The lists of fragments' groups, of those that the peer has.
+    /// Fetches the group lists of those fragments that the peer has.
     async fn lists(&self, jobs: Vec<Job>) -> Result<Vec<(Job, GroupList)>, String> {
         let (mut listed, mut unlisted) = (Vec::new(), Vec::new());
         for job in jobs {
@@ -155,7 +155,7 @@ impl Round {
         }
     }
 
-    /// Looks at what is here of them.
+    /// Opens the fragments and determines their missing groups.
     async fn open(&self, listed: Vec<(Job, GroupList)>) -> Result<Vec<Opened>, String> {
         let opening = self.transfers.net.tasks.blocking(move || {
             let open = |(job, list): (Job, GroupList)| {
@@ -176,7 +176,7 @@ impl Round {
             match opened {
                 Ok(opened) if opened.missing.is_empty() => self.done(&opened).await,
                 Ok(opened) => all.push(opened),
-                // Another one is taken.
+                // The fragment already has a receiver. The schedule will choose another.
                 Err(FragmentError::Receiving { .. }) => self.unfit(Some(job), false).await,
                 Err(error) => self.tell(Told::Store(error.kind().into(), Box::new(error))).await,
             }
@@ -189,7 +189,7 @@ impl Round {
         self.tell(Told::Done { round: self.number, pack, index, resumed: opened.resumed }).await;
     }
 
-    /// Fetches what fits one request.
+    /// Fetches the groups of one request.
     async fn groups(&self, some: Vec<(Arc<Opened>, std::ops::Range<usize>)>) -> Result<(), String> {
         let (downloader, mut events) = self.downloader();
         let wanted = some.iter().map(|(opened, groups)| Wanted {
@@ -241,8 +241,8 @@ impl Round {
     }
 }
 
-/// Puts what is missing into requests, in order: each fragment's last missing group is in the last one that has any of
-/// it.
+/// Splits the missing groups into requests, in order, so that a fragment is complete when its last missing group
+/// arrives.
 fn in_requests(opened: Vec<Opened>) -> Vec<Vec<(Arc<Opened>, std::ops::Range<usize>)>> {
     let mut requests = Vec::new();
     let mut some: Vec<(Arc<Opened>, std::ops::Range<usize>)> = Vec::new();

@@ -1,4 +1,5 @@
-//! Logic: which packs are rebuilt at once, which fragments are asked of whom, and when spare ones are fetched.
+//! Logic: decides which packs are rebuilt at once, which fragments to request from which peer, and when to fetch
+//! spare fragments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +9,12 @@ use super::lanes::Lanes;
 use super::work::{Placed, Work};
 use crate::limits;
 
-/// How often to look for slow peers.
+/// Interval between checks for slow peers.
 pub(crate) const LOOK_MS: u64 = 50;
-/// All that may be under way.
+/// The value of `fullness` at which no more packs may start.
 const FULL: u64 = 1_000;
 
-/// What a peer is to be asked for in one round.
+/// The fragments to request from one peer in one round.
 #[derive(Debug)]
 pub(crate) struct Order {
     pub(crate) round: u64,
@@ -21,7 +22,7 @@ pub(crate) struct Order {
     pub(crate) fragments: Vec<(PackId, u8)>,
 }
 
-/// A pack of which too few different fragments can be had.
+/// A pack with too few distinct fragments available.
 #[derive(Debug)]
 pub(crate) struct Short {
     pub(crate) pack: PackId,
@@ -29,20 +30,20 @@ pub(crate) struct Short {
     pub(crate) needed: usize,
 }
 
-/// What is under way in one rebuilding.
+/// The state of one rebuild.
 #[derive(Default)]
 pub(crate) struct Schedule {
     pub(crate) lanes: Lanes,
-    /// The packs that are begun and not made.
+    /// The packs that are started but not finished.
     pub(crate) works: BTreeMap<PackId, Work>,
     rounds: BTreeMap<u64, Placed>,
     rounds_ever: u64,
-    /// Whether a fragment was fetched only to see whether another peer is quicker.
+    /// Whether a spare fragment was fetched only to test if another peer is faster.
     has_tried_another: bool,
 }
 
 impl Schedule {
-    /// How much is under way, with so many files and bytes more, of [`FULL`].
+    /// The load, on a scale up to [`FULL`], after adding `files` and `bytes`.
     fn fullness(&self, files: usize, bytes: u64) -> u64 {
         let files = files + self.works.values().map(|work| work.needed + 1).sum::<usize>();
         let bytes = bytes + self.works.values().map(|work| work.pack_bytes).sum::<u64>();
@@ -50,17 +51,17 @@ impl Schedule {
         by_files.max(bytes.saturating_mul(FULL) / limits::REBUILT_BYTES_MAX)
     }
 
-    /// Whether to begin packs now. Many at a time: what is asked of a peer for each of them goes in one request.
+    /// Whether to start more packs now. Packs start in batches, so that each peer gets one request for many of them.
     pub(crate) fn wants_packs(&self) -> bool {
         2 * self.fullness(0, 0) <= FULL
     }
 
-    /// Whether this pack may be begun beside the others.
+    /// Whether this pack may start alongside the others.
     pub(crate) fn has_room(&self, pack: PackRef, cut: Cut) -> bool {
         self.works.is_empty() || self.fullness(usize::from(cut.needed) + 1, pack.bytes) <= FULL
     }
 
-    /// Orders for what is lacking.
+    /// Returns orders for the missing fragments.
     pub(crate) fn place(&mut self, now_ms: u64) -> Result<Vec<Order>, Short> {
         let mut of_peer: BTreeMap<NodeId, Vec<(PackId, u8)>> = BTreeMap::new();
         for (pack, work) in &self.works {
@@ -100,7 +101,7 @@ impl Schedule {
         Order { round, peer, fragments: fragments.to_vec() }
     }
 
-    /// So many bytes came. From whom, unless the round was abandoned.
+    /// Records that `bytes` arrived. Returns the peer, unless the round was abandoned.
     pub(crate) fn came(&mut self, round: u64, bytes: u64, now_ms: u64) -> Option<NodeId> {
         let placed = self.rounds.get_mut(&round)?;
         placed.came += bytes;
@@ -109,7 +110,7 @@ impl Schedule {
         Some(placed.peer)
     }
 
-    /// A fragment is here whole; so many bytes of it were here before.
+    /// Records that a fragment is complete. `resumed` bytes of it were already present.
     pub(crate) fn done(&mut self, round: u64, (pack, index): (PackId, u8), resumed: u64, now_ms: u64) {
         if let Some(placed) = self.rounds.get_mut(&round) {
             placed.moved_ms = now_ms;
@@ -121,7 +122,7 @@ impl Schedule {
         }
     }
 
-    /// A round's peer does not give a fragment, or has sent something else.
+    /// Records that the round's peer lacks a fragment or sent corrupt data.
     pub(crate) fn unfit(&mut self, round: u64, (pack, index): (PackId, u8), lied: bool) {
         let Some(peer) = self.rounds.get(&round).map(|placed| placed.peer) else { return };
         if lied {
@@ -133,7 +134,7 @@ impl Schedule {
         }
     }
 
-    /// A fragment is no longer fetched in a round.
+    /// Removes a fragment from a round.
     fn end_job(&mut self, round: u64, pack: PackId, index: u8) {
         if let Some(placed) = self.rounds.get_mut(&round) {
             placed.jobs.remove(&(pack, index));
@@ -146,7 +147,8 @@ impl Schedule {
         }
     }
 
-    /// A round is over, and what has not come of it is asked of others. Its peer, unless it was abandoned.
+    /// Ends a round. Its outstanding fragments will be requested from other peers. Returns the peer, unless the round
+    /// was abandoned.
     pub(crate) fn ended(&mut self, round: u64, now_ms: u64) -> Option<NodeId> {
         for fragment in self.rounds.get(&round)?.jobs.clone() {
             self.unfit(round, fragment, false);
@@ -157,7 +159,7 @@ impl Schedule {
         Some(peer)
     }
 
-    /// Ends the rounds of which nothing is needed any more, and names them.
+    /// Ends and returns the rounds that are no longer needed.
     pub(crate) fn abandon_unneeded(&mut self, now_ms: u64) -> BTreeSet<u64> {
         let is_needed = |placed: &Placed| placed.jobs.iter().any(|(pack, _)| self.works.contains_key(pack));
         let unneeded = self.rounds.iter().filter(|(_, placed)| !is_needed(placed));
@@ -168,9 +170,10 @@ impl Schedule {
         unneeded
     }
 
-    /// Has others' fragments fetched, too, where a round is slow or stands still, and other peers have done better.
-    /// Where all are equally slow it may be this node's own line, on which more fragments would only be in the way:
-    /// one more is fetched, once, which tells.
+    /// Marks the fragments of slow or stalled rounds as late, so that spares are fetched from faster peers.
+    ///
+    /// If all peers are equally slow, this node's own link may be the bottleneck, and spares would only add load. In
+    /// that case a single spare is fetched, once, to find out.
     pub(crate) fn doubt(&mut self, now_ms: u64) {
         let mut peers: BTreeMap<NodeId, (f64, f64)> = BTreeMap::new();
         for placed in self.rounds.values() {
@@ -179,7 +182,7 @@ impl Schedule {
             *rounds += 1.0;
         }
         let quickest = peers.values().map(|(rate, _)| *rate).chain(self.lanes.quickest()).fold(0.0, f64::max);
-        // A peer's rounds share what it sends.
+        // A peer's rounds share its bandwidth.
         let share =
             |placed: &Placed| peers.get(&placed.peer).map_or(quickest, |(_, rounds)| quickest / rounds);
         for placed in self.rounds.values() {

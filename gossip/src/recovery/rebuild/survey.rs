@@ -1,7 +1,7 @@
-//! Who has which fragments of packs that nobody has whole, and the sheets that name them.
+//! Locates the fragments of packs, and fetches their fragment manifests.
 //!
-//! A sheet is not believed, and need not be: the pack that is made by it is compared with its id. Where peers go by
-//! different sheets, the one that most of them go by is tried first.
+//! Fragment manifests are untrusted; the rebuilt pack is verified by hash. If peers use different manifests, the most
+//! widely used one is tried first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::limits;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Search};
 
-/// The first half of a sheet's hash.
+/// The first half of a fragment manifest's hash.
 pub(super) type SheetCheck = [u8; 16];
 
-/// What peers said of fragments.
+/// The fragments that peers have reported.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     held: BTreeMap<PackId, BTreeMap<SheetCheck, Holders>>,
     pub(super) answered: BTreeSet<NodeId>,
 }
 
-/// A sheet of a pack, and who holds what it names.
+/// A pack's fragment manifest, and the holders of its fragments.
 #[derive(Debug, Clone)]
 pub(super) struct Source {
     pub(super) sheet: Sheet,
@@ -36,7 +36,7 @@ pub(super) struct Source {
 }
 
 impl Survey {
-    /// Asks peers for their fragments of these packs, until those of a ring have replied.
+    /// Queries peers for their fragments of these packs, until the search's scope has responded.
     pub(super) async fn take(
         transfers: &Arc<Transfers>,
         search: &mut Search,
@@ -63,7 +63,7 @@ impl Survey {
                 continue;
             }
             let sheets = self.held.entry(pack).or_default();
-            // A peer may say anything, but not without end.
+            // Bound the memory that untrusted responses can take.
             if sheets.len() >= limits::SHEETS_TRIED_MAX && !sheets.contains_key(&sheet) {
                 continue;
             }
@@ -72,7 +72,8 @@ impl Survey {
         }
     }
 
-    /// The sheet of a pack that most peers go by, but for those that were tried: one peer may say that it has anything.
+    /// The untried manifest of a pack that the most peers use. Peers are counted because a single peer can claim any
+    /// number of fragments.
     fn best(&self, pack: &PackId, tried: &BTreeSet<SheetCheck>) -> Option<(SheetCheck, &Holders)> {
         let sheets = self.held.get(pack)?.iter().filter(|(check, _)| !tried.contains(*check));
         let peers = |holders: &Holders| holders.values().flatten().collect::<BTreeSet<_>>().len();
@@ -80,7 +81,7 @@ impl Survey {
         best.map(|(check, holders)| (*check, holders))
     }
 
-    /// How many different fragments of a pack are there.
+    /// The number of distinct fragments of a pack that peers have reported.
     pub(super) fn found(&self, pack: &PackId) -> usize {
         self.held
             .get(pack)
@@ -90,7 +91,7 @@ impl Survey {
             .unwrap_or(0)
     }
 
-    /// Fetches sheets of these packs, each the best one that was not tried.
+    /// Fetches the best untried fragment manifest of each pack.
     pub(super) async fn sheets(
         &self,
         transfers: &Arc<Transfers>,
@@ -105,7 +106,7 @@ impl Survey {
             lacking.insert(*pack, (check, holders.clone(), peers.into_iter().collect()));
         }
         let mut sources = BTreeMap::new();
-        // Each round asks one peer for each sheet that has not come.
+        // Each round asks one peer for each missing manifest.
         while !lacking.is_empty() {
             let mut of_peer: BTreeMap<NodeId, Vec<PackId>> = BTreeMap::new();
             lacking.retain(|pack, (.., peers)| {
@@ -129,7 +130,7 @@ impl Survey {
     }
 }
 
-/// A sheet, if it is the one that was asked for, and of this pack.
+/// Decodes a fragment manifest, if it has the requested hash and belongs to this pack.
 fn good(bytes: &[u8], check: SheetCheck, pack: PackRef) -> Option<Sheet> {
     let is_it = blake3::hash(bytes).as_bytes().starts_with(&check);
     let sheet = Sheet::decode(bytes).ok().filter(|_| is_it)?;

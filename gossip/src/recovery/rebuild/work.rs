@@ -1,4 +1,4 @@
-//! Logic: what is under way for packs that are rebuilt.
+//! Logic: the progress of one pack that is being rebuilt, and of one round of requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,34 +7,34 @@ use sustain_proto::{Cut, NodeId, PackId, PackRef};
 
 use super::lanes::{Holders, Lanes};
 
-/// Another fragment is fetched, too, if that would take less than one part in so many of what a round still takes.
+/// A spare fragment is fetched if it would arrive at least this many times sooner than the round ends.
 const TIMES_QUICKER: f64 = 2.0;
-/// What asking takes besides, when that is weighed.
+/// The assumed overhead of a request, in that comparison.
 const ASKING_MS: f64 = 100.0;
-/// Nothing came for so long: another fragment is fetched, too.
+/// A spare fragment is fetched after this long without progress.
 const STALLED_MS: u64 = 600;
-/// What may have arrived in a round and is not told of yet.
+/// Bytes that a round may have received without reporting them yet.
 const UNTOLD_BYTES: u64 = crate::limits::GROUPS_AT_ONCE as u64 * GROUP_BYTES;
 
-/// A pack that is being made, and what is under way for it.
+/// A pack that is being rebuilt.
 pub(crate) struct Work {
     pub(crate) pack_bytes: u64,
-    /// Bytes of each fragment.
+    /// The size of each fragment.
     pub(crate) fragment_bytes: u64,
     pub(crate) holders: Holders,
     pub(crate) needed: usize,
-    /// Fragments that are here.
+    /// The fragments that are complete.
     pub(crate) done: BTreeSet<u8>,
-    /// Fragments that are being fetched, and in which round.
+    /// The fragments that are being fetched, each with its round.
     pub(crate) fetching: BTreeMap<u8, u64>,
-    /// Those of them that take too long: as many others are fetched, too.
+    /// The fragments that are overdue. One spare is fetched for each.
     pub(crate) late: BTreeSet<u8>,
-    /// What peers failed at.
+    /// The fragments that specific peers failed to supply.
     pub(crate) failed: BTreeSet<(u8, NodeId)>,
     pub(crate) is_finishing: bool,
 }
 
-/// A round under way.
+/// A round in progress.
 pub(crate) struct Placed {
     pub(crate) peer: NodeId,
     pub(crate) jobs: BTreeSet<(PackId, u8)>,
@@ -46,7 +46,7 @@ pub(crate) struct Placed {
 
 impl Work {
     pub(crate) fn new(pack: PackRef, cut: Cut, mut holders: Holders, done: BTreeSet<u8>) -> Self {
-        // A peer may say that it has anything.
+        // The indices come from peers and are untrusted.
         holders.retain(|index, _| *index < cut.total);
         Self {
             pack_bytes: pack.bytes,
@@ -61,25 +61,25 @@ impl Work {
         }
     }
 
-    /// Whether the pack can be made of what is here.
+    /// Whether enough fragments are complete to rebuild the pack.
     pub(crate) fn is_enough(&self) -> bool {
         self.done.len() >= self.needed
     }
 
-    /// How many fragments are neither here nor on their way in time.
+    /// The number of needed fragments that are neither complete nor arriving on time.
     pub(crate) fn lacking(&self) -> usize {
         let coming = self.fetching.keys().filter(|index| !self.late.contains(*index)).count();
         if self.is_finishing { 0 } else { self.needed.saturating_sub(self.done.len() + coming) }
     }
 
-    /// So many other fragments, and whom to ask for each, but for this peer.
+    /// Chooses up to `count` further fragments, each with a peer other than `but`.
     pub(crate) fn others(&self, lanes: &Lanes, count: usize, but: Option<NodeId>) -> Vec<(u8, NodeId)> {
         let without = |index| self.done.contains(&index) || self.fetching.contains_key(&index);
         let failed = |index, peer: &NodeId| Some(*peer) == but || self.failed.contains(&(index, *peer));
         lanes.choose(&self.holders, (count, self.fragment_bytes), without, failed)
     }
 
-    /// How many different fragments are here or can be had.
+    /// The number of distinct fragments that are complete or available.
     pub(crate) fn to_be_had(&self, lanes: &Lanes) -> usize {
         let failed = |index, peer: &NodeId| self.failed.contains(&(index, *peer));
         let all = lanes.choose(&self.holders, (usize::MAX, 0), |_| false, failed);
@@ -89,12 +89,12 @@ impl Work {
 }
 
 impl Placed {
-    /// Bytes a millisecond that have come.
+    /// The average speed so far, in bytes per millisecond.
     pub(crate) fn rate(&self, now_ms: u64) -> f64 {
         self.came as f64 / now_ms.saturating_sub(self.begun_ms).max(1) as f64
     }
 
-    /// Whether it is surely much slower than this, in bytes a millisecond: all along, or since it stands still.
+    /// Whether the round is certainly much slower than `rate` (bytes per millisecond), overall or since it stalled.
     pub(crate) fn is_behind(&self, rate: f64, now_ms: u64) -> bool {
         let untold = self.bytes.saturating_sub(self.came).min(UNTOLD_BYTES);
         let is_little = |bytes: u64, ms: u64| TIMES_QUICKER * (bytes as f64) < rate * ms as f64;
@@ -103,7 +103,7 @@ impl Placed {
             || (idle_ms >= STALLED_MS && is_little(untold, idle_ms))
     }
 
-    /// Whether a fragment of a pack that this round fetches is to be fetched from others, too.
+    /// Whether a spare should be fetched for this round's fragment of a pack.
     pub(crate) fn is_late_for(&self, work: &Work, lanes: &Lanes, now_ms: u64) -> bool {
         let others = work.others(lanes, 1, Some(self.peer));
         let Some((_, other)) = others.first() else { return false };
@@ -120,7 +120,7 @@ impl Placed {
 mod tests {
     use super::*;
 
-    /// It was chosen, the store refused it, and that ended the gathering.
+    /// Regression: such a fragment was chosen, the store refused it, and the gather failed.
     #[test]
     fn a_fragment_that_the_code_does_not_have_is_asked_of_nobody() {
         let peer = NodeId::from_bytes([1; 32]);

@@ -1,24 +1,21 @@
-//! Logic: audits. Nodes that say they have synced something are asked for random groups of it now and then, by those
-//! who count what they say: the servers of lines.
+//! Logic: audits. A primary occasionally asks each node for random groups of the data that it has acknowledged.
 //!
-//! What comes is compared with the hash by which the pack, or its fragment, is named, so nobody needs to have it to ask
-//! for it. Who has something else, or lacks what it claims, does not count for durability until it has passed some
-//! audits in a row; the asking is what finds a disk that rots in silence, and a node that only says that it holds
-//! something.
+//! The response is verified against the hash that names the pack or fragment, so the auditor does not need the data
+//! itself. A node that sends corrupt data, or lacks what it claims, stops counting towards durability until it passes
+//! several audits in a row. Audits detect silent disk corruption, and nodes that acknowledge data without storing it.
 //!
 //! ```text
-//!  due ─▶ asked ─┬─ all is right ───────────────────────────────▶ passes
-//!                ├─ another thing came ─────────────────────────▶ fails
-//!                ├─ something is not there ─▶ a minute later ─┬─ it still says that it has it ─▶ asked for that
-//!                │                                            │                 alone; not there ─▶ fails
-//!                │                                            ├─ it takes that back ─▶ as if it had not answered
-//!                │                                            └─ it is not retained any more ─▶ nothing
-//!                └─ no answer ─▶ asked again, and fails after some in a row
+//!  due ─▶ request ─┬─ all correct ─▶ pass
+//!                  ├─ corrupt data ─▶ fail
+//!                  ├─ part missing ─▶ a minute later ─┬─ still claimed ─▶ request it alone; missing ─▶ fail
+//!                  │                                  ├─ claim withdrawn ─▶ counts as no response
+//!                  │                                  └─ no longer retained ─▶ ignored
+//!                  └─ no response ─▶ retry; several in a row ─▶ fail
 //! ```
 //!
-//! An honest node may lack what it was asked for: it dropped it because it was retained no longer, or holds another
-//! fragment by now, and what it says of that is on its way. A minute later it has arrived. Or it had lost it, and has
-//! fetched it again a minute later.
+//! An honest node may lack a requested part: it may have dropped data that is no longer retained, or moved to another
+//! fragment, while its report is still in transit. A minute later that report has arrived, or the node has fetched a
+//! lost part again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,75 +25,76 @@ use sustain_proto::{NodeId, group_count};
 
 use crate::replication::logic::{Acknowledgements, Pack, Part};
 
-/// Groups that are asked for in one audit. Of a node that lacks one piece in ten, eight in a row miss it in 43 % of the
-/// audits, and in under 2 % of five.
+/// Groups requested per audit. If a node lacks one piece in ten, one audit misses that in 43 % of cases, and five
+/// audits in under 2 %.
 const GROUPS_ASKED: usize = 8;
 
-/// Between two audits of a node that passes.
+/// Mean interval between audits of a node that passes.
 const INTERVAL_MS: u64 = 600_000;
 
-/// Between two audits of a node that has failed, or has not given all; and the longest time until the first.
+/// Mean interval between audits of a node that failed or responded incompletely, and the maximum delay of the first
+/// audit.
 const RETRY_MS: u64 = 60_000;
 
-/// When who lacked something is looked at again, at the soonest and at the latest, but for a node that is busy.
+/// The bounds of the delay before a missing part is checked again, unless the auditor is busy.
 pub(crate) const LOOK_AGAIN_MS_MIN: u64 = RETRY_MS / 2;
 pub(crate) const LOOK_AGAIN_MS_MAX: u64 = RETRY_MS / 2 + RETRY_MS;
 
-/// Audits in a row that a node must pass to count again.
+/// Consecutive passes after which a failed node counts again.
 const PASSES_NEEDED: u32 = 3;
 
-/// Audits in a row without an answer after which a node that claims on does not count.
+/// Consecutive unanswered audits after which a node that still claims data fails.
 const SILENCES_MAX: u32 = 5;
 
-/// Audits under way at once. With a look each 15 s that is also what bounds their number: 16 a minute, 140 kB/s.
+/// Maximum concurrent audits. With a check every 15 s, this also bounds their rate: 16 per minute, or 140 kB/s.
 const UNDER_WAY_MAX: usize = 4;
 
-/// For how long an audit may be under way; after that it has had no answer.
+/// An audit that takes longer than this counts as unanswered.
 const PATIENCE_MS: u64 = 45_000;
 
-/// A group of a part.
+/// One group of a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sample {
     /// The part.
     pub part: Part,
-    /// Its pack.
+    /// The pack of the part.
     pub pack: Pack,
-    /// The group's number.
+    /// The index of the group.
     pub group: usize,
 }
 
-/// A node is to be asked for these groups, all at once. They are in the order of their parts, none twice.
+/// A request to one node for a set of distinct groups, sorted by part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Audit {
     /// The node.
     pub node: NodeId,
-    /// What of which parts.
+    /// The groups to request.
     pub samples: Vec<Sample>,
 }
 
-/// What came of an audit.
+/// The result of an audit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Finding {
-    /// All that was asked for came, and is right.
+    /// All requested groups arrived and are correct.
     Sound,
-    /// The node does not have this.
+    /// The node does not have this part.
     Absent(Part),
-    /// It sent something else.
+    /// The node sent corrupt data for this part.
     Wrong(Part),
-    /// It did not answer, or broke off.
+    /// The node did not respond, or the transfer failed.
     Silent,
 }
 
-/// How a node has done.
+/// The audit history of one node.
 #[derive(Debug, Clone, Copy, Default)]
 struct Record {
-    /// When it is audited next.
+    /// The time of the next audit.
     due_ms: u64,
-    /// Since when it is being audited.
+    /// The start time of the audit in progress.
     under_way_ms: Option<u64>,
-    /// What it did not have, though it says so.
+    /// A part that the node claims but did not have.
     lacked: Option<Part>,
-    /// What it lacked, and is being asked for once more.
+    /// A missing part that is being requested a second time.
     asked_again: Option<Part>,
     has_failed: bool,
     passes: u32,
@@ -115,7 +113,7 @@ impl Record {
         }
     }
 
-    /// Looks at what it did not have: it is asked for that alone if it still says that it has it.
+    /// Decides whether to request a missing part again, which happens only if the node still claims it.
     fn look_again(&mut self, claimed: &BTreeMap<Part, Pack>, said: &Acknowledgements) {
         self.asked_again = self.lacked.take().filter(|part| {
             let still_claims = claimed.contains_key(part);
@@ -127,7 +125,7 @@ impl Record {
     }
 }
 
-/// All audits of one node's.
+/// The state of all audits that one node performs.
 #[derive(Debug)]
 pub struct Audits {
     random: StdRng,
@@ -135,19 +133,19 @@ pub struct Audits {
 }
 
 impl Audits {
-    /// Nobody was audited yet.
+    /// Creates the state with no history.
     #[must_use]
     pub const fn new(random: StdRng) -> Self {
         Self { random, nodes: BTreeMap::new() }
     }
 
-    /// Whom to ask for what now, by what nodes say. How one has done is forgotten when it is no member any more, and
-    /// not before: else who fails would only have to be silent for a while.
+    /// Returns the audits to start now, given what nodes have acknowledged. A node's history is kept for as long as
+    /// it is a member; otherwise a failing node could clear it by staying silent for a while.
     pub fn next(&mut self, said: &Acknowledgements, members: &BTreeSet<NodeId>, now_ms: u64) -> Vec<Audit> {
         self.nodes.retain(|node, _| members.contains(node));
         let claiming = said.nodes();
         for node in claiming.intersection(members) {
-            // At any moment, so that not all are asked together after a start.
+            // Spread the first audits, so that they do not all start together after a restart.
             let first_ms = self.random.random_range(0..RETRY_MS);
             let new = || Record { due_ms: now_ms.saturating_add(first_ms), ..Record::default() };
             self.nodes.entry(*node).or_insert_with(new);
@@ -187,7 +185,7 @@ impl Audits {
         Some(Audit { node, samples })
     }
 
-    /// What came of an audit.
+    /// Records the result of an audit.
     pub fn found(&mut self, node: NodeId, finding: Finding, now_ms: u64) {
         let Some(record) = self.nodes.get_mut(&node) else { return };
         record.under_way_ms = None;
@@ -195,7 +193,7 @@ impl Audits {
         match finding {
             Finding::Sound => {
                 record.silences = 0;
-                // What it was warned of may have been fetched for this.
+                // A repeated request is not a pass: the node was warned and may have fetched the part for it.
                 record.passes = record.passes.saturating_add(u32::from(asked_again.is_none()));
                 record.has_failed &= record.passes < PASSES_NEEDED;
             }
@@ -206,25 +204,25 @@ impl Audits {
         }
         let is_well = finding == Finding::Sound && !record.has_failed;
         let pause_ms = if is_well { INTERVAL_MS } else { RETRY_MS };
-        // Not to be foreseen: half of it to one and a half.
+        // Make the time unpredictable: 0.5 to 1.5 times the interval.
         let pause_ms = pause_ms / 2 + self.random.random_range(0..=pause_ms);
         record.due_ms = now_ms.saturating_add(pause_ms);
     }
 
-    /// The nodes of which what they say that they hold does not count for durability.
+    /// The nodes whose acknowledgements do not count towards durability.
     #[must_use]
     pub fn failing(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().filter(|node| !self.counts(node)).copied().collect()
     }
 
-    /// Whether what a node says that it holds counts for durability.
+    /// Whether a node's acknowledgements count towards durability.
     #[must_use]
     pub fn counts(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_none_or(|record| !record.has_failed)
     }
 }
 
-/// Groups anywhere in all that is claimed, each as likely as any other.
+/// Samples groups uniformly from all claimed data.
 fn choose(claimed: &BTreeMap<Part, Pack>, random: &mut StdRng) -> Vec<Sample> {
     let groups = |part: &Part, pack: &Pack| group_count(pack.part_bytes(part.which));
     let total: usize = claimed.iter().map(|(part, pack)| groups(part, pack)).sum();

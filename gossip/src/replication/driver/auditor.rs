@@ -1,4 +1,4 @@
-//! Carries out audits: nodes are asked for random groups of what they say they have synced.
+//! Runs audits: requests random groups of the data that nodes have acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ pub(crate) async fn run(replication: Arc<Replication>) {
     }
 }
 
-/// Tells the keeper whose reports count, if that has changed. Only here, so that what is newer comes later.
+/// Tells the replicator which nodes fail audits, if that has changed. Only this task does so, which keeps the updates
+/// in order.
 async fn tell(replication: &Replication, told: &mut BTreeSet<NodeId>) {
     let failing = replication.audits.lock().failing();
     for node in failing.symmetric_difference(told) {
@@ -53,8 +54,8 @@ async fn tell(replication: &Replication, told: &mut BTreeSet<NodeId>) {
     }
 }
 
-/// Asks a node for what an audit names; once more if it breaks off. A fragment that proves to be damaged when it is
-/// read breaks off, and is not there the next time.
+/// Runs an audit, and retries once if the transfer fails. A fragment that is found damaged while being read aborts
+/// the transfer, and is reported as absent on the retry.
 pub(crate) async fn carry_out(
     replication: &Arc<Replication>,
     depot: &Arc<ReplicaStore>,
@@ -98,7 +99,7 @@ fn downloader(replication: &Arc<Replication>) -> (Downloader, mpsc::Receiver<Eve
     (Downloader { transfers: replication.transfers.clone(), events, progress: Arc::new(NoProgress) }, inbox)
 }
 
-/// Takes what a peer answers: lists, and whether all was right.
+/// Collects the lists in a peer's response, and derives the finding.
 async fn hear(
     replication: &Replication,
     pieces: &[(Piece, Sample)],
@@ -126,7 +127,8 @@ async fn hear(
     (lists, finding)
 }
 
-/// By what hashes the samples are named. None if a sheet that names fragments is neither here nor given by the node.
+/// Resolves the samples to piece ids. Returns `None` if a needed fragment manifest is neither stored locally nor
+/// supplied by the node.
 async fn pieces(
     replication: &Arc<Replication>,
     depot: &Arc<ReplicaStore>,
@@ -160,8 +162,8 @@ async fn pieces(
     audit.samples.iter().map(piece).collect()
 }
 
-/// The lists of what is here, too, and of what has a single group. What a node would have to read all of a pack for it
-/// need not give then.
+/// The group lists that are known locally: those of stored pieces and of single-group pieces. They spare the audited
+/// node from reading a whole pack.
 async fn lists_here(
     replication: &Arc<Replication>,
     pieces: &[(Piece, Sample)],

@@ -1,19 +1,19 @@
-//! What keeps this node from writing what it is to keep to its disk, for people to see.
+//! The current disk errors of replication, for the status.
 
 use parking_lot::Mutex;
 
 use std::collections::BTreeMap;
 
-/// What is written.
+/// The kind of data whose write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Written {
-    /// What must outlive the process. Nothing else is done before it is written.
+    /// The claim and the catalogs. Everything else waits for them.
     Records,
     /// Parts of packs.
     Parts,
 }
 
-/// What went wrong when it was last tried.
+/// The error of the last attempt, for each kind that is failing.
 #[derive(Debug, Default)]
 pub(super) struct Troubles(Mutex<BTreeMap<Written, String>>);
 
@@ -26,7 +26,7 @@ impl Troubles {
         self.0.lock().remove(&written);
     }
 
-    /// The one that holds up the most.
+    /// The error that blocks the most work.
     pub(super) fn first(&self) -> Option<String> {
         self.0.lock().values().next().cloned()
     }

@@ -1,4 +1,4 @@
-//! Work with the disk: what is begun, and what comes of it.
+//! Starts disk jobs and handles their results.
 
 use sustain_proto::SnapshotId;
 use sustain_store::error_chain;
@@ -12,7 +12,7 @@ use crate::replication::logic::{Event, Part};
 use crate::replication::storage::{ReplicaStoreError, SyncReport};
 
 impl Owner {
-    /// Begins what may be done with the disk now.
+    /// Starts every disk job that is ready.
     pub(super) fn begin_works(&mut self) {
         for start in self.works.begin() {
             let (replication, depot) = (self.replication.clone(), self.depot.clone());
@@ -84,7 +84,7 @@ impl Owner {
                 if let Ok(receiver) = &opened {
                     self.receivers.insert(part, receiver.clone());
                 }
-                // It fails where it is not wanted any more.
+                // Fails if the download was cancelled.
                 let _ = answer.send(opened);
             }
         }
@@ -102,7 +102,8 @@ impl Owner {
                 }
                 Err(error) => {
                     let (is_lasting, pack) = (error.is_lasting(), part.pack.short());
-                    // It was let go while it was written; where the catalog is only on its way, it comes again.
+                    // The part was released while it was being written. If its catalog is merely late, the part is
+                    // fetched again.
                     let is_unlisted = matches!(*error, ReplicaStoreError::Unlisted { .. });
                     let error = error_chain(&error);
                     if is_unlisted {
@@ -116,7 +117,7 @@ impl Owner {
                     if !is_unlisted {
                         self.replication.troubles.begin(Written::Parts, error);
                     }
-                    // Not at once: where the disk is full it would come again and again.
+                    // Delay the retry. On a full disk, the part would otherwise be downloaded in a loop.
                     let replication = self.replication.clone();
                     self.replication.net.tasks.spawn(async move {
                         tokio::time::sleep(limits::KEEP_AGAIN).await;
@@ -127,7 +128,7 @@ impl Owner {
         }
     }
 
-    /// Looks for parts that are here no more, and tries again what could not be imported before.
+    /// Checks for parts that have disappeared, and retries imports that failed.
     pub(super) fn look_at_kept(&mut self) {
         if std::mem::replace(&mut self.is_looking_at_kept, true) {
             return;

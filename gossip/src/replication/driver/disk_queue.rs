@@ -1,52 +1,51 @@
-//! Logic: in which order the disk is worked at. What concerns one part is done in the order in which it was wanted,
-//! nothing of it at the same time; whatever is to be synced goes together.
+//! Logic: orders disk jobs. The jobs for one part run one at a time, in order. Pending syncs are batched.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::replication::logic::Part;
 
-/// What is to be done with a part, with whatever the driver needs for it.
+/// A job for one part. `O` is the driver's context for opening it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Work<O> {
-    /// Get it ready to be received.
+    /// Prepare to receive the part.
     Open(O),
-    /// Sync it.
+    /// Sync the part.
     Sync,
-    /// Make it of these.
+    /// Build the part from these parts.
     Make(Vec<Part>),
-    /// Remove it.
+    /// Remove the part.
     Drop,
 }
 
-/// What may begin now.
+/// A job, or a batch of jobs, that may start.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Start<O> {
-    /// Sync all these together.
+    /// Sync these parts together.
     Sync(Vec<Part>),
-    /// Remove all these.
+    /// Remove these parts.
     Drop(Vec<Part>),
-    /// Get a part ready to be received.
+    /// Prepare to receive a part.
     Open(Part, O),
-    /// Make a part of these.
+    /// Build a part from these parts.
     Make(Part, Vec<Part>),
 }
 
-/// All that is to be done.
+/// The pending and running disk jobs.
 #[derive(Debug)]
 pub(super) struct Works<O> {
     queues: BTreeMap<Part, VecDeque<Work<O>>>,
-    /// Parts that are worked at.
+    /// Parts with a running job.
     busy: BTreeSet<Part>,
-    /// Parts of which others are being made, and by how many.
+    /// The number of running builds that read each part.
     read: BTreeMap<Part, usize>,
-    /// What each part that is being made is made of.
+    /// The inputs of each running build.
     making: BTreeMap<Part, Vec<Part>>,
     is_syncing: bool,
     makes_max: usize,
 }
 
 impl<O> Works<O> {
-    /// Nothing. So many parts are made at once, at most.
+    /// Creates an empty queue that runs at most `makes_max` builds at once.
     pub(super) fn new(makes_max: usize) -> Self {
         Self {
             queues: BTreeMap::new(),
@@ -58,7 +57,7 @@ impl<O> Works<O> {
         }
     }
 
-    /// Adds what is to be done with a part after everything else that was wanted of it.
+    /// Queues a job after all earlier jobs for the same part.
     pub(super) fn push(&mut self, part: Part, work: Work<O>) {
         self.queues.entry(part).or_default().push_back(work);
     }
@@ -73,7 +72,7 @@ impl<O> Works<O> {
             }
     }
 
-    /// What may begin now; the driver says when it is [`done`](Self::done).
+    /// Returns the jobs that may start. The driver reports each through [`done`](Self::done).
     pub(super) fn begin(&mut self) -> Vec<Start<O>> {
         let (mut starts, mut syncs, mut drops) = (Vec::new(), Vec::new(), Vec::new());
         let parts: Vec<Part> = self.queues.keys().copied().collect();
@@ -105,7 +104,7 @@ impl<O> Works<O> {
         starts
     }
 
-    /// What was begun with a part has ended, however it did.
+    /// Records that a part's job ended, successfully or not.
     pub(super) fn done(&mut self, part: &Part) {
         self.busy.remove(part);
         for from in self.making.remove(part).unwrap_or_default() {
@@ -121,7 +120,7 @@ impl<O> Works<O> {
         }
     }
 
-    /// These were synced together, or could not be.
+    /// Records that a batch of syncs ended, successfully or not.
     pub(super) fn synced(&mut self, parts: &[Part]) {
         self.is_syncing = false;
         parts.iter().for_each(|part| self.done(part));
@@ -181,7 +180,7 @@ mod tests {
         works.push(part(2), Work::Drop);
         assert_eq!(works.begin(), [], "one is made at a time, and that needs what is to go");
         works.done(&part(1));
-        // It was wanted first, but nobody has begun to read.
+        // The removal was queued first, but no build had started to read the part.
         let both = [Start::Make(part(4), vec![part(2)]), Start::Drop(vec![part(2)])];
         assert_eq!(works.begin(), both);
     }

@@ -1,4 +1,4 @@
-//! Asks peers for bytes of parts: what comes is checked group by group before it is written.
+//! Downloads ranges of parts for the replicator. Each group is verified before it is written.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::replication::logic::{Event, Pack, Part, Ranges, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
 use crate::transfer::download::{Rejected, write_groups};
 
-/// What to ask whom for.
+/// One request of the replicator to one peer.
 pub(super) struct Errand {
     pub(super) request: Request,
     pub(super) to: NodeId,
@@ -26,14 +26,14 @@ pub(super) struct Errand {
     pub(super) part: Part,
     pub(super) missing: Ranges,
     pub(super) is_stuck: bool,
-    /// Where it goes, if some of it came before.
+    /// The part's receiver, if some of it has already arrived.
     pub(super) receiver: Option<Arc<PartReceiver>>,
 }
 
-/// How an errand ended badly.
+/// The reason why a download failed.
 enum Trouble {
     Refused(Denial),
-    /// The peer sent what it should not.
+    /// The peer violated the protocol.
     Wrong(What, &'static str),
     Failed(String),
 }
@@ -44,7 +44,7 @@ impl From<String> for Trouble {
     }
 }
 
-/// Runs an errand, and tells the keeper what comes of it.
+/// Runs a download and reports the result to the replicator.
 pub(super) async fn run(replication: Arc<Replication>, errand: Errand) {
     let (request, to) = (errand.request, errand.to);
     let event = match fetch(&replication, errand).await {
@@ -106,7 +106,7 @@ async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Tro
     Ok(())
 }
 
-/// Gets a part ready to be received, and tells what a former life of this node has left of it.
+/// Opens a part for receiving, and reports the ranges that an earlier process already wrote.
 async fn begin(
     keeping: &Replication,
     request: Request,
@@ -129,12 +129,12 @@ async fn begin(
     Ok(receiver)
 }
 
-/// Whether it is the peer's fault that a part can't be received.
+/// Whether the peer caused the error.
 fn is_wrong(error: &ReplicaStoreError) -> bool {
     matches!(error, ReplicaStoreError::List { .. } | ReplicaStoreError::WrongSheet { .. })
 }
 
-/// The bytes of those groups that are here.
+/// The byte ranges of the groups that are present.
 fn here(groups: &[bool], bytes: u64) -> Ranges {
     let mut ranges = Ranges::default();
     for (start, _) in (0..).step_by(GROUP_BYTES as usize).zip(groups).filter(|(_, is_here)| **is_here) {
@@ -144,12 +144,12 @@ fn here(groups: &[bool], bytes: u64) -> Ranges {
 }
 
 struct Written {
-    /// Up to here it is written.
+    /// The offset up to which data was written.
     to: u64,
     trouble: Option<Trouble>,
 }
 
-/// Checks and writes whole groups. What broke off within one is of no use.
+/// Verifies and writes the complete groups in `came`, which starts at offset `from`.
 fn write(receiver: &PartReceiver, (from, part_bytes): (u64, u64), came: &[u8]) -> Written {
     let first = (from / GROUP_BYTES) as usize;
     let start = |group: usize| from + (group - first) as u64 * GROUP_BYTES;

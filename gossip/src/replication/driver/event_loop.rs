@@ -1,4 +1,4 @@
-//! The task that owns the keeper.
+//! The task that owns the replicator: feeds it events and executes its actions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::replication::driver::Replication;
 use crate::replication::logic::{Action, Branch, Catalog, Event, Message, Part, Replicator, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore};
 
-/// Whoever wants to receive a part, and its groups.
+/// A part's group list, and the download that waits for the part to be opened.
 type Opening = (PartList, oneshot::Sender<Opened>);
 
 pub(super) struct Owner {
@@ -36,22 +36,22 @@ pub(super) struct Owner {
     pub(super) random: StdRng,
     pub(super) roll: Roll,
     pub(super) answers: Answers,
-    /// What ends each request of this node.
+    /// Cancels each of this node's requests.
     pub(super) flights: BTreeMap<Request, CancellationToken>,
-    /// Parts that are coming.
+    /// The parts that are being received.
     pub(super) receivers: BTreeMap<Part, Arc<PartReceiver>>,
     pub(super) works: Works<Opening>,
-    /// What waits for records, with these among it.
+    /// Records, and the actions that wait for them to be persisted, in order.
     pub(super) next: VecDeque<Next>,
-    /// Records are being written.
+    /// Whether records are being written.
     pub(super) is_recording: bool,
-    /// What is kept is being looked at.
+    /// Whether a check of the stored parts is running.
     pub(super) is_looking_at_kept: bool,
-    /// Lines whose snapshots are being read from the store.
+    /// The branches whose snapshots are being read from the store.
     pub(super) looking: BTreeSet<(ServiceName, Term)>,
-    /// Lines whose server is this node, and what they are to survive.
+    /// The branches whose primary is this node, each with its fault tolerance.
     pub(super) lines: BTreeMap<Branch, u32>,
-    /// Losses that the snapshots of those survive.
+    /// The number of node losses that each snapshot of those branches survives.
     pub(super) levels: BTreeMap<SnapshotId, Option<u32>>,
 }
 
@@ -105,7 +105,7 @@ pub(super) async fn run(
 }
 
 impl Owner {
-    /// The keeper's time, which never goes back.
+    /// The replicator's monotonic clock.
     fn now_ms(&self) -> u64 {
         #[cfg(test)]
         if self.replication.is_time_frozen.load(std::sync::atomic::Ordering::Relaxed) {
@@ -129,7 +129,7 @@ impl Owner {
                 self.handle(event);
             }
             Inlet::Open { part, list, answer } => match self.receivers.get(&part) {
-                // It fails where it is not wanted any more.
+                // Fails if the download was cancelled.
                 Some(receiver) => drop(answer.send(Ok(receiver.clone()))),
                 None => {
                     self.open(part, list, answer);
@@ -139,7 +139,7 @@ impl Owner {
             Inlet::Worked(worked) => self.worked(worked),
             Inlet::Listed { retain, listed } => self.listed(retain, listed),
             Inlet::Status(answer) => {
-                // It fails where nobody waits any more.
+                // Fails if the caller has timed out.
                 let _ = answer.send(self.status());
             }
             Inlet::Said(answer) => _ = answer.send((self.keeper.said(), self.depot.clone())),
@@ -170,7 +170,7 @@ impl Owner {
         self.begin_works();
     }
 
-    /// Does an action, which no record is.
+    /// Executes an action other than a record.
     pub(super) fn act_now(&mut self, action: Action, events: &mut VecDeque<Event>) {
         match action {
             Action::Keep { .. } | Action::Remember { .. } | Action::Forget { .. } => {}
@@ -222,7 +222,7 @@ impl Owner {
                     end.run_until_cancelled_owned(work).await;
                 });
             }
-            // What is given says so itself.
+            // The response to `Action::Serve` already carries the grant.
             Message::Grant { .. } => {}
             Message::Refuse { request, why } => self.answers.refuse(to, request, why),
             message => self.replication.post(&to, message),

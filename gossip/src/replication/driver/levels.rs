@@ -1,4 +1,4 @@
-//! How many losses snapshots survive, on its way to the store and to the node above.
+//! Delivers the durability levels of snapshots to the observer and the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use tokio::sync::Notify;
 
 use crate::replication::driver::Replication;
 
-/// What a snapshot survives, and what it is to survive.
+/// The number of node losses that a snapshot survives, and the number that it must survive.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Level {
     pub(super) level: Option<u32>,
     pub(super) tolerance: u32,
 }
 
-/// The newest level of each snapshot of which one is to be told.
+/// The newest undelivered level of each snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Levels {
     waiting: Mutex<BTreeMap<(ServiceName, SnapshotId), Level>>,
@@ -31,7 +31,7 @@ impl Levels {
     }
 }
 
-/// Tells the node above, and marks what is durable in the store, until the cluster stops.
+/// Reports levels and marks durable snapshots in the store, until the cluster stops.
 pub(super) async fn run(replication: Arc<Replication>) {
     loop {
         let next = replication.levels.waiting.lock().pop_first();
@@ -39,17 +39,17 @@ pub(super) async fn run(replication: Arc<Replication>) {
             replication.levels.news.notified().await;
             continue;
         };
-        // Before it is marked here: others have it, and somebody waits for that.
+        // Report before marking: other nodes already have the snapshot, and a client may be waiting for that.
         replication.observer.level(service, id, level);
         if level >= Some(tolerance) {
             let store = replication.transfers.store.clone();
             match replication.net.tasks.blocking(move || store.mark_durable(id, tolerance)).await {
                 Ok(Ok(())) => {}
-                // A rebase has replaced it here.
+                // A rebase has replaced the snapshot locally.
                 Ok(Err(error)) if error.kind() == ErrorKind::NotFound => {
                     tracing::debug!(snapshot = %id, "snapshot is durable but no longer in the local store");
                 }
-                // It is durable all the same: other nodes have it.
+                // The snapshot is still durable, because other nodes have it.
                 Ok(Err(error)) => {
                     tracing::warn!(snapshot = %id, error = error_chain(&error), "cannot mark the snapshot as durable");
                 }

@@ -1,4 +1,4 @@
-//! Logic: what has changed among the members since the keeper was last told.
+//! Logic: turns successive views of the membership into events for the replicator.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use crate::replication::logic::Event;
 /// Each member's failure domain, and whether it is alive.
 pub(super) type Standing = BTreeMap<NodeId, (String, bool)>;
 
-/// What the keeper knows of the members.
+/// The view that the replicator was last given.
 #[derive(Debug, Default)]
 pub(super) struct Roll {
     known: Standing,
 }
 
 impl Roll {
-    /// What to tell the keeper. A member that was not heard of yet counts as one that has just died, so that a node
-    /// that starts does not take its cluster for a small one.
+    /// Returns the events that lead to the new view. A member that has not been heard from is reported as having just
+    /// died, so that a starting node does not mistake its cluster for a small one.
     pub(super) fn changes(&mut self, now: Standing) -> Vec<Event> {
         let mut events = Vec::new();
         let gone = self.known.keys().filter(|node| !now.contains_key(node));

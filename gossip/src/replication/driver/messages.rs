@@ -1,5 +1,5 @@
-//! Messages between keepers: one stream for each peer and direction, on the bulk connection. What can't be sent is
-//! lost; the keeper says it again, or something newer.
+//! Carries messages between replicators, on one stream per peer and direction of the bulk connection. A message that
+//! cannot be sent is dropped; the replicator repeats or supersedes it.
 
 use std::sync::Arc;
 
@@ -18,20 +18,20 @@ use crate::net::pump;
 use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Message, codec};
 
-/// Bytes before each message: how many it has.
+/// Size of the length prefix of each message.
 const LENGTH_BYTES: usize = 4;
 
-/// Messages go before bytes of packs on their connection, which have 0.
+/// Stream priority of messages. They go before pack data, which has priority 0.
 const MESSAGE_PRIORITY: i32 = 2;
 
-/// Sends one peer's messages in turn.
+/// Sends one peer's messages in order.
 pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver<Message>) {
     let mut stream = None;
     while let Some(message) = outbox.recv().await {
-        // The other side may have started anew meanwhile: then this stream has ended, and another one does.
+        // Try twice: if the peer has restarted, the old stream is closed and a new one is needed.
         for _ in 0..2 {
             let Ok(connection) = net.links.get(peer, Lane::Bulk).await else { break };
-            // An older peer does without what it doesn't know.
+            // Skip messages that an older peer does not know.
             let Some(said) = message.in_version(protocol::version(&connection)) else { break };
             let frame = match codec::encode(&said) {
                 Ok(body) => [&(body.len() as u32).to_le_bytes()[..], &body].concat(),
@@ -70,7 +70,7 @@ async fn write(net: &Net, stream: &mut SendStream, frame: &[u8]) -> bool {
     true
 }
 
-/// Takes a peer's messages from a stream. What comes too fast waits on its way.
+/// Receives a peer's messages from a stream. A peer that sends too fast is slowed by flow control.
 pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream: RecvStream) {
     loop {
         let mut length = [0; LENGTH_BYTES];
@@ -88,7 +88,7 @@ pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream
             return;
         }
         match codec::decode(&body) {
-            // Bytes are asked for on streams of their own.
+            // These messages have their own streams. See `wire`.
             Ok(Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. }) => {
                 return replication.net.misbehaved(peer, What::Improper);
             }

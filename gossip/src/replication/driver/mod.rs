@@ -1,15 +1,15 @@
-//! Drives a node's [`Replicator`]: one task owns it, and turns what it wants into messages, transfers and work on the disk.
+//! Drives the [`Replicator`]. One task owns it, and turns its actions into messages, transfers and disk jobs.
 //!
 //! ```text
-//!   members ──┐                                    ┌─▶ posts: messages to other keepers
-//!   messages ─┼─▶ owner: Keeper::handle ─▶ actions ┼─▶ asking, giving: bytes of parts, over the uplink's cap
-//!   store ────┘      ▲                             ├─▶ works: sync, make, drop; in order for each part
-//!                    └──── what became of it ──────┴─▶ levels: what is durable, for the node above
+//!   members ──┐                             ┌─▶ messages: to other replicators
+//!   messages ─┼─▶ event_loop ─▶ actions ────┼─▶ download, upload: bytes of parts
+//!   store ────┘      ▲                      ├─▶ disk_jobs: sync, build and remove parts
+//!                    └────── results ───────┴─▶ levels: durability, for the observer
 //! ```
 //!
-//! What is to be kept over a restart (the claim, catalogs) is on the disk before anything that follows it is done, but
-//! for talk by which nobody comes to rely on this node (`recording`). Everything that waits is bounded: messages that
-//! find no room are lost, which the keeper allows for.
+//! *Records* (the claim and the catalogs) are persisted before any later action runs, except for actions that make no
+//! node rely on this one (see `persistence`). Every queue is bounded. Messages that do not fit are dropped, which the
+//! replicator tolerates.
 
 pub(crate) mod auditor;
 mod disk_errors;
@@ -72,34 +72,34 @@ pub(crate) trait ReplicationObserver: Send + Sync {
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>);
 }
 
-/// What the owner is told.
+/// An input of the event loop.
 enum Inlet {
-    /// Something happened here.
+    /// A local event.
     Event(Event),
-    /// A peer's message came, which takes up room for it.
+    /// A peer's message, with its share of the queue's byte budget.
     Heard { event: Event, _room: OwnedSemaphorePermit },
-    /// A peer asks for bytes.
+    /// A peer requests bytes.
     Asked { from: NodeId, ask: Ask, answer: oneshot::Sender<Answer> },
-    /// A part is to be received, whose groups are these.
+    /// A download needs a part opened, with this group list.
     Open { part: Part, list: PartList, answer: oneshot::Sender<Opened> },
-    /// Work with the disk has ended.
+    /// A disk job finished.
     Worked(Worked),
-    /// What the store retains of a service was read.
+    /// The retained snapshots of a service were read from the store.
     Listed { retain: Retain, listed: Option<Listed> },
-    /// How the keeper stands is wanted.
+    /// A query for the status.
     Status(oneshot::Sender<ReplicationStatus>),
-    /// What nodes say of this node's own lines is wanted, and the depot.
+    /// A query for the acknowledgements of this node's branches, and for the replica store.
     Said(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
-    /// What is known of a service's lines is wanted.
+    /// A query for the branches of a service.
     Lines(ServiceName, oneshot::Sender<Vec<BranchView>>),
 }
 
-/// What the store retains, and what of it is lacking here.
+/// The retained snapshots, and their parts that are missing locally.
 type Listed = (Vec<Entry>, Vec<Part>);
 
 type Opened = Result<Arc<PartReceiver>, ReplicaStoreError>;
 
-/// What became of work with the disk.
+/// The result of a disk job.
 enum Worked {
     Synced { asked: Vec<Part>, report: SyncReport },
     Made(Part, Result<(), ReplicaStoreError>),
@@ -109,7 +109,7 @@ enum Worked {
     Recorded(persistence::Recorded),
 }
 
-/// What others need to talk to the owner.
+/// The shared state of the replication layer, and the handle to its event loop.
 pub(crate) struct Replication {
     pub(crate) net: Arc<Net>,
     pub(crate) membership: Arc<Membership>,
@@ -118,27 +118,27 @@ pub(crate) struct Replication {
     observer: Arc<dyn ReplicationObserver>,
     local: mpsc::Sender<Inlet>,
     messages: mpsc::Sender<Inlet>,
-    /// Bytes of messages that were not yet looked at.
+    /// Bounds the bytes of queued messages.
     room: Arc<Semaphore>,
     retains: Mutex<BTreeMap<(ServiceName, Term), Retain>>,
     retain_news: Notify,
     outboxes: Mutex<BTreeMap<NodeId, mpsc::Sender<Message>>>,
     levels: levels::Levels,
-    /// Peers that their limits keep from holding all that they should of what this node is the server of.
+    /// The peers whose storage limit keeps them from holding their share of this primary's data.
     capped: Mutex<BTreeSet<NodeId>>,
     troubles: disk_errors::Troubles,
-    /// The keeper's time stands still: what happens all the same has waited for no timer.
+    /// Stops the replicator's clock, so that a test can prove that progress depends on no timer.
     #[cfg(test)]
     pub(crate) is_time_frozen: std::sync::atomic::AtomicBool,
 }
 
-/// Where the owner hears from.
+/// The receiving ends of the event loop's queues.
 struct Inbox {
     local: mpsc::Receiver<Inlet>,
     messages: mpsc::Receiver<Inlet>,
 }
 
-/// The keeper of a node, and where its parts are.
+/// Opens the replica store and restores the replicator from it.
 pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator, ReplicaStore), StartError> {
     let folder = store.path().join(STATE_DIRECTORY);
     let (depot, kept) = ReplicaStore::open(store.clone(), config.key.node_id(), &folder)
@@ -207,24 +207,24 @@ impl Replication {
         }
     }
 
-    /// Tells the owner of what happened here.
+    /// Queues a local input, waiting if the queue is full.
     async fn tell(&self, inlet: Inlet) {
-        // It fails where the node stops.
+        // Fails only if the node is stopping.
         let _ = self.local.send(inlet).await;
     }
 
-    /// What these nodes say that they have does not count any more, what all others say does.
+    /// Sets the nodes whose acknowledgements do not count.
     pub(crate) async fn doubt(&self, nodes: BTreeSet<NodeId>) {
         self.tell(Inlet::Event(Event::Doubted { nodes })).await;
     }
 
-    /// Has the owner look at what the store retains.
+    /// Makes the event loop read and publish what the store retains.
     pub(crate) fn retain(&self, retain: Retain) {
         self.retains.lock().insert((retain.service.clone(), retain.term), retain);
         self.retain_news.notify_one();
     }
 
-    /// Why a peer does not hold all that it should of what this node is the server of, if it says so.
+    /// The reason that a peer reports for not holding its share of this primary's data.
     pub(crate) fn refusal(&self, peer: &NodeId) -> Option<String> {
         self.capped
             .lock()
@@ -232,12 +232,12 @@ impl Replication {
             .then(|| "its storage limit is too low to hold all of the data".to_owned())
     }
 
-    /// This peer seems to know more than this node.
+    /// Compares catalogs with a peer that appears to have newer ones.
     pub(crate) async fn compare(&self, node: NodeId) {
         self.tell(Inlet::Event(Event::Compare { node })).await;
     }
 
-    /// What is known of a service's lines; nothing if the keeper does not answer in time.
+    /// The known branches of a service. Empty if the replicator does not respond in time.
     pub(crate) async fn lines(&self, service: ServiceName) -> Vec<BranchView> {
         let (answer, told) = oneshot::channel();
         self.tell(Inlet::Lines(service, answer)).await;
@@ -245,15 +245,15 @@ impl Replication {
         told.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// What nodes say that they have synced of what this node is the server of, and the depot; none if the keeper does
-    /// not answer in time.
+    /// The acknowledgements of this node's branches, and the replica store. `None` if the replicator does not respond
+    /// in time.
     pub(crate) async fn said(&self) -> Option<(Acknowledgements, Arc<ReplicaStore>)> {
         let (answer, told) = oneshot::channel();
         self.tell(Inlet::Said(answer)).await;
         tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, told).await.ok()?.ok()
     }
 
-    /// How the keeper stands; none if it does not answer in time.
+    /// The replication status, or `None` if the replicator does not respond in time.
     pub(crate) async fn status(&self) -> Option<ReplicationStatus> {
         let (answer, told) = oneshot::channel();
         self.local.send(Inlet::Status(answer)).await.ok()?;

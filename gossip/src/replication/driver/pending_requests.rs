@@ -1,4 +1,4 @@
-//! Peers that asked for bytes, until the keeper has decided.
+//! Holds peers' requests for bytes until the replicator has decided on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,16 +11,15 @@ use super::wire;
 use crate::replication::logic::{Event, Pack, Part, Refusal, Request};
 use crate::replication::storage::ReplicaStore;
 
-/// What a peer that asked is given.
+/// The replicator's decision on a request.
 pub(super) enum Answer {
-    /// These bytes; [`Event::Served`] when they are sent, or can't be.
+    /// Send this range, then report [`Event::Served`] whether or not that succeeded.
     Granted { depot: Arc<ReplicaStore>, request: Request, pack: Pack, part: Part, range: (u64, u64) },
-    /// Nothing.
+    /// Send nothing.
     Denied(Denial),
 }
 
-/// Those that wait for an answer. Each gets a number of its own here: what a peer calls its requests may come twice,
-/// as it starts anew.
+/// The undecided requests. Each gets a local number, because a peer's own numbers may repeat after its restart.
 #[derive(Default)]
 pub(super) struct Answers {
     waiting: BTreeMap<(NodeId, Request), oneshot::Sender<Answer>>,
@@ -28,7 +27,7 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    /// A peer asks. What to tell the keeper.
+    /// Registers a request and returns the event for the replicator.
     pub(super) fn asked(&mut self, from: NodeId, ask: &Ask, answer: oneshot::Sender<Answer>) -> Event {
         self.last += 1;
         let request = self.last;
@@ -36,15 +35,15 @@ impl Answers {
         wire::asked(from, request, ask)
     }
 
-    /// The keeper refuses.
+    /// Delivers a refusal.
     pub(super) fn refuse(&mut self, to: NodeId, request: Request, why: Refusal) {
         if let Some(answer) = self.waiting.remove(&(to, request)) {
-            // It fails where the peer has gone.
+            // Fails if the peer has disconnected.
             let _ = answer.send(Answer::Denied(wire::denial(why)));
         }
     }
 
-    /// The keeper gives. False if nobody waits for it any more.
+    /// Delivers a grant. Returns false if the request is no longer waiting.
     pub(super) fn grant(
         &mut self,
         to: NodeId,

@@ -1,5 +1,6 @@
-//! What must outlive this process: it is written down before anything that follows from it is done. Only talk by which
-//! nobody comes to rely on this node goes on meanwhile, so that bytes are on their way while the disk works.
+//! Persists records (the claim and the catalogs) before the actions that follow them.
+//!
+//! Actions that make no node rely on this one bypass the queue, so that transfers overlap with the disk write.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,20 +17,20 @@ use crate::limits;
 use crate::replication::logic::{Action, Branch, Event, Message, Part};
 use crate::replication::storage::{PartList, ReplicaStore, ReplicaStoreError};
 
-/// What is done when the records before it are written.
+/// A step that runs once the records before it are persisted.
 pub(super) enum Next {
     Act(Action),
-    /// A part is to be received.
+    /// Open a part for receiving.
     Open(Part, PartList, oneshot::Sender<Opened>),
 }
 
-/// Whether an action is a record.
+/// Whether the step is a record.
 fn is_record(next: &Next) -> bool {
     matches!(next, Next::Act(Action::Keep { .. } | Action::Remember { .. } | Action::Forget { .. }))
 }
 
 impl Owner {
-    /// Does what the keeper wants, in its order; what has to wait for records that are being written does.
+    /// Executes the replicator's actions in order, queueing those that must wait for records.
     pub(super) fn act(&mut self, actions: Vec<Action>, events: &mut VecDeque<Event>) {
         for action in actions {
             if let Action::Drop { part } = &action {
@@ -44,14 +45,14 @@ impl Owner {
         self.go_on(events);
     }
 
-    /// Whether nobody relies on this node by an action, even if it forgets the records before it.
+    /// Whether the action is safe even if a crash loses the records before it.
     fn may_go_ahead(&self, action: &Action) -> bool {
         match action {
             Action::Serve { .. } | Action::Level { .. } => true,
             Action::Send { message, .. } => match message {
                 Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. } => true,
                 Message::Get { .. } | Message::Have { .. } => true,
-                // What others have published is passed on at once.
+                // Catalogs of other primaries are forwarded immediately.
                 Message::Digest { catalogs, .. } => {
                     catalogs.iter().all(|(_, version)| version.term.node != self.replication.net.id)
                 }
@@ -63,7 +64,7 @@ impl Owner {
         }
     }
 
-    /// Has a part received after what was wanted of it before.
+    /// Opens a part for receiving, after all earlier actions on it.
     pub(super) fn open(&mut self, part: Part, list: PartList, answer: oneshot::Sender<Opened>) {
         self.next.push_back(Next::Open(part, list, answer));
         let mut events = VecDeque::new();
@@ -71,7 +72,7 @@ impl Owner {
         debug_assert!(events.is_empty(), "opening a part produces no events");
     }
 
-    /// Does what waits, up to the next records, and begins to write these.
+    /// Runs queued steps up to the next records, and starts to write those.
     fn go_on(&mut self, events: &mut VecDeque<Event>) {
         while !self.is_recording {
             let count = self.next.iter().take_while(|next| is_record(next)).count();
@@ -91,8 +92,8 @@ impl Owner {
         }
     }
 
-    /// Writes records. As long as that fails nothing follows: others must not rely on what this node would not know any
-    /// more after a restart.
+    /// Writes records, and retries until that succeeds. Nothing that follows them runs before then, because other
+    /// nodes must not rely on state that a restart would lose.
     fn record(&mut self, records: Vec<Action>) {
         self.is_recording = true;
         for record in &records {
@@ -122,7 +123,7 @@ impl Owner {
         });
     }
 
-    /// Records are written.
+    /// Resumes after records were written.
     pub(super) fn recorded(&mut self, Recorded { imported, unlisted }: Recorded) {
         self.is_recording = false;
         if !unlisted.is_empty() {
@@ -130,7 +131,7 @@ impl Owner {
         }
         if !imported.is_empty() {
             self.tell_imported(imported);
-            // Packs that had waited for that are synced now.
+            // Packs that were waiting for this import are now synced.
             self.look_at_kept();
         }
         let mut events = VecDeque::new();
@@ -139,12 +140,12 @@ impl Owner {
     }
 }
 
-/// What came of writing records.
+/// The effects of writing records.
 #[derive(Debug, Default)]
 pub(crate) struct Recorded {
-    /// Snapshots that were imported by that.
+    /// The snapshots that were imported as a result.
     imported: Vec<SnapshotId>,
-    /// Services of which something is kept no more.
+    /// The services whose catalogs no longer list some data.
     unlisted: BTreeSet<ServiceName>,
 }
 

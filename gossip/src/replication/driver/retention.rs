@@ -1,4 +1,4 @@
-//! What this node is the server of.
+//! Publishes the retained snapshots of the branches whose primary is this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,30 +11,31 @@ use crate::limits;
 use crate::replication::logic::{Branch, Event};
 use crate::replication::storage::ReplicaStoreError;
 
-/// A line whose server is this node: what its store retains of the service is to be kept by all.
+/// A branch whose primary is this node. The snapshots of the service that its store retains are replicated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Retain {
     /// The service.
     pub service: ServiceName,
-    /// The server's term: its node is this one.
+    /// The primary's term, which must name this node.
     pub term: Term,
-    /// Where the term branched off.
+    /// The point at which the term branched off.
     pub origin: Option<TermOrigin>,
-    /// Losses of nodes that each snapshot is to survive (f).
+    /// The number of node losses that each snapshot must survive (f).
     pub tolerance: u32,
-    /// Nodes that are to hold everything.
+    /// The nodes that must hold all data.
     pub warm: Vec<NodeId>,
-    /// Heads of other lines that were merged into this one, or released: nobody keeps them for their own sake.
+    /// Heads of other branches that were merged into this one or released. They are no longer retained for their own
+    /// sake.
     pub merged: BTreeSet<Held>,
 }
 
 impl Owner {
-    /// Reads what the store retains of the lines of which that is wanted.
+    /// Reads the retained snapshots of each branch with a pending request.
     pub(super) fn look_at_store(&mut self) {
         let retains = std::mem::take(&mut *self.replication.retains.lock());
         for (line, retain) in retains {
             if self.looking.contains(&line) {
-                // It is looked at again when that is done.
+                // Read it again when the running read has finished.
                 self.replication.retains.lock().entry(line).or_insert(retain);
                 continue;
             }
@@ -58,7 +59,7 @@ impl Owner {
         }
     }
 
-    /// How packs are cut that are new; not at all in a small cluster.
+    /// The erasure code for new packs, or `None` in a small cluster.
     fn cut(&self, tolerance: u32) -> Option<Cut> {
         let code = self.keeper.code(usize::try_from(tolerance).unwrap_or(usize::MAX));
         let (needed, total) = (u8::try_from(code.needed).ok()?, u8::try_from(code.total).ok()?);

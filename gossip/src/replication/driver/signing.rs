@@ -1,4 +1,4 @@
-//! Signs catalogs with the node's key, and checks those of others.
+//! Signs catalogs with the node key, and verifies the signatures of other nodes.
 
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
 use sustain_proto::NodeId;
@@ -7,7 +7,7 @@ use crate::error::StartError;
 use crate::identity::NodeKey;
 use crate::replication::logic::Signer;
 
-/// A node's key, ready to sign.
+/// A node key, prepared for signing.
 #[derive(Debug)]
 pub(crate) struct KeySigner {
     pair: Ed25519KeyPair,
@@ -22,7 +22,7 @@ impl KeySigner {
 
 impl Signer for KeySigner {
     fn sign(&self, bytes: &[u8]) -> [u8; 64] {
-        // It has 64 bytes always.
+        // An Ed25519 signature always has 64 bytes.
         <[u8; 64]>::try_from(self.pair.sign(bytes).as_ref()).unwrap_or([0; 64])
     }
 

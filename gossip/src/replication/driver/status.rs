@@ -1,4 +1,4 @@
-//! How a node's keeper stands.
+//! The replication status of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,36 +8,36 @@ use sustain_proto::{Held, NodeId, ServiceName, SnapshotId, Term};
 use super::event_loop::Owner;
 use crate::replication::logic::{Catalog, Entry, Generations, KeptSnapshot};
 
-/// What a node holds of what the cluster stores, and what it has yet to get.
+/// The replicated data that a node holds, and the data that it still needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationStatus {
-    /// The fragment of every pack that it holds; none before it has chosen.
+    /// The index of the fragment that the node holds of every pack. `None` until it has chosen one.
     pub index: Option<u8>,
-    /// The one that it is about to hold instead.
+    /// The index to which the node is moving.
     pub moving: Option<u8>,
-    /// Fragments that rebuild a pack (k), as packs are cut now; with 1 everybody holds whole packs.
+    /// The number of fragments needed to rebuild a new pack (k). With 1, every node holds complete packs.
     pub needed: usize,
-    /// Different fragments that it and its neighbours hold beyond those needed and those that may be lost, or copies
-    /// where there are no fragments; below zero they are short.
+    /// The spare distinct fragments in the node's neighbourhood, beyond those needed and those that may be lost.
+    /// Counts copies if packs are not encoded. A negative value is a shortfall.
     pub margin: i64,
-    /// Bytes of whole packs that it keeps.
+    /// Stored bytes of complete packs.
     pub pack_bytes: u64,
-    /// Bytes of fragments that it keeps.
+    /// Stored bytes of fragments.
     pub fragment_bytes: u64,
-    /// Parts that it is to hold and has not synced, without those that nobody gives.
+    /// Parts that the node should hold but has not synced, excluding unavailable ones.
     pub missing_parts: usize,
-    /// Parts of each service that it is to hold, and of which nobody has given anything for long: whoever had them is
-    /// lost, or has lost them. They are asked for again now and then.
+    /// The number of unavailable parts per service. No node has supplied any of them for a long time, because their
+    /// holders are gone or have lost them. They are requested again periodically.
     #[serde(default)]
     pub given_by_nobody: BTreeMap<ServiceName, usize>,
-    /// Bytes that it is to hold, and leaves out because of its limit on storage.
+    /// Bytes that the node should hold but omits because of its storage limit.
     pub short_bytes: u64,
-    /// What keeps it from writing that to its disk now, such as a full one.
+    /// The current disk error, such as a full disk.
     pub trouble: Option<String>,
-    /// The snapshots of the lines whose server it is, in the order in which they were added; then those that it took,
-    /// and that another server has made safe.
+    /// The snapshots of this primary's branches in order of addition, followed by snapshots that this node took and
+    /// another primary has made durable.
     pub snapshots: Vec<SnapshotLevel>,
-    /// The newest snapshot of each service that the cluster keeps, whoever is its server.
+    /// The newest replicated snapshot of each service, whichever node is its primary.
     #[serde(default)]
     pub newest: Vec<NewestKept>,
 }
@@ -45,46 +45,48 @@ pub struct ReplicationStatus {
 /// The newest snapshot of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewestKept {
-    /// How safe it is; of a line of another server, as far as that has said so: then it survives so many losses at
-    /// least.
+    /// The snapshot's durability. For another primary's branch, this is a lower bound from that primary's last
+    /// announcement.
     #[serde(flatten)]
     pub level: SnapshotLevel,
-    /// The node that took it.
+    /// The node that took the snapshot.
     pub node: NodeId,
-    /// Whether this node is the server, which counts who has it.
+    /// Whether this node is the primary, and therefore counts the acknowledgements itself.
     pub is_counted: bool,
 }
 
-/// How safe a snapshot is.
+/// The durability of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotLevel {
     /// The service.
     pub service: ServiceName,
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// The reign in which it was taken. With the number it names the state also after a rebase, which changes the id.
+    /// The term in which the snapshot was taken. With `seq`, it identifies the state even after a rebase changes the
+    /// id.
     #[serde(default)]
     pub term: Option<Term>,
-    /// Its number.
+    /// The sequence number.
     pub seq: u64,
-    /// Losses of nodes that it survives, besides this one's; none if no other nodes can restore it.
+    /// The number of node losses, in addition to this node, that the snapshot survives. `None` if other nodes cannot
+    /// restore it.
     pub survives: Option<u32>,
 }
 
-/// What the server of a line has kept by all.
+/// The snapshots that the primary of a branch has published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BranchView {
-    /// The line.
+    /// The term that identifies the branch.
     pub term: Term,
-    /// Its server.
+    /// The primary.
     pub server: NodeId,
-    /// The snapshots, in the order in which they were added.
+    /// The snapshots, in order of addition.
     pub snapshots: Vec<(SnapshotId, Held)>,
-    /// Those of them that other nodes have, too, as the server has said.
+    /// The snapshots that, according to the primary, other nodes also have.
     pub spread: BTreeSet<SnapshotId>,
-    /// Those of them that a rebase has replaced: they are kept until what replaced them is durable.
+    /// The snapshots that a rebase has replaced. They are kept until their replacements are durable.
     pub replaced: BTreeSet<SnapshotId>,
-    /// Heads of other lines that were merged into this one, or released.
+    /// Heads of other branches that were merged into this one or released.
     pub merged: BTreeSet<Held>,
 }
 
@@ -126,7 +128,7 @@ impl Owner {
         }
         let own: BTreeSet<SnapshotId> = snapshots.iter().map(|level| level.snapshot).collect();
         for (service, kept) in self.keeper.handed_on() {
-            // What was counted before others went on with it still holds: they list it.
+            // The level from before the takeover still holds, because the new primary lists the snapshot.
             let survives = self.levels.get(&kept.id).copied().flatten().max(kept.survives);
             if survives.is_some() && !own.contains(&kept.id) {
                 snapshots.push(level_of(service.clone(), kept, survives));

@@ -1,4 +1,4 @@
-//! Answers peers that ask for bytes of parts.
+//! Serves peers' `Ask` requests.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::replication::logic::{Event, Pack, Part};
 use crate::replication::storage::{PartList, ReplicaStore};
 use crate::transfer::upload::{self, Sink};
 
-/// Answers one request.
+/// Asks the replicator for a decision, and sends the granted range or the denial.
 pub(crate) async fn give(replication: &Arc<Replication>, peer: NodeId, ask: Ask, send: &mut SendStream) {
     let (answer, told) = oneshot::channel();
     let wants_list = ask.wants_list;
@@ -28,7 +28,7 @@ pub(crate) async fn give(replication: &Arc<Replication>, peer: NodeId, ask: Ask,
         Ok(Answer::Granted { depot, request, pack, part, range }) => {
             if let Err(reason) = serve(replication, &depot, (pack, part, range), wants_list, send).await {
                 tracing::debug!(peer = %peer.short(), pack = %part.pack.short(), reason, "upload failed");
-                // What was sent must not look whole. Fails only on a closed stream.
+                // Also reset the stream if the failure came before the header. Fails only on a closed stream.
                 let _ = send.reset(STREAM_ABANDONED);
             }
             replication.tell(Inlet::Event(Event::Served { to: peer, request })).await;
