@@ -4,12 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
 use sustain_inspect::Mount;
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{PushLineage, PushRequest, RegionSource, Store, StoreOptions};
 use sustain_testkit::host::{Need, lacks};
+pub(crate) use sustain_testkit::random::noise;
 
 /// The time of the first snapshot; later ones follow at intervals of a minute.
 pub(crate) const TIME_MS: u64 = 1_700_000_000_000;
@@ -80,13 +79,6 @@ impl Fixture {
 
 pub(crate) fn name(service: &str) -> ServiceName {
     ServiceName::new(service).unwrap()
-}
-
-/// Deterministic incompressible bytes.
-pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut noise = vec![0; bytes];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut noise);
-    noise
 }
 
 /// Waits until a condition holds.
