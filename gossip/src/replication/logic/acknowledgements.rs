@@ -1,5 +1,3 @@
-//! Logic: what nodes say that they have synced of the lines that this node is the server of, part by part.
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -10,21 +8,21 @@ use super::catalog::Catalog;
 use super::message::Report;
 use super::part::{Pack, Part};
 
-/// The newest report of each node, with the catalog that it is about, for each line whose server is this node.
+/// The catalog and each node's newest report, for every branch of which this node is the primary.
 #[derive(Debug, Clone, Default)]
 pub struct Acknowledgements {
-    /// The lines.
+    /// The branches.
     pub lines: Vec<(Arc<Catalog>, BTreeMap<NodeId, Report>)>,
 }
 
 impl Acknowledgements {
-    /// Who says anything.
+    /// The nodes that have reported.
     #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.lines.iter().flat_map(|(_, reports)| reports.keys().copied()).collect()
     }
 
-    /// The parts that a node says it has synced.
+    /// The parts that a node has reported as synced.
     #[must_use]
     pub fn parts(&self, node: &NodeId) -> BTreeMap<Part, Pack> {
         let mut parts = BTreeMap::new();
@@ -45,11 +43,12 @@ impl Acknowledgements {
 }
 
 impl Replicator {
-    /// What nodes say of the lines that this node is the server of, whether it counts or not.
+    /// All reports for this node's branches, including those of nodes that failed an audit.
     #[must_use]
     pub fn said(&self) -> Acknowledgements {
-        let lines = self.stewards.iter();
-        let of = lines.filter_map(|(line, steward)| Some((self.lines.get(line)?.clone(), steward.said())));
-        Acknowledgements { lines: of.collect() }
+        let trackers = self.trackers.iter();
+        let branches = trackers
+            .filter_map(|(branch, tracker)| Some((self.branches.get(branch)?.clone(), tracker.reports())));
+        Acknowledgements { lines: branches.collect() }
     }
 }

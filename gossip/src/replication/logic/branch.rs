@@ -1,7 +1,7 @@
-//! Logic: lines of a service's snapshots, one for each term, and when what one lists is covered by another one (P13).
+//! Logic: the branches of a service, one per term, and the rules by which one replaces another.
 //!
-//! Two servers that can't hear each other go on in terms of their own. Both lines are kept until one lists a snapshot
-//! that goes on from everything in the other, or says that it was merged or released.
+//! Partitioned primaries continue in separate terms. Both branches are retained until one lists a snapshot that
+//! descends from everything in the other, or declares the other merged or released.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use sustain_proto::{Lineage, ServiceName, Term};
 
 use super::catalog::Catalog;
 
-/// What one server publishes of a service in one term.
+/// The sequence of catalogs that one primary publishes for a service in one term.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Branch {
     /// The service.
@@ -29,29 +29,29 @@ fn lineage_of(catalogs: [&Catalog; 2]) -> Lineage {
     lineage
 }
 
-/// The greatest number of each term in a catalog. What came before in that term is an ancestor.
-fn tops(catalog: &Catalog) -> BTreeMap<Term, u64> {
-    let mut tops = BTreeMap::new();
+/// The highest sequence number of each term in a catalog. Earlier snapshots of that term are its ancestors.
+fn heads(catalog: &Catalog) -> BTreeMap<Term, u64> {
+    let mut heads = BTreeMap::new();
     for entry in &catalog.entries {
-        let top = tops.entry(entry.term).or_insert(entry.seq);
-        *top = entry.seq.max(*top);
+        let head = heads.entry(entry.term).or_insert(entry.seq);
+        *head = entry.seq.max(*head);
     }
-    tops
+    heads
 }
 
-/// Whether a catalog replaces another one: it is of a greater term, and everything in the other one is continued by a
-/// snapshot of it, or was merged or released as it says; or, in whatever term, all of that was merged or released.
+/// Whether `catalog` replaces `other`: it has a greater term and covers `other`, or, whatever its term, it declares
+/// all of `other` merged or released.
 ///
-/// A server that has just taken over has nothing of its own yet, so that the one before it, if it goes on, continues
-/// all that the new one has. It does not replace it: the greater term is to win.
+/// A primary that has just taken over has no snapshots of its own, so its predecessor covers it if it keeps running.
+/// The predecessor must not replace it, because the greater term has to win.
 pub(super) fn replaces(catalog: &Catalog, other: &Catalog) -> bool {
     let is_greater = catalog.version.term > other.version.term;
-    let is_over = |catalog: &Catalog, other: &Catalog| is_continued(other, catalog, false);
-    if is_greater { covers(catalog, other) } else { is_over(catalog, other) && !is_over(other, catalog) }
+    let is_merged = |catalog: &Catalog, other: &Catalog| is_continued(other, catalog, false);
+    if is_greater { covers(catalog, other) } else { is_merged(catalog, other) && !is_merged(other, catalog) }
 }
 
-/// Whether everything in a catalog is continued by a snapshot of another one, or was merged or released as that one
-/// says. Where a term record on the way is missing it is not.
+/// Whether every snapshot in `other` is an ancestor of a snapshot in `catalog`, or is declared merged or released
+/// there. False if a required term record is missing.
 pub(crate) fn covers(catalog: &Catalog, other: &Catalog) -> bool {
     is_continued(other, catalog, true)
 }
@@ -59,9 +59,9 @@ pub(crate) fn covers(catalog: &Catalog, other: &Catalog) -> bool {
 fn is_continued(other: &Catalog, catalog: &Catalog, by_snapshots: bool) -> bool {
     let lineage = lineage_of([catalog, other]);
     let merged = catalog.merged.iter().map(|held| (held.term, held.seq));
-    let snapshots = if by_snapshots { tops(catalog) } else { BTreeMap::new() };
+    let snapshots = if by_snapshots { heads(catalog) } else { BTreeMap::new() };
     let states: Vec<(Term, u64)> = snapshots.into_iter().chain(merged).collect();
-    tops(other)
+    heads(other)
         .iter()
         .all(|(term, seq)| states.iter().any(|(of, of_seq)| lineage.contains(of, *of_seq, term, *seq)))
 }
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_from_a_head_covers_it_and_who_branched_off_before_does_not() {
+    fn descendant_covers_branch_but_fork_does_not() {
         let (one, two) = (term(1, 1), term(2, 2));
         let origin = |seq| Some(TermOrigin { parent: one, seq });
         let first = catalog(one, vec![entry(one, None, 4), entry(one, None, 5)]);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_merged_is_covered_and_what_came_after_it_is_not() {
+    fn merge_covers_only_up_to_merged_head() {
         let (one, two) = (term(2, 1), term(2, 2));
         let lost = catalog(one, vec![entry(one, None, 7)]);
         let mut winner = catalog(two, vec![entry(two, None, 3)]);
@@ -124,18 +124,18 @@ mod tests {
         assert!(!covers(&winner, &catalog(one, vec![entry(one, None, 7), entry(one, None, 8)])));
     }
 
-    /// A server that took over had nothing of its own yet, and the one that it took over from went on: its catalog
-    /// replaced the new one, and what was promised there was dropped.
+    /// Regression: a new primary had no snapshots of its own yet while the old one kept running. The old catalog
+    /// replaced the new one, whose durable snapshots were then dropped.
     #[test]
-    fn who_went_on_does_not_replace_who_took_over() {
+    fn old_primary_does_not_replace_its_successor() {
         let (one, two) = (term(1, 1), term(2, 2));
-        let on = catalog(one, vec![entry(one, None, 6)]);
-        let mut taken = catalog(two, vec![entry(one, None, 5)]);
-        assert!(covers(&on, &taken));
-        assert!(!replaces(&on, &taken));
-        assert!(!replaces(&taken, &on));
-        taken.merged.insert(Held { term: one, seq: 6 });
-        assert!(replaces(&taken, &on));
+        let old = catalog(one, vec![entry(one, None, 6)]);
+        let mut successor = catalog(two, vec![entry(one, None, 5)]);
+        assert!(covers(&old, &successor));
+        assert!(!replaces(&old, &successor));
+        assert!(!replaces(&successor, &old));
+        successor.merged.insert(Held { term: one, seq: 6 });
+        assert!(replaces(&successor, &old));
     }
 
     #[test]
@@ -144,6 +144,6 @@ mod tests {
         let first = catalog(one, vec![entry(one, None, 5)]);
         let mut empty = catalog(two, Vec::new());
         empty.terms.insert(two, Some(TermOrigin { parent: one, seq: 5 }));
-        assert!(!covers(&empty, &first), "nothing is retained there");
+        assert!(!covers(&empty, &first), "an empty catalog retains nothing");
     }
 }

@@ -1,5 +1,3 @@
-//! Logic: the newest catalog of each line, and which lines are needed no more.
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,36 +7,36 @@ use super::branch::{Branch, replaces};
 use super::catalog::{Catalog, Version};
 use crate::limits;
 
-/// What becomes of a catalog.
+/// The result of [`Branches::put`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Put {
-    /// It, or a newer one, is known.
+    /// This catalog or a newer one is already known.
     Known,
-    /// Another line covers it. An older one of its line was known, if so it is said, and goes.
+    /// Another branch covers it.
     Covered {
-        /// An older one of its line goes.
-        goes: bool,
+        /// Whether an older catalog of its branch was known and has been removed.
+        was_known: bool,
     },
-    /// There are too many lines.
+    /// There are too many branches or services.
     TooMany,
-    /// It is kept; these lines go.
-    Taken {
-        /// Lines that it covers.
-        gone: Vec<Branch>,
+    /// The catalog was accepted.
+    Accepted {
+        /// The branches that it replaced.
+        replaced: Vec<Branch>,
     },
 }
 
-/// The catalogs.
+/// The newest catalog of each branch.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Branches {
     all: BTreeMap<Branch, Arc<Catalog>>,
-    /// The numbers up to which lines were covered by others.
+    /// For each replaced branch, the highest catalog number that was covered.
     covered: BTreeMap<Branch, u64>,
 }
 
 impl Branches {
-    pub(super) fn get(&self, line: &Branch) -> Option<&Arc<Catalog>> {
-        self.all.get(line)
+    pub(super) fn get(&self, branch: &Branch) -> Option<&Arc<Catalog>> {
+        self.all.get(branch)
     }
 
     pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = (&Branch, &Arc<Catalog>)> {
@@ -49,7 +47,7 @@ impl Branches {
         self.all.values()
     }
 
-    /// The lines of a service, the one with the greatest term first.
+    /// The catalogs of a service, greatest term first.
     pub(super) fn of(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Catalog>> {
         let edge = |byte, number| Branch {
             service: service.clone(),
@@ -62,62 +60,62 @@ impl Branches {
         self.all.len()
     }
 
-    /// Whether a catalog, or a newer one of its line, is known to be covered by another line.
-    pub(super) fn is_covered(&self, line: &Branch, number: u64) -> bool {
-        self.covered.get(line).is_some_and(|covered| *covered >= number)
+    /// Whether this or a newer catalog of the branch is known to be covered by another branch.
+    pub(super) fn is_covered(&self, branch: &Branch, number: u64) -> bool {
+        self.covered.get(branch).is_some_and(|covered| *covered >= number)
     }
 
-    /// What is known of a line and of others of its service.
+    /// The known catalog versions of a service.
     pub(super) fn versions(&self, service: &ServiceName) -> Vec<Version> {
         self.of(service).map(|catalog| catalog.version).collect()
     }
 
-    /// Keeps a catalog if it is news and no other line covers it; lets go of the lines that it covers.
+    /// Accepts a catalog if it is new and no other branch covers it, and removes the branches that it replaces.
     pub(super) fn put(&mut self, catalog: &Arc<Catalog>) -> Put {
-        let line = catalog.line();
-        let known = self.all.get(&line);
+        let branch = catalog.line();
+        let known = self.all.get(&branch);
         if known.is_some_and(|known| known.version.number >= catalog.version.number) {
             return Put::Known;
         }
         let others: Vec<&Arc<Catalog>> =
-            self.of(&line.service).filter(|other| other.version.term != line.term).collect();
-        let mut gone = Vec::new();
+            self.of(&branch.service).filter(|other| other.version.term != branch.term).collect();
+        let mut replaced = Vec::new();
         for other in &others {
             if replaces(other, catalog) {
-                let goes = self.all.remove(&line).is_some();
-                self.note_covered(line, catalog.version.number);
-                return Put::Covered { goes };
+                let was_known = self.all.remove(&branch).is_some();
+                self.record_covered(branch, catalog.version.number);
+                return Put::Covered { was_known };
             }
             if replaces(catalog, other) {
-                gone.push(other.line());
+                replaced.push(other.line());
             }
         }
-        let kept = others.len() - gone.len();
+        let kept = others.len() - replaced.len();
         let is_new_service = others.is_empty() && known.is_none();
-        let is_too_much = known.is_none() && kept >= limits::LINES_MAX;
-        if is_too_much || (is_new_service && self.services() >= limits::SERVICES_KEPT_MAX) {
+        let is_over_limit = known.is_none() && kept >= limits::LINES_MAX;
+        if is_over_limit || (is_new_service && self.services() >= limits::SERVICES_KEPT_MAX) {
             return Put::TooMany;
         }
-        for line in &gone {
-            if let Some(old) = self.all.remove(line) {
-                self.note_covered(line.clone(), old.version.number);
+        for branch in &replaced {
+            if let Some(old) = self.all.remove(branch) {
+                self.record_covered(branch.clone(), old.version.number);
             }
         }
-        self.all.insert(line, Arc::clone(catalog));
-        Put::Taken { gone }
+        self.all.insert(branch, Arc::clone(catalog));
+        Put::Accepted { replaced }
     }
 
-    fn note_covered(&mut self, line: Branch, number: u64) {
-        if self.covered.len() >= limits::LINES_COVERED_MAX && !self.covered.contains_key(&line) {
-            // Whichever is forgotten is asked for once more.
+    fn record_covered(&mut self, branch: Branch, number: u64) {
+        if self.covered.len() >= limits::LINES_COVERED_MAX && !self.covered.contains_key(&branch) {
+            // Evicting an entry only costs one more request for that catalog.
             self.covered.pop_first();
         }
-        let covered = self.covered.entry(line).or_default();
+        let covered = self.covered.entry(branch).or_default();
         *covered = number.max(*covered);
     }
 
     fn services(&self) -> usize {
-        let mut services: Vec<&ServiceName> = self.all.keys().map(|line| &line.service).collect();
+        let mut services: Vec<&ServiceName> = self.all.keys().map(|branch| &branch.service).collect();
         services.dedup();
         services.len()
     }

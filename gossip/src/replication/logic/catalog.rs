@@ -1,4 +1,4 @@
-//! Logic: what of a service is to be kept, as its server says. It goes to every node; the newest one counts.
+//! Logic: catalogs, in which a primary lists the snapshots to replicate. Every node receives them; the newest wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,38 +13,38 @@ use super::codec;
 use super::part::Pack;
 use crate::limits;
 
-/// The greatest number of a catalog, so that adding to it is safe.
+/// The highest valid catalog number, low enough that additions cannot overflow.
 const NUMBER_MAX: u64 = 1 << 48;
 
-/// Which catalog of a service: its line is named by the term.
+/// Identifies a catalog of a service. The term identifies its branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
-    /// The server's term.
+    /// The primary's term.
     pub term: Term,
-    /// Counts the catalogs of the line, on from the one that it inherits from.
+    /// Increases with each catalog of the branch, continuing from the inherited catalog.
     pub number: u64,
 }
 
-/// A snapshot that is retained.
+/// A retained snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The snapshot: the BLAKE3 of its manifest.
+    /// The snapshot's id: the BLAKE3 hash of its manifest.
     pub id: SnapshotId,
     /// The term in which it was taken.
     pub term: Term,
-    /// Where that term branched off.
+    /// The origin of that term.
     pub origin: Option<TermOrigin>,
-    /// Its number in its line. A rebase keeps it, so two entries may have the same one.
+    /// Its sequence number. A rebase preserves it, so two entries may share one.
     pub seq: u64,
-    /// Numbers the entries in the order in which they were added: no two of a catalog have the same one, none is
-    /// greater than the catalog's own number, and "synced up to" is said in it.
+    /// The entry's position in the order of addition: unique within the catalog and at most the catalog's number.
+    /// Reports acknowledge entries up to such a number.
     pub added: u64,
-    /// The snapshot that it refers to, which is in the catalog, too.
+    /// Its base, which is also in the catalog.
     pub base: Option<SnapshotId>,
     /// The encoded manifest.
     #[serde(serialize_with = "as_bytes", deserialize_with = "bounded::bytes::<_, MANIFEST_BYTES_MAX>")]
     pub manifest: Arc<[u8]>,
-    /// The packs that it lists itself. Others may list them, too.
+    /// The packs that its manifest lists. Other entries may share them.
     #[serde(deserialize_with = "bounded::list::<_, _, MANIFEST_PACKS_MAX>")]
     pub packs: Vec<Pack>,
 }
@@ -53,64 +53,64 @@ fn as_bytes<S: Serializer>(bytes: &Arc<[u8]>, serializer: S) -> Result<S::Ok, S:
     serializer.serialize_bytes(bytes)
 }
 
-/// Signs what a node's server makes known, and checks what others have signed.
+/// Signs this node's catalogs and claims, and verifies those of other nodes.
 pub trait Signer: std::fmt::Debug + Send + Sync {
-    /// This node's signature of these bytes.
+    /// Signs `bytes` with this node's key.
     fn sign(&self, bytes: &[u8]) -> [u8; 64];
 
-    /// Whether a node has signed these bytes.
+    /// Whether `signature` is `node`'s signature of `bytes`.
     fn is_by(&self, node: &NodeId, bytes: &[u8], signature: &[u8; 64]) -> bool;
 }
 
-/// What of a service is to be kept, and by whom as a whole.
+/// The snapshots of a service to replicate, and the nodes that hold complete copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
     /// The service.
     pub service: ServiceName,
-    /// Which catalog of the service it is.
+    /// The catalog's version.
     pub version: Version,
-    /// The catalog of another term that this line went on from, if any: entries that were added up to its number are
-    /// the same in both.
+    /// The catalog of another term that this branch continues, if any. Entries added up to its number are identical
+    /// in both.
     pub inherits: Option<Version>,
-    /// Its server, which holds everything, and signs. Always the node of the term.
+    /// The primary, which holds everything and signs the catalog. Always the term's node.
     pub server: NodeId,
-    /// Losses of nodes that what is retained is to survive (f).
+    /// The number of node losses that the snapshots must survive (f).
     pub tolerance: u8,
-    /// Warm candidates: they hold everything.
+    /// Warm standbys, which hold complete copies.
     #[serde(deserialize_with = "bounded::set::<_, _, _, { limits::WARM_MAX }>")]
     pub warm: BTreeSet<NodeId>,
-    /// Nodes that hold what is new as a whole until it is spread, and make the fragments.
+    /// Nodes that hold new packs in full until they are spread, and encode their fragments.
     #[serde(deserialize_with = "bounded::set::<_, _, _, { limits::WARM_MAX }>")]
     pub encoders: BTreeSet<NodeId>,
-    /// Everything that was added up to here was spread when this was published.
+    /// All entries up to this number were spread when the catalog was published.
     pub spread_to: u64,
-    /// Term records that are known: where each term branched off.
+    /// The origins of the known terms.
     #[serde(deserialize_with = "bounded::set::<_, _, _, { limits::TERMS_MAX }>")]
     pub terms: BTreeMap<Term, Option<TermOrigin>>,
-    /// Heads of other lines that were merged into this one, or released: they and what they continue need not be kept.
+    /// Heads of other branches that were merged into this one or released. They and their ancestors may be dropped.
     #[serde(deserialize_with = "bounded::set::<_, _, _, { limits::MERGED_MAX }>")]
     pub merged: BTreeSet<Held>,
-    /// What is retained, in the order in which it was added.
+    /// The retained snapshots, in order of addition.
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::ENTRIES_MAX }>")]
     pub entries: Vec<Entry>,
-    /// The server's, over everything else.
+    /// The primary's signature over all other fields.
     pub signature: Signature,
 }
 
 impl Catalog {
-    /// Whether a node is to hold everything.
+    /// Whether a node must hold complete copies of all packs.
     #[must_use]
     pub fn is_whole_holder(&self, node: &NodeId) -> bool {
         *node == self.server || self.warm.contains(node)
     }
 
-    /// Whether most nodes hold fragments of some packs instead of the whole.
+    /// Whether any pack is erasure-coded.
     #[must_use]
     pub fn is_cut(&self) -> bool {
         self.entries.iter().flat_map(|entry| &entry.packs).any(|pack| pack.cut.is_some())
     }
 
-    /// Each pack once, in the order in which they were added.
+    /// The distinct packs, in order of addition.
     #[must_use]
     pub fn packs(&self) -> Vec<Pack> {
         let mut packs: Vec<Pack> =
@@ -128,60 +128,60 @@ impl Catalog {
         both.flat_map(|entry| &entry.packs).map(|pack| (pack.id, *pack)).collect()
     }
 
-    /// The line that it is of.
+    /// The catalog's branch.
     #[must_use]
     pub fn line(&self) -> Branch {
         Branch { service: self.service.clone(), term: self.version.term }
     }
 
-    /// Signs it.
+    /// Signs the catalog. Returns false if it is too large to encode.
     pub(super) fn sign(&mut self, signer: &dyn Signer) -> bool {
-        let Ok(hash) = codec::signed(self) else { return false };
+        let Ok(hash) = codec::catalog_hash(self) else { return false };
         self.signature = Signature::from_bytes(&signer.sign(&hash));
         true
     }
 
-    /// Whether its server has signed it.
+    /// Whether the primary's signature is valid.
     #[must_use]
     pub fn is_signed(&self, signer: &dyn Signer) -> bool {
         let signature = self.signature.to_bytes();
-        codec::signed(self).is_ok_and(|hash| signer.is_by(&self.server, &hash, &signature))
+        codec::catalog_hash(self).is_ok_and(|hash| signer.is_by(&self.server, &hash, &signature))
     }
 
-    /// Checks what does not take all entries.
+    /// Validates the fields other than the entries.
     pub(super) fn check_head(&self) -> Result<(), &'static str> {
         let number = self.version.number;
         if self.server != self.version.term.node {
-            return Err("a catalog of a server in another one's term");
+            return Err("a catalog whose primary does not own its term");
         }
         if number > NUMBER_MAX
             || self.spread_to > number
             || self.inherits.is_some_and(|it| it.number > number)
         {
-            return Err("a catalog with impossible numbers");
+            return Err("a catalog with invalid numbers");
         }
         Ok(())
     }
 
-    /// Checks entries that stand one after the other in it, and after a number.
+    /// Validates the entries, which must be in ascending order and added after `after`.
     pub(super) fn check_entries(&self, after: u64) -> Result<(), &'static str> {
         let mut last = after;
         for entry in &self.entries {
             if entry.added <= last || entry.added > self.version.number {
-                return Err("entries of a catalog out of order");
+                return Err("catalog entries out of order");
             }
             if SnapshotId::of_manifest(&entry.manifest) != entry.id {
                 return Err("an entry with another snapshot's manifest");
             }
             if !entry.packs.iter().all(|pack| pack.is_possible() && pack.added <= entry.added) {
-                return Err("an entry with an impossible pack");
+                return Err("an entry with an invalid pack");
             }
             last = entry.added;
         }
         Ok(())
     }
 
-    /// Bytes of all packs.
+    /// The total size of the packs.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.packs().iter().map(|pack| pack.bytes).sum()

@@ -1,5 +1,5 @@
-//! Logic: which fragment each node says it holds. Each speaks for itself, and signs what others pass on; its newest
-//! claim counts.
+//! Logic: claims, in which each node announces the fragment that it holds. Claims are signed so that others can relay
+//! them, and a node's newest claim wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,35 +12,35 @@ use crate::limits;
 use crate::placement::holdings::{Fragment, Holdings};
 use crate::placement::overlay::Members;
 
-/// What a node says of itself.
+/// A node's announcement of its fragment index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// The node.
     pub node: NodeId,
-    /// Greater after each start of the node.
+    /// The node's incarnation, which increases with each start.
     pub life: u64,
-    /// Counts its claims in this life.
+    /// Increases with each claim of this incarnation.
     pub number: u64,
-    /// The fragment that it holds of every pack.
+    /// The index of the fragment that it holds of every pack.
     pub index: Option<Fragment>,
-    /// The one that it is about to hold instead.
+    /// The index that it is moving to.
     pub moving: Option<Fragment>,
 }
 
 impl Claim {
-    fn age(&self) -> (u64, u64) {
+    fn version(&self) -> (u64, u64) {
         (self.life, self.number)
     }
 
-    /// Whether its node made it later than another one.
+    /// Whether this claim is newer than `other`.
     pub(super) fn is_after(&self, other: &Self) -> bool {
-        self.age() > other.age()
+        self.version() > other.version()
     }
 
-    /// With its node's signature, as others pass it on.
+    /// Signs the claim, so that other nodes can relay it.
     #[must_use]
     pub fn sign(self, signer: &dyn Signer) -> Signed<Self> {
-        let signature = codec::claimed(&self).map_or([0; 64], |hash| signer.sign(&hash));
+        let signature = codec::claim_hash(&self).map_or([0; 64], |hash| signer.sign(&hash));
         Signed { body: self, signature: Signature::from_bytes(&signature) }
     }
 
@@ -54,7 +54,7 @@ impl Claim {
     }
 }
 
-/// Spreads a number's bits.
+/// The `SplitMix64` bit mixer.
 pub(crate) fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -62,41 +62,41 @@ pub(crate) fn mix(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// Whether a claim's node has signed it.
+/// Whether a claim has a valid signature of its node.
 pub(super) fn is_signed(claim: &Signed<Claim>, signer: &dyn Signer) -> bool {
     let signature = claim.signature.to_bytes();
-    codec::claimed(&claim.body).is_ok_and(|hash| signer.is_by(&claim.body.node, &hash, &signature))
+    codec::claim_hash(&claim.body).is_ok_and(|hash| signer.is_by(&claim.body.node, &hash, &signature))
 }
 
-/// A hash of the claims in each bucket: where two nodes' differ, they compare.
+/// A hash of the claims in each bucket. Two nodes exchange the claims of the buckets that differ.
 pub type Buckets = [u64; limits::CLAIM_BUCKETS];
 
 /// The newest claim of each node.
 #[derive(Debug, Clone, Default)]
 pub struct Claims {
     all: BTreeMap<NodeId, Claim>,
-    /// Of those that can be passed on.
+    /// The signatures of the claims that can be relayed.
     signatures: BTreeMap<NodeId, Signature>,
     buckets: Buckets,
-    /// Who holds each fragment, those who are about to not counted.
+    /// The current holders of each fragment, ignoring moves in progress.
     holders: BTreeMap<Fragment, BTreeSet<NodeId>>,
-    /// Who will hold what when all moves are done, of those that count.
+    /// The fragments of the overlay's members once all moves are complete.
     holdings: Holdings,
-    /// Those that count.
+    /// The overlay's members.
     counting: Members,
 }
 
 impl Claims {
-    /// Whether a claim is newer than what is known of its node, and there is room for it.
+    /// Whether a claim is newer than the known one, or is from a new node and fits in the table.
     #[must_use]
     pub fn is_news(&self, claim: &Claim) -> bool {
         match self.all.get(&claim.node) {
-            Some(old) => old.age() < claim.age(),
+            Some(old) => old.version() < claim.version(),
             None => self.all.len() < limits::CLAIMS_MAX,
         }
     }
 
-    /// Takes a claim, if it is news. The signature is that of its node; without one it is not passed on.
+    /// Stores a claim if it is new, and returns whether it was. A claim without its node's signature is not relayed.
     pub fn put(&mut self, claim: Claim, signature: Option<Signature>) -> bool {
         if !self.is_news(&claim) {
             return false;
@@ -115,7 +115,7 @@ impl Claims {
         true
     }
 
-    /// Has only these nodes count for [`Claims::holdings`].
+    /// Restricts [`Claims::holdings`] to these members.
     pub fn count(&mut self, counting: &Members) {
         self.counting.clone_from(counting);
         for claim in self.all.values() {
@@ -137,68 +137,69 @@ impl Claims {
         self.holdings.remove(node);
     }
 
-    /// What a node says.
+    /// A node's claim.
     #[must_use]
     pub fn of(&self, node: &NodeId) -> Option<&Claim> {
         self.all.get(node)
     }
 
-    /// What a node has signed of itself.
+    /// A node's claim with its signature, if it has one.
     #[must_use]
     pub fn signed(&self, node: &NodeId) -> Option<Signed<Claim>> {
         let (body, signature) = self.all.get(node).zip(self.signatures.get(node))?;
         Some(Signed { body: *body, signature: *signature })
     }
 
-    /// Who says that it holds a fragment.
+    /// The nodes that claim a fragment.
     pub fn holders(&self, index: Fragment) -> impl Iterator<Item = NodeId> + '_ {
         self.holders.get(&index).into_iter().flatten().copied()
     }
 
-    /// The fragments that somebody holds.
+    /// The fragments that at least one node claims.
     pub fn held(&self) -> impl Iterator<Item = Fragment> + '_ {
         self.holders.iter().filter(|(_, holders)| !holders.is_empty()).map(|(index, _)| *index)
     }
 
-    /// Who will hold what when all moves are done, of those that count.
+    /// The fragments of the overlay's members once all moves are complete.
     #[must_use]
     pub fn holdings(&self) -> &Holdings {
         &self.holdings
     }
 
-    /// The hashes by which two nodes find out whether they know the same.
+    /// The bucket hashes that nodes compare.
     #[must_use]
     pub fn buckets(&self) -> Buckets {
         self.buckets
     }
 
-    /// The claims of the buckets in which these hashes differ from those here.
+    /// The signed claims in the buckets whose hashes differ from `theirs`.
     #[must_use]
     pub fn differing(&self, theirs: &Buckets) -> Vec<Signed<Claim>> {
         let differs = |node: &&NodeId| self.buckets[Claim::bucket(node)] != theirs[Claim::bucket(node)];
         self.signatures.keys().filter(differs).filter_map(|node| self.signed(node)).collect()
     }
 
-    /// Of the buckets of these claims, those claims here that they lack or that are newer.
+    /// The signed claims in the `differing` buckets that are missing from `theirs` or newer.
     #[must_use]
     pub fn newer<'a>(&self, theirs: impl Iterator<Item = &'a Claim>, differing: u64) -> Vec<Signed<Claim>> {
-        let theirs: BTreeMap<NodeId, (u64, u64)> = theirs.map(|claim| (claim.node, claim.age())).collect();
-        let is_asked = |node: &NodeId| differing >> Claim::bucket(node) & 1 == 1;
+        let theirs: BTreeMap<NodeId, (u64, u64)> =
+            theirs.map(|claim| (claim.node, claim.version())).collect();
+        let is_requested = |node: &NodeId| differing >> Claim::bucket(node) & 1 == 1;
         let is_newer = |claim: &Signed<Claim>| {
             let node = &claim.body.node;
-            is_asked(node) && theirs.get(node).is_none_or(|age| *age < claim.body.age())
+            is_requested(node) && theirs.get(node).is_none_or(|version| *version < claim.body.version())
         };
         self.signatures.keys().filter_map(|node| self.signed(node)).filter(is_newer).collect()
     }
 
-    /// A bit for each bucket in which these hashes differ from those here.
+    /// A bitmap of the buckets whose hashes differ from `theirs`.
     #[must_use]
     pub fn difference(&self, theirs: &Buckets) -> u64 {
         let bits = self.buckets.iter().zip(theirs).enumerate();
         bits.filter(|(_, (one, other))| one != other).fold(0, |bits, (bucket, _)| bits | 1 << bucket)
     }
 
-    /// How many nodes have said something.
+    /// The number of nodes with a known claim.
     #[must_use]
     pub fn known(&self) -> usize {
         self.all.len()

@@ -1,30 +1,29 @@
-//! Logic: a keeper's settings.
+//! Logic: replication settings.
 
 use sustain_proto::limits::GROUP_BYTES;
 
 use crate::limits;
 
-/// With a limit on what it sends a node gives so many nodes something at once, and no more to each than they all take
-/// in a second.
-const LIMITED_SERVED_MAX: u64 = 4;
+/// Concurrent uploads of a node with an upload limit. Each is sized so that together they take one second.
+const LIMITED_UPLOADS_MAX: u64 = 4;
 
-/// What a node is set to.
+/// The replication settings of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicatorConfig {
-    /// Neighbours at most (d); the same on all nodes.
+    /// Maximum neighbours per node (d); must be equal on all nodes.
     pub degree: usize,
-    /// Losses that each neighbourhood, and each durable snapshot, is to survive (f).
+    /// The number of node losses that each neighbourhood and each durable snapshot must survive (f).
     pub tolerance: usize,
-    /// How long a dead member counts as a neighbour, so that a restart or a short partition moves nothing.
+    /// How long a dead member stays in the overlay, so that a restart or a short partition moves no data.
     pub hold_off_ms: u64,
-    /// Most bytes of parts that this node stores; it says so where that makes it hold less than its share.
+    /// Maximum bytes of parts that this node stores. The node reports when this keeps it from holding its share.
     pub storage_bytes_max: u64,
-    /// Most bytes that this node sends in a second; none is no limit. It takes less of what is new from its server
-    /// then, and gives others little at a time, so that nobody waits for what only it could give.
+    /// The upload limit, if any. A limited node takes less new data from the primary and uploads in small ranges, so
+    /// that no peer waits long for data that only this node has.
     pub upload_bytes_per_second: Option<u64>,
-    /// Whether this node, as a server, gives each byte once and names others then.
+    /// Whether this node, as a primary, uploads each byte once and then redirects requests to other nodes.
     pub gives_once: bool,
-    /// How long it is between two comparisons of what is known, each with another neighbour.
+    /// The interval between anti-entropy rounds, each with a random peer.
     pub compare_ms: u64,
 }
 
@@ -43,21 +42,21 @@ impl Default for ReplicatorConfig {
 }
 
 impl ReplicatorConfig {
-    /// Most bytes that are given at a time, and taken of what nobody else has.
-    pub(super) fn turn_bytes(&self) -> u64 {
+    /// The maximum size of one upload, and of one download of data that only the primary has.
+    pub(super) fn transfer_bytes_max(&self) -> u64 {
         self.upload_bytes_per_second.map_or(limits::ASK_BYTES_MAX, |rate| {
-            (rate / LIMITED_SERVED_MAX)
+            (rate / LIMITED_UPLOADS_MAX)
                 .next_multiple_of(GROUP_BYTES)
                 .clamp(GROUP_BYTES, limits::ASK_BYTES_MAX)
         })
     }
 
-    /// How many are given something at a time.
-    pub(super) fn served_max(&self) -> usize {
-        if self.upload_bytes_per_second.is_some() { LIMITED_SERVED_MAX as usize } else { limits::SERVED_MAX }
+    /// The maximum number of concurrent uploads.
+    pub(super) fn uploads_max(&self) -> usize {
+        if self.upload_bytes_per_second.is_some() { LIMITED_UPLOADS_MAX as usize } else { limits::SERVED_MAX }
     }
 
-    /// How long it takes to send so many bytes.
+    /// The time needed to upload `bytes`.
     pub(super) fn upload_ms(&self, bytes: u64) -> u64 {
         self.upload_bytes_per_second.map_or(0, |rate| bytes.saturating_mul(1_000) / rate.max(1))
     }

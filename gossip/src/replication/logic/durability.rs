@@ -1,9 +1,7 @@
-//! Logic: how many losses of nodes a pack survives.
-
-/// How many losses of nodes leave a pack that any `needed` of its fragments rebuild, with so many nodes that hold
-/// all of it, and so many others that hold fragments of different numbers. None if it can't be rebuilt even now.
+/// The number of node losses that a pack survives, given `whole` complete copies and `fragments` other nodes with
+/// distinct fragments, of which any `needed` rebuild it. `None` if it cannot be rebuilt now.
 ///
-/// Whoever wants it lost takes all that hold the whole pack first, and then fragments until one too few is left.
+/// The worst case loses all complete copies first, then fragments until `needed - 1` remain.
 #[must_use]
 pub fn level(needed: usize, whole: usize, fragments: usize) -> Option<usize> {
     let by_whole = whole.checked_sub(1);
@@ -16,7 +14,7 @@ mod tests {
     use super::*;
 
     /// Tries every set of losses.
-    fn level_by_trying(needed: usize, whole: usize, fragments: usize) -> Option<usize> {
+    fn level_by_brute_force(needed: usize, whole: usize, fragments: usize) -> Option<usize> {
         let nodes = whole + fragments;
         let survives = |lost: u32| {
             let left = |from: usize, to: usize| (from..to).filter(|node| lost >> node & 1 == 0).count();
@@ -29,11 +27,11 @@ mod tests {
     }
 
     #[test]
-    fn it_is_what_trying_all_losses_finds() {
+    fn level_matches_brute_force() {
         for needed in 1..5 {
             for whole in 0..5 {
                 for fragments in 0..7 {
-                    let expected = level_by_trying(needed, whole, fragments);
+                    let expected = level_by_brute_force(needed, whole, fragments);
                     assert_eq!(level(needed, whole, fragments), expected, "{needed} {whole} {fragments}");
                 }
             }

@@ -1,4 +1,4 @@
-//! Logic: what a keeper is told, and what it has its driver do.
+//! Logic: the inputs and outputs of the replicator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use super::claims::Claim;
 use super::message::{Message, Request};
 use super::part::Part;
 
-/// What happened.
+/// An input to the replicator.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The time that [`Replicator::wakes_ms`](super::Keeper::wakes_ms) named has come.
+    /// The time returned by [`Replicator::wakes_ms`](super::Replicator::wakes_ms) has come.
     Wake,
-    /// Members are alive, each with the label of its failure domain, which is empty for none.
+    /// Members are alive. Each comes with its failure domain label, which may be empty.
     Alive {
         /// The members.
         nodes: Vec<(NodeId, String)>,
@@ -25,64 +25,63 @@ pub enum Event {
         /// The member.
         node: NodeId,
     },
-    /// A member was removed for ever.
+    /// A member was permanently removed.
     Removed {
         /// The member.
         node: NodeId,
     },
-    /// Another node seems to know more: they compare what they know now, and not when it is time.
+    /// A node appears to know more: run anti-entropy with it now.
     Compare {
         /// The node.
         node: NodeId,
     },
-    /// What these nodes say that they have does not count for durability, what all others say does: an audit has shown
-    /// that they do not have it.
+    /// Sets the nodes that failed an audit. Their reports do not count towards durability.
     Doubted {
         /// All such nodes.
         nodes: BTreeSet<NodeId>,
     },
-    /// This node is the service's server, and its store retains this. Everything listed is synced here, except for what
-    /// it lacks.
+    /// This node is the service's primary, and its store retains these snapshots. All their packs are synced locally,
+    /// except those in `lacking`.
     Retained {
         /// The service.
         service: ServiceName,
-        /// The server's term: its node is this one.
+        /// The primary's term, which belongs to this node.
         term: Term,
-        /// Losses of nodes that everything is to survive (f).
+        /// The number of node losses that the snapshots must survive (f).
         tolerance: u8,
-        /// Candidates that are to hold everything.
+        /// The standbys that must hold complete copies.
         warm: Vec<NodeId>,
-        /// Term records that are known besides those of the snapshots, the term's own among them.
+        /// Term records in addition to those of the snapshots, including that of `term`.
         terms: BTreeMap<Term, Option<TermOrigin>>,
-        /// Heads of other lines that were merged into this one, or released.
+        /// Heads of other branches that were merged into this one or released.
         merged: BTreeSet<Held>,
-        /// The snapshots; `added` is filled in here.
+        /// The snapshots. The replicator assigns `added`.
         entries: Vec<Entry>,
-        /// Packs of these that are damaged or gone: they are wanted from others.
+        /// Their packs that are damaged or missing, and must be downloaded from peers.
         lacking: BTreeSet<PackId>,
     },
-    /// A message came.
+    /// A message arrived.
     Message {
-        /// From this node, for sure.
+        /// The authenticated sender.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// Bytes that were asked for came, were verified, and stand in the part's file, not yet synced.
+    /// Requested bytes were received, verified and written, but not yet synced.
     Fetched {
         /// The request.
         request: Request,
-        /// What came.
+        /// The range received.
         range: (u64, u64),
         /// Whether the answer is complete.
         is_last: bool,
     },
-    /// A request came to nothing: the connection broke, or nothing came for too long.
+    /// A request failed: the connection broke or timed out.
     Failed {
         /// The request.
         request: Request,
     },
-    /// A request brought wrong bytes.
+    /// A request returned bytes that failed verification.
     Wrong {
         /// The request.
         request: Request,
@@ -92,110 +91,109 @@ pub enum Event {
         /// The part.
         part: Part,
     },
-    /// A part that was here is damaged or gone: it is wanted again.
+    /// A stored part is damaged or missing, and must be downloaded again.
     Lost {
         /// The part.
         part: Part,
     },
-    /// A part was made of others, and stands in its file, not yet synced.
+    /// A part was built from other parts and written, but not yet synced.
     Made {
         /// The part.
         part: Part,
     },
-    /// A part could not be made of others.
+    /// A part could not be built.
     NotMade {
         /// The part.
         part: Part,
     },
-    /// Bytes that were to be served are sent, or can't be.
+    /// An upload has finished or failed.
     Served {
-        /// To this node.
+        /// The receiver.
         to: NodeId,
         /// Its request.
         request: Request,
     },
 }
 
-/// What the driver is to do.
+/// An instruction to the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Send a message. It may get lost.
+    /// Send a message. Delivery is not guaranteed.
     Send {
-        /// To this node.
+        /// The receiver.
         to: NodeId,
         /// The message.
         message: Message,
     },
-    /// Send bytes of a part, of which this node has the range, or the whole pack; then [`Event::Served`].
+    /// Upload a range of a part, from the part itself or from the complete pack; then deliver [`Event::Served`].
     Serve {
-        /// To this node.
+        /// The receiver.
         to: NodeId,
         /// Its request.
         request: Request,
         /// The part.
         part: Part,
-        /// What of it.
+        /// The byte range.
         range: (u64, u64),
     },
-    /// Sync a part's file and its folder; then [`Event::Synced`].
+    /// Sync a part's file and directory; then deliver [`Event::Synced`].
     Sync {
         /// The part.
         part: Part,
     },
-    /// Make a part of others, which are all here; then [`Event::Made`].
+    /// Build a part from other parts, which are all present; then deliver [`Event::Made`].
     Make {
         /// The part.
         part: Part,
-        /// Of these: the whole pack, or enough of its fragments.
+        /// The complete pack, or enough of its fragments.
         from: Vec<Part>,
     },
-    /// Remove a part's file, synced or not. Nothing that is asked of it later is done.
+    /// Delete a part, synced or not. Later requests for it are not carried out.
     Drop {
         /// The part.
         part: Part,
     },
-    /// Keep this node's claim over a restart, before anything that follows is done.
+    /// Persist this node's claim before performing any later action.
     Keep {
         /// The claim.
         claim: Claim,
     },
-    /// Keep a catalog over a restart, before anything that follows is done: what is here and stands in none is dropped.
-    /// To ask for bytes, and to give some, need not wait: nobody relies on that.
+    /// Persist a catalog before performing any later action, because parts that no catalog lists are dropped.
+    /// Downloads and uploads need not wait, since nothing relies on them.
     Remember {
         /// The catalog.
         catalog: Arc<Catalog>,
     },
-    /// On the server: this is how many losses of nodes a snapshot survives now, besides this node's; none if it does
-    /// not survive even now.
+    /// On the primary: a snapshot's durability level has changed.
     Level {
         /// The service.
         service: ServiceName,
         /// The snapshot.
         id: SnapshotId,
-        /// Losses.
+        /// The node losses that it survives in addition to this node's; `None` if the replicas cannot rebuild it.
         level: Option<usize>,
     },
-    /// A line's catalog is needed no more, since another one covers all that it lists: it is kept no longer.
+    /// Delete a branch's catalog, because another branch covers it.
     Forget {
         /// The service.
         service: ServiceName,
-        /// The line.
+        /// The branch's term.
         term: Term,
     },
-    /// A node sent what can't be true.
+    /// A node sent invalid data.
     Misbehaved {
         /// The node.
         node: NodeId,
         /// What was wrong.
         what: &'static str,
     },
-    /// A catalog is too large, or one too many: it is not made known, or not taken.
+    /// A catalog exceeds a limit, and is not published or not accepted.
     TooMuch {
         /// The service.
         service: ServiceName,
-        /// The line.
+        /// The branch's term.
         term: Term,
-        /// What there is too much of.
+        /// The items that exceed the limit.
         what: &'static str,
     },
 }

@@ -1,4 +1,4 @@
-//! Any bytes as messages to a keeper, for the fuzzer.
+//! The fuzzing entry point for replication messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use super::{
     codec,
 };
 
-/// Whatever is signed by whomever is believed, so that what comes after that is reached, too.
+/// Accepts every signature, so that the fuzzer reaches the code behind the checks.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAll;
 
-impl Signer for Anybody {
+impl Signer for AcceptAll {
     fn sign(&self, _: &[u8]) -> [u8; 64] {
         [7; 64]
     }
@@ -29,12 +29,13 @@ impl Signer for Anybody {
 const ME: NodeId = NodeId::from_bytes([1; 32]);
 const OTHER: NodeId = NodeId::from_bytes([2; 32]);
 
-fn keeper(me: NodeId, random: &mut StdRng) -> Replicator {
+fn replicator(me: NodeId, random: &mut StdRng) -> Replicator {
     let (config, overlays) = (ReplicatorConfig::default(), OverlayCache::default());
-    let mut keeper = Replicator::new(me, config, overlays, 1, PersistedState::default(), Arc::new(Anybody));
+    let mut replicator =
+        Replicator::new(me, config, overlays, 1, PersistedState::default(), Arc::new(AcceptAll));
     let nodes = (1..8).map(|number| (NodeId::from_bytes([number; 32]), String::new())).collect();
-    keeper.handle(1, Event::Alive { nodes }, random);
-    keeper
+    replicator.handle(1, Event::Alive { nodes }, random);
+    replicator
 }
 
 fn entries(term: Term) -> Vec<Entry> {
@@ -57,22 +58,22 @@ fn entries(term: Term) -> Vec<Entry> {
     (1..4).map(entry).collect()
 }
 
-fn retain(keeper: &mut Replicator, me: NodeId, now_ms: u64, random: &mut StdRng) -> Vec<Action> {
+fn retain(replicator: &mut Replicator, me: NodeId, now_ms: u64, random: &mut StdRng) -> Vec<Action> {
     let Ok(service) = ServiceName::new("mail") else { return Vec::new() };
     let term = Term { counter: 1, node: me, nonce: 0 };
     let (terms, merged) = (BTreeMap::new(), BTreeSet::new());
     let entries = entries(term);
     let (warm, lacking) = (Vec::new(), BTreeSet::new());
     let event = Event::Retained { service, term, tolerance: 1, warm, terms, merged, entries, lacking };
-    keeper.handle(now_ms, event, random)
+    replicator.handle(now_ms, event, random)
 }
 
-/// Messages of one node to a keeper that is a server, too, each with two bytes of length before it.
+/// Feeds messages from one peer, each prefixed with a two-byte length, to a replicator that is also a primary.
 pub fn messages(bytes: &[u8]) {
     let mut random = StdRng::seed_from_u64(1);
-    let (mut keeper, mut now_ms) = (keeper(ME, &mut random), 5_000);
-    keeper.handle(now_ms, Event::Wake, &mut random);
-    retain(&mut keeper, ME, now_ms, &mut random);
+    let (mut replicator, mut now_ms) = (replicator(ME, &mut random), 5_000);
+    replicator.handle(now_ms, Event::Wake, &mut random);
+    retain(&mut replicator, ME, now_ms, &mut random);
     let mut rest = bytes;
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
         let (one, after) = after.split_at(usize::from(u16::from_le_bytes(*length)).min(after.len()));
@@ -82,30 +83,30 @@ pub fn messages(bytes: &[u8]) {
             codec::encode(&message).is_ok_and(|again| codec::decode(&again).is_ok_and(|it| it == message))
         );
         now_ms += 100;
-        for action in keeper.handle(now_ms, Event::Message { from: OTHER, message }, &mut random) {
+        for action in replicator.handle(now_ms, Event::Message { from: OTHER, message }, &mut random) {
             if let Action::Send { message, .. } = action {
-                assert!(codec::encode(&message).is_ok(), "an answer that is too large");
+                assert!(codec::encode(&message).is_ok(), "the answer is too large");
             }
         }
-        now_ms = keeper.wakes_ms().clamp(now_ms, now_ms + 5_000);
-        keeper.handle(now_ms, Event::Wake, &mut random);
+        now_ms = replicator.wakes_ms().clamp(now_ms, now_ms + 5_000);
+        replicator.handle(now_ms, Event::Wake, &mut random);
     }
 }
 
-/// What a server and another node tell each other in the first seconds, as [`messages`] takes it.
+/// The first seconds of a conversation between a primary and a peer, in the format of [`messages`].
 #[must_use]
 pub fn talk() -> Vec<u8> {
     let mut random = StdRng::seed_from_u64(2);
-    let mut keepers = [(ME, keeper(ME, &mut random)), (OTHER, keeper(OTHER, &mut random))];
+    let mut replicators = [(ME, replicator(ME, &mut random)), (OTHER, replicator(OTHER, &mut random))];
     let mut talk = Vec::new();
     for round in 0..20_u64 {
         let now_ms = 5_000 + round * 300;
         let mut actions = Vec::new();
-        for (me, keeper) in &mut keepers {
-            let woken = keeper.handle(now_ms, Event::Wake, &mut random);
+        for (me, replicator) in &mut replicators {
+            let woken = replicator.handle(now_ms, Event::Wake, &mut random);
             actions.extend(woken.into_iter().map(|action| (*me, action)));
             if round == 8 && *me == OTHER {
-                let retained = retain(keeper, *me, now_ms, &mut random);
+                let retained = retain(replicator, *me, now_ms, &mut random);
                 actions.extend(retained.into_iter().map(|action| (*me, action)));
             }
         }
@@ -115,8 +116,8 @@ pub fn talk() -> Vec<u8> {
                 talk.extend(u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_le_bytes());
                 talk.extend(&bytes);
             }
-            if let Some((me, keeper)) = keepers.iter_mut().find(|(me, _)| *me == to) {
-                let answers = keeper.handle(now_ms, Event::Message { from, message }, &mut random);
+            if let Some((me, replicator)) = replicators.iter_mut().find(|(me, _)| *me == to) {
+                let answers = replicator.handle(now_ms, Event::Message { from, message }, &mut random);
                 actions.extend(answers.into_iter().map(|action| (*me, action)));
             }
         }
@@ -124,7 +125,7 @@ pub fn talk() -> Vec<u8> {
     talk
 }
 
-/// One of most kinds of messages, each by itself.
+/// One message of each transfer kind.
 #[must_use]
 pub fn one_of_each() -> Vec<Message> {
     use super::{Part, Ranges, Refusal, Which};

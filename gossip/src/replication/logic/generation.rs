@@ -1,8 +1,8 @@
-//! Logic: which snapshots a rebase has done away with, and which are merely not there.
+//! Logic: distinguishes snapshots that a rebase has replaced from those that are merely missing.
 //!
-//! A store that lacks a snapshot may have dropped it, or never had it: it was installed anew, or an older copy of it
-//! was put back. A rebase drops older generations as a whole, and the base that it makes says what it was made of. So
-//! what is of an older generation than such a base was dropped, and anything else was not, as far as a base can tell.
+//! A store that lacks a snapshot may have pruned it, or may never have had it because it was reinstalled or restored
+//! from an older copy. A rebase prunes older generations entirely, and its new base records its sources. A snapshot
+//! of a generation older than such a base was therefore pruned; as far as the bases show, no other was.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,21 @@ use sustain_proto::{Manifest, SnapshotId, SnapshotKind, Term};
 
 use super::catalog::Entry;
 
-/// Generations in the order in which rebases make them, as stores compare them.
+/// Orders generations as rebases create them and as stores compare them.
 type Age = (Term, u64, usize);
 
-/// The bases among some snapshots: how old they are, and what they came from.
+/// The bases among a set of entries, with their age and their sources.
 #[derive(Debug, Default)]
 pub(crate) struct Generations(BTreeMap<SnapshotId, (Age, Vec<SnapshotId>)>);
 
 impl Generations {
-    /// Of all these.
+    /// Collects the bases among `entries`.
     pub(crate) fn of<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Self {
         let bases = entries.into_iter().filter(|entry| entry.base.is_none());
         Self(bases.map(|base| (base.id, age_of(base))).collect())
     }
 
-    /// Whether the rebase that made one of these did away with a snapshot. Its own base is among `others`, or here.
+    /// Whether a rebase that created one of these bases replaced `entry`, whose own base is here or in `others`.
     pub(crate) fn replaced(&self, entry: &Entry, others: &Self) -> bool {
         let of = entry.base.unwrap_or(entry.id);
         let age = others.0.get(&of).or_else(|| self.0.get(&of)).map(|(age, _)| age);
@@ -32,20 +32,21 @@ impl Generations {
         rebased.any(|(_, (newer, came_from))| age.is_some_and(|age| newer > age) || came_from.contains(&of))
     }
 
-    /// The same among all entries of a catalog, of which these are the bases.
+    /// Whether a rebase replaced `entry`, given `all` entries of the catalog from which these bases come.
     pub(crate) fn did_away_with(&self, entry: &Entry, all: &[Entry]) -> bool {
-        self.replaced(entry, self) && !came_beside(entry, all)
+        self.replaced(entry, self) && !postdates_bases(entry, all)
     }
 
-    /// Whether a snapshot is of an older generation than the newest base, which all the same did not do away with it.
-    pub(crate) fn has_beside(&self, entry: &Entry, all: &[Entry]) -> bool {
-        self.replaced(entry, self) && came_beside(entry, all)
+    /// Whether `entry` is of an older generation but was taken concurrently with the rebase, which did not replace
+    /// it.
+    pub(crate) fn is_concurrent(&self, entry: &Entry, all: &[Entry]) -> bool {
+        self.replaced(entry, self) && postdates_bases(entry, all)
     }
 }
 
-/// Whether a snapshot is newer than all other bases, and none of them has described it anew. Then it was taken
-/// elsewhere while the newest one was made, which did not know of it, or goes on from one that was.
-fn came_beside(entry: &Entry, all: &[Entry]) -> bool {
+/// Whether a snapshot is newer than all other bases and no rebase has rewritten it. If so, it or an ancestor was
+/// taken on another node while the newest base was being created.
+fn postdates_bases(entry: &Entry, all: &[Entry]) -> bool {
     let number = |entry: &Entry| (entry.term, entry.seq);
     let mut others = all.iter().filter(|other| other.id != entry.id);
     others.all(|other| {

@@ -1,4 +1,4 @@
-//! Logic: what can be seen of a keeper from outside.
+//! Logic: read-only views of the replicator, for status reports, the driver and the simulator.
 
 use std::sync::Arc;
 
@@ -11,57 +11,57 @@ use super::claims::Claim;
 use super::durability_tracker::DurabilityTracker;
 use super::message::Request;
 
-/// How much a keeper holds in memory, by what it is: each is bounded by [`crate::limits`].
+/// The sizes of a replicator's in-memory tables, each bounded by [`crate::limits`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Parts that are being fetched.
+    /// Parts being downloaded.
     pub jobs: usize,
-    /// Requests without an answer.
+    /// Outstanding requests.
     pub requests: usize,
-    /// Requests of others that are being served.
+    /// Uploads in progress.
     pub serving: usize,
-    /// Others that wait for parts.
+    /// Peers waiting for parts.
     pub waiting: usize,
-    /// Claims known.
+    /// Known claims.
     pub claims: usize,
-    /// Claims to be passed on.
+    /// Claims waiting to be relayed.
     pub pending: usize,
-    /// Reports counted.
+    /// Reports from replicas.
     pub reports: usize,
-    /// Parts that are here.
+    /// Stored parts.
     pub parts: usize,
-    /// Lines whose catalogs are kept.
+    /// Branches with a catalog.
     pub lines: usize,
-    /// Catalogs that are asked for.
+    /// Catalogs that were requested.
     pub offers: usize,
-    /// Catalogs that have come in part.
+    /// Partly received catalogs.
     pub drafts: usize,
 }
 
 impl Replicator {
-    /// How much is in memory.
+    /// The sizes of the in-memory tables.
     #[must_use]
     pub fn load(&self) -> Load {
         Load {
             jobs: self.jobs.len(),
             requests: self.jobs.in_flight(),
-            serving: self.serving.len(),
-            waiting: self.serving.waiting(),
+            serving: self.uploads.len(),
+            waiting: self.uploads.waiting(),
             claims: self.claims.known(),
             pending: self.pending_claims.len(),
-            reports: self.stewards.values().map(DurabilityTracker::len).sum(),
-            parts: self.shelf.len(),
-            lines: self.lines.len(),
+            reports: self.trackers.values().map(DurabilityTracker::len).sum(),
+            parts: self.inventory.len(),
+            lines: self.branches.len(),
             offers: self.offers.len(),
             drafts: self.drafts.len(),
         }
     }
 
-    /// What this node has yet to do, in words: fetch, move, or drop. Empty if nothing.
+    /// Describes the pending downloads, moves and drops; empty if there are none.
     #[must_use]
     pub fn unfinished(&self) -> String {
-        let lacking = self.wants.keys().filter(|part| !self.shelf.is_synced(part)).count();
-        let surplus = self.shelf.parts().filter(|part| !self.is_wanted(part)).count();
+        let lacking = self.wants.keys().filter(|part| !self.inventory.is_synced(part)).count();
+        let surplus = self.inventory.parts().filter(|part| !self.is_wanted(part)).count();
         let jobs = self.jobs.len();
         let moving = self.claim.moving;
         if lacking + surplus + jobs == 0 && moving.is_none() {
@@ -72,7 +72,7 @@ impl Replicator {
         )
     }
 
-    /// Whether a request of this node is still to be answered.
+    /// Whether a request of this node is outstanding.
     #[must_use]
     pub fn awaits(&self, request: Request) -> bool {
         self.jobs.awaits(request)
@@ -84,36 +84,36 @@ impl Replicator {
         self.claim
     }
 
-    /// The newest catalog of the greatest term that is known of a service.
+    /// The newest catalog of a service's greatest known term.
     #[must_use]
     pub fn catalog(&self, service: &ServiceName) -> Option<&Arc<Catalog>> {
-        self.lines.of(service).next()
+        self.branches.of(service).next()
     }
 
-    /// The newest catalogs of all lines of a service, the greatest term first.
+    /// The newest catalog of each branch of a service, greatest term first.
     pub fn catalogs(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Catalog>> {
-        self.lines.of(service)
+        self.branches.of(service)
     }
 
-    /// The newest catalog of a line.
+    /// The newest catalog of a branch.
     #[must_use]
-    pub fn catalog_of_line(&self, line: &Branch) -> Option<&Arc<Catalog>> {
-        self.lines.get(line)
+    pub fn catalog_of_line(&self, branch: &Branch) -> Option<&Arc<Catalog>> {
+        self.branches.get(branch)
     }
 
-    /// On a line's server: the nodes that their caps on storage keep from holding all that they should of it.
+    /// On a branch's primary: the nodes whose storage limit keeps them from holding their share.
     #[must_use]
-    pub fn capped(&self, line: &Branch) -> Vec<NodeId> {
-        self.stewards.get(line).map(DurabilityTracker::capped).unwrap_or_default()
+    pub fn capped(&self, branch: &Branch) -> Vec<NodeId> {
+        self.trackers.get(branch).map(DurabilityTracker::capped).unwrap_or_default()
     }
 
-    /// Bytes of parts that are here.
+    /// The total size of the stored parts.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
-        self.shelf.bytes()
+        self.inventory.bytes()
     }
 
-    /// Bytes that this node should hold and does not, because of its cap.
+    /// The bytes of this node's share that its storage limit excludes.
     #[must_use]
     pub fn short_bytes(&self) -> u64 {
         self.short_bytes

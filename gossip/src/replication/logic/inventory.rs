@@ -1,4 +1,4 @@
-//! Logic: the parts that are here, wholly or in part.
+//! Logic: the parts that this node stores, complete or partial.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use sustain_proto::PackId;
 use super::part::{Part, Which};
 use super::ranges::Ranges;
 
-/// How far a part is.
+/// The state of a stored part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    Filling,
+    Partial,
     Written,
     Synced,
 }
 
-/// A part that is here.
+/// A stored part.
 #[derive(Debug, Clone)]
 struct Item {
     bytes: u64,
@@ -23,19 +23,19 @@ struct Item {
     stage: Stage,
 }
 
-/// All parts that are here.
+/// All stored parts.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shelf {
+pub(super) struct Inventory {
     items: BTreeMap<Part, Item>,
 }
 
-impl Shelf {
-    /// A part is here, whole and synced.
+impl Inventory {
+    /// Records a complete, synced part.
     pub(super) fn put_synced(&mut self, part: Part, bytes: u64) {
         self.items.insert(part, Item { bytes, have: Ranges::whole(bytes), stage: Stage::Synced });
     }
 
-    /// A part was made here, and is not synced yet.
+    /// Records a locally built part that is not yet synced.
     pub(super) fn put_written(&mut self, part: Part, bytes: u64) {
         let is_synced = self.is_synced(&part);
         if !is_synced {
@@ -43,11 +43,11 @@ impl Shelf {
         }
     }
 
-    /// Some of a part came. True if it is whole by that.
+    /// Records a received range. Returns whether it completes the part.
     pub(super) fn add(&mut self, part: Part, bytes: u64, range: (u64, u64)) -> bool {
-        let empty = || Item { bytes, have: Ranges::default(), stage: Stage::Filling };
+        let empty = || Item { bytes, have: Ranges::default(), stage: Stage::Partial };
         let item = self.items.entry(part).or_insert_with(empty);
-        if item.stage != Stage::Filling {
+        if item.stage != Stage::Partial {
             return false;
         }
         item.have.insert(range.0, range.1.min(bytes));
@@ -58,9 +58,9 @@ impl Shelf {
         is_whole
     }
 
-    /// A part is synced, if it is here whole.
+    /// Marks a part as synced, if it is complete.
     pub(super) fn synced(&mut self, part: &Part) {
-        if let Some(item) = self.items.get_mut(part).filter(|item| item.stage != Stage::Filling) {
+        if let Some(item) = self.items.get_mut(part).filter(|item| item.stage != Stage::Partial) {
             item.stage = Stage::Synced;
         }
     }
@@ -74,25 +74,25 @@ impl Shelf {
     }
 
     pub(super) fn is_whole(&self, part: &Part) -> bool {
-        self.items.get(part).is_some_and(|item| item.stage != Stage::Filling)
+        self.items.get(part).is_some_and(|item| item.stage != Stage::Partial)
     }
 
     pub(super) fn is_synced(&self, part: &Part) -> bool {
         self.items.get(part).is_some_and(|item| item.stage == Stage::Synced)
     }
 
-    /// What can be sent of a part: what is here of it, or all of a fragment whose whole pack is here.
+    /// The ranges of a part that can be uploaded. A fragment is fully available if its complete pack is stored.
     pub(super) fn available(&self, part: &Part, bytes: u64) -> Ranges {
         let whole = Part { pack: part.pack, which: Which::Whole };
         if self.is_whole(part) || self.is_whole(&whole) { Ranges::whole(bytes) } else { self.have(part) }
     }
 
-    /// What is here of a part.
+    /// The stored ranges of a part.
     pub(super) fn have(&self, part: &Part) -> Ranges {
         self.items.get(part).map(|item| item.have.clone()).unwrap_or_default()
     }
 
-    /// The parts of a pack that are here, wholly or in part.
+    /// The stored parts of a pack, complete or partial.
     pub(super) fn of(&self, pack: PackId) -> impl Iterator<Item = Part> + '_ {
         let first = Part { pack, which: Which::Whole };
         self.items.range(first..).map(|(part, _)| *part).take_while(move |part| part.pack == pack)
@@ -106,13 +106,13 @@ impl Shelf {
         self.items.len()
     }
 
-    /// The parts, each with the bytes that are here of it.
+    /// The parts and their stored sizes.
     pub(super) fn sizes(&self) -> impl Iterator<Item = (&Part, u64)> {
-        let bytes = |item: &Item| if item.stage == Stage::Filling { item.have.bytes() } else { item.bytes };
+        let bytes = |item: &Item| if item.stage == Stage::Partial { item.have.bytes() } else { item.bytes };
         self.items.iter().map(move |(part, item)| (part, bytes(item)))
     }
 
-    /// Bytes of everything that is here.
+    /// The total stored size.
     pub(super) fn bytes(&self) -> u64 {
         self.sizes().map(|(_, bytes)| bytes).sum()
     }

@@ -1,4 +1,4 @@
-//! Logic: parts that are being fetched, and from whom.
+//! Logic: the table of download jobs and their outstanding requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,69 +10,69 @@ use super::ranges::Ranges;
 use crate::limits;
 use crate::placement::holdings::Fragment;
 
-/// A request that has no answer yet.
+/// An outstanding request.
 #[derive(Debug, Clone)]
-pub(super) struct Flight {
+pub(super) struct PendingRequest {
     pub(super) from: NodeId,
-    /// What was asked for by itself, or was granted; none while the other side chooses.
+    /// The requested or granted range; `None` while the peer has yet to choose it.
     pub(super) range: Option<(u64, u64)>,
     pub(super) deadline_ms: u64,
-    /// Its node has said since that it has more: whatever it refuses was decided before.
+    /// The peer has since announced more data, so a refusal of this request is stale.
     pub(super) is_overtaken: bool,
 }
 
-/// What is known of a node as a source of a part.
+/// The state of one peer as a source of a part.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peer {
-    /// What it has, if it said so, and when.
+    /// The ranges that it announced, and when.
     pub(super) has: Option<(Ranges, u64)>,
     pub(super) failures: u32,
     pub(super) not_before_ms: u64,
-    /// The last that was asked of it came.
-    pub(super) gives: bool,
-    /// It sent wrong bytes.
-    pub(super) is_liar: bool,
+    /// Whether it delivered the last request.
+    pub(super) is_supplying: bool,
+    /// Whether it sent wrong bytes.
+    pub(super) sent_wrong_bytes: bool,
 }
 
-/// A node that may have a part, and how long nothing may have come before it is asked.
+/// A node that may have a part, and the time without progress after which it is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Source {
     pub(super) node: NodeId,
     pub(super) after_ms: u64,
-    /// Whether it chooses the range.
+    /// Whether the source chooses the range.
     pub(super) chooses: bool,
 }
 
-/// A part that is being fetched.
+/// The download of one part.
 #[derive(Debug, Clone)]
 pub(super) struct Job {
     pub(super) part: Part,
     pub(super) pack: Pack,
     pub(super) added: u64,
-    /// How often it was put behind all others since nothing came.
+    /// How often the job was moved behind the others for lack of progress.
     pub(super) penalty: u32,
-    pub(super) flights: BTreeMap<Request, Flight>,
+    pub(super) pending: BTreeMap<Request, PendingRequest>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
-    /// Nodes that others named.
+    /// Nodes that peers redirected to.
     pub(super) hinted: BTreeSet<NodeId>,
     pub(super) sources: Vec<Source>,
-    /// The knowledge that the sources were worked out from.
+    /// The replicator's epoch when the sources were computed.
     pub(super) epoch: u64,
     pub(super) sourced_ms: u64,
     pub(super) progress_ms: u64,
-    /// Fragments from which it is to be made, since nobody has it.
+    /// The fragments from which the part will be rebuilt, because no peer supplies it.
     pub(super) rebuild: Option<BTreeSet<Fragment>>,
-    /// It is not made of fragments before this time.
+    /// The earliest time to start a rebuild.
     pub(super) rebuild_ms: u64,
-    /// It is only wanted to make this part of it.
-    pub(super) made_into: Option<Part>,
-    /// It is being made.
-    pub(super) is_making: bool,
+    /// Set if this fragment is needed only to rebuild that part.
+    pub(super) input_of: Option<Part>,
+    /// Whether the driver is building the part.
+    pub(super) is_building: bool,
 }
 
 type Order = (u32, u64, Part);
 
-/// All parts that are being fetched.
+/// All download jobs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Jobs {
     all: BTreeMap<Part, Job>,
@@ -83,9 +83,9 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
-    pub(super) fn begin(&mut self, now_ms: u64, pack: Pack, part: Part, made_into: Option<Part>) {
+    pub(super) fn begin(&mut self, now_ms: u64, pack: Pack, part: Part, input_of: Option<Part>) {
         if let Some(job) = self.all.get_mut(&part) {
-            job.made_into = job.made_into.and(made_into);
+            job.input_of = job.input_of.and(input_of);
             return;
         }
         let job = Job {
@@ -93,7 +93,7 @@ impl Jobs {
             pack,
             added: pack.added,
             penalty: 0,
-            flights: BTreeMap::new(),
+            pending: BTreeMap::new(),
             peers: BTreeMap::new(),
             hinted: BTreeSet::new(),
             sources: Vec::new(),
@@ -102,25 +102,25 @@ impl Jobs {
             progress_ms: now_ms,
             rebuild: None,
             rebuild_ms: 0,
-            made_into,
-            is_making: false,
+            input_of,
+            is_building: false,
         };
         self.order.insert((0, pack.added, part));
         self.all.insert(part, job);
     }
 
-    /// Ends a job; its requests that are under way.
+    /// Removes a job and its outstanding requests.
     pub(super) fn end(&mut self, part: &Part) -> Option<Job> {
         let job = self.all.remove(part)?;
         self.order.remove(&(job.penalty, job.added, job.part));
-        for (request, flight) in &job.flights {
+        for (request, pending) in &job.pending {
             self.requests.remove(request);
-            self.unload(flight.from);
+            self.unload(pending.from);
         }
         Some(job)
     }
 
-    /// Puts a job behind all others, or back in its place.
+    /// Sets a job's penalty; jobs with a higher penalty run later.
     pub(super) fn penalise(&mut self, part: &Part, penalty: u32) {
         if let Some(job) = self.all.get_mut(part) {
             self.order.remove(&(job.penalty, job.added, *part));
@@ -129,8 +129,8 @@ impl Jobs {
         }
     }
 
-    /// A node is there again: it is asked for whatever it may have.
-    pub(super) fn is_back(&mut self, node: &NodeId) {
+    /// Lets stalled jobs retry a node that is alive again.
+    pub(super) fn on_node_alive(&mut self, node: &NodeId) {
         for job in self.all.values_mut().filter(|job| job.penalty > 0) {
             job.peers.remove(node);
             job.rebuild_ms = 0;
@@ -145,12 +145,12 @@ impl Jobs {
         self.all.get_mut(part)
     }
 
-    /// The job of a request.
+    /// The job that a request belongs to.
     pub(super) fn of(&mut self, request: Request) -> Option<&mut Job> {
         self.all.get_mut(self.requests.get(&request)?)
     }
 
-    /// The parts that are worked at now: the oldest ones.
+    /// The jobs to run now: lowest penalty first, then oldest first.
     pub(super) fn active(&self) -> Vec<Part> {
         self.order.iter().take(limits::JOBS_ACTIVE).map(|(.., part)| *part).collect()
     }
@@ -159,23 +159,23 @@ impl Jobs {
         self.all.values()
     }
 
-    /// Notes a request; its number.
-    pub(super) fn launch(&mut self, part: &Part, flight: Flight) -> Option<Request> {
+    /// Registers a request and returns its number.
+    pub(super) fn add_request(&mut self, part: &Part, pending: PendingRequest) -> Option<Request> {
         let job = self.all.get_mut(part)?;
         self.next_request += 1;
         let request = self.next_request;
-        *self.loads.entry(flight.from).or_default() += 1;
-        job.flights.insert(request, flight);
+        *self.loads.entry(pending.from).or_default() += 1;
+        job.pending.insert(request, pending);
         self.requests.insert(request, *part);
         Some(request)
     }
 
-    /// A request has ended, one way or the other.
-    pub(super) fn land(&mut self, request: Request) -> Option<(&mut Job, Flight)> {
+    /// Removes a request that has succeeded or failed.
+    pub(super) fn finish_request(&mut self, request: Request) -> Option<(&mut Job, PendingRequest)> {
         let part = self.requests.remove(&request)?;
-        let flight = self.all.get_mut(&part)?.flights.remove(&request)?;
-        self.unload(flight.from);
-        Some((self.all.get_mut(&part)?, flight))
+        let pending = self.all.get_mut(&part)?.pending.remove(&request)?;
+        self.unload(pending.from);
+        Some((self.all.get_mut(&part)?, pending))
     }
 
     fn unload(&mut self, from: NodeId) {
@@ -191,12 +191,12 @@ impl Jobs {
         self.requests.contains_key(&request)
     }
 
-    /// Requests that are under way to a node.
+    /// The number of outstanding requests to a node.
     pub(super) fn load(&self, node: &NodeId) -> usize {
         self.loads.get(node).copied().unwrap_or(0)
     }
 
-    /// Requests that are under way.
+    /// The total number of outstanding requests.
     pub(super) fn in_flight(&self) -> usize {
         self.requests.len()
     }

@@ -1,5 +1,4 @@
-//! Logic: what keepers say to each other. Bytes of parts do not travel in messages, but as [`Action::Serve`] has the
-//! driver send them.
+//! Logic: the messages between replicators. They carry no part data; the driver sends that on [`Action::Serve`].
 //!
 //! [`Action::Serve`]: super::Action::Serve
 
@@ -15,105 +14,105 @@ use super::ranges::Ranges;
 use crate::limits;
 use crate::placement::holdings::Fragment;
 
-/// Numbers the requests of one life of a node.
+/// A request number, unique within one incarnation of a node.
 pub type Request = u64;
 
-/// What one keeper says to another.
+/// A message between replicators.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// What is known here, in short: who hears it asks for what it lacks, and says what is newer.
+    /// A summary of the sender's state. The receiver requests what it lacks and announces what it has that is newer.
     Digest {
-        /// The newest catalog of each line of each service.
+        /// The newest catalog version of each branch.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::LINES_TOLD_MAX }>")]
         catalogs: Vec<(ServiceName, Version)>,
-        /// Hashes of the claims; none if this is only about catalogs.
+        /// The claim bucket hashes; `None` if the digest covers only catalogs.
         buckets: Option<Box<Buckets>>,
     },
-    /// Asks for the newest catalog of a line.
+    /// Requests the newest catalog of a branch.
     Get {
         /// The service.
         service: ServiceName,
-        /// The line.
+        /// The branch's term.
         term: Term,
-        /// Catalogs that are known, of this line and of others: what stands in them need not come again.
+        /// The catalogs that the sender has, of any branch. Their entries need not be sent again.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::LINES_MAX }>")]
         known: Vec<Version>,
     },
-    /// A catalog, or some of it.
+    /// A catalog, or a page of it.
     Catalog(Box<Page>),
-    /// [`Message::SignedClaims`] of an older version. Of these only what the sender says of itself counts.
+    /// The predecessor of [`Message::SignedClaims`]. Only the sender's own claim is accepted.
     Claims {
         /// The claims.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::CLAIMS_MAX }>")]
         claims: Vec<Claim>,
-        /// Buckets that these are all claims of: who has other ones or newer ones there answers with them.
+        /// The buckets for which `claims` is complete. The receiver answers with its other or newer claims in them.
         differing: u64,
     },
-    /// Asks for bytes of a part.
+    /// Requests bytes of a part.
     Ask {
-        /// Which request it is.
+        /// The request number.
         request: Request,
         /// The part.
         part: Part,
-        /// Bytes that are missing. Any of them, in one range, will do.
+        /// The missing ranges; the peer may send any one subrange.
         missing: Ranges,
-        /// Nobody else could be found for a while.
+        /// The sender has found no other source for some time.
         is_stuck: bool,
     },
     /// The bytes of this range follow.
     Grant {
-        /// Which request it answers.
+        /// The request being answered.
         request: Request,
-        /// What comes.
+        /// The range that follows.
         range: (u64, u64),
     },
-    /// No bytes come.
+    /// No bytes follow.
     Refuse {
-        /// Which request it answers.
+        /// The request being answered.
         request: Request,
-        /// Why.
+        /// The reason.
         why: Refusal,
     },
-    /// More of a part is here, for whom it could not be given before.
+    /// Tells a waiting peer that more of a part is available.
     Have {
         /// The part.
         part: Part,
-        /// What is here.
+        /// The available ranges.
         ranges: Ranges,
     },
-    /// What a node has synced, for the service's server.
+    /// Tells the primary what a node has synced.
     Report(Report),
-    /// The server counts this report and those before it no more.
+    /// The primary has counted this report and no longer relies on earlier ones.
     Counted {
         /// The service.
         service: ServiceName,
-        /// The line.
+        /// The branch's term.
         term: Term,
-        /// The life in which the report was made.
+        /// The reporter's incarnation.
         life: u64,
-        /// Its number.
+        /// The report's number.
         number: u64,
-        /// Everything up to here is spread: who made fragments of it needs the whole packs no more.
+        /// Entries up to this number are spread, so encoders may drop their complete packs.
         spread_to: u64,
     },
-    /// Claims that may be news.
+    /// Claims that may be new to the receiver.
     SignedClaims {
         /// The claims, each with its node's signature.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::CLAIMS_MAX }>")]
         claims: Vec<Signed<Claim>>,
-        /// Buckets that these are all claims of: who has other ones or newer ones there answers with them.
+        /// The buckets for which `claims` is complete. The receiver answers with its other or newer claims in them.
         differing: u64,
     },
 }
 
-/// The first version of the wire that was released: these kinds are in every one.
+/// The first released wire version. Every later version includes its messages.
 const FIRST: u16 = 3;
-/// The version since when claims are signed.
+/// The wire version that introduced signed claims.
 const SIGNED_CLAIMS: u16 = 4;
 
-// Each kind is named, so that a new one is not added without saying since when it is there.
+// The match is exhaustive, so that a new variant must declare its version.
 impl Message {
-    /// The first version of the wire that has it; to a peer that speaks an older one it is not sent.
+    /// The wire version that introduced the message. It is not sent to older peers.
     #[must_use]
     pub const fn since(&self) -> u16 {
         match self {
@@ -131,8 +130,8 @@ impl Message {
         }
     }
 
-    /// What is said of it to a peer that speaks a version of the wire: in an older one it may be said in another way,
-    /// or not at all.
+    /// The message as sent to a peer of wire `version`, converted if necessary; `None` if that version has no
+    /// equivalent.
     #[must_use]
     pub fn in_version(&self, version: u16) -> Option<Cow<'_, Self>> {
         match self {
@@ -145,61 +144,62 @@ impl Message {
     }
 }
 
-/// What is new in a catalog since one that is known, or all of it; where that is too much for a message, its beginning.
+/// A complete catalog or its changes since a known version, truncated to fit in a message.
 ///
-/// Who gets it puts together what it knows and what came. That is the whole catalog if there are as many entries as are
-/// said; else it asks again, and names the last entry that came as the catalog that it knows.
+/// The receiver combines the page with the entries that it knows. If fewer than `entries` result, it asks again and
+/// gives the last received entry as its known version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// The catalog, with those entries only that come.
+    /// The catalog, with only the entries of this page.
     pub catalog: Catalog,
-    /// Entries that it has in all.
+    /// The total number of entries in the catalog.
     pub entries: u32,
-    /// What comes was added after this one; none if everything comes.
+    /// The version after which these entries were added; `None` if the page starts at the beginning.
     pub since: Option<Version>,
-    /// Which of the entries of that one are still retained, by their numbers; the end of a range is not in it.
+    /// The numbers of the entries of `since` that are still retained.
     pub kept: Ranges,
 }
 
-/// Why no bytes come.
+/// The reason for refusing a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// They are not here.
+    /// The peer has none of the requested ranges.
     Lack {
-        /// What is here.
+        /// The ranges that it has.
         have: Ranges,
-        /// Whether more will come; a [`Message::Have`] says so then.
+        /// Whether it expects more, in which case it will send a [`Message::Have`].
         is_coming: bool,
     },
-    /// Too much is being sent.
+    /// The peer has too many uploads in progress.
     Busy,
-    /// Others have them, or will, and are to be asked.
+    /// Other nodes have the bytes, or soon will.
     Elsewhere {
-        /// These.
+        /// Those nodes.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::HINTS_MAX }>")]
         nodes: Vec<NodeId>,
     },
 }
 
-/// What a node has synced of a line. The server counts the newest one of each node only.
+/// A node's acknowledgement of what it has synced of a branch. The primary counts only each node's newest report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The service.
     pub service: ServiceName,
-    /// The term of the catalog that it goes by.
+    /// The branch's term.
     pub term: Term,
-    /// Who says so.
+    /// The reporting node.
     pub node: NodeId,
-    /// Greater after each start of the node.
+    /// The node's incarnation, which increases with each start.
     pub life: u64,
-    /// Counts its reports of the service in this life.
+    /// Increases with each report of this incarnation.
     pub number: u64,
-    /// Whether whole packs are meant; else fragments, and whole packs only where they are not cut.
+    /// Whether the node holds complete packs. Otherwise it holds fragments, and complete copies only of unencoded
+    /// packs.
     pub is_whole: bool,
-    /// Which fragments are meant.
+    /// The node's fragment index.
     pub index: Option<Fragment>,
-    /// All entries that were added up to here are synced. Zero: nothing.
+    /// All entries up to this number are synced; 0 means none.
     pub to: u64,
-    /// Whether it is this node's cap on storage that keeps it from holding more.
+    /// Whether the node's storage limit keeps it from holding more.
     pub is_capped: bool,
 }

@@ -1,5 +1,5 @@
-//! Logic: catalogs and claims go to everybody. What is new is passed on to the neighbours at once; and every node
-//! compares what it knows with another one's from time to time, so that what got lost on the way comes all the same.
+//! Logic: spreads catalogs and claims to every node. Updates are pushed to the neighbours at once, and periodic
+//! anti-entropy with a random peer repairs whatever was lost.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,65 +16,66 @@ use super::claims::{Buckets, Claim, is_signed};
 use super::durability_tracker::DurabilityTracker;
 use super::event::Action;
 use super::message::{Message, Page};
-use super::pages::{Came, page_of};
+use super::pages::{PageOutcome, page_of};
 use crate::limits;
 
-/// How long claims wait for others to be passed on together.
+/// The delay for batching claims before they are relayed.
 const BATCH_MS: u64 = 50;
-/// When another node is asked for a catalog that did not come.
-const GET_MS: u64 = 400;
-/// Of so many comparisons one is with a node that is no neighbour.
+/// The timeout after which a catalog is requested from another node.
+const REQUEST_TIMEOUT_MS: u64 = 400;
+/// One in this many anti-entropy rounds picks any node instead of a neighbour.
 const FAR_ONE_IN: u32 = 4;
-/// Lives are moments in milliseconds. An unsigned one that is later is not believed: it could not be outranked.
-const UNSIGNED_LIFE_MAX: u64 = u64::MAX / 2;
+/// Incarnations are timestamps in milliseconds. A higher unsigned one is ignored, since it might be impossible to
+/// supersede.
+const UNSIGNED_INCARNATION_MAX: u64 = u64::MAX / 2;
 
-/// A catalog that others have, and that was asked for.
+/// A catalog that peers have announced and this node has requested.
 #[derive(Debug, Clone)]
 pub(super) struct Offer {
     number: u64,
-    /// Who has it; the first one was asked last.
+    /// The peers that have it; the first was asked most recently.
     by: VecDeque<NodeId>,
     asked_ms: u64,
-    /// All of it is asked for: what is known here does not fit.
+    /// Whether the complete catalog is requested, because a delta did not apply.
     is_whole: bool,
 }
 
 impl Replicator {
-    pub(super) fn heard_digest(
+    pub(super) fn on_digest(
         &mut self,
         from: NodeId,
         catalogs: &[(ServiceName, Version)],
         buckets: Option<&Buckets>,
     ) {
         let mut ours = Vec::new();
-        let mut told = BTreeSet::new();
+        let mut announced = BTreeSet::new();
         for (service, version) in catalogs.iter().take(limits::LINES_TOLD_MAX) {
-            let line = Branch { service: service.clone(), term: version.term };
-            match self.lines.get(&line).map(|catalog| catalog.version) {
+            let branch = Branch { service: service.clone(), term: version.term };
+            match self.branches.get(&branch).map(|catalog| catalog.version) {
                 Some(known) if known.number > version.number => ours.push((service.clone(), known)),
                 Some(known) if known.number == version.number => {}
-                _ if self.lines.is_covered(&line, version.number) => {
-                    let versions = self.lines.versions(service);
+                _ if self.branches.is_covered(&branch, version.number) => {
+                    let versions = self.branches.versions(service);
                     ours.extend(versions.into_iter().map(|version| (service.clone(), version)));
                 }
-                _ => self.offered(from, &line, version.number),
+                _ => self.on_offer(from, &branch, version.number),
             }
-            told.insert(line);
+            announced.insert(branch);
         }
         if let Some(buckets) = buckets {
-            let missing = self.lines.all().filter(|(line, _)| !told.contains(line));
-            ours.extend(missing.map(|(line, catalog)| (line.service.clone(), catalog.version)));
+            let missing = self.branches.all().filter(|(branch, _)| !announced.contains(branch));
+            ours.extend(missing.map(|(branch, catalog)| (branch.service.clone(), catalog.version)));
             let differing = self.claims.difference(buckets);
             if differing != 0 {
                 let claims = self.claims.differing(buckets);
                 self.send(from, Message::SignedClaims { claims, differing });
             }
         }
-        self.tell_of(from, ours);
+        self.announce_catalogs(from, ours);
     }
 
-    /// Names catalogs to a node.
-    fn tell_of(&mut self, to: NodeId, mut catalogs: Vec<(ServiceName, Version)>) {
+    /// Announces catalog versions to a node.
+    fn announce_catalogs(&mut self, to: NodeId, mut catalogs: Vec<(ServiceName, Version)>) {
         catalogs.sort_unstable();
         catalogs.dedup();
         catalogs.truncate(limits::LINES_TOLD_MAX);
@@ -83,13 +84,13 @@ impl Replicator {
         }
     }
 
-    fn offered(&mut self, from: NodeId, line: &Branch, number: u64) {
+    fn on_offer(&mut self, from: NodeId, branch: &Branch, number: u64) {
         let now_ms = self.now_ms;
-        if self.offers.len() >= limits::LINES_TOLD_MAX && !self.offers.contains_key(line) {
+        if self.offers.len() >= limits::LINES_TOLD_MAX && !self.offers.contains_key(branch) {
             return;
         }
         let fresh = Offer { number, by: VecDeque::new(), asked_ms: now_ms, is_whole: false };
-        let offer = self.offers.entry(line.clone()).or_insert(fresh);
+        let offer = self.offers.entry(branch.clone()).or_insert(fresh);
         let is_first = offer.by.is_empty() || offer.number < number;
         if offer.number < number {
             offer.number = number;
@@ -99,233 +100,248 @@ impl Replicator {
             offer.by.push_back(from);
         }
         if is_first {
-            self.get(from, line);
+            self.request_catalog(from, branch);
         }
     }
 
-    /// Asks a node for a line's newest catalog, or for what is missing of it.
-    fn get(&mut self, from: NodeId, line: &Branch) {
+    /// Requests a branch's newest catalog, or the missing part of it.
+    fn request_catalog(&mut self, from: NodeId, branch: &Branch) {
         let now_ms = self.now_ms;
-        let Some(offer) = self.offers.get_mut(line) else { return };
+        let Some(offer) = self.offers.get_mut(branch) else { return };
         offer.asked_ms = now_ms;
-        let known = match self.drafts.progress(line, &from) {
+        let known = match self.drafts.progress(branch, &from) {
             Some(progress) => vec![progress],
             None if offer.is_whole => Vec::new(),
-            None => self.lines.versions(&line.service),
+            None => self.branches.versions(&branch.service),
         };
-        let Branch { service, term } = line.clone();
+        let Branch { service, term } = branch.clone();
         self.send(from, Message::Get { service, term, known });
     }
 
-    /// Asks others for what did not come.
-    pub(super) fn get_again(&mut self) {
-        let mut asks = Vec::new();
-        for (line, offer) in &mut self.offers {
-            if self.now_ms >= offer.asked_ms + GET_MS {
+    /// Retries timed-out catalog requests with other peers.
+    pub(super) fn retry_catalog_requests(&mut self) {
+        let mut retries = Vec::new();
+        for (branch, offer) in &mut self.offers {
+            if self.now_ms >= offer.asked_ms + REQUEST_TIMEOUT_MS {
                 offer.asked_ms = self.now_ms;
                 offer.by.rotate_left(1);
                 if let Some(next) = offer.by.front().filter(|_| offer.by.len() > 1) {
-                    asks.push((*next, line.clone()));
+                    retries.push((*next, branch.clone()));
                 } else {
                     offer.by.clear();
                 }
             }
         }
         self.offers.retain(|_, offer| !offer.by.is_empty());
-        for (node, line) in asks {
-            self.get(node, &line);
+        for (node, branch) in retries {
+            self.request_catalog(node, &branch);
         }
     }
 
-    pub(super) fn asked_for(&mut self, from: NodeId, line: &Branch, known: &[Version]) {
-        if let Some(catalog) = self.lines.get(line) {
+    pub(super) fn on_get(&mut self, from: NodeId, branch: &Branch, known: &[Version]) {
+        if let Some(catalog) = self.branches.get(branch) {
             let page = page_of(catalog, known);
             self.send(from, Message::Catalog(Box::new(page)));
         }
     }
 
-    /// Some of a catalog has come, or all of it.
-    pub(super) fn heard_page(&mut self, from: NodeId, page: Page) {
-        let line = page.catalog.line();
-        let known = self.lines.get(&line);
+    /// Handles a page of a catalog.
+    pub(super) fn on_page(&mut self, from: NodeId, page: Page) {
+        let branch = page.catalog.line();
+        let known = self.branches.get(&branch);
         if known.is_some_and(|known| known.version.number >= page.catalog.version.number) {
             return;
         }
-        let Some(offer) = self.offers.get_mut(&line).filter(|offer| offer.by.contains(&from)) else {
-            // Its server says what is new without being asked. What does not fit is asked for, as it is offered, too.
-            let catalog = known.filter(|_| from == line.term.node).and_then(|known| page.checked_onto(known));
+        let Some(offer) = self.offers.get_mut(&branch).filter(|offer| offer.by.contains(&from)) else {
+            // The primary pushes its changes unasked. If they do not apply, the digest that follows triggers a
+            // request.
+            let catalog =
+                known.filter(|_| from == branch.term.node).and_then(|known| page.checked_onto(known));
             if let Some(catalog) = catalog.filter(|catalog| catalog.is_signed(&*self.signer)) {
                 self.adopt(Arc::new(catalog), Some(from));
             }
             return;
         };
         let is_last_try = offer.is_whole;
-        // All of it was asked for, and this is the answer to what was asked before that: it need not fit any more.
+        // The complete catalog was requested, but this answers an earlier request and may no longer apply.
         let is_overtaken =
-            is_last_try && page.since.is_some() && page.since != self.drafts.progress(&line, &from);
-        match self.drafts.take(self.now_ms, from, page, &self.lines) {
-            Came::Whole(catalog, _) if catalog.is_signed(&*self.signer) => {
+            is_last_try && page.since.is_some() && page.since != self.drafts.progress(&branch, &from);
+        match self.drafts.take(self.now_ms, from, page, &self.branches) {
+            PageOutcome::Whole(catalog, _) if catalog.is_signed(&*self.signer) => {
                 self.adopt(Arc::new(*catalog), Some(from));
             }
-            Came::Whole(_, true) | Came::Unfit if !is_last_try => {
+            PageOutcome::Whole(_, true) | PageOutcome::Inapplicable if !is_last_try => {
                 offer.is_whole = true;
-                self.drafts.forget(&line);
-                self.get(from, &line);
+                self.drafts.forget(&branch);
+                self.request_catalog(from, &branch);
             }
-            Came::Whole(..) | Came::Unfit if is_overtaken => {}
-            Came::Whole(..) | Came::Unfit => {
-                self.misbehaved(from, &line, "a catalog that its server has not signed")
+            PageOutcome::Whole(..) | PageOutcome::Inapplicable if is_overtaken => {}
+            PageOutcome::Whole(..) | PageOutcome::Inapplicable => {
+                self.misbehaved(from, &branch, "a catalog without a valid signature of its primary")
             }
-            Came::Wrong(what) => self.misbehaved(from, &line, what),
-            Came::More => self.get(from, &line),
-            Came::Old => {}
+            PageOutcome::Wrong(what) => self.misbehaved(from, &branch, what),
+            PageOutcome::More => self.request_catalog(from, &branch),
+            PageOutcome::Old => {}
         }
     }
 
-    /// A node has sent what can't be true of a line: it is asked for it no more.
-    fn misbehaved(&mut self, node: NodeId, line: &Branch, what: &'static str) {
-        self.drafts.forget(line);
-        if let Some(offer) = self.offers.get_mut(line) {
+    /// Reports a node that sent an invalid catalog, and stops asking it for this branch.
+    fn misbehaved(&mut self, node: NodeId, branch: &Branch, what: &'static str) {
+        self.drafts.forget(branch);
+        if let Some(offer) = self.offers.get_mut(branch) {
             offer.by.retain(|other| *other != node);
         }
         self.out.push(Action::Misbehaved { node, what });
     }
 
-    /// Takes a catalog if it is newer than the one that is known of its line, and passes the news on.
+    /// Accepts a catalog if it is the newest of its branch, and announces it to the neighbours.
     pub(super) fn adopt(&mut self, catalog: Arc<Catalog>, from: Option<NodeId>) {
-        if from.is_some() && self.outranks(&catalog) {
+        if from.is_some() && self.supersede_own_catalog(&catalog) {
             return;
         }
-        let (line, version) = (catalog.line(), catalog.version);
-        let before = self.lines.get(&line).cloned();
-        let put = self.lines.put(&catalog);
-        self.drafts.forget(&line);
-        if self.offers.get(&line).is_some_and(|offer| offer.number <= version.number) {
-            self.offers.remove(&line);
+        let (branch, version) = (catalog.line(), catalog.version);
+        let before = self.branches.get(&branch).cloned();
+        let put = self.branches.put(&catalog);
+        self.drafts.forget(&branch);
+        if self.offers.get(&branch).is_some_and(|offer| offer.number <= version.number) {
+            self.offers.remove(&branch);
         }
-        let gone = match put {
+        let replaced = match put {
             Put::Known => return,
             Put::TooMany => {
-                let Branch { service, term } = line;
-                return self.out.push(Action::TooMuch { service, term, what: "lines that were not merged" });
+                let Branch { service, term } = branch;
+                return self.out.push(Action::TooMuch { service, term, what: "unmerged branches" });
             }
-            Put::Covered { goes } => {
+            Put::Covered { was_known } => {
                 if let Some(from) = from {
-                    let versions = self.lines.versions(&line.service).into_iter();
-                    let ours = versions.map(|version| (line.service.clone(), version)).collect();
-                    self.tell_of(from, ours);
+                    let versions = self.branches.versions(&branch.service).into_iter();
+                    let ours = versions.map(|version| (branch.service.clone(), version)).collect();
+                    self.announce_catalogs(from, ours);
                 }
-                return if goes {
-                    self.line_gone(&line)
+                return if was_known {
+                    self.remove_branch(&branch)
                 };
             }
-            Put::Taken { gone } => gone,
+            Put::Accepted { replaced } => replaced,
         };
         self.out.push(Action::Remember { catalog: Arc::clone(&catalog) });
-        gone.iter().for_each(|line| self.line_gone(line));
+        replaced.iter().for_each(|branch| self.remove_branch(branch));
         if before.is_none() {
-            self.report_anew(&line);
+            self.force_report(&branch);
         }
         self.epoch += 1;
         self.are_wants_stale = true;
-        // Packs may be cut otherwise now.
+        // The erasure code may have changed.
         self.is_place_stale = true;
         if catalog.server == self.me {
-            let steward =
-                self.stewards.entry(line.clone()).or_insert_with(|| DurabilityTracker::of(&catalog));
-            steward.doubt(&self.doubted);
+            let tracker =
+                self.trackers.entry(branch.clone()).or_insert_with(|| DurabilityTracker::of(&catalog));
+            tracker.doubt(&self.doubted);
         }
         let is_own = catalog.server == self.me && from.is_none();
         let new = before.filter(|_| is_own).and_then(|before| Page::between(&before, &catalog));
-        // Whoever told this node tells its own neighbours.
-        let told = from.map(|from| self.overlay.near(&from).clone()).unwrap_or_default();
+        // The sender notifies its own neighbours.
+        let announced = from.map(|from| self.overlay.near(&from).clone()).unwrap_or_default();
         for node in self.overlay.near(&self.me).clone() {
-            let knows = Some(node) == from || node == catalog.server || told.contains(&node);
-            if !knows && self.attendance.is_alive(&node) {
+            let knows = Some(node) == from || node == catalog.server || announced.contains(&node);
+            if !knows && self.membership.is_alive(&node) {
                 if let Some(page) = &new {
                     self.send(node, Message::Catalog(Box::new(page.clone())));
                 }
-                self.tell_of(node, vec![(line.service.clone(), version)]);
+                self.announce_catalogs(node, vec![(branch.service.clone(), version)]);
             }
         }
     }
 
-    /// A line is needed no more.
-    fn line_gone(&mut self, line: &Branch) {
-        self.stewards.remove(line);
-        self.reports.remove(line);
-        self.offers.remove(line);
-        self.drafts.forget(line);
+    /// Removes all state of a replaced branch.
+    fn remove_branch(&mut self, branch: &Branch) {
+        self.trackers.remove(branch);
+        self.reports.remove(branch);
+        self.offers.remove(branch);
+        self.drafts.forget(branch);
         self.epoch += 1;
         self.are_wants_stale = true;
         self.is_place_stale = true;
-        let Branch { service, term } = line.clone();
+        let Branch { service, term } = branch.clone();
         self.out.push(Action::Forget { service, term });
     }
 
-    /// What nodes have signed of themselves, passed on by whomever.
-    pub(super) fn heard_claims(&mut self, from: NodeId, claims: &[Signed<Claim>], differing: u64) {
-        self.tell_newer(from, claims.iter().map(|claim| &claim.body), differing);
+    /// Handles signed claims, which any node may relay.
+    pub(super) fn on_signed_claims(&mut self, from: NodeId, claims: &[Signed<Claim>], differing: u64) {
+        self.send_newer_claims(from, claims.iter().map(|claim| &claim.body), differing);
         for claim in claims.iter().take(limits::CLAIMS_MAX) {
             let Signed { body, signature } = claim;
-            let is_news =
+            let is_new =
                 if body.node == self.me { body.is_after(&self.claim) } else { self.claims.is_news(body) };
-            if !is_news {
+            if !is_new {
                 continue;
             }
             if !is_signed(claim, &*self.signer) {
-                return self
-                    .out
-                    .push(Action::Misbehaved { node: from, what: "a claim that its node has not signed" });
+                return self.out.push(Action::Misbehaved {
+                    node: from,
+                    what: "a claim without a valid signature of its node",
+                });
             }
-            if body.node == self.me { self.outrank(body) } else { self.learn(from, *body, Some(*signature)) }
+            if body.node == self.me {
+                self.supersede_claim(body)
+            } else {
+                self.accept_claim(from, *body, Some(*signature))
+            }
         }
     }
 
-    /// The same from a peer of an older version, which does not sign: it speaks for itself only.
-    pub(super) fn heard_unsigned(&mut self, from: NodeId, claims: &[Claim], differing: u64) {
-        self.tell_newer(from, claims.iter(), differing);
+    /// Handles unsigned claims from an older peer, which is trusted only about itself.
+    pub(super) fn on_unsigned_claims(&mut self, from: NodeId, claims: &[Claim], differing: u64) {
+        self.send_newer_claims(from, claims.iter(), differing);
         for claim in claims.iter().take(limits::CLAIMS_MAX) {
             if claim.node == from {
-                self.learn(from, *claim, None);
-            } else if claim.node == self.me && claim.is_after(&self.claim) && claim.life < UNSIGNED_LIFE_MAX {
-                self.outrank(claim);
+                self.accept_claim(from, *claim, None);
+            } else if claim.node == self.me
+                && claim.is_after(&self.claim)
+                && claim.life < UNSIGNED_INCARNATION_MAX
+            {
+                self.supersede_claim(claim);
             }
         }
     }
 
-    fn tell_newer<'a>(&mut self, from: NodeId, theirs: impl Iterator<Item = &'a Claim>, differing: u64) {
+    fn send_newer_claims<'a>(
+        &mut self,
+        from: NodeId,
+        theirs: impl Iterator<Item = &'a Claim>,
+        differing: u64,
+    ) {
         let newer = if differing == 0 { Vec::new() } else { self.claims.newer(theirs, differing) };
         if !newer.is_empty() {
             self.send(from, Message::SignedClaims { claims: newer, differing: 0 });
         }
     }
 
-    fn learn(&mut self, from: NodeId, claim: Claim, signature: Option<Signature>) {
+    fn accept_claim(&mut self, from: NodeId, claim: Claim, signature: Option<Signature>) {
         if self.claims.put(claim, signature) {
             self.epoch += 1;
             self.is_place_stale = true;
-            self.pass_on(claim.node, Some(from));
+            self.queue_claim(claim.node, Some(from));
         }
     }
 
-    /// A claim of this node's is heard, of a life that it knows nothing of any more: the one of now outranks it.
-    fn outrank(&mut self, claim: &Claim) {
+    /// Supersedes a claim made by a forgotten incarnation of this node.
+    fn supersede_claim(&mut self, claim: &Claim) {
         self.claim.life = claim.life.saturating_add(1);
-        self.reclaim();
+        self.announce_claim();
     }
 
-    /// Says what this node holds now: kept over a restart, and told to everybody.
-    pub(super) fn reclaim(&mut self) {
+    /// Persists and announces this node's current claim.
+    pub(super) fn announce_claim(&mut self) {
         self.claim.number = self.claim.number.saturating_add(1);
         let signed = self.claim.sign(&*self.signer);
         self.claims.put(self.claim, Some(signed.signature));
         self.epoch += 1;
         self.out.push(Action::Keep { claim: self.claim });
-        self.pass_on(self.me, None);
+        self.queue_claim(self.me, None);
     }
 
-    fn pass_on(&mut self, claimed: NodeId, from: Option<NodeId>) {
+    fn queue_claim(&mut self, claimed: NodeId, from: Option<NodeId>) {
         if self.pending_claims.len() < limits::CLAIMS_PASSED_MAX {
             if self.pending_claims.is_empty() {
                 self.flush_ms = self.now_ms + BATCH_MS;
@@ -334,7 +350,7 @@ impl Replicator {
         }
     }
 
-    /// Passes the claims on that have come meanwhile.
+    /// Relays the batched claims, if it is time.
     pub(super) fn flush_claims(&mut self) {
         if self.pending_claims.is_empty() || self.now_ms < self.flush_ms {
             return;
@@ -343,37 +359,37 @@ impl Replicator {
         for node in self.overlay.near(&self.me).clone() {
             let news = pending.iter().filter(|(_, from)| *from != Some(node));
             let claims: Vec<_> = news.filter_map(|(claimed, _)| self.claims.signed(claimed)).collect();
-            if !claims.is_empty() && self.attendance.is_alive(&node) {
+            if !claims.is_empty() && self.membership.is_alive(&node) {
                 self.send(node, Message::SignedClaims { claims, differing: 0 });
             }
         }
     }
 
-    /// Compares what is known with another node, if it is time.
-    pub(super) fn compare(&mut self, random: &mut dyn RngCore) {
+    /// Starts an anti-entropy round with a random peer, if it is time.
+    pub(super) fn run_anti_entropy(&mut self, random: &mut dyn RngCore) {
         if self.now_ms < self.compare_ms {
             return;
         }
-        let pause_ms = self.config.compare_ms.max(2);
-        self.compare_ms = self.now_ms + random.random_range(pause_ms / 2..pause_ms + pause_ms / 2);
+        let interval_ms = self.config.compare_ms.max(2);
+        self.compare_ms = self.now_ms + random.random_range(interval_ms / 2..interval_ms + interval_ms / 2);
         let far = random.random_ratio(1, FAR_ONE_IN);
         let partner = if far {
-            self.attendance.all_alive().filter(|node| *node != self.me).choose(random)
+            self.membership.all_alive().filter(|node| *node != self.me).choose(random)
         } else {
-            let near = self.overlay.near(&self.me).iter().filter(|node| self.attendance.is_alive(node));
+            let near = self.overlay.near(&self.me).iter().filter(|node| self.membership.is_alive(node));
             near.copied().choose(random)
         };
         if let Some(node) = partner {
-            self.compare_with(node, random);
+            self.send_digest(node, random);
         }
     }
 
-    /// Tells a node what is known here: it sends what it knows besides, and asks for what it does not know.
-    pub(super) fn compare_with(&mut self, node: NodeId, random: &mut dyn RngCore) {
+    /// Sends a digest. The peer answers with what it has in addition, and requests what it lacks.
+    pub(super) fn send_digest(&mut self, node: NodeId, random: &mut dyn RngCore) {
         let mut catalogs: Vec<(ServiceName, Version)> =
-            self.lines.all().map(|(line, catalog)| (line.service.clone(), catalog.version)).collect();
+            self.branches.all().map(|(branch, catalog)| (branch.service.clone(), catalog.version)).collect();
         if catalogs.len() > limits::LINES_TOLD_MAX {
-            // Others each time.
+            // Send a different subset each time.
             let first = random.random_range(0..catalogs.len());
             catalogs.rotate_left(first);
             catalogs.truncate(limits::LINES_TOLD_MAX);
@@ -381,10 +397,11 @@ impl Replicator {
         self.send(node, Message::Digest { catalogs, buckets: Some(Box::new(self.claims.buckets())) });
     }
 
-    /// When claims are to be passed on, a catalog is to be asked for again, or knowledge is to be compared.
-    pub(super) fn metadata_ms(&self) -> u64 {
+    /// The time of the next claim relay, catalog retry or anti-entropy round.
+    pub(super) fn gossip_due_ms(&self) -> u64 {
         let flush_ms = if self.pending_claims.is_empty() { u64::MAX } else { self.flush_ms };
-        let offers = self.offers.values().map(|offer| offer.asked_ms + GET_MS).min().unwrap_or(u64::MAX);
+        let offers =
+            self.offers.values().map(|offer| offer.asked_ms + REQUEST_TIMEOUT_MS).min().unwrap_or(u64::MAX);
         flush_ms.min(offers).min(self.compare_ms)
     }
 }

@@ -1,16 +1,28 @@
-//! Logic: how a node keeps its share of what the cluster stores: one keeper for each node.
+//! Logic: the replication state machine. Each node runs one [`Replicator`], which decides what the node stores.
 //!
 //! ```text
-//!   store: what is retained ─▶┐                                  ┌─▶ messages to other keepers
-//!   membership: alive, dead ─▶│ Keeper::handle(now, event) ─▶ [Action] ─▶ bytes to send, to sync, to make, to drop
-//!   messages, bytes, synced ─▶┘                                  └─▶ on the server: what is durable
+//!   retained snapshots ──────▶┐                                      ┌─▶ messages to peers
+//!   membership changes ──────▶│ Replicator::handle(now, event) ─▶ [Action] ─▶ upload, sync, rebuild or drop a part
+//!   messages, I/O results ───▶┘                                      └─▶ on the primary: durability levels
 //! ```
 //!
-//! Nobody pushes bytes. A server says what is retained, in a [`Catalog`] that goes to everybody; each node works out
-//! what it is to hold of that, and asks for it. So spreading, joining and repair are the same.
+//! Replication is pull-based. The primary publishes its retained snapshots in a [`Catalog`], which gossip carries to
+//! every node. Each node computes the *parts* (complete packs or fragments) that it must hold, downloads the missing
+//! ones, and reports what it has synced. Replicating new data, joining and repair are therefore the same mechanism.
 //!
-//! Time, events and a source of randomness come in, actions go out, in the order in which they are to be done. What is
-//! synced is here after a restart; everything else is not relied on.
+//! | Step | Modules |
+//! |---|---|
+//! | The primary publishes a catalog | `publish`, `superseded` |
+//! | Catalogs and claims spread | `gossip`, `pages`, `branch`, `claims` |
+//! | A node chooses its fragment and its parts | `placement`, `wants` |
+//! | Parts are transferred or rebuilt | `download`, `jobs`, `sources`, `upload`, `rebuild` |
+//! | Replicas acknowledge, and the primary counts | `report`, `durability` |
+//!
+//! Time, events and randomness are inputs. The driver must perform the returned actions in order. Only synced state
+//! is relied on after a restart.
+//!
+//! Public names use older terms: a *line* is a branch, a *server* a primary, a *life* an incarnation, a *cut* an
+//! erasure code and a *sheet* a fragment manifest. A pack is *spread* once it is durable and the replicas have it.
 
 mod acknowledgements;
 mod branch;
@@ -80,30 +92,30 @@ pub use self::{
 use crate::placement::overlay::Overlay;
 use branches::{Branches, Put};
 use durability_tracker::DurabilityTracker;
-use inventory::Shelf;
+use inventory::Inventory;
 use jobs::Jobs;
 use metadata::Offer;
 use pages::Drafts;
 use publish::Retained;
-use report::Reporting;
-use serve::Serving;
-use wants::{Listed, Shed, Want};
+use report::ReportState;
+use serve::Uploads;
+use wants::{Listed, PendingDrop, Want};
 
-/// How long changes of the membership are collected before the neighbours are worked out anew.
-const RECOUNT_MS: u64 = 2_000;
+/// The minimum interval between recomputations of the overlay, which batches membership changes.
+const OVERLAY_UPDATE_MS: u64 = 2_000;
 
-/// What a node finds on its disk when it starts.
+/// The state that a node loads from disk at startup.
 #[derive(Debug, Clone, Default)]
 pub struct PersistedState {
     /// Its last claim.
     pub claim: Option<Claim>,
-    /// The catalogs that it knew.
+    /// Its catalogs.
     pub catalogs: Vec<Arc<Catalog>>,
-    /// The parts that are synced, with their bytes.
+    /// Its synced parts and their sizes.
     pub parts: Vec<(Part, u64)>,
 }
 
-/// One node's part in keeping what the cluster stores.
+/// The replication state machine of one node.
 #[derive(Debug, Clone)]
 pub struct Replicator {
     me: NodeId,
@@ -112,96 +124,94 @@ pub struct Replicator {
     now_ms: u64,
     out: Vec<Action>,
 
-    attendance: MembershipView,
+    membership: MembershipView,
     overlays: OverlayCache,
     overlay: Arc<Overlay>,
     claims: Claims,
     claim: Claim,
-    lines: Branches,
+    branches: Branches,
     packs: BTreeMap<PackId, Listed>,
     offers: BTreeMap<Branch, Offer>,
     drafts: Drafts,
-    /// Nodes whose claims are to be passed on, and who told of them.
     pending_claims: Vec<(NodeId, Option<NodeId>)>,
-    /// Grows with whatever may change who is asked for what.
+    /// Increases whenever the download sources may have changed.
     epoch: u64,
 
-    shelf: Shelf,
+    inventory: Inventory,
     wants: BTreeMap<Part, Want>,
     short_bytes: u64,
-    shed: BTreeMap<Part, Shed>,
+    pending_drops: BTreeMap<Part, PendingDrop>,
     jobs: Jobs,
-    serving: Serving,
-    reports: BTreeMap<Branch, Reporting>,
-    /// The number of the last report of this life, to whomever.
+    uploads: Uploads,
+    reports: BTreeMap<Branch, ReportState>,
     reported: u64,
-    stewards: BTreeMap<Branch, DurabilityTracker>,
+    trackers: BTreeMap<Branch, DurabilityTracker>,
     doubted: BTreeSet<NodeId>,
 
     are_wants_stale: bool,
     is_place_stale: bool,
-    is_count_stale: bool,
-    counted_ms: u64,
+    is_overlay_stale: bool,
+    overlay_updated_ms: u64,
     is_busy: bool,
     retry_ms: u64,
-    /// When this node may pass on more than it has taken of what is new.
     take_ms: u64,
     flush_ms: u64,
     compare_ms: u64,
     place_ms: u64,
     join_ms: Option<u64>,
     move_ms: Option<u64>,
-    hopeless_ms: Option<u64>,
+    fallback_ms: Option<u64>,
 }
 
 impl Replicator {
-    /// A node that starts with what it finds on its disk. `life` is greater than at any start before: the time will do.
+    /// Creates a replicator from persisted state. `incarnation` must exceed that of every earlier start; the time
+    /// will do.
     #[must_use]
     pub fn new(
         me: NodeId,
         config: ReplicatorConfig,
         overlays: OverlayCache,
-        life: u64,
-        kept: PersistedState,
+        incarnation: u64,
+        persisted: PersistedState,
         signer: Arc<dyn Signer>,
     ) -> Self {
-        let old = kept.claim.filter(|claim| claim.node == me);
-        let life = old.map_or(life, |old| life.max(old.life.saturating_add(1)));
+        let old = persisted.claim.filter(|claim| claim.node == me);
+        let life = old.map_or(incarnation, |old| incarnation.max(old.life.saturating_add(1)));
         let claim = Claim { node: me, life, number: 0, index: None, moving: None };
         let claim = old.map_or(claim, |old| Claim { index: old.index, moving: old.moving, ..claim });
-        let mut shelf = Shelf::default();
-        kept.parts.into_iter().for_each(|(part, bytes)| shelf.put_synced(part, bytes));
-        let mut keeper = Self {
+        let mut inventory = Inventory::default();
+        persisted.parts.into_iter().for_each(|(part, bytes)| inventory.put_synced(part, bytes));
+        let mut replicator = Self {
             me,
             config,
             signer,
             now_ms: 0,
             out: Vec::new(),
-            attendance: MembershipView::default(),
+            membership: MembershipView::default(),
             overlays,
             overlay: Arc::default(),
             claims: Claims::default(),
             claim,
-            lines: Branches::default(),
+            branches: Branches::default(),
             packs: BTreeMap::new(),
             offers: BTreeMap::new(),
             drafts: Drafts::default(),
             pending_claims: Vec::new(),
             epoch: 1,
-            shelf,
+            inventory,
             wants: BTreeMap::new(),
             short_bytes: 0,
-            shed: BTreeMap::new(),
+            pending_drops: BTreeMap::new(),
             jobs: Jobs::default(),
-            serving: Serving::default(),
+            uploads: Uploads::default(),
             reports: BTreeMap::new(),
             reported: 0,
-            stewards: BTreeMap::new(),
+            trackers: BTreeMap::new(),
             doubted: BTreeSet::new(),
             are_wants_stale: true,
             is_place_stale: true,
-            is_count_stale: false,
-            counted_ms: 0,
+            is_overlay_stale: false,
+            overlay_updated_ms: 0,
             is_busy: true,
             retry_ms: u64::MAX,
             take_ms: 0,
@@ -210,181 +220,182 @@ impl Replicator {
             place_ms: u64::MAX,
             join_ms: None,
             move_ms: None,
-            hopeless_ms: None,
+            fallback_ms: None,
         };
-        keeper.know(kept.catalogs);
-        keeper
+        replicator.load_catalogs(persisted.catalogs);
+        replicator
     }
 
-    /// Takes the catalogs that are on the disk. Where the node ended between the keeping of one and the removal of
-    /// those that it covers, these go now.
-    fn know(&mut self, catalogs: Vec<Arc<Catalog>>) {
+    /// Loads the persisted catalogs. If the node stopped after storing one and before deleting those that it covers,
+    /// they are deleted now.
+    fn load_catalogs(&mut self, catalogs: Vec<Arc<Catalog>>) {
         for catalog in catalogs {
-            let line = catalog.line();
-            let gone = match self.lines.put(&catalog) {
-                Put::Taken { gone } => gone,
-                Put::Covered { .. } => vec![line.clone()],
+            let branch = catalog.line();
+            let replaced = match self.branches.put(&catalog) {
+                Put::Accepted { replaced } => replaced,
+                Put::Covered { .. } => vec![branch.clone()],
                 Put::Known | Put::TooMany => Vec::new(),
             };
-            for Branch { service, term } in gone {
+            for Branch { service, term } in replaced {
                 self.out.push(Action::Forget { service, term });
             }
         }
-        let own = self.lines.all().filter(|(_, catalog)| catalog.server == self.me);
-        self.stewards = own.map(|(line, catalog)| (line.clone(), DurabilityTracker::of(catalog))).collect();
+        let own = self.branches.all().filter(|(_, catalog)| catalog.server == self.me);
+        self.trackers =
+            own.map(|(branch, catalog)| (branch.clone(), DurabilityTracker::of(catalog))).collect();
     }
 
-    /// Takes one event, and says what is to be done.
+    /// Handles one event and returns the actions to perform.
     pub fn handle(&mut self, now_ms: u64, event: Event, random: &mut dyn RngCore) -> Vec<Action> {
         self.now_ms = now_ms.max(self.now_ms);
         match event {
             Event::Wake => self.is_busy = true,
-            Event::Alive { nodes } => self.alive(&nodes),
-            Event::Dead { node } => self.dead(node),
+            Event::Alive { nodes } => self.on_alive(&nodes),
+            Event::Dead { node } => self.on_dead(node),
             Event::Removed { node } => {
-                self.dead(node);
+                self.on_dead(node);
                 self.claims.remove(&node);
-                self.attendance.removed(&node);
-                self.recount();
+                self.membership.removed(&node);
+                self.update_overlay();
             }
-            Event::Compare { node } => self.compare_with(node, random),
-            Event::Doubted { nodes } => self.doubt(nodes),
+            Event::Compare { node } => self.send_digest(node, random),
+            Event::Doubted { nodes } => self.on_doubted(nodes),
             Event::Retained { service, term, tolerance, warm, terms, merged, entries, lacking } => {
-                let line = Branch { service, term };
-                self.retained(Retained { line, tolerance, warm, terms, merged, entries, lacking });
+                let branch = Branch { service, term };
+                self.on_retained(Retained { branch, tolerance, warm, terms, merged, entries, lacking });
             }
-            Event::Message { from, message } => self.heard(from, message, random),
-            Event::Fetched { request, range, is_last } => self.fetched(request, range, is_last),
-            Event::Failed { request } => self.failed(request, random),
-            Event::Wrong { request } => self.wrong(request),
-            Event::Synced { part } => self.shelf.synced(&part),
-            Event::Lost { part } => self.lost(&part),
-            Event::Made { part } => self.made(part),
-            Event::NotMade { part } => self.not_made(part),
-            Event::Served { to, request } => self.served(to, request),
+            Event::Message { from, message } => self.on_message(from, message, random),
+            Event::Fetched { request, range, is_last } => self.on_fetched(request, range, is_last),
+            Event::Failed { request } => self.on_failed(request, random),
+            Event::Wrong { request } => self.on_wrong_bytes(request),
+            Event::Synced { part } => self.inventory.synced(&part),
+            Event::Lost { part } => self.on_lost(&part),
+            Event::Made { part } => self.on_made(part),
+            Event::NotMade { part } => self.on_not_made(part),
+            Event::Served { to, request } => self.on_served(to, request),
         }
-        self.settle(random);
+        self.run_due_steps(random);
         std::mem::take(&mut self.out)
     }
 
-    /// Does whatever is due.
-    fn settle(&mut self, random: &mut dyn RngCore) {
-        if self.recount_ms() <= self.now_ms {
-            self.recount();
+    /// Runs all steps that are due.
+    fn run_due_steps(&mut self, random: &mut dyn RngCore) {
+        if self.overlay_update_ms() <= self.now_ms {
+            self.update_overlay();
         }
-        self.place(random);
+        self.update_placement(random);
         if self.are_wants_stale {
-            self.renew_wants();
+            self.update_wants();
         }
-        self.consider_moved();
+        self.complete_move();
         if self.are_wants_stale {
-            self.renew_wants();
+            self.update_wants();
         }
-        self.count_reports();
-        self.let_superseded_go();
-        self.look_at_spread();
-        self.report();
-        self.get_again();
+        self.update_levels();
+        self.release_superseded();
+        self.run_durability_checks();
+        self.send_reports();
+        self.retry_catalog_requests();
         self.flush_claims();
-        self.compare(random);
-        if self.is_busy || self.pump_ms() <= self.now_ms {
+        self.run_anti_entropy(random);
+        if self.is_busy || self.download_due_ms() <= self.now_ms {
             self.is_busy = false;
-            self.pump(random);
+            self.schedule_downloads(random);
         }
     }
 
-    /// When [`Event::Wake`] is due, if nothing else happens before.
+    /// The time at which the driver must deliver [`Event::Wake`], unless another event comes first.
     #[must_use]
     pub fn wakes_ms(&self) -> u64 {
-        let look_ms = self.stewards.values().map(DurabilityTracker::look_ms).min().unwrap_or(u64::MAX);
+        let check_ms = self.trackers.values().map(DurabilityTracker::check_ms).min().unwrap_or(u64::MAX);
         let all = [
-            self.recount_ms(),
-            look_ms,
-            self.pump_ms(),
+            self.overlay_update_ms(),
+            check_ms,
+            self.download_due_ms(),
             self.report_ms(),
-            self.metadata_ms(),
+            self.gossip_due_ms(),
             self.place_due_ms(),
         ];
         all.into_iter().min().unwrap_or(u64::MAX).max(self.now_ms + 1)
     }
 
-    fn heard(&mut self, from: NodeId, message: Message, random: &mut dyn RngCore) {
+    fn on_message(&mut self, from: NodeId, message: Message, random: &mut dyn RngCore) {
         match message {
-            Message::Digest { catalogs, buckets } => self.heard_digest(from, &catalogs, buckets.as_deref()),
-            Message::Get { service, term, known } => self.asked_for(from, &Branch { service, term }, &known),
-            Message::Catalog(page) => self.heard_page(from, *page),
-            Message::Claims { claims, differing } => self.heard_unsigned(from, &claims, differing),
-            Message::SignedClaims { claims, differing } => self.heard_claims(from, &claims, differing),
+            Message::Digest { catalogs, buckets } => self.on_digest(from, &catalogs, buckets.as_deref()),
+            Message::Get { service, term, known } => self.on_get(from, &Branch { service, term }, &known),
+            Message::Catalog(page) => self.on_page(from, *page),
+            Message::Claims { claims, differing } => self.on_unsigned_claims(from, &claims, differing),
+            Message::SignedClaims { claims, differing } => self.on_signed_claims(from, &claims, differing),
             Message::Ask { request, part, missing, is_stuck } => {
-                self.asked(from, request, part, &missing, is_stuck);
+                self.on_ask(from, request, part, &missing, is_stuck);
             }
-            Message::Grant { request, range } => self.granted(request, from, range),
-            Message::Refuse { request, why } => self.refused(from, request, why, random),
-            Message::Have { part, ranges } => self.has_more(from, &part, ranges),
-            Message::Report(report) => self.heard_report(from, report),
+            Message::Grant { request, range } => self.on_grant(request, from, range),
+            Message::Refuse { request, why } => self.on_refusal(from, request, why, random),
+            Message::Have { part, ranges } => self.on_have(from, &part, ranges),
+            Message::Report(report) => self.on_report(from, report),
             Message::Counted { service, term, life, number, spread_to } => {
-                self.counted(from, &Branch { service, term }, life, number, spread_to);
+                self.on_counted(from, &Branch { service, term }, life, number, spread_to);
             }
         }
     }
 
-    fn alive(&mut self, nodes: &[(NodeId, String)]) {
-        let mut is_news = false;
+    fn on_alive(&mut self, nodes: &[(NodeId, String)]) {
+        let mut has_changed = false;
         for (node, label) in nodes {
-            if self.attendance.alive(*node, label) {
-                is_news = true;
-                self.jobs.is_back(node);
+            if self.membership.alive(*node, label) {
+                has_changed = true;
+                self.jobs.on_node_alive(node);
             }
         }
-        if is_news {
-            self.recount();
+        if has_changed {
+            self.update_overlay();
             self.epoch += 1;
             self.is_busy = true;
             if self.claim.index.is_some() && self.claim.number == 0 {
-                self.reclaim();
+                self.announce_claim();
             }
         }
     }
 
-    fn dead(&mut self, node: NodeId) {
-        if self.attendance.dead(self.now_ms, &node) {
-            self.recount();
+    fn on_dead(&mut self, node: NodeId) {
+        if self.membership.dead(self.now_ms, &node) {
+            self.update_overlay();
             self.epoch += 1;
             self.is_busy = true;
-            self.serving.forget_node(&node);
-            self.stewards.values_mut().for_each(|steward| steward.dead(&node));
-            self.renew_encoders();
+            self.uploads.forget_node(&node);
+            self.trackers.values_mut().for_each(|tracker| tracker.dead(&node));
+            self.replace_dead_encoders();
         }
     }
 
-    fn doubt(&mut self, nodes: BTreeSet<NodeId>) {
+    fn on_doubted(&mut self, nodes: BTreeSet<NodeId>) {
         self.doubted = nodes;
         let doubted = &self.doubted;
-        self.stewards.values_mut().for_each(|steward| steward.doubt(doubted));
-        self.count_reports();
+        self.trackers.values_mut().for_each(|tracker| tracker.doubt(doubted));
+        self.update_levels();
     }
 
-    /// Works out anew who counts, and what follows from that: now, or soon, if it was done just before.
-    fn recount(&mut self) {
-        self.is_count_stale = true;
-        if self.now_ms < self.counted_ms + RECOUNT_MS && self.counted_ms > 0 {
+    /// Recomputes the overlay: now, or after [`OVERLAY_UPDATE_MS`] if it was just recomputed.
+    fn update_overlay(&mut self) {
+        self.is_overlay_stale = true;
+        if self.now_ms < self.overlay_updated_ms + OVERLAY_UPDATE_MS && self.overlay_updated_ms > 0 {
             return;
         }
-        self.is_count_stale = false;
-        self.counted_ms = self.now_ms;
-        if self.attendance.count(self.now_ms, self.config.hold_off_ms) {
-            self.overlay = self.overlays.get(self.attendance.counting(), self.config.degree);
-            self.claims.count(self.attendance.counting());
+        self.is_overlay_stale = false;
+        self.overlay_updated_ms = self.now_ms;
+        if self.membership.count(self.now_ms, self.config.hold_off_ms) {
+            self.overlay = self.overlays.get(self.membership.counting(), self.config.degree);
+            self.claims.count(self.membership.counting());
             self.is_place_stale = true;
             self.epoch += 1;
         }
     }
 
-    /// When it has to be worked out anew who counts.
-    fn recount_ms(&self) -> u64 {
-        let ends_ms = self.attendance.next_ms(self.config.hold_off_ms).unwrap_or(u64::MAX);
-        let due_ms = if self.is_count_stale { 0 } else { ends_ms };
-        due_ms.max(self.counted_ms + RECOUNT_MS)
+    /// The time of the next overlay update.
+    fn overlay_update_ms(&self) -> u64 {
+        let ends_ms = self.membership.next_ms(self.config.hold_off_ms).unwrap_or(u64::MAX);
+        let due_ms = if self.is_overlay_stale { 0 } else { ends_ms };
+        due_ms.max(self.overlay_updated_ms + OVERLAY_UPDATE_MS)
     }
 
     fn send(&mut self, to: NodeId, message: Message) {

@@ -1,7 +1,7 @@
-//! Logic: catalogs travel as what is new in them: what is sent to whom, and putting it together again.
+//! Logic: splits catalogs into delta pages, and reassembles them.
 //!
-//! An entry's number is its own in its line, so that "retained of what you know" is some ranges of numbers. Who asks
-//! names the catalogs that it knows; what comes is checked as the whole that it becomes.
+//! Entry numbers are unique within a branch, so the known entries that are still retained can be sent as ranges of
+//! numbers. The requester lists the catalogs that it knows, and verifies the reassembled catalog as a whole.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::message::Page;
 use super::ranges::Ranges;
 use crate::limits;
 
-/// What to answer to who knows these catalogs.
+/// The next page for a peer that has the catalogs `known`.
 pub(super) fn page_of(catalog: &Catalog, known: &[Version]) -> Page {
     let version = catalog.version;
     let since = |known: &Version| {
@@ -52,13 +52,13 @@ pub(super) fn page_of(catalog: &Catalog, known: &[Version]) -> Page {
 }
 
 impl Page {
-    /// What is new in a catalog since an older one of its line; none if that does not fit one page, or can't be said.
+    /// The delta between two catalogs of a branch; `None` if one page cannot express it.
     pub(crate) fn between(before: &Catalog, after: &Catalog) -> Option<Self> {
         let page = page_of(after, &[before.version]);
         (page.clone().onto(before)? == *after).then_some(page)
     }
 
-    /// The same of one that somebody else sent, but for its signature.
+    /// Like [`Page::onto`], but validates a page from a peer. The caller must check the signature.
     pub(super) fn checked_onto(self, before: &Catalog) -> Option<Catalog> {
         let after = self.since.map_or(0, |since| since.number);
         self.catalog.check_head().and_then(|()| self.catalog.check_entries(after)).ok()?;
@@ -67,7 +67,7 @@ impl Page {
         (whole.entries.len() <= limits::ENTRIES_MAX && bytes <= limits::CATALOG_BYTES_MAX).then_some(whole)
     }
 
-    /// The catalog that this makes of the one since which it says what is new.
+    /// Applies the page to `before`; `None` if it is not a complete delta from that catalog.
     pub(crate) fn onto(self, before: &Catalog) -> Option<Catalog> {
         let Self { mut catalog, entries: total, since, kept } = self;
         since.filter(|since| *since == before.version)?;
@@ -77,12 +77,12 @@ impl Page {
     }
 }
 
-/// A catalog of which some has come.
+/// A partly received catalog.
 #[derive(Debug, Clone)]
 struct Draft {
     from: NodeId,
-    /// Whether it began with entries of a catalog that was known.
-    is_built_on: bool,
+    /// Whether it started from the entries of a known catalog.
+    is_delta: bool,
     entries: BTreeMap<u64, Entry>,
     bytes: usize,
     at_ms: u64,
@@ -94,22 +94,22 @@ impl Draft {
     }
 }
 
-/// What came of a page.
+/// The result of receiving a page.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Came {
-    /// A whole catalog, not yet checked. Whether it was put together from what was known, too.
+pub(super) enum PageOutcome {
+    /// The complete catalog, whose signature is unchecked, and whether it was built on a known one.
     Whole(Box<Catalog>, bool),
-    /// More is to be asked for.
+    /// More pages are needed.
     More,
-    /// It came before.
+    /// The page was received before.
     Old,
-    /// It does not fit what is known here by now.
-    Unfit,
-    /// It can't be true.
+    /// The page does not apply to the known catalogs.
+    Inapplicable,
+    /// The page is invalid.
     Wrong(&'static str),
 }
 
-/// Catalogs of which some has come.
+/// The partly received catalogs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Drafts {
     all: BTreeMap<Branch, Draft>,
@@ -120,37 +120,37 @@ impl Drafts {
         self.all.len()
     }
 
-    /// Up to where a line has come from a node.
-    pub(super) fn progress(&self, line: &Branch, from: &NodeId) -> Option<Version> {
-        let draft = self.all.get(line).filter(|draft| draft.from == *from)?;
-        Some(Version { term: line.term, number: draft.last() })
+    /// The version up to which a branch's catalog has been received from a node.
+    pub(super) fn progress(&self, branch: &Branch, from: &NodeId) -> Option<Version> {
+        let draft = self.all.get(branch).filter(|draft| draft.from == *from)?;
+        Some(Version { term: branch.term, number: draft.last() })
     }
 
-    pub(super) fn forget(&mut self, line: &Branch) {
-        self.all.remove(line);
+    pub(super) fn forget(&mut self, branch: &Branch) {
+        self.all.remove(branch);
     }
 
-    /// Takes a page of a node that was asked for it.
-    pub(super) fn take(&mut self, now_ms: u64, from: NodeId, page: Page, lines: &Branches) -> Came {
+    /// Adds a requested page.
+    pub(super) fn take(&mut self, now_ms: u64, from: NodeId, page: Page, branches: &Branches) -> PageOutcome {
         let Page { catalog, entries: total, since, kept } = page;
         let after = since.map_or(0, |since| since.number);
         if let Err(wrong) = catalog.check_head().and_then(|()| catalog.check_entries(after)) {
-            return Came::Wrong(wrong);
+            return PageOutcome::Wrong(wrong);
         }
-        let line = catalog.line();
-        let draft = self.all.get(&line).filter(|draft| draft.from == from).cloned();
+        let branch = catalog.line();
+        let draft = self.all.get(&branch).filter(|draft| draft.from == from).cloned();
         let before = draft.as_ref().map_or(0, Draft::last);
-        let (mut entries, mut bytes, mut is_built_on) = (BTreeMap::new(), 0, since.is_some());
+        let (mut entries, mut bytes, mut is_delta) = (BTreeMap::new(), 0, since.is_some());
         if let Some(since) = since {
-            let draft = draft.filter(|_| since.term == line.term);
-            let base = Branch { service: line.service.clone(), term: since.term };
-            let known = lines.get(&base).filter(|known| known.version.number >= since.number);
+            let draft = draft.filter(|_| since.term == branch.term);
+            let base = Branch { service: branch.service.clone(), term: since.term };
+            let known = branches.get(&base).filter(|known| known.version.number >= since.number);
             if let Some(draft) = draft {
-                (entries, bytes, is_built_on) = (draft.entries, draft.bytes, draft.is_built_on);
+                (entries, bytes, is_delta) = (draft.entries, draft.bytes, draft.is_delta);
             } else if let Some(known) = known {
                 entries = known.entries.iter().map(|entry| (entry.added, entry.clone())).collect();
             } else {
-                return Came::Unfit;
+                return PageOutcome::Inapplicable;
             }
             entries.retain(|added, _| *added <= since.number && kept.contains(*added));
         }
@@ -159,24 +159,29 @@ impl Drafts {
         entries.extend(std::mem::take(&mut catalog.entries).into_iter().map(|entry| (entry.added, entry)));
         let total = usize::try_from(total).unwrap_or(usize::MAX);
         if total > limits::ENTRIES_MAX || bytes > limits::CATALOG_BYTES_MAX {
-            return Came::Wrong("a catalog that is too large");
+            return PageOutcome::Wrong("a catalog that is too large");
         }
         if entries.len() == total {
             catalog.entries = entries.into_values().collect();
-            return Came::Whole(Box::new(catalog), is_built_on);
+            return PageOutcome::Whole(Box::new(catalog), is_delta);
         }
         if entries.len() > total || entries.last_key_value().is_none_or(|(last, _)| *last == after) {
-            return if is_built_on { Came::Unfit } else { Came::Wrong("a catalog that never ends") };
+            return if is_delta {
+                PageOutcome::Inapplicable
+            } else {
+                PageOutcome::Wrong("a catalog whose pages do not add up")
+            };
         }
-        let draft = Draft { from, is_built_on, entries, bytes, at_ms: now_ms };
+        let draft = Draft { from, is_delta, entries, bytes, at_ms: now_ms };
         if draft.last() <= before {
-            return Came::Old;
+            return PageOutcome::Old;
         }
-        if self.all.len() >= limits::DRAFTS_MAX && !self.all.contains_key(&line) {
-            let oldest = self.all.iter().min_by_key(|(_, draft)| draft.at_ms).map(|(line, _)| line.clone());
-            oldest.map(|line| self.all.remove(&line));
+        if self.all.len() >= limits::DRAFTS_MAX && !self.all.contains_key(&branch) {
+            let oldest =
+                self.all.iter().min_by_key(|(_, draft)| draft.at_ms).map(|(branch, _)| branch.clone());
+            oldest.map(|branch| self.all.remove(&branch));
         }
-        self.all.insert(line, draft);
-        Came::More
+        self.all.insert(branch, draft);
+        PageOutcome::More
     }
 }

@@ -1,4 +1,4 @@
-//! Logic: what a node stores of a pack: all of it, or one of its fragments.
+//! Logic: parts, the units of replication: a complete pack or one of its fragments.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::limits::PACK_BYTES_MAX;
@@ -6,41 +6,41 @@ use sustain_proto::{Cut, PackId};
 
 use crate::placement::holdings::Fragment;
 
-/// A pack that is to be kept.
+/// A pack as listed in a catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pack {
-    /// The pack.
+    /// Its id.
     pub id: PackId,
-    /// Its bytes.
+    /// Its size.
     pub bytes: u64,
-    /// How it is cut; none where every node holds all of it.
+    /// Its erasure code; `None` if every node holds a complete copy.
     pub cut: Option<Cut>,
-    /// The BLAKE3 of the encoded sheet that names its fragments: there exactly if it is cut.
+    /// The BLAKE3 hash of its encoded fragment manifest; present exactly if `cut` is.
     pub sheet: Option<[u8; 32]>,
-    /// The number of the catalog in which it first stood. Entries that list it come and go.
+    /// The number of the first entry that listed it. It stays the same when that entry is removed.
     pub added: u64,
 }
 
-/// All of a pack, or one of its fragments.
+/// Selects a complete pack or one of its fragments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Which {
-    /// All of it.
+    /// The complete pack.
     Whole,
-    /// The fragment with this number.
+    /// The fragment with this index.
     Fragment(Fragment),
 }
 
-/// What is stored, asked for and sent.
+/// The unit that is stored, requested and sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Part {
-    /// Of this pack.
+    /// The pack.
     pub pack: PackId,
-    /// What of it.
+    /// The complete pack or a fragment.
     pub which: Which,
 }
 
 impl Pack {
-    /// Whether its numbers can be true.
+    /// Whether the fields are valid and consistent.
     #[must_use]
     pub fn is_possible(&self) -> bool {
         self.bytes <= PACK_BYTES_MAX
@@ -48,27 +48,26 @@ impl Pack {
             && self.cut.is_some() == self.sheet.is_some()
     }
 
-    /// All of this pack.
+    /// The part that is the complete pack.
     #[must_use]
     pub fn whole(&self) -> Part {
         Part { pack: self.id, which: Which::Whole }
     }
 
-    /// What a node with this index holds of it: all, if it is not cut.
+    /// The part that a node with this fragment index holds: the complete pack if it is not erasure-coded.
     #[must_use]
     pub fn share(&self, index: Fragment) -> Part {
         let which = if self.cut.is_some() { Which::Fragment(index) } else { Which::Whole };
         Part { pack: self.id, which }
     }
 
-    /// What of it a report means that speaks of whole packs, or of these fragments; nothing if it is cut and none is
-    /// named.
+    /// The part that a report with these fields acknowledges; `None` if it needs a fragment index and has none.
     #[must_use]
     pub fn held(&self, is_whole: bool, index: Option<Fragment>) -> Option<Part> {
         if is_whole || self.cut.is_none() { Some(self.whole()) } else { index.map(|index| self.share(index)) }
     }
 
-    /// Bytes of a part of it.
+    /// The size of a part of this pack.
     #[must_use]
     pub fn part_bytes(&self, which: Which) -> u64 {
         match (which, self.cut) {
@@ -77,7 +76,7 @@ impl Pack {
         }
     }
 
-    /// Fragments that rebuild it (k); 1 if it is not cut.
+    /// The fragments needed to rebuild the pack (k); 1 if it is not erasure-coded.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.cut.map_or(1, |cut| usize::from(cut.needed))

@@ -1,37 +1,39 @@
-//! Logic: which bytes of a part are here.
+//! Logic: sets of ranges.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::bounded;
 
 use crate::limits;
 
-/// Ranges of bytes or of numbers, in order, that neither touch nor overlap. The end of a range is not in it.
+/// A sorted set of half-open ranges that neither touch nor overlap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Told")]
+#[serde(try_from = "Unchecked")]
 pub struct Ranges(Vec<(u64, u64)>);
 
-/// Ranges as somebody else says that they are.
+/// Decoded ranges that have not been validated.
 #[derive(Deserialize)]
-struct Told(#[serde(deserialize_with = "bounded::list::<_, _, { limits::RANGES_MAX }>")] Vec<(u64, u64)>);
+struct Unchecked(
+    #[serde(deserialize_with = "bounded::list::<_, _, { limits::RANGES_MAX }>")] Vec<(u64, u64)>,
+);
 
-impl TryFrom<Told> for Ranges {
+impl TryFrom<Unchecked> for Ranges {
     type Error = &'static str;
 
-    fn try_from(told: Told) -> Result<Self, Self::Error> {
-        let are_ranges = told.0.iter().all(|(start, end)| start < end);
-        let are_apart = told.0.windows(2).all(|two| two[0].1 < two[1].0);
-        if are_ranges && are_apart { Ok(Self(told.0)) } else { Err("ranges that are out of order") }
+    fn try_from(unchecked: Unchecked) -> Result<Self, Self::Error> {
+        let are_ranges = unchecked.0.iter().all(|(start, end)| start < end);
+        let are_apart = unchecked.0.windows(2).all(|two| two[0].1 < two[1].0);
+        if are_ranges && are_apart { Ok(Self(unchecked.0)) } else { Err("ranges out of order") }
     }
 }
 
 impl Ranges {
-    /// All of something with so many bytes.
+    /// The range `0..bytes`.
     #[must_use]
     pub fn whole(bytes: u64) -> Self {
         if bytes == 0 { Self::default() } else { Self(vec![(0, bytes)]) }
     }
 
-    /// One range.
+    /// A single range.
     #[must_use]
     pub fn one(start: u64, end: u64) -> Self {
         if start < end { Self(vec![(start, end)]) } else { Self::default() }
@@ -52,19 +54,19 @@ impl Ranges {
         self.0.splice(first..last, [(from, to)]);
     }
 
-    /// Takes a range away.
+    /// Removes a range.
     pub fn remove(&mut self, start: u64, end: u64) {
-        let cut = |range: &(u64, u64)| {
+        let split = |range: &(u64, u64)| {
             let before = (range.0, range.1.min(start));
             let after = (range.0.max(end), range.1);
             [before, after].into_iter().filter(|(from, to)| from < to)
         };
         if start < end {
-            self.0 = self.0.iter().flat_map(cut).collect();
+            self.0 = self.0.iter().flat_map(split).collect();
         }
     }
 
-    /// What is in this, and not in the other.
+    /// The set difference.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         let mut left = self.clone();
@@ -74,13 +76,13 @@ impl Ranges {
         left
     }
 
-    /// What is in both.
+    /// The intersection.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         self.without(&self.without(other))
     }
 
-    /// The first bytes of it, at most so many, in one range; those after `from` go first.
+    /// The first range at or after `from`, wrapping around, truncated to `bytes_max`.
     #[must_use]
     pub fn take(&self, from: u64, bytes_max: u64) -> Option<(u64, u64)> {
         let clip = |(start, end): (u64, u64)| (start, end.min(start.saturating_add(bytes_max)));
@@ -88,26 +90,26 @@ impl Ranges {
         after.or_else(|| self.0.first().copied()).map(clip)
     }
 
-    /// Whether all of something with so many bytes is in it.
+    /// Whether the set covers `0..bytes`.
     #[must_use]
     pub fn is_whole(&self, bytes: u64) -> bool {
         bytes == 0 || self.0.first().is_some_and(|range| range.0 == 0 && range.1 >= bytes)
     }
 
-    /// Whether a number is in it.
+    /// Whether the set contains `number`.
     #[must_use]
     pub fn contains(&self, number: u64) -> bool {
         let after = self.0.partition_point(|range| range.1 <= number);
         self.0.get(after).is_some_and(|range| range.0 <= number)
     }
 
-    /// Whether there is nothing.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Bytes in all.
+    /// The total length.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.iter().map(|(start, end)| end - start).sum()
@@ -118,13 +120,13 @@ impl Ranges {
         self.0.iter().copied()
     }
 
-    /// How many ranges.
+    /// The number of ranges.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// The first so many ranges.
+    /// Keeps only the first `ranges_max` ranges.
     pub fn truncate(&mut self, ranges_max: usize) {
         self.0.truncate(ranges_max);
     }
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_begins_where_asked() {
+    fn take_starts_at_offset_and_wraps() {
         let mut ranges = Ranges::one(10, 20);
         ranges.insert(30, 40);
         assert_eq!(ranges.take(0, 4), Some((10, 14)));

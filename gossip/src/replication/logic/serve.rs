@@ -1,7 +1,8 @@
-//! Logic: giving others what is here, a bounded number of ranges at a time.
+//! Logic: answers download requests, with a bounded number of concurrent uploads.
 //!
-//! A server gives each byte of a new pack once, to one of those that are to hold the whole pack, and names these to
-//! others; so its uplink carries the pack about once. If what was given does not get around, it is given again.
+//! The primary uploads each byte of a new pack once, to a node that must hold the complete pack, and redirects other
+//! requests to that node. Its uplink therefore carries the pack about once. A range that does not propagate is
+//! uploaded again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,78 +16,79 @@ use super::part::{Pack, Part, Which};
 use super::ranges::Ranges;
 use crate::limits;
 
-/// What was given may take so long to get around before it is given again; longer each time.
-const AGAIN_MS: u64 = 4_000;
-/// Of a pack's bytes, as many hundredths may be given in all before [`AGAIN_MS`] is a good deal longer.
-const GIVEN_PERCENT_MAX: u64 = 120;
-const AGAIN_FACTOR: u64 = 4;
-/// What a server gives at a time at least: to cut a small pack into shares takes longer than to pass it on.
+/// The time that an uploaded range has to propagate before it is uploaded again; it grows with each repeat.
+const RESEND_MS: u64 = 4_000;
+/// Once this percentage of a pack has been uploaded, [`RESEND_MS`] is multiplied by [`RESEND_FACTOR`].
+const SENT_PERCENT_MAX: u64 = 120;
+const RESEND_FACTOR: u64 = 4;
+/// The primary's minimum upload size: splitting a small pack takes longer than relaying it.
 pub(super) const SHARE_BYTES_MIN: u64 = 4 * GROUP_BYTES;
-/// How long it may take until a node hears of a pack that another one asks it for.
+/// How long a peer may wait for a pack that this node has not heard of yet.
 const UNKNOWN_MS: u64 = 30_000;
 
-/// A range of a pack that was given.
+/// A range of a pack that the primary has uploaded.
 #[derive(Debug, Clone, Copy)]
-struct Given {
+struct SentRange {
     range: (u64, u64),
     to: NodeId,
     at_ms: u64,
     times: u64,
 }
 
-/// What is being served, and who waits for more.
+/// The uploads in progress and the peers that wait for data.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Serving {
-    under_way: BTreeSet<(NodeId, Request)>,
-    /// Who waits for a part, and since when somebody does.
+pub(super) struct Uploads {
+    active: BTreeSet<(NodeId, Request)>,
+    /// For each part, the time of the first request and the waiting peers.
     waiters: BTreeMap<Part, (u64, BTreeSet<NodeId>)>,
-    given: BTreeMap<PackId, Vec<Given>>,
-    /// Who was told that too much is being sent, and for what it had asked.
-    put_off: BTreeSet<(NodeId, Part)>,
+    sent: BTreeMap<PackId, Vec<SentRange>>,
+    /// Requests that were refused as busy.
+    deferred: BTreeSet<(NodeId, Part)>,
 }
 
-impl Serving {
+impl Uploads {
     pub(super) fn len(&self) -> usize {
-        self.under_way.len()
+        self.active.len()
     }
 
-    /// Nodes that wait for parts, in all.
+    /// The total number of waiting peers.
     pub(super) fn waiting(&self) -> usize {
         self.waiters.values().map(|(_, nodes)| nodes.len()).sum()
     }
 
     fn of(&self, node: &NodeId) -> usize {
-        self.under_way.range((*node, 0)..=(*node, Request::MAX)).count()
+        self.active.range((*node, 0)..=(*node, Request::MAX)).count()
     }
 
-    /// Forgets a node that is dead.
+    /// Forgets a dead node.
     pub(super) fn forget_node(&mut self, node: &NodeId) {
-        self.under_way.retain(|(to, _)| to != node);
+        self.active.retain(|(to, _)| to != node);
         self.waiters.retain(|_, (_, waiters)| {
             waiters.remove(node);
             !waiters.is_empty()
         });
-        self.put_off.retain(|(to, _)| to != node);
+        self.deferred.retain(|(to, _)| to != node);
     }
 
-    /// Forgets what was given of packs that are spread or gone.
-    pub(super) fn forget_given(&mut self, keeps: impl Fn(&PackId) -> bool) {
-        self.given.retain(|pack, _| keeps(pack));
+    /// Forgets the upload history of packs that are spread or no longer retained.
+    pub(super) fn forget_sent(&mut self, keeps: impl Fn(&PackId) -> bool) {
+        self.sent.retain(|pack, _| keeps(pack));
     }
 
-    /// Forgets who waits for parts of packs that were not heard of for long.
+    /// Forgets the waiters for packs that have stayed unknown too long.
     pub(super) fn forget_unknown(&mut self, now_ms: u64, is_known: impl Fn(&PackId) -> bool) {
         self.waiters.retain(|part, (since_ms, _)| is_known(&part.pack) || *since_ms + UNKNOWN_MS > now_ms);
     }
 
-    /// Who may ask again now that a node was served: that one before others; all if nothing is under way any more.
-    fn next_put_off(&mut self, served: &NodeId) -> Vec<(NodeId, Part)> {
-        if self.under_way.is_empty() {
-            return std::mem::take(&mut self.put_off).into_iter().collect();
+    /// The deferred requests to invite after an upload to `served`: preferably that node's, or all if no upload
+    /// remains.
+    fn next_deferred(&mut self, served: &NodeId) -> Vec<(NodeId, Part)> {
+        if self.active.is_empty() {
+            return std::mem::take(&mut self.deferred).into_iter().collect();
         }
-        let own = self.put_off.iter().find(|(node, _)| node == served);
-        let next = own.or(self.put_off.first()).copied();
-        next.into_iter().filter(|next| self.put_off.remove(next)).collect()
+        let own = self.deferred.iter().find(|(node, _)| node == served);
+        let next = own.or(self.deferred.first()).copied();
+        next.into_iter().filter(|next| self.deferred.remove(next)).collect()
     }
 
     fn wait(&mut self, now_ms: u64, part: Part, node: NodeId) {
@@ -101,7 +103,7 @@ impl Serving {
 }
 
 impl Replicator {
-    pub(super) fn asked(
+    pub(super) fn on_ask(
         &mut self,
         from: NodeId,
         request: Request,
@@ -111,7 +113,7 @@ impl Replicator {
     ) {
         match self.answer(from, request, part, missing, is_stuck) {
             Ok(range) => {
-                self.serving.under_way.insert((from, request));
+                self.uploads.active.insert((from, request));
                 self.send(from, Message::Grant { request, range });
                 self.out.push(Action::Serve { to: from, request, part, range });
             }
@@ -119,7 +121,7 @@ impl Replicator {
         }
     }
 
-    /// The range that is given, or why none is.
+    /// The range to upload, or the reason for refusing.
     fn answer(
         &mut self,
         from: NodeId,
@@ -129,42 +131,42 @@ impl Replicator {
         is_stuck: bool,
     ) -> Result<(u64, u64), Refusal> {
         let nothing = || Refusal::Lack { have: Ranges::default(), is_coming: false };
-        if missing.len() > limits::ASK_RANGES_MAX || self.serving.under_way.contains(&(from, request)) {
+        if missing.len() > limits::ASK_RANGES_MAX || self.uploads.active.contains(&(from, request)) {
             return Err(nothing());
         }
         let Some(pack) = self.pack(&part.pack) else {
-            // The one that asks may have heard of the pack before this node did.
-            self.serving.wait(self.now_ms, part, from);
+            // The requester may have received the catalog before this node.
+            self.uploads.wait(self.now_ms, part, from);
             return Err(Refusal::Lack { have: Ranges::default(), is_coming: true });
         };
-        let have = self.shelf.available(&part, pack.part_bytes(part.which));
+        let have = self.inventory.available(&part, pack.part_bytes(part.which));
         let whole = Part { pack: part.pack, which: Which::Whole };
-        let is_coming = self.jobs.get(&part).is_some_and(|job| job.made_into.is_none())
-            || self.jobs.get(&whole).is_some_and(|job| job.made_into.is_none());
+        let is_coming = self.jobs.get(&part).is_some_and(|job| job.input_of.is_none())
+            || self.jobs.get(&whole).is_some_and(|job| job.input_of.is_none());
         if is_coming {
-            self.serving.wait(self.now_ms, part, from);
+            self.uploads.wait(self.now_ms, part, from);
         }
         let available = missing.common(&have);
         if available.is_empty() {
             return Err(Refusal::Lack { have, is_coming });
         }
-        let is_server = self.config.gives_once && self.served_as(&pack).is_some();
-        let served_max = if is_server { limits::SERVED_MAX } else { self.config.served_max() };
-        let serving = &self.serving;
-        if serving.len() >= served_max || serving.of(&from) >= limits::REQUESTS_PER_PEER {
-            if self.serving.put_off.len() < limits::WAITED_PARTS_MAX {
-                self.serving.put_off.insert((from, part));
+        let is_primary = self.config.gives_once && self.own_catalog_of(&pack).is_some();
+        let uploads_max = if is_primary { limits::SERVED_MAX } else { self.config.uploads_max() };
+        let uploads = &self.uploads;
+        if uploads.len() >= uploads_max || uploads.of(&from) >= limits::REQUESTS_PER_PEER {
+            if self.uploads.deferred.len() < limits::WAITED_PARTS_MAX {
+                self.uploads.deferred.insert((from, part));
             }
             return Err(Refusal::Busy);
         }
-        if is_server {
-            return self.give(from, &pack, part, &available, is_stuck);
+        if is_primary {
+            return self.answer_as_primary(from, &pack, part, &available, is_stuck);
         }
-        available.take(0, self.config.turn_bytes()).ok_or_else(nothing)
+        available.take(0, self.config.transfer_bytes_max()).ok_or_else(nothing)
     }
 
-    /// What a server gives.
-    fn give(
+    /// Chooses the range that the primary uploads, avoiding repeats.
+    fn answer_as_primary(
         &mut self,
         to: NodeId,
         pack: &Pack,
@@ -173,74 +175,74 @@ impl Replicator {
         is_stuck: bool,
     ) -> Result<(u64, u64), Refusal> {
         let nothing = Refusal::Lack { have: Ranges::default(), is_coming: false };
-        let Some(catalog) = self.served_as(pack) else { return Err(nothing) };
-        let is_alive = |node: &&NodeId| **node != to && self.attendance.is_alive(node);
-        let makers: Vec<NodeId> =
+        let Some(catalog) = self.own_catalog_of(pack) else { return Err(nothing) };
+        let is_alive = |node: &&NodeId| **node != to && self.membership.is_alive(node);
+        let encoders: Vec<NodeId> =
             catalog.warm.iter().chain(&catalog.encoders).filter(is_alive).copied().collect();
         if part.which != Which::Whole {
             return match available.take(0, limits::ASK_BYTES_MAX) {
-                Some(range) if is_stuck || makers.is_empty() => Ok(range),
-                _ => Err(Refusal::Elsewhere { nodes: makers }),
+                Some(range) if is_stuck || encoders.is_empty() => Ok(range),
+                _ => Err(Refusal::Elsewhere { nodes: encoders }),
             };
         }
-        let takers =
-            if pack.cut.is_some() { makers.len() + 1 } else { self.attendance.all_alive().count() - 1 };
-        let share = pack.bytes / takers.max(1) as u64;
+        let receivers =
+            if pack.cut.is_some() { encoders.len() + 1 } else { self.membership.all_alive().count() - 1 };
+        let share = pack.bytes / receivers.max(1) as u64;
         let share = share.next_multiple_of(GROUP_BYTES).clamp(SHARE_BYTES_MIN, limits::ASK_BYTES_MAX);
         let now_ms = self.now_ms;
-        let given = self.serving.given.entry(pack.id).or_default();
+        let sent = self.uploads.sent.entry(pack.id).or_default();
         let mut fresh = available.clone();
-        given.iter().for_each(|one| fresh.remove(one.range.0, one.range.1));
+        sent.iter().for_each(|upload| fresh.remove(upload.range.0, upload.range.1));
         if let Some(range) = fresh.take(0, share) {
-            given.push(Given { range, to, at_ms: now_ms, times: 1 });
+            sent.push(SentRange { range, to, at_ms: now_ms, times: 1 });
             return Ok(range);
         }
-        let total: u64 = given.iter().map(|one| (one.range.1 - one.range.0) * one.times).sum();
-        let is_much = total * 100 > pack.bytes * GIVEN_PERCENT_MAX && !is_stuck;
-        let factor = if is_much { AGAIN_FACTOR } else { 1 };
-        let is_due = |one: &&mut Given| {
-            let is_lost = one.to == to || !self.attendance.is_alive(&one.to);
-            let wait_ms = if is_lost { AGAIN_MS / 4 } else { AGAIN_MS * factor } * one.times;
-            now_ms >= one.at_ms + wait_ms
-                && !available.common(&Ranges::one(one.range.0, one.range.1)).is_empty()
+        let total: u64 = sent.iter().map(|upload| (upload.range.1 - upload.range.0) * upload.times).sum();
+        let is_over_budget = total * 100 > pack.bytes * SENT_PERCENT_MAX && !is_stuck;
+        let factor = if is_over_budget { RESEND_FACTOR } else { 1 };
+        let is_due = |upload: &&mut SentRange| {
+            let is_lost = upload.to == to || !self.membership.is_alive(&upload.to);
+            let wait_ms = if is_lost { RESEND_MS / 4 } else { RESEND_MS * factor } * upload.times;
+            now_ms >= upload.at_ms + wait_ms
+                && !available.common(&Ranges::one(upload.range.0, upload.range.1)).is_empty()
         };
-        if let Some(again) = given.iter_mut().find(is_due) {
-            *again = Given { to, at_ms: now_ms, times: again.times + 1, ..*again };
-            let range = available.common(&Ranges::one(again.range.0, again.range.1)).take(0, u64::MAX);
+        if let Some(repeat) = sent.iter_mut().find(is_due) {
+            *repeat = SentRange { to, at_ms: now_ms, times: repeat.times + 1, ..*repeat };
+            let range = available.common(&Ranges::one(repeat.range.0, repeat.range.1)).take(0, u64::MAX);
             return range.ok_or(nothing);
         }
-        let wanted = |one: &&Given| {
-            !available.common(&Ranges::one(one.range.0, one.range.1)).is_empty() && one.to != to
+        let wanted = |upload: &&SentRange| {
+            !available.common(&Ranges::one(upload.range.0, upload.range.1)).is_empty() && upload.to != to
         };
-        let nodes: BTreeSet<NodeId> = given.iter().filter(wanted).map(|one| one.to).collect();
+        let nodes: BTreeSet<NodeId> = sent.iter().filter(wanted).map(|upload| upload.to).collect();
         Err(Refusal::Elsewhere { nodes: nodes.into_iter().take(limits::HINTS_MAX).collect() })
     }
 
-    /// Bytes that were to be sent to a node are sent: who was put off may ask again.
-    pub(super) fn served(&mut self, to: NodeId, request: Request) {
-        self.serving.under_way.remove(&(to, request));
-        for (node, part) in self.serving.next_put_off(&to) {
+    /// Ends an upload and invites deferred peers to ask again.
+    pub(super) fn on_served(&mut self, to: NodeId, request: Request) {
+        self.uploads.active.remove(&(to, request));
+        for (node, part) in self.uploads.next_deferred(&to) {
             if let Some(pack) = self.pack(&part.pack) {
-                let ranges = self.shelf.available(&part, pack.part_bytes(part.which));
+                let ranges = self.inventory.available(&part, pack.part_bytes(part.which));
                 self.send(node, Message::Have { part, ranges });
             }
         }
     }
 
-    /// Who waits for more of a part hears what is here now.
-    pub(super) fn tell_waiters(&mut self, part: Part) {
+    /// Announces the available ranges of a part to the peers that wait for it.
+    pub(super) fn notify_waiters(&mut self, part: Part) {
         let Some(pack) = self.pack(&part.pack) else { return };
         let mut parts = vec![part];
-        if part.which == Which::Whole && self.shelf.is_whole(&part) {
-            let waited = self.serving.waiters.keys().filter(|waited| waited.pack == part.pack);
+        if part.which == Which::Whole && self.inventory.is_whole(&part) {
+            let waited = self.uploads.waiters.keys().filter(|waited| waited.pack == part.pack);
             parts = waited.copied().chain([part]).collect();
         }
         for part in parts {
             let bytes = pack.part_bytes(part.which);
-            let ranges = self.shelf.available(&part, bytes);
-            let Some((_, waiters)) = self.serving.waiters.get(&part).cloned() else { continue };
+            let ranges = self.inventory.available(&part, bytes);
+            let Some((_, waiters)) = self.uploads.waiters.get(&part).cloned() else { continue };
             if ranges.is_whole(bytes) {
-                self.serving.waiters.remove(&part);
+                self.uploads.waiters.remove(&part);
             }
             for node in waiters {
                 self.send(node, Message::Have { part, ranges: ranges.clone() });
@@ -248,8 +250,8 @@ impl Replicator {
         }
     }
 
-    /// A part will not come any more: nobody is kept waiting for it.
+    /// Forgets the waiters for a part that will not arrive.
     pub(super) fn forget_waiters(&mut self, part: &Part) {
-        self.serving.waiters.remove(part);
+        self.uploads.waiters.remove(part);
     }
 }

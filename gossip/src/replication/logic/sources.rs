@@ -1,8 +1,8 @@
-//! Logic: whom to ask for a part, and in which order.
+//! Logic: orders the peers from which a part is requested.
 //!
-//! Holders of one fragment pass it on along a tree of their own for each pack, whose root asks a node that makes
-//! fragments. Whole packs are exchanged among those that hold them, who have each byte once from the server. Who gets
-//! nothing for a while asks further ones; the server comes last, as its uplink is what is scarce.
+//! The holders of a fragment relay it along a per-pack binary tree, whose root asks an encoder. Holders of complete
+//! packs exchange the ranges that each got from the primary. A node without progress widens its search. The primary
+//! comes last, because its uplink is the bottleneck.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,11 @@ use super::part::{Pack, Part, Which};
 use super::serve::SHARE_BYTES_MIN;
 use crate::placement::holdings::Fragment;
 
-/// How long nothing may come before further nodes are asked. Guesses: some round trips, and a few transfers.
+/// Times without progress after which further sources are asked. Guesses: a few round trips, and a few transfers.
 const FURTHER_MS: u64 = 2_000;
 const FAR_MS: u64 = 5_000;
-const SERVER_MS: u64 = 10_000;
-/// Holders beyond one's place in the tree that are asked, at most.
+const PRIMARY_MS: u64 = 10_000;
+/// The maximum number of holders asked outside this node's path in the tree.
 const OTHERS_MAX: usize = 6;
 
 fn head(bytes: &[u8; 32]) -> u64 {
@@ -28,19 +28,19 @@ fn head(bytes: &[u8; 32]) -> u64 {
     u64::from_le_bytes(*head)
 }
 
-/// Where a node stands among others for a pack: the same for all who ask.
+/// A node's pseudo-random rank for a pack, which all nodes compute identically.
 pub(super) fn rank(pack: &Pack, node: &NodeId) -> u64 {
     mix(head(pack.id.as_bytes()) ^ head(node.as_bytes()))
 }
 
 impl Replicator {
-    /// Whom to ask for a part.
+    /// The sources of a part, in order of preference.
     pub(super) fn sources(&self, pack: &Pack, part: &Part) -> Vec<Source> {
-        let mut sources = Sources { keeper: self, list: Vec::new(), seen: BTreeSet::from([self.me]) };
+        let mut sources = Sources { replicator: self, list: Vec::new(), seen: BTreeSet::from([self.me]) };
         for catalog in self.catalogs_of(pack) {
             match part.which {
                 Which::Whole if pack.cut.is_none() => sources.copies(catalog, pack),
-                Which::Whole => sources.wholes(catalog, pack.added > self.spread_to(&catalog.line())),
+                Which::Whole => sources.complete_packs(catalog, pack.added > self.spread_to(&catalog.line())),
                 Which::Fragment(index) => sources.fragments(catalog, pack, index),
             }
         }
@@ -49,40 +49,42 @@ impl Replicator {
 }
 
 struct Sources<'a> {
-    keeper: &'a Replicator,
+    replicator: &'a Replicator,
     list: Vec<Source>,
     seen: BTreeSet<NodeId>,
 }
 
 impl Sources<'_> {
     fn add(&mut self, node: NodeId, after_ms: u64, chooses: bool) {
-        if self.keeper.attendance.is_alive(&node) && self.seen.insert(node) {
+        if self.replicator.membership.is_alive(&node) && self.seen.insert(node) {
             self.list.push(Source { node, after_ms, chooses });
         }
     }
 
-    /// Everybody holds all: the neighbours exchange what each of them has from the server. A small pack that is new it
-    /// gives to one of them, and names that one to the others: to ask all would only keep everybody busy.
+    /// Sources when every node holds a copy: neighbours exchange the ranges that each got from the primary. A small
+    /// new pack goes to one node, to which the primary redirects the others; asking all neighbours would be wasted
+    /// work.
     fn copies(&mut self, catalog: &Catalog, pack: &Pack) {
-        // What the server itself has lost others may have, however new it is.
-        let is_new = catalog.server != self.keeper.me && pack.added > self.keeper.spread_to(&catalog.line());
+        // If the primary itself has lost a pack, others may have it, however new it is.
+        let is_new =
+            catalog.server != self.replicator.me && pack.added > self.replicator.spread_to(&catalog.line());
         if is_new {
             self.add(catalog.server, 0, true);
         }
-        let is_with_one = is_new && pack.bytes <= SHARE_BYTES_MIN && self.seen.contains(&catalog.server);
-        let after_ms = if is_with_one { FURTHER_MS } else { 0 };
-        for near in self.keeper.overlay.near(&self.keeper.me) {
+        let is_single_upload = is_new && pack.bytes <= SHARE_BYTES_MIN && self.seen.contains(&catalog.server);
+        let after_ms = if is_single_upload { FURTHER_MS } else { 0 };
+        for near in self.replicator.overlay.near(&self.replicator.me) {
             self.add(*near, after_ms, false);
         }
         self.add(catalog.server, 0, true);
-        let others: Vec<NodeId> = self.keeper.attendance.all_alive().collect();
+        let others: Vec<NodeId> = self.replicator.membership.all_alive().collect();
         for node in others.into_iter().take(2 * OTHERS_MAX) {
             self.add(node, FAR_MS, false);
         }
     }
 
-    /// Whole holders, and those that hold what is new as a whole until it is spread.
-    fn wholes(&mut self, catalog: &Catalog, is_new: bool) {
+    /// Sources of a complete encoded pack: warm standbys, and the encoders until it is spread.
+    fn complete_packs(&mut self, catalog: &Catalog, is_new: bool) {
         if is_new {
             self.add(catalog.server, 0, true);
             catalog.encoders.iter().for_each(|node| self.add(*node, 0, false));
@@ -91,24 +93,26 @@ impl Sources<'_> {
         self.add(catalog.server, FURTHER_MS, true);
     }
 
-    /// Those that hold the same fragment, in a tree; who makes fragments; the server at last.
+    /// Sources of a fragment: its other holders in tree order, then the encoders, then the primary.
     fn fragments(&mut self, catalog: &Catalog, pack: &Pack, index: Fragment) {
-        let keeper = self.keeper;
-        let me = keeper.me;
-        let alive =
-            keeper.claims.holders(index).filter(|node| *node == me || keeper.attendance.is_alive(node));
+        let replicator = self.replicator;
+        let me = replicator.me;
+        let alive = replicator
+            .claims
+            .holders(index)
+            .filter(|node| *node == me || replicator.membership.is_alive(node));
         let mut group: Vec<(u64, NodeId)> =
             alive.filter(|node| *node != catalog.server).map(|node| (rank(pack, &node), node)).collect();
         group.sort_unstable();
-        let mut makers: Vec<(u64, NodeId)> = catalog
+        let mut encoders: Vec<(u64, NodeId)> = catalog
             .warm
             .iter()
             .chain(&catalog.encoders)
             .map(|node| (mix(rank(pack, node) ^ u64::from(index)), *node))
             .collect();
-        makers.sort_unstable();
-        let makers: Vec<NodeId> = makers.into_iter().map(|(_, node)| node).collect();
-        // Who only moves to this fragment is no part of the tree, and asks at its leaves.
+        encoders.sort_unstable();
+        let encoders: Vec<NodeId> = encoders.into_iter().map(|(_, node)| node).collect();
+        // A node that is still moving to this fragment is not in the tree, and attaches as a leaf.
         let mut at = group.iter().position(|(_, node)| *node == me).unwrap_or(group.len());
         let mut after_ms = 0;
         while at > 0 {
@@ -116,13 +120,13 @@ impl Sources<'_> {
             self.add(group[at].1, after_ms, false);
             after_ms = if after_ms == 0 { FURTHER_MS } else { FAR_MS };
         }
-        for node in makers {
+        for node in encoders {
             self.add(node, after_ms, false);
             after_ms = if after_ms == 0 { FURTHER_MS } else { FAR_MS };
         }
         for (_, node) in group.iter().take(OTHERS_MAX) {
             self.add(*node, FAR_MS, false);
         }
-        self.add(catalog.server, SERVER_MS, false);
+        self.add(catalog.server, PRIMARY_MS, false);
     }
 }

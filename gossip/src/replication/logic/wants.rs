@@ -1,7 +1,7 @@
-//! Logic: what a node is to hold of what is retained, and what becomes of what it is to hold no more.
+//! Logic: computes the parts that this node must hold, and drops the others.
 //!
-//! A part that goes because its pack is no longer retained goes at once. One that goes because its node holds another
-//! one instead goes only when the server has said that it counts on it no more.
+//! A part whose pack is no longer retained is dropped at once. A part that this node has replaced with another is
+//! dropped only after the primary confirms that it no longer relies on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +13,28 @@ use super::catalog::Catalog;
 use super::event::Action;
 use super::part::{Pack, Part, Which};
 
-/// A part that a node is to hold.
+/// A part that this node must hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Want {
     pub(super) pack: Pack,
 }
 
-/// A pack that is retained.
+/// A pack that a catalog lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listed {
     pub(super) pack: Pack,
-    /// The lines that list it, the one with the greatest term first.
-    pub(super) lines: Vec<Branch>,
+    /// The branches that list it, greatest term first.
+    pub(super) branches: Vec<Branch>,
 }
 
-/// A part that is held no more as soon as the servers of all lines that list its pack have counted these reports.
+/// A part to drop once the primary of each branch that lists its pack has confirmed the given report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Shed {
+pub(super) struct PendingDrop {
     pub(super) reports: BTreeMap<Branch, u64>,
 }
 
 impl Replicator {
-    /// What this node is to hold of a line's packs, in the order in which they were added.
+    /// The parts that this node must hold for a catalog, in order of addition.
     fn wants_of(&self, catalog: &Catalog) -> Vec<(Part, Want)> {
         let mut wants = Vec::new();
         let is_whole = catalog.is_whole_holder(&self.me);
@@ -42,7 +42,7 @@ impl Replicator {
         let spread_to = self.spread_to(&catalog.line());
         let superseded = self.superseded_packs(catalog);
         for listed in catalog.packs().into_iter().filter(|pack| !superseded.contains(&pack.id)) {
-            // Where lines cut it in different ways, the one with the greatest term counts.
+            // If branches encode a pack differently, the greatest term decides.
             let pack =
                 self.packs.get(&listed.id).map_or(listed, |known| Pack { added: listed.added, ..known.pack });
             let want = Want { pack };
@@ -57,19 +57,19 @@ impl Replicator {
         wants
     }
 
-    /// Works out anew what is wanted; begins and ends what follows from that.
-    pub(super) fn renew_wants(&mut self) {
+    /// Recomputes the wanted parts, and starts and ends jobs accordingly.
+    pub(super) fn update_wants(&mut self) {
         self.are_wants_stale = false;
         self.is_busy = true;
         self.packs = self.listed();
         let mut all: Vec<(Part, Want)> =
-            self.lines.catalogs().flat_map(|catalog| self.wants_of(catalog)).collect();
-        // What this node is the server of nobody else may have. The rest in the order of age over all services, so
-        // that a cap leaves out what is newest.
-        let own = self.lines.catalogs().filter(|catalog| catalog.server == self.me);
+            self.branches.catalogs().flat_map(|catalog| self.wants_of(catalog)).collect();
+        // This node's own packs come first, since it may have the only copy. The rest are ordered by age across all
+        // services, so that a storage limit excludes the newest.
+        let own = self.branches.catalogs().filter(|catalog| catalog.server == self.me);
         let own: BTreeSet<PackId> = own.flat_map(|catalog| catalog.packs()).map(|pack| pack.id).collect();
         all.sort_by_key(|(part, want)| (!own.contains(&part.pack), want.pack.added, *part));
-        // Where packs are not cut, a move is from a part to itself: what a cap leaves out of it is short once.
+        // For an unencoded pack, a move wants the same part twice. Count it once against the limit.
         all.dedup_by_key(|(part, _)| *part);
         let (mut wants, mut bytes, mut short) = (BTreeMap::new(), 0_u64, 0_u64);
         for (part, want) in all {
@@ -77,126 +77,126 @@ impl Replicator {
             if wants.contains_key(&part) {
                 continue;
             }
-            let is_too_much = bytes.saturating_add(part_bytes) > self.config.storage_bytes_max;
-            if is_too_much && !own.contains(&part.pack) {
+            let is_over_limit = bytes.saturating_add(part_bytes) > self.config.storage_bytes_max;
+            if is_over_limit && !own.contains(&part.pack) {
                 short = short.saturating_add(part_bytes);
                 continue;
             }
             bytes = bytes.saturating_add(part_bytes);
             wants.insert(part, want);
         }
-        // What was fetched only to make another part may be wanted for itself from now on: it was not synced then.
-        let is_written = |part: &&Part| self.shelf.is_whole(part) && !self.shelf.is_synced(part);
+        // A rebuild input was not synced when it arrived. If it is now wanted for itself, sync it.
+        let is_written = |part: &&Part| self.inventory.is_whole(part) && !self.inventory.is_synced(part);
         let unsynced: Vec<Part> =
             wants.keys().filter(|part| !self.wants.contains_key(*part)).filter(is_written).copied().collect();
         unsynced.into_iter().for_each(|part| self.sync(part));
         self.wants = wants;
         self.short_bytes = short;
         let (packs, now_ms) = (&self.packs, self.now_ms);
-        self.serving.forget_unknown(now_ms, |pack| packs.contains_key(pack));
-        self.let_go();
-        self.begin_wanted();
+        self.uploads.forget_unknown(now_ms, |pack| packs.contains_key(pack));
+        self.drop_unwanted();
+        self.start_jobs();
     }
 
-    /// All packs that are retained.
+    /// All listed packs.
     fn listed(&self) -> BTreeMap<PackId, Listed> {
         let mut packs: BTreeMap<PackId, Listed> = BTreeMap::new();
-        for (line, catalog) in self.lines.all().rev() {
+        for (branch, catalog) in self.branches.all().rev() {
             for pack in catalog.packs() {
-                let listed = packs.entry(pack.id).or_insert_with(|| Listed { pack, lines: Vec::new() });
-                listed.lines.push(line.clone());
+                let listed = packs.entry(pack.id).or_insert_with(|| Listed { pack, branches: Vec::new() });
+                listed.branches.push(branch.clone());
             }
         }
         packs
     }
 
-    /// Ends jobs and drops parts that are wanted no more.
-    fn let_go(&mut self) {
+    /// Ends the jobs and drops the parts that are no longer wanted.
+    fn drop_unwanted(&mut self) {
         let jobs: Vec<Part> = self.jobs.all().map(|job| job.part).collect();
         for part in jobs {
-            let made_into = self.jobs.get(&part).and_then(|job| job.made_into);
-            let is_wanted = made_into.map_or(self.is_wanted(&part), |into| self.is_wanted(&into));
+            let input_of = self.jobs.get(&part).and_then(|job| job.input_of);
+            let is_wanted = input_of.map_or(self.is_wanted(&part), |into| self.is_wanted(&into));
             if !is_wanted {
                 self.jobs.end(&part);
                 self.forget_waiters(&part);
-                if !self.shelf.contains(&part) {
-                    // Nothing of it has come, but it may be about to.
+                if !self.inventory.contains(&part) {
+                    // No bytes have arrived yet, but some may be about to.
                     self.out.push(Action::Drop { part });
                 }
             }
         }
-        let here: Vec<Part> = self.shelf.parts().copied().collect();
-        for part in here {
-            let is_for_another = self.jobs.get(&part).is_some() || self.is_used_to_make(&part);
+        let stored: Vec<Part> = self.inventory.parts().copied().collect();
+        for part in stored {
+            let is_for_another = self.jobs.get(&part).is_some() || self.is_rebuild_input(&part);
             if self.is_wanted(&part) {
-                self.shed.remove(&part);
-            } else if self.asked_about(&part).is_empty() {
+                self.pending_drops.remove(&part);
+            } else if self.confirming_branches(&part).is_empty() {
                 self.drop_part(&part);
-            } else if !self.shelf.is_synced(&part) {
+            } else if !self.inventory.is_synced(&part) {
                 if !is_for_another {
                     self.drop_part(&part);
                 }
             } else {
-                self.shed_later(part);
+                self.drop_when_released(part);
             }
         }
-        self.drop_shed();
+        self.drop_released();
     }
 
-    /// Whether a part that is being made takes this one.
-    pub(super) fn is_used_to_make(&self, part: &Part) -> bool {
+    /// Whether `part` is an input of a rebuild.
+    pub(super) fn is_rebuild_input(&self, part: &Part) -> bool {
         let Which::Fragment(index) = part.which else { return false };
         let of_pack = self.jobs.all().filter(|job| job.part.pack == part.pack);
         of_pack.into_iter().any(|job| job.rebuild.as_ref().is_some_and(|chosen| chosen.contains(&index)))
     }
 
-    fn begin_wanted(&mut self) {
+    fn start_jobs(&mut self) {
         let missing: Vec<(Part, Want)> = self
             .wants
             .iter()
-            .filter(|(part, _)| !self.shelf.is_whole(part))
+            .filter(|(part, _)| !self.inventory.is_whole(part))
             .map(|(part, want)| (*part, *want))
             .collect();
         for (part, want) in missing {
             let whole = want.pack.whole();
-            if part.which != Which::Whole && self.shelf.is_whole(&whole) {
-                self.make_of_whole(part, want);
+            if part.which != Which::Whole && self.inventory.is_whole(&whole) {
+                self.encode_from_pack(part, want);
             } else if part.which == Which::Whole || !self.wants.contains_key(&whole) {
                 self.jobs.begin(self.now_ms, want.pack, part, None);
             } else if self.jobs.get(&part).is_some() {
-                // It will be made of the whole pack, which is wanted, too.
+                // The fragment will be encoded from the complete pack, which is also wanted.
                 self.jobs.end(&part);
             }
         }
     }
 
-    fn make_of_whole(&mut self, part: Part, want: Want) {
+    fn encode_from_pack(&mut self, part: Part, want: Want) {
         self.jobs.begin(self.now_ms, want.pack, part, None);
-        if let Some(job) = self.jobs.get_mut(&part).filter(|job| !job.is_making) {
-            job.is_making = true;
+        if let Some(job) = self.jobs.get_mut(&part).filter(|job| !job.is_building) {
+            job.is_building = true;
             self.out.push(Action::Make { part, from: vec![want.pack.whole()] });
         }
     }
 
-    /// A part is here whole: it is synced if it is to stay.
-    pub(super) fn arrived(&mut self, part: Part) {
+    /// Handles a completed part, and syncs it if it is wanted.
+    pub(super) fn on_complete(&mut self, part: Part) {
         self.end_rebuild(&part);
         let Some(job) = self.jobs.end(&part) else { return self.sync(part) };
-        if let Some(into) = job.made_into {
+        if let Some(into) = job.input_of {
             self.make_if_ready(into);
         }
         if self.is_wanted(&part) {
             self.sync(part);
         }
         if part.which == Which::Whole && job.pack.cut.is_some() {
-            self.begin_wanted();
+            self.start_jobs();
         }
     }
 
-    /// A part is damaged or gone: what is wanted of it comes anew.
-    pub(super) fn lost(&mut self, part: &Part) {
-        self.shed.remove(part);
-        if self.shelf.remove(part) {
+    /// Forgets a damaged or missing part, so that it is downloaded again if it is wanted.
+    pub(super) fn on_lost(&mut self, part: &Part) {
+        self.pending_drops.remove(part);
+        if self.inventory.remove(part) {
             self.are_wants_stale = true;
         }
     }
@@ -210,32 +210,32 @@ impl Replicator {
     }
 
     pub(super) fn drop_part(&mut self, part: &Part) {
-        self.shed.remove(part);
+        self.pending_drops.remove(part);
         self.forget_waiters(part);
-        self.shelf.remove(part);
+        self.inventory.remove(part);
         self.out.push(Action::Drop { part: *part });
     }
 
-    /// A pack that is retained.
+    /// A listed pack.
     #[must_use]
     pub fn pack(&self, id: &PackId) -> Option<Pack> {
         self.packs.get(id).map(|listed| listed.pack)
     }
 
-    /// The catalogs that list a pack, the one with the greatest term first.
+    /// The catalogs that list a pack, greatest term first.
     pub(super) fn catalogs_of(&self, pack: &Pack) -> impl Iterator<Item = &Catalog> {
-        let lines = self.packs.get(&pack.id).into_iter().flat_map(|listed| &listed.lines);
-        lines.filter_map(|line| self.lines.get(line)).map(|catalog| &**catalog)
+        let branches = self.packs.get(&pack.id).into_iter().flat_map(|listed| &listed.branches);
+        branches.filter_map(|branch| self.branches.get(branch)).map(|catalog| &**catalog)
     }
 
-    /// The catalog by which this node gives a pack as a server.
-    pub(super) fn served_as(&self, pack: &Pack) -> Option<&Catalog> {
+    /// A catalog that lists the pack and has this node as its primary.
+    pub(super) fn own_catalog_of(&self, pack: &Pack) -> Option<&Catalog> {
         self.catalogs_of(pack).find(|catalog| catalog.server == self.me)
     }
 
-    /// The lines whose servers are asked before a part of a retained pack is dropped.
-    pub(super) fn asked_about(&self, part: &Part) -> Vec<Branch> {
-        let listed = self.packs.get(&part.pack).into_iter().flat_map(|listed| &listed.lines);
-        listed.filter(|line| line.term.node != self.me).cloned().collect()
+    /// The branches whose primaries must confirm before a part of a listed pack is dropped.
+    pub(super) fn confirming_branches(&self, part: &Part) -> Vec<Branch> {
+        let listed = self.packs.get(&part.pack).into_iter().flat_map(|listed| &listed.branches);
+        listed.filter(|branch| branch.term.node != self.me).cloned().collect()
     }
 }

@@ -1,7 +1,8 @@
-//! Each line's catalog in two files: all of it as it once was, and frames with what was new in each one since. So a
-//! snapshot costs its own entry and not those of all others.
+//! Stores each branch's catalog in two files: a complete copy, and a log of frames with later changes. A new snapshot
+//! therefore costs one entry instead of the entire catalog.
 //!
-//! A frame counts only beside the file that it was written for. When the frames have outgrown that, it is written anew.
+//! A frame is valid only for the complete copy that it was written against. That copy is rewritten when the log
+//! outgrows it.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +11,24 @@ use sustain_proto::{Format, NodeId, ServiceName, Term};
 use sustain_store::frames::{Salt, follows, frame, read_frame};
 
 use super::error::ReplicaStoreError;
-use super::files::{Folder, Found, check};
+use super::files::{Directory, Found, checksum};
 use crate::limits;
 use crate::replication::logic::{Branch, Catalog, Page};
 
 const CATALOG: Format =
     Format { name: "catalog", magic: *b"SUCa", version: 1, bytes_max: limits::CATALOG_FILE_BYTES_MAX };
 
-/// The ends of the files' names.
+/// File name suffixes.
 pub(super) const WHOLE: &str = ".catalog";
 const CHANGES: &str = ".changes";
 
-/// The name of a line's file: the service, and the term's counter, node and nonce.
-fn name_of(Branch { service, term }: &Branch, end: &str) -> String {
-    format!("{service}.{:x}.{}.{:x}{end}", term.counter, term.node, term.nonce)
+/// The name of a branch's file: the service, and the term's counter, node and nonce.
+fn name_of(Branch { service, term }: &Branch, suffix: &str) -> String {
+    format!("{service}.{:x}.{}.{:x}{suffix}", term.counter, term.node, term.nonce)
 }
 
-/// The line of a file, whichever of the two it is.
-pub(super) fn line_of(name: &str) -> Option<Branch> {
+/// Parses the branch from the name of either file.
+pub(super) fn branch_of(name: &str) -> Option<Branch> {
     let mut words = name.strip_suffix(WHOLE).or_else(|| name.strip_suffix(CHANGES))?.split('.');
     let service = ServiceName::new(words.next()?).ok()?;
     let counter = u64::from_str_radix(words.next()?, 16).ok()?;
@@ -36,100 +37,100 @@ pub(super) fn line_of(name: &str) -> Option<Branch> {
     words.next().is_none().then_some(Branch { service, term: Term { counter, node, nonce } })
 }
 
-/// How far a line's files are.
+/// The write position in a branch's log.
 #[derive(Debug, Clone, Copy)]
-struct Written {
+struct LogPosition {
     salt: Salt,
-    /// Bytes of the frames, and with how many of them all is written anew.
+    /// The size of the log, and the size at which the complete copy is rewritten.
     end: u64,
-    renew_at: u64,
+    rewrite_at: u64,
 }
 
-impl Written {
-    /// A catalog's file without any frames.
-    fn whole(bytes: &[u8]) -> Self {
-        let renew_at = limits::CATALOG_CHANGES_BYTES_MIN.max(bytes.len() as u64);
-        Self { salt: Salt(check(bytes)), end: 0, renew_at }
+impl LogPosition {
+    /// The position after writing a complete copy.
+    fn start(bytes: &[u8]) -> Self {
+        let rewrite_at = limits::CATALOG_CHANGES_BYTES_MIN.max(bytes.len() as u64);
+        Self { salt: Salt(checksum(bytes)), end: 0, rewrite_at }
     }
 }
 
-/// The lines whose files can be added to. Others are written whole.
+/// The positions of the logs that can be appended to. Other branches get a new complete copy.
 #[derive(Debug, Default)]
-pub(super) struct Books(Mutex<BTreeMap<Branch, Written>>);
+pub(super) struct CatalogLog(Mutex<BTreeMap<Branch, LogPosition>>);
 
-impl Books {
-    /// What a line's files say, and whether some of it is damaged, which is set aside then.
+impl CatalogLog {
+    /// Reads a branch's catalog. Also returns whether a file was damaged and has been quarantined.
     pub(super) fn read(
         &self,
-        folder: &Folder,
-        line: &Branch,
+        directory: &Directory,
+        branch: &Branch,
     ) -> Result<(Option<Catalog>, bool), ReplicaStoreError> {
-        let name = name_of(line, WHOLE);
-        let decoded = match folder.read(&name, CATALOG.bytes_max)? {
+        let name = name_of(branch, WHOLE);
+        let decoded = match directory.read(&name, CATALOG.bytes_max)? {
             Found::Damaged(reason) => Err(reason),
             Found::Bytes(bytes) => match sustain_proto::decode::<Catalog>(CATALOG, &bytes) {
-                Ok(catalog) if catalog.line() == *line => Ok((catalog, Written::whole(&bytes))),
-                Ok(_) => Err("it is another line's".to_owned()),
+                Ok(catalog) if catalog.line() == *branch => Ok((catalog, LogPosition::start(&bytes))),
+                Ok(_) => Err("it belongs to another branch".to_owned()),
                 Err(error) => Err(error.to_string()),
             },
         };
-        let (mut catalog, mut written) = match decoded {
+        let (mut catalog, mut position) = match decoded {
             Ok(decoded) => decoded,
-            Err(reason) => return folder.set_aside(&name, &reason).map(|()| (None, true)),
+            Err(reason) => return directory.quarantine(&name, &reason).map(|()| (None, true)),
         };
-        let name = name_of(line, CHANGES);
-        let frames = folder.read_frames(&name, CATALOG.bytes_max)?;
+        let name = name_of(branch, CHANGES);
+        let frames = directory.read_frames(&name, CATALOG.bytes_max)?;
         let mut rest = &frames[..];
-        while let Some((page, bytes)) = read_frame::<Page>(written.salt, written.end, rest) {
+        while let Some((page, bytes)) = read_frame::<Page>(position.salt, position.end, rest) {
             let Some(next) = page.onto(&catalog) else { break };
             catalog = next;
-            written.end += bytes as u64;
+            position.end += bytes as u64;
             rest = &rest[bytes..];
         }
-        if follows::<Page>(written.salt, written.end, rest) {
-            return folder.set_aside(&name, "a change in it is damaged").map(|()| (Some(catalog), true));
+        if follows::<Page>(position.salt, position.end, rest) {
+            return directory.quarantine(&name, "a frame is damaged").map(|()| (Some(catalog), true));
         }
-        self.0.lock().insert(line.clone(), written);
+        self.0.lock().insert(branch.clone(), position);
         Ok((Some(catalog), false))
     }
 
-    /// Keeps a catalog instead of the one of its line that was kept before. It lasts when this returns.
+    /// Durably replaces the branch's catalog `before` with `catalog`.
     pub(super) fn write(
         &self,
-        folder: &Folder,
+        directory: &Directory,
         before: Option<&Catalog>,
         catalog: &Catalog,
     ) -> Result<(), ReplicaStoreError> {
-        let line = catalog.line();
-        // If this fails, nobody knows what the files say: then the next one is written whole.
-        let written = self.0.lock().remove(&line).filter(|written| written.end < written.renew_at);
-        let change = written.zip(before).and_then(|(written, before)| {
+        let branch = catalog.line();
+        // After a failure the files are in an unknown state, so the next write must be a complete copy.
+        let position = self.0.lock().remove(&branch).filter(|position| position.end < position.rewrite_at);
+        let change = position.zip(before).and_then(|(position, before)| {
             let page = Page::between(before, catalog)?;
-            Some((written, frame(written.salt, written.end, &page)?))
+            Some((position, frame(position.salt, position.end, &page)?))
         });
-        let written = match change {
-            Some((written, frame)) => {
-                folder.write_frame(&name_of(&line, CHANGES), written.end, &frame)?;
-                Written { end: written.end + frame.len() as u64, ..written }
+        let position = match change {
+            Some((position, frame)) => {
+                directory.write_frame(&name_of(&branch, CHANGES), position.end, &frame)?;
+                LogPosition { end: position.end + frame.len() as u64, ..position }
             }
             None => {
                 let bytes = sustain_proto::encode(CATALOG, catalog);
                 let what = || format!("the catalog of {}", catalog.service);
                 let bytes = bytes.map_err(|source| ReplicaStoreError::Encode { what: what(), source })?;
-                let written = Written::whole(&bytes);
-                folder.replace(&name_of(&line, WHOLE), bytes)?;
-                written
+                let position = LogPosition::start(&bytes);
+                directory.replace(&name_of(&branch, WHOLE), bytes)?;
+                position
             }
         };
-        self.0.lock().insert(line, written);
+        self.0.lock().insert(branch, position);
         Ok(())
     }
 
-    /// Removes a line's files.
-    pub(super) fn remove(&self, folder: &Folder, line: &Branch) -> Result<(), ReplicaStoreError> {
-        self.0.lock().remove(line);
-        folder.remove(&name_of(line, WHOLE))?;
-        folder.remove(&name_of(line, CHANGES))
+    /// Removes a branch's files.
+    pub(super) fn remove(&self, directory: &Directory, branch: &Branch) -> Result<(), ReplicaStoreError> {
+        self.0.lock().remove(branch);
+        directory.remove(&name_of(branch, WHOLE))?;
+        directory.remove(&name_of(branch, CHANGES))
     }
 }
 
@@ -138,15 +139,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_file_says_which_line_it_is() {
-        let line = Branch {
+    fn file_name_identifies_branch() {
+        let branch = Branch {
             service: ServiceName::new("mail-2_x").unwrap(),
             term: Term { counter: 17, node: NodeId::from_bytes([7; 32]), nonce: u64::MAX },
         };
-        assert_eq!(line_of(&name_of(&line, WHOLE)), Some(line.clone()));
-        assert_eq!(line_of(&name_of(&line, CHANGES)), Some(line));
+        assert_eq!(branch_of(&name_of(&branch, WHOLE)), Some(branch.clone()));
+        assert_eq!(branch_of(&name_of(&branch, CHANGES)), Some(branch));
         for name in ["claim", ".catalog", "mail.catalog", "mail.1.2.3.catalog", "mail.1.zz.3.catalog.new"] {
-            assert_eq!(line_of(name), None, "{name}");
+            assert_eq!(branch_of(name), None, "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Making parts of others: fragments of the whole pack, and packs or fragments of enough fragments.
+//! Erasure coding: encodes a fragment from a complete pack, or rebuilds a pack or fragment from other fragments.
 
 use sustain_store::{Pace, StoredSheet};
 
@@ -7,7 +7,7 @@ use super::{ReplicaStore, ReplicaStoreError};
 use crate::replication::logic::{Part, Which};
 
 impl ReplicaStore {
-    /// Makes a part of others that are all here, synced or not. It is to be synced then.
+    /// Builds `part` from parts that are present, synced or not. The caller must then sync it.
     pub(crate) fn make(&self, part: &Part, from: &[Part]) -> Result<(), ReplicaStoreError> {
         let (_, pack) = self
             .known()
@@ -16,19 +16,21 @@ impl ReplicaStore {
             .ok_or(ReplicaStoreError::Unlisted { part: *part })?;
         let sheet = self.sheet(&pack)?.ok_or(ReplicaStoreError::NoSheet { pack: pack.id })?;
         match part.which {
-            Which::Whole => self.make_pack(sheet, from),
-            Which::Fragment(index) if from.contains(&pack.whole()) => self.cut(part, sheet, index),
-            Which::Fragment(index) => self.make_fragment(part, sheet, index, from),
+            Which::Whole => self.rebuild_pack(sheet, from),
+            Which::Fragment(index) if from.contains(&pack.whole()) => {
+                self.encode_fragment(part, sheet, index)
+            }
+            Which::Fragment(index) => self.rebuild_fragment(part, sheet, index, from),
         }
     }
 
-    fn make_pack(&self, sheet: StoredSheet, from: &[Part]) -> Result<(), ReplicaStoreError> {
+    fn rebuild_pack(&self, sheet: StoredSheet, from: &[Part]) -> Result<(), ReplicaStoreError> {
         if self.store.has_pack(&sheet.sheet.pack.id) {
             return Ok(());
         }
         let builder = self.fragments.build_pack(&sheet.sheet)?;
         for part in from {
-            if let Some(receiver) = self.coming(part) {
+            if let Some(receiver) = self.incoming(part) {
                 if let Kind::Fragment(receiver) = &receiver.kind {
                     builder.add_received(receiver)?;
                 }
@@ -38,12 +40,12 @@ impl ReplicaStore {
         Ok(())
     }
 
-    fn cut(&self, part: &Part, sheet: StoredSheet, index: u8) -> Result<(), ReplicaStoreError> {
+    fn encode_fragment(&self, part: &Part, sheet: StoredSheet, index: u8) -> Result<(), ReplicaStoreError> {
         let pack = sheet.sheet.pack;
         let whole = Part { pack: pack.id, which: Which::Whole };
-        if let Some(receiver) = self.coming(&whole).filter(|_| !self.store.has_pack(&pack.id)) {
+        if let Some(receiver) = self.incoming(&whole).filter(|_| !self.store.has_pack(&pack.id)) {
             if let Kind::Pack(receiver) = &receiver.kind {
-                // It has come, and was not synced yet, which it is going to be.
+                // The pack is received but not yet synced; it was about to be.
                 self.store.keep_received(std::slice::from_ref(receiver))?;
             }
         }
@@ -57,7 +59,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    fn make_fragment(
+    fn rebuild_fragment(
         &self,
         part: &Part,
         sheet: StoredSheet,
@@ -66,7 +68,7 @@ impl ReplicaStore {
     ) -> Result<(), ReplicaStoreError> {
         let builder = self.fragments.build_fragment(sheet, index)?;
         for part in from {
-            if let Some(receiver) = self.coming(part) {
+            if let Some(receiver) = self.incoming(part) {
                 if let Kind::Fragment(receiver) = &receiver.kind {
                     builder.add_received(receiver)?;
                 }

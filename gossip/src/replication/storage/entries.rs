@@ -1,4 +1,4 @@
-//! On a service's server: what its store retains, as a catalog is to list it.
+//! On the primary: lists the store's snapshots as catalog entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,15 +6,16 @@ use std::sync::Arc;
 use sustain_proto::{Cut, Lineage, PackId, PackRef, ServiceName, SnapshotId, Term};
 use sustain_store::{Appended, Pace, ReadError, SnapshotInfo, StoredSheet, error_chain};
 
-use super::catalog_index::Known;
+use super::catalog_index::CatalogIndex;
 use super::{ReplicaStore, ReplicaStoreError};
 use crate::replication::logic::{Catalog, Entry, Generations, Pack, Part};
 
 impl ReplicaStore {
-    /// Everything that is to be kept of a service that this node serves in a term, oldest first: what the store
-    /// retains, and what it lacks and has not dropped, as others have it. What is lacking [`ReplicaStore::lacking`] tells.
-    /// Packs that are in the catalog that is known stay cut as they are; new ones are cut like this, and their sheets
-    /// are kept.
+    /// The entries that the primary of `term` must publish: the snapshots in its store, oldest first, then those that
+    /// it lacks without having pruned them, which other nodes hold (see [`ReplicaStore::lacking`]).
+    ///
+    /// Packs that a catalog already lists keep their erasure code. New packs use `cut`, and their fragment manifests
+    /// are stored.
     pub(crate) fn entries(
         &self,
         service: &ServiceName,
@@ -22,18 +23,18 @@ impl ReplicaStore {
         cut: Option<Cut>,
         known: Option<&Catalog>,
     ) -> Result<Vec<Entry>, ReplicaStoreError> {
-        let lost = self.bring_back(service, known)?;
+        let lost = self.restore_lost_manifests(service, known)?;
         let retained = self.store.snapshots_known(service);
         let mut packs: BTreeMap<PackId, Pack> = BTreeMap::new();
-        let lines = self.known();
-        let entries = lines.of_service(service).flat_map(|catalog| &catalog.entries);
+        let index = self.known();
+        let entries = index.of_service(service).flat_map(|catalog| &catalog.entries);
         let entries = entries.chain(known.into_iter().flat_map(|known| &known.entries));
         packs.extend(entries.flat_map(|entry| &entry.packs).map(|pack| (pack.id, *pack)));
         let mut list: Vec<Entry> = Vec::new();
-        let mut sheets = Vec::new();
+        let mut fragment_manifests = Vec::new();
         for (info, _) in retained {
             let (manifest, encoded) = match self.store.manifest(info.id) {
-                // It was dropped in this moment.
+                // The snapshot was just pruned.
                 Err(ReadError::NotFound { .. }) => continue,
                 found => found?,
             };
@@ -41,7 +42,7 @@ impl ReplicaStore {
             for reference in manifest.packs {
                 let pack = match packs.get(&reference.id) {
                     Some(pack) => *pack,
-                    None => self.new_pack(service, reference, cut, &mut sheets)?,
+                    None => self.new_pack(service, reference, cut, &mut fragment_manifests)?,
                 };
                 packs.insert(pack.id, pack);
                 listed.push(pack);
@@ -49,28 +50,28 @@ impl ReplicaStore {
             list.push(entry(&info, encoded, listed));
         }
         let mut seen = self.seen.lock();
-        // What is here now no catalog may list yet; when one does, it may have been dropped.
+        // Remember snapshots that no catalog lists yet: they may be pruned before one does.
         let here: BTreeSet<SnapshotId> = list.iter().map(|entry| entry.id).collect();
         seen.extend(&here);
-        seen.retain(|id| !lost.contains(id) && (here.contains(id) || lines.lists(id)));
-        list.extend(absent(&lines, (service, term), &list, &seen));
+        seen.retain(|id| !lost.contains(id) && (here.contains(id) || index.lists(id)));
+        list.extend(absent(&index, (service, term), &list, &seen));
         drop(seen);
-        if !sheets.is_empty() {
-            self.fragments.sync(&sheets)?;
+        if !fragment_manifests.is_empty() {
+            self.fragments.sync(&fragment_manifests)?;
         }
         Ok(list)
     }
 
-    /// A pack that no catalog lists yet.
+    /// Describes a pack that no catalog lists yet.
     fn new_pack(
         &self,
         service: &ServiceName,
         PackRef { id, bytes }: PackRef,
         cut: Option<Cut>,
-        sheets: &mut Vec<Appended>,
+        fragment_manifests: &mut Vec<Appended>,
     ) -> Result<Pack, ReplicaStoreError> {
         let pack = Pack { id, bytes, cut: None, sheet: None, added: 0 };
-        // One that is lacking here can't be cut. It goes to those who hold whole packs, if anybody has it.
+        // A missing pack cannot be encoded. If any node has it, it is replicated as a complete pack.
         let Some(cut) = cut.filter(|_| self.store.has_pack(&id)) else { return Ok(pack) };
         let stored = match self.fragments.sheet(service, &id)? {
             Some(bytes) => sustain_proto::Sheet::decode(&bytes).ok().filter(|sheet| sheet.cut == cut),
@@ -79,25 +80,25 @@ impl ReplicaStore {
         let sheet = match stored {
             Some(sheet) => StoredSheet::unsigned(sheet)?,
             None => {
-                let mut nowhere = |_: u8, _: &[u8]| Ok(());
-                let sheet = self.store.cut_pack(service, id, cut, &[], Pace::Behind, &mut nowhere)?;
+                let mut discard = |_: u8, _: &[u8]| Ok(());
+                let sheet = self.store.cut_pack(service, id, cut, &[], Pace::Behind, &mut discard)?;
                 let sheet = StoredSheet::unsigned(sheet)?;
-                sheets.push(self.fragments.put_sheet(&sheet)?);
+                fragment_manifests.push(self.fragments.put_sheet(&sheet)?);
                 sheet
             }
         };
         Ok(Pack { cut: Some(cut), sheet: Some(*blake3::hash(&sheet.bytes).as_bytes()), ..pack })
     }
 
-    /// Manifests that the store has lost, as its opening found, come back from the catalog: nobody has let these
-    /// snapshots go. All that were lost: those whose packs are lost, too, come back with these.
-    fn bring_back(
+    /// Restores from the catalogs the manifests that the store found missing when it opened, since they were not
+    /// pruned. Returns all lost snapshots; those whose packs are also missing are imported when the packs arrive.
+    fn restore_lost_manifests(
         &self,
         service: &ServiceName,
         known: Option<&Catalog>,
     ) -> Result<BTreeSet<SnapshotId>, ReplicaStoreError> {
-        let lines = self.known();
-        let entries = lines.of_service(service).flat_map(|catalog| &catalog.entries);
+        let index = self.known();
+        let entries = index.of_service(service).flat_map(|catalog| &catalog.entries);
         let entries: BTreeMap<SnapshotId, &Entry> =
             entries.chain(known.into_iter().flat_map(|known| &known.entries)).map(|e| (e.id, e)).collect();
         let lost: BTreeSet<SnapshotId> = self.store.forget_lost(true)?;
@@ -107,13 +108,13 @@ impl ReplicaStore {
                 base.into_iter().chain([entry]).map(|entry| entry.manifest.to_vec()).collect();
             if let Err(error) = self.store.import(&manifests) {
                 let why = error_chain(&error);
-                tracing::warn!(snapshot = %entry.id, why, "a lost manifest can't come back yet");
+                tracing::warn!(snapshot = %entry.id, why, "cannot restore a lost manifest yet");
             }
         }
         Ok(lost)
     }
 
-    /// Whole packs that entries list and that are not here: they were lost or found to be damaged.
+    /// The packs that `entries` list and the store lacks, because they were lost or quarantined.
     pub(crate) fn lacking(&self, entries: &[Entry]) -> Vec<Part> {
         let packs = entries.iter().flat_map(|entry| &entry.packs);
         let lacking = packs.filter(|pack| !self.store.has_pack(&pack.id)).map(|pack| (pack.id, pack.whole()));
@@ -121,10 +122,11 @@ impl ReplicaStore {
     }
 }
 
-/// What catalogs list and the store neither has nor has dropped: all of the line of this term, and of other lines what
-/// the store goes on from, since a catalog with that replaces theirs. What was `seen` in the store was dropped there.
+/// The catalog entries that the store neither has nor has pruned: all those of this term's branch, and from other
+/// branches the ancestors of the store's snapshots, because the new catalog will replace theirs. A snapshot in `seen`
+/// was pruned.
 fn absent(
-    known: &Known,
+    known: &CatalogIndex,
     (service, term): (&ServiceName, Term),
     retained: &[Entry],
     seen: &BTreeSet<SnapshotId>,

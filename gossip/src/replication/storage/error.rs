@@ -1,4 +1,4 @@
-//! Why something can't be kept, found or made on a node's disk.
+//! Errors of the replica store.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,94 +8,94 @@ use sustain_store::{ErrorKind, Fault, FragmentError, ImportError, ReadError, Reb
 
 use crate::replication::logic::Part;
 
-/// Why the depot did not do something.
+/// An error of the replica store.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplicaStoreError {
-    /// One of its own files.
+    /// An I/O error on one of its own files.
     #[error("could not {doing} {}", path.display())]
     File {
-        /// What was being done.
+        /// The operation.
         doing: &'static str,
-        /// On what.
+        /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The system error.
         source: io::Error,
     },
-    /// A claim or catalog that is too large.
-    #[error("{what} can't be kept")]
+    /// A claim or catalog is too large to encode.
+    #[error("could not encode {what}")]
     Encode {
-        /// Which one.
+        /// The claim or catalog.
         what: String,
-        /// Why.
+        /// The cause.
         source: CodecError,
     },
-    /// It is not here, or not all of what was asked for.
-    #[error("{} is not here", name(part))]
+    /// The part, or some of the requested range, is missing.
+    #[error("{} is not stored on this node", name(part))]
     NotHere {
         /// The part.
         part: Part,
     },
-    /// Nothing that this node knows of lists it.
-    #[error("{} is listed by no catalog", name(part))]
+    /// No known catalog lists the part.
+    #[error("{} is not listed in any catalog", name(part))]
     Unlisted {
         /// The part.
         part: Part,
     },
-    /// The sheet that is needed did not come, and is not here.
-    #[error("the sheet of pack {pack} is not here")]
+    /// The required fragment manifest was neither received nor stored.
+    #[error("the fragment manifest of pack {pack} is missing")]
     NoSheet {
         /// The pack.
         pack: PackId,
     },
-    /// The sheet is not the one that the catalog names.
-    #[error("this is not the sheet of pack {pack}")]
+    /// The fragment manifest does not match the catalog.
+    #[error("wrong fragment manifest for pack {pack}")]
     WrongSheet {
         /// The pack.
         pack: PackId,
     },
-    /// The list of groups is not the part's.
-    #[error("this is not the list of groups of {}", name(part))]
+    /// The group list does not match the part.
+    #[error("wrong group list for {}", name(part))]
     List {
         /// The part.
         part: Part,
-        /// Why.
+        /// The cause.
         source: GroupListError,
     },
-    /// What is here of it is damaged.
-    #[error("{} is damaged here", name(part))]
+    /// The local copy is damaged.
+    #[error("{} is damaged on this node", name(part))]
     Damaged {
         /// The part.
         part: Part,
     },
-    /// As many parts are coming as may.
-    #[error("{count} parts are being received already")]
+    /// Too many parts are being received.
+    #[error("{count} parts are already being received")]
     TooMany {
-        /// How many.
+        /// Their number.
         count: usize,
     },
-    /// All that lists it are snapshots that the store does not take, though all their packs are here.
-    #[error("{} counts for nothing: snapshot {snapshot} is not what its packs hold", name(part))]
+    /// The store rejects every snapshot that lists the part, although all their packs are present.
+    #[error("{} is unusable: snapshot {snapshot} does not match its packs", name(part))]
     Refused {
         /// The part.
         part: Part,
         /// A snapshot that lists it.
         snapshot: SnapshotId,
     },
-    /// Something with fragments.
+    /// An error of the fragment store.
     #[error(transparent)]
     Fragment(#[from] FragmentError),
-    /// Something with packs that come.
+    /// An error in receiving or importing a pack.
     #[error(transparent)]
     Pack(#[from] ImportError),
-    /// Something with what is here.
+    /// An error in reading the store.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A file of the store, or its database.
+    /// An error in a store file or the store's database.
     #[error(transparent)]
     Fault(#[from] Fault),
-    /// Letting go of snapshots.
+    /// An error in pruning snapshots.
     #[error(transparent)]
-    LetGo(#[from] RebaseError),
+    Prune(#[from] RebaseError),
 }
 
 fn name(part: &Part) -> String {
@@ -107,13 +107,13 @@ fn name(part: &Part) -> String {
 }
 
 impl ReplicaStoreError {
-    /// Whether trying again is of no use, nor fetching it again: what was published is itself wrong.
+    /// Whether retrying or downloading again is useless, because the published data itself is wrong.
     pub(crate) fn is_lasting(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 }
 
-/// Whether a refusal to import will be the same the next time, with the same bytes.
+/// Whether importing the same bytes would fail again.
 pub(super) fn is_lasting(error: &ImportError) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Refused)
         && !matches!(error, ImportError::Read(_) | ImportError::Fault(_))

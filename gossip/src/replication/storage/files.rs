@@ -1,5 +1,5 @@
-//! Files in a folder of their own: small ones that are replaced whole, each of which ends in a check, so that a flipped
-//! bit is noticed; and others of frames, to which more are added. All are synced.
+//! The replica store's own directory. It holds small files that are replaced atomically and end in a checksum, and
+//! append-only files of frames. All writes are synced.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,47 +9,47 @@ use sustain_store::disk::{Disk, DiskFile};
 
 use super::error::ReplicaStoreError;
 
-/// Bytes of the check: the first half of the BLAKE3 of what is before it.
-const CHECK_BYTES: usize = 16;
-/// The ends of the names of files that are being written, and of those that are damaged.
+/// Size of the checksum: the first half of the BLAKE3 hash of the preceding bytes.
+const CHECKSUM_BYTES: usize = 16;
+/// Suffixes of temporary files and of quarantined files.
 const NEW: &str = ".new";
 const DAMAGED: &str = ".damaged";
 
-/// The folder.
-pub(super) struct Folder {
+/// A directory of checksummed files.
+pub(super) struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
 }
 
-/// What a file holds.
+/// The result of reading a file.
 pub(super) enum Found {
-    /// Its bytes, without the check.
+    /// The contents, without the checksum.
     Bytes(Vec<u8>),
-    /// It is damaged, and why.
+    /// The file is damaged, for this reason.
     Damaged(String),
 }
 
-pub(super) fn check(bytes: &[u8]) -> [u8; CHECK_BYTES] {
+pub(super) fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let hash = blake3::hash(bytes);
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-impl Folder {
-    /// Opens it, or makes it. What is in it then lasts.
+impl Directory {
+    /// Opens or creates the directory, removes temporary files, and syncs it.
     pub(super) fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, ReplicaStoreError> {
-        let folder = Self { disk, path: path.to_owned() };
+        let directory = Self { disk, path: path.to_owned() };
         let prepare = || {
-            folder.disk.create_folder(path)?;
-            if let Some(above) = path.parent().filter(|above| !above.as_os_str().is_empty()) {
-                folder.disk.sync_folder(above)?;
+            directory.disk.create_folder(path)?;
+            if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+                directory.disk.sync_folder(parent)?;
             }
-            for entry in folder.disk.list(path)?.iter().filter(|entry| entry.name.ends_with(NEW)) {
-                folder.disk.remove(&path.join(&entry.name))?;
+            for entry in directory.disk.list(path)?.iter().filter(|entry| entry.name.ends_with(NEW)) {
+                directory.disk.remove(&path.join(&entry.name))?;
             }
-            folder.disk.sync_folder(path)
+            directory.disk.sync_folder(path)
         };
-        prepare().map_err(|source| folder.failed("open", "", source))?;
-        Ok(folder)
+        prepare().map_err(|source| directory.failed("open", "", source))?;
+        Ok(directory)
     }
 
     fn failed(&self, doing: &'static str, name: &str, source: io::Error) -> ReplicaStoreError {
@@ -57,45 +57,46 @@ impl Folder {
         ReplicaStoreError::File { doing, path, source }
     }
 
-    /// The names of the files, and of those that were set aside.
+    /// The names of the regular files, and the original names of the quarantined ones.
     pub(super) fn names(&self) -> Result<(Vec<String>, Vec<String>), ReplicaStoreError> {
         let entries = self.disk.list(&self.path).map_err(|source| self.failed("list", "", source))?;
         let mut names: Vec<String> =
             entries.into_iter().filter(|entry| !entry.folder).map(|entry| entry.name).collect();
         names.sort_unstable();
-        let aside = names.iter().filter_map(|name| name.strip_suffix(DAMAGED).map(str::to_owned)).collect();
+        let quarantined =
+            names.iter().filter_map(|name| name.strip_suffix(DAMAGED).map(str::to_owned)).collect();
         names.retain(|name| !name.ends_with(DAMAGED) && !name.ends_with(NEW));
-        Ok((names, aside))
+        Ok((names, quarantined))
     }
 
-    /// Reads a file that may have so many bytes.
+    /// Reads a file of at most `bytes_max`.
     pub(super) fn read(&self, name: &str, bytes_max: usize) -> Result<Found, ReplicaStoreError> {
         let failed = |source| self.failed("read", name, source);
         let file = self.disk.open(&self.path.join(name), false).map_err(failed)?;
         let bytes = file.bytes().map_err(failed)?;
-        if bytes > (bytes_max + CHECK_BYTES) as u64 {
-            return Ok(Found::Damaged(format!("it has {bytes} bytes")));
+        if bytes > (bytes_max + CHECKSUM_BYTES) as u64 {
+            return Ok(Found::Damaged(format!("it is too large: {bytes} bytes")));
         }
         let mut all = vec![0; bytes as usize];
         match file.read_at(0, &mut all) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Ok(Found::Damaged("it is cut short".to_owned()));
+                return Ok(Found::Damaged("it is truncated".to_owned()));
             }
             outcome => outcome.map_err(failed)?,
         }
-        let Some((body, found)) = all.split_last_chunk::<CHECK_BYTES>() else {
-            return Ok(Found::Damaged("it is cut short".to_owned()));
+        let Some((body, found)) = all.split_last_chunk::<CHECKSUM_BYTES>() else {
+            return Ok(Found::Damaged("it is truncated".to_owned()));
         };
-        if check(body) != *found {
-            return Ok(Found::Damaged("its check does not match".to_owned()));
+        if checksum(body) != *found {
+            return Ok(Found::Damaged("its checksum does not match".to_owned()));
         }
-        all.truncate(all.len() - CHECK_BYTES);
+        all.truncate(all.len() - CHECKSUM_BYTES);
         Ok(Found::Bytes(all))
     }
 
-    /// Replaces a file, all or nothing. It lasts when this returns.
+    /// Replaces a file atomically and durably.
     pub(super) fn replace(&self, name: &str, mut bytes: Vec<u8>) -> Result<(), ReplicaStoreError> {
-        bytes.extend(check(&bytes));
+        bytes.extend(checksum(&bytes));
         let new = self.path.join(format!("{name}{NEW}"));
         let write = || {
             match self.disk.remove(&new) {
@@ -111,7 +112,7 @@ impl Folder {
         write().map_err(|source| self.failed("write", name, source))
     }
 
-    /// The bytes of a file of frames; none if there is no such file, or it has more than these.
+    /// Reads a file of frames; empty if it is missing or larger than `bytes_max`.
     pub(super) fn read_frames(&self, name: &str, bytes_max: usize) -> Result<Vec<u8>, ReplicaStoreError> {
         let read = || {
             let file = match self.disk.open(&self.path.join(name), false) {
@@ -125,7 +126,7 @@ impl Folder {
         read().map_err(|source| self.failed("read", name, source))
     }
 
-    /// Writes a frame at the end of those that count. It lasts when this returns.
+    /// Durably writes a frame at `end`, the end of the valid frames.
     pub(super) fn write_frame(&self, name: &str, end: u64, frame: &[u8]) -> Result<(), ReplicaStoreError> {
         let path = self.path.join(name);
         let write = || {
@@ -133,7 +134,7 @@ impl Folder {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => (self.disk.create(&path)?, true),
                 outcome => (outcome?, false),
             };
-            // Somebody may have died in the middle of writing, or these frames were of an older file.
+            // Discard a torn write, or frames that belonged to an older complete copy.
             if file.bytes()? > end {
                 file.set_bytes(end)?;
             }
@@ -144,7 +145,7 @@ impl Folder {
         write().map_err(|source| self.failed("write", name, source))
     }
 
-    /// Removes a file, and what was set aside of it, for good.
+    /// Durably removes a file and its quarantined copy.
     pub(super) fn remove(&self, name: &str) -> Result<(), ReplicaStoreError> {
         let remove = || {
             for name in [name.to_owned(), format!("{name}{DAMAGED}")] {
@@ -158,15 +159,15 @@ impl Folder {
         remove().map_err(|source| self.failed("remove", name, source))
     }
 
-    /// Sets a damaged file aside, for people to look at.
-    pub(super) fn set_aside(&self, name: &str, reason: &str) -> Result<(), ReplicaStoreError> {
+    /// Renames a damaged file, keeping it for inspection.
+    pub(super) fn quarantine(&self, name: &str, reason: &str) -> Result<(), ReplicaStoreError> {
         let path = self.path.join(name);
-        let aside = self.path.join(format!("{name}{DAMAGED}"));
-        tracing::warn!(path = %path.display(), reason, aside = %aside.display(), "a damaged file is set aside");
+        let quarantined = self.path.join(format!("{name}{DAMAGED}"));
+        tracing::warn!(path = %path.display(), reason, aside = %quarantined.display(), "quarantining a damaged file");
         let rename = || {
-            self.disk.rename(&path, &aside)?;
+            self.disk.rename(&path, &quarantined)?;
             self.disk.sync_folder(&self.path)
         };
-        rename().map_err(|source| self.failed("set aside", name, source))
+        rename().map_err(|source| self.failed("quarantine", name, source))
     }
 }

@@ -1,16 +1,16 @@
-//! Sheets, which name the fragments of packs, and the manifests that are kept so that what fragments are for is known.
+//! Fragment manifests, and the snapshot manifests that keep stored fragments referenced.
 
 use std::collections::BTreeSet;
 
 use sustain_proto::{PackId, ServiceName, Sheet, SnapshotId};
 use sustain_store::StoredSheet;
 
-use super::catalog_index::Known;
+use super::catalog_index::CatalogIndex;
 use super::{ReplicaStore, ReplicaStoreError};
 use crate::replication::logic::Pack;
 
 impl ReplicaStore {
-    /// Decodes a sheet, if it is the one that the catalog names.
+    /// Decodes a fragment manifest and verifies it against the catalog.
     pub(crate) fn check_sheet(&self, pack: &Pack, bytes: Vec<u8>) -> Result<StoredSheet, ReplicaStoreError> {
         let wrong = ReplicaStoreError::WrongSheet { pack: pack.id };
         if pack.sheet.as_ref() != Some(blake3::hash(&bytes).as_bytes()) {
@@ -21,7 +21,7 @@ impl ReplicaStore {
         };
         let is_of_pack =
             (sheet.pack.id, sheet.pack.bytes, Some(sheet.cut)) == (pack.id, pack.bytes, pack.cut);
-        // A server speaks for its service only.
+        // A primary may describe only packs of its own service.
         let is_of_service = self
             .known()
             .listing(&pack.id)
@@ -29,21 +29,21 @@ impl ReplicaStore {
         if is_of_pack && is_of_service { Ok(StoredSheet { sheet, bytes }) } else { Err(wrong) }
     }
 
-    /// Has a sheet at hand as long as parts of its pack are coming, and stored when one is.
-    pub(super) fn note_sheet(&self, pack: &Pack, sheet: StoredSheet) {
-        self.sheets.lock().insert(pack.id, sheet);
+    /// Caches a fragment manifest while parts of its pack are being received. It is stored when one is synced.
+    pub(super) fn cache_fragment_manifest(&self, pack: &Pack, sheet: StoredSheet) {
+        self.fragment_manifests.lock().insert(pack.id, sheet);
     }
 
-    /// Sheets of packs of which nothing is coming any more need not be at hand.
-    pub(super) fn forget_sheets(&self, packs: impl Iterator<Item = PackId>) {
+    /// Evicts the fragment manifests of these packs, unless a part is still being received.
+    pub(super) fn evict_fragment_manifests(&self, packs: impl Iterator<Item = PackId>) {
         let packs: BTreeSet<PackId> = packs.collect();
-        let coming: BTreeSet<PackId> = self.coming.lock().keys().map(|part| part.pack).collect();
-        self.sheets.lock().retain(|pack, _| !packs.contains(pack) || coming.contains(pack));
+        let incoming: BTreeSet<PackId> = self.incoming.lock().keys().map(|part| part.pack).collect();
+        self.fragment_manifests.lock().retain(|pack, _| !packs.contains(pack) || incoming.contains(pack));
     }
 
-    /// The sheet of a pack, if it is here and the one that the catalog names.
+    /// A pack's fragment manifest, if the one that the catalog names is present.
     pub(crate) fn sheet(&self, pack: &Pack) -> Result<Option<StoredSheet>, ReplicaStoreError> {
-        let noted = self.sheets.lock().get(&pack.id).cloned();
+        let noted = self.fragment_manifests.lock().get(&pack.id).cloned();
         if let Some(noted) = noted.filter(|noted| pack.sheet == Some(*blake3::hash(&noted.bytes).as_bytes()))
         {
             return Ok(Some(noted));
@@ -52,7 +52,7 @@ impl ReplicaStore {
             self.known().listing(&pack.id).map(|(catalog, ..)| catalog.service.clone()).collect();
         for service in services {
             if let Some(bytes) = self.fragments.sheet(&service, &pack.id)? {
-                // There may be one of another cut.
+                // The stored manifest may be for another erasure code.
                 match self.check_sheet(pack, bytes) {
                     Err(ReplicaStoreError::WrongSheet { .. }) => {}
                     sheet => return sheet.map(Some),
@@ -62,10 +62,10 @@ impl ReplicaStore {
         Ok(None)
     }
 
-    /// Keeps the manifests of a service, if anything of it is cut.
+    /// Stores a service's snapshot manifests, if any of its packs is erasure-coded.
     pub(super) fn keep_manifests(
         &self,
-        known: &Known,
+        known: &CatalogIndex,
         service: &ServiceName,
     ) -> Result<(), ReplicaStoreError> {
         let kept = self.manifests_kept(service);
@@ -81,10 +81,10 @@ impl ReplicaStore {
         self.fragments.manifests(service).iter().map(|kept| kept.id).collect()
     }
 
-    /// Keeps those manifests of a service no longer that no catalog lists, unless one is damaged: it may list them.
+    /// Releases a service's snapshot manifests that no catalog lists, unless a damaged catalog may list them.
     pub(super) fn release_manifests(&self, service: &ServiceName) -> Result<(), ReplicaStoreError> {
         let known = self.known();
-        if !known.is_certain(service) {
+        if !known.is_intact(service) {
             return Ok(());
         }
         let needed = known.manifests(service);

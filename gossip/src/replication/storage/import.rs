@@ -1,4 +1,4 @@
-//! Making snapshots of this node's store of what has come.
+//! Imports snapshots into the store once their packs have arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,15 +6,15 @@ use sustain_proto::{PackId, SnapshotId};
 use sustain_store::{ImportError, error_chain};
 
 use super::ReplicaStore;
-use super::catalog_index::{Known, Wanted};
+use super::catalog_index::{CatalogIndex, ImportCandidate};
 use super::error::is_lasting;
 
 impl ReplicaStore {
-    /// Imports every snapshot that is to be in the store and all of whose packs are here. Which ones are new.
+    /// Imports every wanted snapshot whose packs are all present. Returns the new ones.
     pub(super) fn import_complete(&self) -> Vec<SnapshotId> {
-        let _one = self.importing.lock();
+        let _guard = self.importing.lock();
         let known = self.known();
-        let complete: Vec<Wanted<'_>> = self.complete(&known);
+        let complete: Vec<ImportCandidate<'_>> = self.complete(&known);
         if complete.is_empty() {
             return Vec::new();
         }
@@ -22,27 +22,27 @@ impl ReplicaStore {
         match self.import(&complete) {
             Ok(()) => imported.extend(complete.iter().map(|wanted| wanted.entry.id)),
             Err(_) if complete.len() > 1 => {
-                // Bases first: deltas that come with a base which is refused are refused for that.
+                // Retry one at a time, bases first: a rejected base also fails the deltas imported with it.
                 let (bases, deltas): (Vec<_>, Vec<_>) =
                     complete.into_iter().partition(|wanted| wanted.base.is_none());
                 for wanted in bases.into_iter().chain(deltas) {
                     match self.import(std::slice::from_ref(&wanted)) {
                         Ok(()) => imported.push(wanted.entry.id),
-                        Err(error) => self.refuse(wanted.entry.id, &error),
+                        Err(error) => self.import_failed(wanted.entry.id, &error),
                     }
                 }
             }
-            Err(error) => complete.iter().for_each(|wanted| self.refuse(wanted.entry.id, &error)),
+            Err(error) => complete.iter().for_each(|wanted| self.import_failed(wanted.entry.id, &error)),
         }
         let mut delayed = self.delayed.lock();
         imported.iter().for_each(|id| _ = delayed.remove(id));
         imported
     }
 
-    /// What can be imported and was not.
-    fn complete<'a>(&self, known: &'a Known) -> Vec<Wanted<'a>> {
+    /// The snapshots that are ready to import.
+    fn complete<'a>(&self, known: &'a CatalogIndex) -> Vec<ImportCandidate<'a>> {
         let (refused, dropped) = (self.refused.lock().clone(), self.seen.lock().clone());
-        let mut here: BTreeMap<PackId, bool> = BTreeMap::new();
+        let mut present: BTreeMap<PackId, bool> = BTreeMap::new();
         let mut seen = BTreeSet::new();
         let mut complete = Vec::new();
         for wanted in known.to_import() {
@@ -54,18 +54,18 @@ impl ReplicaStore {
             {
                 continue;
             }
-            let is_here = |id: PackId| *here.entry(id).or_insert_with(|| self.store.has_pack(&id));
-            if wanted.packs().map(|pack| pack.id).all(is_here) {
+            let is_present = |id: PackId| *present.entry(id).or_insert_with(|| self.store.has_pack(&id));
+            if wanted.packs().map(|pack| pack.id).all(is_present) {
                 complete.push(wanted);
             }
         }
         complete
     }
 
-    fn import(&self, wanted: &[Wanted<'_>]) -> Result<(), ImportError> {
+    fn import(&self, wanted: &[ImportCandidate<'_>]) -> Result<(), ImportError> {
         let mut manifests: Vec<Vec<u8>> = Vec::new();
         let mut seen = BTreeSet::new();
-        for (id, manifest) in wanted.iter().flat_map(Wanted::manifests) {
+        for (id, manifest) in wanted.iter().flat_map(ImportCandidate::manifests) {
             if seen.insert(id) {
                 manifests.push(manifest.to_vec());
             }
@@ -73,21 +73,21 @@ impl ReplicaStore {
         self.store.import(&manifests).map(|_| ())
     }
 
-    /// A snapshot was not imported. What is for good is not tried again; both are said once.
-    fn refuse(&self, id: SnapshotId, error: &ImportError) {
+    /// Records a failed import and logs it once. Permanent failures are not retried.
+    fn import_failed(&self, id: SnapshotId, error: &ImportError) {
         let why = error_chain(error);
         if is_lasting(error) {
             if self.refused.lock().insert(id) {
-                tracing::warn!(snapshot = %id, why, "a snapshot is not what its packs hold: it is not imported here");
+                tracing::warn!(snapshot = %id, why, "a snapshot does not match its packs and will not be imported");
             }
         } else if self.delayed.lock().insert(id) {
-            tracing::warn!(snapshot = %id, why, "a snapshot is not imported for now");
+            tracing::warn!(snapshot = %id, why, "could not import a snapshot; will retry");
         }
     }
 
-    /// Says of a whole pack whether it is here so that it counts: a snapshot in the store lists it; or it is here, and
-    /// nothing that lists it is to be in the store.
-    pub(super) fn settled<'a>(&'a self, known: &'a Known) -> impl Fn(&PackId) -> bool + 'a {
+    /// Returns a test for whether a complete pack may be acknowledged: a snapshot in the store lists it, or it is
+    /// present and no snapshot that lists it has to be imported.
+    pub(super) fn acknowledgeable<'a>(&'a self, known: &'a CatalogIndex) -> impl Fn(&PackId) -> bool + 'a {
         let listed = self.store.packs_listed();
         move |pack| {
             let is_awaited = || known.listing(pack).any(|(catalog, entry, _)| known.is_whole(catalog, entry));
@@ -95,8 +95,8 @@ impl ReplicaStore {
         }
     }
 
-    /// A snapshot that keeps a pack from counting, if that is for good: nothing else that lists it may be imported.
-    pub(super) fn refused_for(&self, known: &Known, pack: &PackId) -> Option<SnapshotId> {
+    /// If every snapshot awaiting this pack was rejected permanently, returns one of them.
+    pub(super) fn refused_for(&self, known: &CatalogIndex, pack: &PackId) -> Option<SnapshotId> {
         let refused = self.refused.lock();
         let whole = known.listing(pack).filter(|(catalog, entry, _)| known.is_whole(catalog, entry));
         let mut ids = whole.map(|(_, entry, _)| entry.id);

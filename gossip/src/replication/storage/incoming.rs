@@ -1,5 +1,5 @@
-//! Parts on their way in, group by group, in any order and from any number of peers at once. What came survives the
-//! process: who receives the part again goes on from there.
+//! Receives parts group by group, in any order and from several peers at once. Received groups survive a restart, so
+//! a download resumes where it stopped.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use super::{ReplicaStore, ReplicaStoreError};
 use crate::limits;
 use crate::replication::logic::{Pack, Part, Which};
 
-/// What is sent ahead of the bytes of a part.
+/// The metadata sent ahead of a part's bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartList {
-    /// The values of its groups; none are needed where it has at most one.
+    /// The group chaining values; not needed if the part has at most one group.
     pub(crate) values: Vec<GroupValue>,
-    /// The encoded sheet of its pack, if that is cut and the sheet is here.
+    /// The pack's encoded fragment manifest, if the pack is erasure-coded and the sender has it.
     pub(crate) sheet: Option<Vec<u8>>,
 }
 
-/// A part that is on its way in. Usable from several threads.
+/// A part that is being received. Thread-safe.
 pub(crate) struct PartReceiver {
     part: Part,
     pub(super) kind: Kind,
@@ -30,17 +30,17 @@ pub(crate) struct PartReceiver {
 pub(super) enum Kind {
     Pack(Arc<GroupReceiver>),
     Fragment(FragmentReceiver),
-    /// It is here already, with so many groups.
-    Here(usize),
+    /// The part is already stored, and has this many groups.
+    Stored(usize),
 }
 
 impl PartReceiver {
-    /// Whether each group is here.
+    /// Whether each group is present.
     pub(crate) fn here(&self) -> Vec<bool> {
         match &self.kind {
             Kind::Pack(receiver) => receiver.here(),
             Kind::Fragment(receiver) => receiver.here(),
-            Kind::Here(groups) => vec![true; *groups],
+            Kind::Stored(groups) => vec![true; *groups],
         }
     }
 
@@ -49,16 +49,16 @@ impl PartReceiver {
         match &self.kind {
             Kind::Pack(receiver) => receiver.is_whole(),
             Kind::Fragment(receiver) => receiver.is_whole(),
-            Kind::Here(_) => true,
+            Kind::Stored(_) => true,
         }
     }
 
-    /// Takes a group, if its bytes are the right ones.
+    /// Verifies and writes a group.
     pub(crate) fn write(&self, group: usize, bytes: &[u8]) -> Result<Received, ReplicaStoreError> {
         match &self.kind {
             Kind::Pack(receiver) => Ok(receiver.write(group, bytes)?),
             Kind::Fragment(receiver) => Ok(receiver.write(group, bytes)?),
-            Kind::Here(_) => Ok(Received::Known),
+            Kind::Stored(_) => Ok(Received::Known),
         }
     }
 
@@ -66,22 +66,22 @@ impl PartReceiver {
         match &self.kind {
             Kind::Pack(receiver) => Some(receiver.list()),
             Kind::Fragment(receiver) => Some(receiver.list()),
-            Kind::Here(_) => None,
+            Kind::Stored(_) => None,
         }
     }
 
-    /// Whether all groups that a range touches are here.
+    /// Whether all groups that overlap `range` are present.
     pub(super) fn has(&self, range: &Range<u64>) -> bool {
         let groups = (range.start / GROUP_BYTES) as usize..range.end.div_ceil(GROUP_BYTES) as usize;
         self.here().get(groups).is_some_and(|here| here.iter().all(|here| *here))
     }
 
-    /// Fills the buffer from this offset, if all groups that it touches are here. Whether they are.
+    /// Fills `buf` from `offset`. Returns false if a required group is missing.
     pub(super) fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<bool, ReplicaStoreError> {
         match &self.kind {
             Kind::Pack(receiver) => Ok(receiver.read_at(offset, buf)?),
             Kind::Fragment(receiver) => Ok(receiver.read_at(offset, buf)?),
-            Kind::Here(_) => Ok(false),
+            Kind::Stored(_) => Ok(false),
         }
     }
 
@@ -89,21 +89,20 @@ impl PartReceiver {
         match &self.kind {
             Kind::Pack(receiver) => receiver.discard(),
             Kind::Fragment(receiver) => receiver.discard(),
-            Kind::Here(_) => {}
+            Kind::Stored(_) => {}
         }
     }
 }
 
 impl ReplicaStore {
-    /// Begins to receive a part of a pack that a catalog lists, or goes on where somebody has stopped, be it an earlier
-    /// process. Who receives it at the same time gets the same receiver.
+    /// Starts or resumes receiving a listed part. Concurrent callers share one receiver.
     pub(crate) fn receive(
         &self,
         pack: &Pack,
         part: &Part,
         list: PartList,
     ) -> Result<Arc<PartReceiver>, ReplicaStoreError> {
-        if let Some(receiver) = self.coming(part) {
+        if let Some(receiver) = self.incoming(part) {
             return Ok(receiver);
         }
         self.no_longer_dropped(&pack.id);
@@ -112,30 +111,30 @@ impl ReplicaStore {
             Which::Fragment(index) => self.receive_fragment(pack, part, index, list)?,
         };
         let receiver = Arc::new(PartReceiver { part: *part, kind });
-        if matches!(receiver.kind, Kind::Here(_)) {
+        if matches!(receiver.kind, Kind::Stored(_)) {
             return Ok(receiver);
         }
-        let mut coming = self.coming.lock();
-        let count = coming.len();
-        if count >= limits::PARTS_COMING_MAX && !coming.contains_key(part) {
+        let mut incoming = self.incoming.lock();
+        let count = incoming.len();
+        if count >= limits::PARTS_COMING_MAX && !incoming.contains_key(part) {
             return Err(ReplicaStoreError::TooMany { count });
         }
-        Ok(coming.entry(receiver.part).or_insert(receiver).clone())
+        Ok(incoming.entry(receiver.part).or_insert(receiver).clone())
     }
 
-    pub(super) fn coming(&self, part: &Part) -> Option<Arc<PartReceiver>> {
-        self.coming.lock().get(part).cloned()
+    pub(super) fn incoming(&self, part: &Part) -> Option<Arc<PartReceiver>> {
+        self.incoming.lock().get(part).cloned()
     }
 
     fn receive_whole(&self, pack: &Pack, part: &Part, list: PartList) -> Result<Kind, ReplicaStoreError> {
         if let Some(sheet) = list.sheet.filter(|_| pack.cut.is_some()) {
             let sheet = self.check_sheet(pack, sheet)?;
-            self.note_sheet(pack, sheet);
+            self.cache_fragment_manifest(pack, sheet);
         }
-        let values = checked(part, *pack.id.as_bytes(), pack.bytes, list.values)?;
+        let values = verify_groups(part, *pack.id.as_bytes(), pack.bytes, list.values)?;
         let reference = PackRef { id: pack.id, bytes: pack.bytes };
         let receiver = self.store.receive_groups(reference, values)?;
-        Ok(receiver.map_or(Kind::Here(group_count(pack.bytes)), Kind::Pack))
+        Ok(receiver.map_or(Kind::Stored(group_count(pack.bytes)), Kind::Pack))
     }
 
     fn receive_fragment(
@@ -152,16 +151,16 @@ impl ReplicaStore {
         };
         let id = sheet.sheet.fragments.get(usize::from(index));
         let id = *id.ok_or(ReplicaStoreError::Unlisted { part: *part })?;
-        let values = checked(part, *id.as_bytes(), cut.fragment_bytes(pack.bytes), list.values)?;
+        let values = verify_groups(part, *id.as_bytes(), cut.fragment_bytes(pack.bytes), list.values)?;
         if self.held(&sheet.sheet.service, pack, cut).any(|held| held == index) {
-            return Ok(Kind::Here(values.count()));
+            return Ok(Kind::Stored(values.count()));
         }
-        self.note_sheet(pack, sheet.clone());
+        self.cache_fragment_manifest(pack, sheet.clone());
         Ok(Kind::Fragment(self.fragments.receive(sheet, index, values)?))
     }
 }
 
-fn checked(
+fn verify_groups(
     part: &Part,
     root: [u8; 32],
     bytes: u64,

@@ -1,17 +1,18 @@
-//! What a node keeps for its cluster, on its disk: whole packs and snapshots in the store, fragments beside them, the
-//! catalogs that say what they are for, and the node's claim. It does what the [keeper](crate::keeper) decides.
+//! The replica store: the disk side of replication. It carries out the decisions of the [replication
+//! logic](super::logic), and holds complete packs and snapshots (in the store), fragments, the catalogs that list
+//! them, and the node's claim.
 //!
 //! ```text
 //!  catalog ─▶ remember ─────────────────────────────────┐
-//!  list, groups ─▶ receive ─▶ PartReceiver ─▶ sync ─▶ pack ─▶ import, when all of a snapshot is here
+//!  list, groups ─▶ receive ─▶ PartReceiver ─▶ sync ─▶ pack ─▶ import, once the snapshot is complete
 //!                     │  ▲                     └──▶ fragment in a segment
 //!               read ◀┘  └─ make ◀─ parts
 //! ```
 //!
-//! Everything here blocks. What [`sync`](Depot::sync) has said to be synced is here after any crash, as
-//! [`ReplicaStore::open`] then says: a whole pack of a snapshot that this node is to have in its store only when a snapshot
-//! that lists it is there, so that what is said to be here can be restored. What no catalog lists that is known is not
-//! said to be here, and stays: of a catalog that is damaged nobody knows what it lists.
+//! All methods block. A part that [`ReplicaStore::sync`] reports as synced survives any crash, and
+//! [`ReplicaStore::open`] reports it again. A pack of a snapshot that this node must import is reported only once a
+//! snapshot that lists it is in the store, so everything reported can be restored. Data that no known catalog lists
+//! is neither reported nor deleted, because a damaged catalog may have listed it.
 
 mod catalog_index;
 mod catalog_log;
@@ -39,76 +40,76 @@ use sustain_store::{Appended, Fragments, Store, StoredSheet};
 
 use crate::replication::logic::{Catalog, Claim, Pack, Part, PersistedState, Which};
 use crate::transfer::list_cache::ListCache;
-use catalog_index::Known;
-use catalog_log::Books;
+use catalog_index::CatalogIndex;
+use catalog_log::CatalogLog;
 pub(crate) use error::ReplicaStoreError;
-use files::Folder;
+use files::Directory;
 pub(crate) use incoming::{PartList, PartReceiver};
 use records::Records;
 pub(crate) use sync::SyncReport;
 
-/// A node's depot. One process has one.
+/// A node's replica store. Each process opens one.
 pub(crate) struct ReplicaStore {
     me: NodeId,
     store: Store,
     fragments: Fragments,
-    folder: Folder,
-    books: Books,
-    known: Mutex<Arc<Known>>,
-    /// Parts that are on their way in.
-    coming: Mutex<BTreeMap<Part, Arc<PartReceiver>>>,
-    /// Fragments that were appended, or made, and are not synced.
+    directory: Directory,
+    catalog_log: CatalogLog,
+    known: Mutex<Arc<CatalogIndex>>,
+    /// Parts that are being received.
+    incoming: Mutex<BTreeMap<Part, Arc<PartReceiver>>>,
+    /// Fragments that were appended or encoded but are not yet synced.
     appended: Mutex<BTreeMap<Part, Appended>>,
-    /// Sheets of packs that are on their way in.
-    sheets: Mutex<BTreeMap<PackId, StoredSheet>>,
-    /// Snapshots that catalogs list, or are about to, and that this process has seen in the store, of what this node
-    /// serves: those that are not there any more were dropped.
+    /// Fragment manifests of the packs that are being received.
+    fragment_manifests: Mutex<BTreeMap<PackId, StoredSheet>>,
+    /// Snapshots of this node's own services that this process has seen in the store, and that a catalog lists or is
+    /// about to list. If one is missing now, the store has pruned it.
     seen: Mutex<BTreeSet<SnapshotId>>,
-    /// Packs that are here and wait for others of their snapshots.
+    /// Received packs that wait for the rest of their snapshot.
     waiting: Mutex<BTreeSet<Part>>,
-    /// What was said to be synced.
+    /// Parts that were reported as synced.
     synced: Mutex<BTreeSet<Part>>,
-    /// Snapshots that the store does not take, whatever comes.
+    /// Snapshots that the store has rejected permanently.
     refused: Mutex<BTreeSet<SnapshotId>>,
-    /// Snapshots of which it was said that they are not imported for now.
+    /// Snapshots whose temporary import failure has been logged.
     delayed: Mutex<BTreeSet<SnapshotId>>,
-    /// Whole packs that were dropped and that snapshots in the store list.
+    /// Dropped packs that snapshots in the store still list.
     dropped: Mutex<BTreeSet<PackId>>,
     lists: ListCache<Part>,
-    /// One imports at a time.
+    /// Serializes imports.
     importing: Mutex<()>,
 }
 
-/// What came of taking note of a catalog.
+/// The result of [`ReplicaStore::remember`].
 #[derive(Debug, Default)]
 pub(crate) struct Remembered {
-    /// Snapshots that were imported by that: all their packs were here.
+    /// Snapshots that were imported because all their packs were already present.
     pub(crate) imported: Vec<SnapshotId>,
-    /// Snapshots that were listed and are no more.
+    /// The number of snapshots that the previous catalog listed and this one does not.
     pub(crate) unlisted: usize,
 }
 
 impl ReplicaStore {
-    /// Opens the depot of a node: what is kept beside the store is in this folder. Snapshots all of whose packs are
-    /// here are imported; then it says what is here of what the catalogs list.
+    /// Opens the replica store, with its own files in `directory`. Imports all complete snapshots, and returns the
+    /// claim, the catalogs and the listed parts that are present.
     pub(crate) fn open(
         store: Store,
         me: NodeId,
-        folder: &Path,
+        directory: &Path,
     ) -> Result<(Self, PersistedState), ReplicaStoreError> {
-        let folder = Folder::open(store.disk().clone(), folder)?;
-        let Records { claim, catalogs, damaged, books } = Records::read(&folder)?;
+        let directory = Directory::open(store.disk().clone(), directory)?;
+        let Records { claim, catalogs, damaged, catalog_log } = Records::read(&directory)?;
         let fragments = store.fragments()?;
-        let depot = Self {
+        let replica = Self {
             me,
             store,
             fragments,
-            folder,
-            books,
-            known: Mutex::new(Arc::new(Known::new(me, &catalogs, damaged))),
-            coming: Mutex::default(),
+            directory,
+            catalog_log,
+            known: Mutex::new(Arc::new(CatalogIndex::new(me, &catalogs, damaged))),
+            incoming: Mutex::default(),
             appended: Mutex::default(),
-            sheets: Mutex::default(),
+            fragment_manifests: Mutex::default(),
             seen: Mutex::default(),
             waiting: Mutex::default(),
             synced: Mutex::default(),
@@ -120,81 +121,81 @@ impl ReplicaStore {
         };
         let services: BTreeSet<&ServiceName> = catalogs.iter().map(|catalog| &catalog.service).collect();
         for service in services {
-            depot.count_on(service);
-            depot.keep_manifests(&depot.known(), service)?;
+            replica.update_retention(service);
+            replica.keep_manifests(&replica.known(), service)?;
         }
-        depot.import_complete();
-        let parts = depot.here();
-        depot.synced.lock().extend(parts.iter().map(|(part, _)| *part));
-        Ok((depot, PersistedState { claim, catalogs, parts }))
+        replica.import_complete();
+        let parts = replica.synced_parts();
+        replica.synced.lock().extend(parts.iter().map(|(part, _)| *part));
+        Ok((replica, PersistedState { claim, catalogs, parts }))
     }
 
-    /// Keeps the node's claim. It lasts when this returns.
+    /// Durably stores the node's claim.
     pub(crate) fn keep(&self, claim: &Claim) -> Result<(), ReplicaStoreError> {
-        records::write_claim(&self.folder, claim)
+        records::write_claim(&self.directory, claim)
     }
 
-    /// Keeps a line's catalog, instead of an older one. It lasts when this returns.
+    /// Durably stores a branch's catalog, replacing the previous one.
     pub(crate) fn remember(&self, catalog: &Arc<Catalog>) -> Result<Remembered, ReplicaStoreError> {
-        let (service, line) = (&catalog.service, catalog.line());
+        let (service, branch) = (&catalog.service, catalog.line());
         let before = self.known();
         let known = before.with(catalog);
-        // Before the catalog: fragments of packs that it lists may come as soon as it is known.
+        // Store the manifests first: fragments of the listed packs may arrive as soon as the catalog is known.
         self.keep_manifests(&known, service)?;
-        self.books.write(&self.folder, before.catalog(&line).map(|before| &**before), catalog)?;
+        self.catalog_log.write(&self.directory, before.catalog(&branch).map(|before| &**before), catalog)?;
         *self.known.lock() = Arc::new(known);
         let listed: BTreeSet<SnapshotId> = catalog.entries.iter().map(|entry| entry.id).collect();
-        let entries = before.catalog(&line).into_iter().flat_map(|before| &before.entries);
+        let entries = before.catalog(&branch).into_iter().flat_map(|before| &before.entries);
         let unlisted = entries.filter(|entry| !listed.contains(&entry.id)).count();
-        self.settle(service);
+        self.catalogs_changed(service);
         Ok(Remembered { imported: self.import_complete(), unlisted })
     }
 
-    /// Keeps a line's catalog no longer.
+    /// Deletes a branch's catalog.
     pub(crate) fn forget(&self, service: &ServiceName, term: Term) -> Result<(), ReplicaStoreError> {
-        let line = crate::replication::logic::Branch { service: service.clone(), term };
-        self.books.remove(&self.folder, &line)?;
-        let known = self.known().without(&line);
+        let branch = crate::replication::logic::Branch { service: service.clone(), term };
+        self.catalog_log.remove(&self.directory, &branch)?;
+        let known = self.known().without(&branch);
         *self.known.lock() = Arc::new(known);
-        self.settle(service);
+        self.catalogs_changed(service);
         Ok(())
     }
 
-    fn known(&self) -> Arc<Known> {
+    fn known(&self) -> Arc<CatalogIndex> {
         self.known.lock().clone()
     }
 
-    /// After catalogs of a service have changed: what the store is to keep for them, and what need not be kept.
-    fn settle(&self, service: &ServiceName) {
-        self.count_on(service);
+    /// Updates the store's retention and the in-memory sets after a service's catalogs have changed.
+    fn catalogs_changed(&self, service: &ServiceName) {
+        self.update_retention(service);
         let known = self.known();
         self.synced.lock().retain(|part| known.pack(&part.pack).is_some());
         for snapshots in [&self.refused, &self.delayed] {
             snapshots.lock().retain(|id| known.lists(id));
         }
         if let Err(error) = self.release_manifests(service) {
-            // What they list takes room until the next time.
+            // Their fragments take up space until the next attempt.
             let error = sustain_store::error_chain(&error);
-            tracing::warn!(%service, error, "manifests that are not needed stay for now");
+            tracing::warn!(%service, error, "could not release unneeded manifests; will retry");
         }
     }
 
-    fn count_on(&self, service: &ServiceName) {
+    fn update_retention(&self, service: &ServiceName) {
         let known = self.known();
         let (snapshots, packs) = known.expected(service);
         self.store.know_lineage(service, known.lineage(service));
         self.store.expect(service, snapshots, packs);
     }
 
-    /// Parts of packs that catalogs list and that are here and synced, with their bytes.
-    fn here(&self) -> Vec<(Part, u64)> {
+    /// The listed parts that are present and synced, with their sizes.
+    fn synced_parts(&self) -> Vec<(Part, u64)> {
         let known = self.known();
-        let is_settled = self.settled(&known);
+        let is_acknowledgeable = self.acknowledgeable(&known);
         let mut parts = BTreeMap::new();
         for catalog in known.catalogs() {
             for pack in catalog.packs() {
                 let whole = pack.whole();
-                if !parts.contains_key(&whole) && is_settled(&pack.id) {
+                if !parts.contains_key(&whole) && is_acknowledgeable(&pack.id) {
                     parts.insert(whole, pack.bytes);
                 }
                 if let Some(cut) = pack.cut {
@@ -206,7 +207,7 @@ impl ReplicaStore {
         parts.into_iter().collect()
     }
 
-    /// The numbers of the fragments of a pack that are held, which its sheet names.
+    /// The indices of the stored fragments of a pack that match its fragment manifest.
     fn held(&self, service: &ServiceName, pack: &Pack, cut: Cut) -> impl Iterator<Item = u8> {
         let sheet = pack.sheet.unwrap_or_default();
         let held = self.fragments.of_pack(service, &pack.id).into_iter();
@@ -214,14 +215,14 @@ impl ReplicaStore {
             .filter_map(|held| held.index)
     }
 
-    /// What was said to be synced and is not here any more: found to be damaged, or dropped from the store by somebody.
-    /// It counts as not synced from then on.
+    /// Returns the parts that were reported as synced but have since been quarantined or removed from the store. They
+    /// no longer count as synced.
     pub(crate) fn lost(&self) -> Vec<Part> {
         let known = self.known();
-        let is_settled = self.settled(&known);
+        let is_acknowledgeable = self.acknowledgeable(&known);
         let is_here = |part: &Part| match (part.which, known.pack(&part.pack)) {
             (_, None) => true,
-            (Which::Whole, _) => is_settled(&part.pack),
+            (Which::Whole, _) => is_acknowledgeable(&part.pack),
             (Which::Fragment(index), Some((service, pack))) => {
                 pack.cut.is_some_and(|cut| self.held(service, &pack, cut).any(|held| held == index))
             }

@@ -1,4 +1,4 @@
-//! Giving parts away: what is here, and what is still coming, as far as it has come.
+//! Reads parts for upload, including the received ranges of incomplete parts.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,19 +12,18 @@ use super::{ReplicaStore, ReplicaStoreError};
 use crate::limits;
 use crate::replication::logic::{Pack, Part, Which};
 
-/// Takes bytes as they are read. False if no more are wanted.
+/// Consumes bytes as they are read. Returns false to stop.
 pub(crate) type Sink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 
 /// Fills a buffer from an offset.
 type ReadAt<'a> = dyn Fn(u64, &mut [u8]) -> Result<(), ReplicaStoreError> + 'a;
 
 impl ReplicaStore {
-    /// The values of the groups of a part that is here or is coming, and the sheet of its pack. None if neither is, or
-    /// it is found to be damaged.
+    /// The group list and fragment manifest of a stored or incoming part. `None` if the part is missing or damaged.
     pub(crate) fn list(&self, part: &Part, pack: &Pack) -> Result<Option<PartList>, ReplicaStoreError> {
         let values = match self.lists.get(part) {
             Some(values) => values,
-            None => match self.make_list(part, pack)? {
+            None => match self.compute_list(part, pack)? {
                 Some(values) => {
                     let values = Arc::new(values);
                     self.lists.put(*part, values.clone());
@@ -37,8 +36,8 @@ impl ReplicaStore {
         Ok(Some(PartList { values: values.to_vec(), sheet: sheet.map(|sheet| sheet.bytes) }))
     }
 
-    fn make_list(&self, part: &Part, pack: &Pack) -> Result<Option<Vec<GroupValue>>, ReplicaStoreError> {
-        if let Some(receiver) = self.coming(part) {
+    fn compute_list(&self, part: &Part, pack: &Pack) -> Result<Option<Vec<GroupValue>>, ReplicaStoreError> {
+        if let Some(receiver) = self.incoming(part) {
             return Ok(receiver.list().map(|list| list.values().to_vec()));
         }
         match part.which {
@@ -47,7 +46,7 @@ impl ReplicaStore {
                 if GroupList::check(*pack.id.as_bytes(), pack.bytes, values.clone()).is_ok() {
                     return Ok(Some(values));
                 }
-                self.damaged(part)?;
+                self.quarantine_pack(part)?;
                 Ok(None)
             }
             Which::Whole => Ok(None),
@@ -61,13 +60,13 @@ impl ReplicaStore {
                 if list.root() == id.as_bytes() {
                     return Ok(Some(list.values().to_vec()));
                 }
-                self.damaged(&pack.whole())?;
+                self.quarantine_pack(&pack.whole())?;
                 Ok(None)
             }
         }
     }
 
-    /// By which id the pack's sheet names a fragment; none if the sheet is not here, or names no such one.
+    /// The id of a fragment according to the pack's fragment manifest; `None` if either is unknown.
     pub(crate) fn fragment_id(
         &self,
         pack: &Pack,
@@ -77,14 +76,14 @@ impl ReplicaStore {
         Ok(sheet.and_then(|sheet| sheet.sheet.fragments.get(usize::from(index)).copied()))
     }
 
-    /// A pack's file is not what its name says: it is set aside, and counts as not here.
-    fn damaged(&self, part: &Part) -> Result<(), ReplicaStoreError> {
+    /// Quarantines a pack whose file does not match its id.
+    fn quarantine_pack(&self, part: &Part) -> Result<(), ReplicaStoreError> {
         self.lists.forget(part);
         self.store.set_aside_if_damaged(part.pack)?;
         Ok(())
     }
 
-    /// Reads a range of a part. [`ReplicaStoreError::NotHere`] if not all of it is here.
+    /// Reads a range of a part. Fails with [`ReplicaStoreError::NotHere`] if any of it is missing.
     pub(crate) fn read(
         &self,
         part: &Part,
@@ -92,31 +91,31 @@ impl ReplicaStore {
         range: Range<u64>,
         sink: &mut Sink<'_>,
     ) -> Result<(), ReplicaStoreError> {
-        let not_here = || ReplicaStoreError::NotHere { part: *part };
+        let missing = || ReplicaStoreError::NotHere { part: *part };
         if range.end > pack.part_bytes(part.which) {
-            return Err(not_here());
+            return Err(missing());
         }
-        if let Some(receiver) = self.coming(part).filter(|receiver| receiver.has(&range)) {
-            return pump(range, sink, &|at, buffer| {
-                if receiver.read_at(at, buffer)? { Ok(()) } else { Err(not_here()) }
+        if let Some(receiver) = self.incoming(part).filter(|receiver| receiver.has(&range)) {
+            return copy_range(range, sink, &|at, buffer| {
+                if receiver.read_at(at, buffer)? { Ok(()) } else { Err(missing()) }
             });
         }
         match part.which {
             Which::Whole => self.read_whole(part, pack, range, sink),
             Which::Fragment(index) => {
-                let id = self.fragment_id(pack, index)?.ok_or_else(not_here)?;
+                let id = self.fragment_id(pack, index)?.ok_or_else(missing)?;
                 if let Ok(reader) = self.fragments.open(&id) {
-                    return pump(range, sink, &|at, buffer| Ok(reader.read_at(at, buffer)?));
+                    return copy_range(range, sink, &|at, buffer| Ok(reader.read_at(at, buffer)?));
                 }
-                let cut = pack.cut.filter(|_| self.store.has_pack(&pack.id)).ok_or_else(not_here)?;
+                let cut = pack.cut.filter(|_| self.store.has_pack(&pack.id)).ok_or_else(missing)?;
                 let reader = self.store.open_cut(pack.id, cut, index)?;
-                pump(range, sink, &|at, buffer| Ok(reader.read_at(at, buffer)?))
+                copy_range(range, sink, &|at, buffer| Ok(reader.read_at(at, buffer)?))
             }
         }
     }
 
-    /// Reads a pack's file. Groups whose values are known are compared with them, so that a damaged disk is found here
-    /// and not by others, to whom it would look like a lie.
+    /// Reads a pack's file, verifying groups if their chaining values are cached. This detects disk corruption
+    /// locally; the receiver would treat it as misbehaviour.
     fn read_whole(
         &self,
         part: &Part,
@@ -132,23 +131,23 @@ impl ReplicaStore {
             .lists
             .get(part)
             .and_then(|values| GroupList::check(*pack.id.as_bytes(), pack.bytes, values.to_vec()).ok());
-        let outcome = pump(range, sink, &|at, buffer| {
+        let outcome = copy_range(range, sink, &|at, buffer| {
             reader.read_at(at, buffer)?;
-            let is_good = list.as_ref().is_none_or(|list| are_groups(list, at, buffer));
+            let is_good = list.as_ref().is_none_or(|list| groups_are_valid(list, at, buffer));
             if is_good { Ok(()) } else { Err(ReplicaStoreError::Damaged { part: *part }) }
         });
         if let Err(ReplicaStoreError::Damaged { .. }) = &outcome {
-            if let Err(error) = self.damaged(part) {
+            if let Err(error) = self.quarantine_pack(part) {
                 let error = error_chain(&error);
-                tracing::warn!(pack = %pack.id, error, "a damaged pack can't be set aside");
+                tracing::warn!(pack = %pack.id, error, "could not quarantine a damaged pack");
             }
         }
         outcome
     }
 }
 
-/// Whether those groups that lie wholly in these bytes are what the list says.
-fn are_groups(list: &GroupList, offset: u64, bytes: &[u8]) -> bool {
+/// Verifies the groups that lie entirely within `bytes`.
+fn groups_are_valid(list: &GroupList, offset: u64, bytes: &[u8]) -> bool {
     let end = offset + bytes.len() as u64;
     let first = offset.div_ceil(GROUP_BYTES) as usize;
     (first..list.count())
@@ -160,7 +159,7 @@ fn are_groups(list: &GroupList, offset: u64, bytes: &[u8]) -> bool {
         })
 }
 
-fn pump(range: Range<u64>, sink: &mut Sink<'_>, read: &ReadAt<'_>) -> Result<(), ReplicaStoreError> {
+fn copy_range(range: Range<u64>, sink: &mut Sink<'_>, read: &ReadAt<'_>) -> Result<(), ReplicaStoreError> {
     let mut at = range.start;
     while at < range.end {
         let left = usize::try_from(range.end - at).unwrap_or(usize::MAX);

@@ -1,65 +1,62 @@
-//! The claim and the catalogs as they are kept in files.
+//! Loads the claim and the catalogs at startup, and stores the claim.
 
 use std::sync::Arc;
 
 use sustain_proto::Format;
 
-use super::catalog_log::{self, Books};
+use super::catalog_log::{self, CatalogLog};
 use super::error::ReplicaStoreError;
-use super::files::{Folder, Found};
-use crate::replication::logic::{Catalog, Claim};
+use super::files::{Directory, Found};
+use crate::replication::logic::{Branch, Catalog, Claim};
 
 const CLAIM: Format = Format { name: "claim", magic: *b"SUCl", version: 1, bytes_max: 4 << 10 };
 const CLAIM_NAME: &str = "claim";
 
-/// A line, which a catalog is of.
-pub(super) use crate::replication::logic::Branch;
-
-/// What was found.
+/// The state found on disk.
 #[derive(Default)]
 pub(super) struct Records {
     pub(super) claim: Option<Claim>,
     pub(super) catalogs: Vec<Arc<Catalog>>,
-    /// Lines of whose catalogs something is damaged.
+    /// Branches with a damaged catalog file.
     pub(super) damaged: Vec<Branch>,
-    pub(super) books: Books,
+    pub(super) catalog_log: CatalogLog,
 }
 
 impl Records {
-    /// Reads all of them. Damaged ones are set aside.
-    pub(super) fn read(folder: &Folder) -> Result<Self, ReplicaStoreError> {
+    /// Reads all files and quarantines the damaged ones.
+    pub(super) fn read(directory: &Directory) -> Result<Self, ReplicaStoreError> {
         let mut records = Self::default();
-        let (names, aside) = folder.names()?;
-        records.damaged.extend(aside.iter().filter_map(|name| catalog_log::line_of(name)));
+        let (names, quarantined) = directory.names()?;
+        records.damaged.extend(quarantined.iter().filter_map(|name| catalog_log::branch_of(name)));
         for name in names {
             if name == CLAIM_NAME {
-                records.claim = read_claim(folder)?;
-            } else if let Some(line) =
-                catalog_log::line_of(&name).filter(|_| name.ends_with(catalog_log::WHOLE))
+                records.claim = read_claim(directory)?;
+            } else if let Some(branch) =
+                catalog_log::branch_of(&name).filter(|_| name.ends_with(catalog_log::WHOLE))
             {
-                let (catalog, is_damaged) = records.books.read(folder, &line)?;
+                let (catalog, is_damaged) = records.catalog_log.read(directory, &branch)?;
                 records.catalogs.extend(catalog.map(Arc::new));
-                records.damaged.extend(is_damaged.then_some(line));
+                records.damaged.extend(is_damaged.then_some(branch));
             }
         }
         Ok(records)
     }
 }
 
-fn read_claim(folder: &Folder) -> Result<Option<Claim>, ReplicaStoreError> {
-    let reason = match folder.read(CLAIM_NAME, CLAIM.bytes_max)? {
+fn read_claim(directory: &Directory) -> Result<Option<Claim>, ReplicaStoreError> {
+    let reason = match directory.read(CLAIM_NAME, CLAIM.bytes_max)? {
         Found::Damaged(reason) => reason,
         Found::Bytes(bytes) => match sustain_proto::decode(CLAIM, &bytes) {
             Ok(claim) => return Ok(Some(claim)),
             Err(error) => error.to_string(),
         },
     };
-    folder.set_aside(CLAIM_NAME, &reason).map(|()| None)
+    directory.quarantine(CLAIM_NAME, &reason).map(|()| None)
 }
 
 /// Replaces the claim.
-pub(super) fn write_claim(folder: &Folder, claim: &Claim) -> Result<(), ReplicaStoreError> {
+pub(super) fn write_claim(directory: &Directory, claim: &Claim) -> Result<(), ReplicaStoreError> {
     let bytes = sustain_proto::encode(CLAIM, claim);
     let bytes = bytes.map_err(|source| ReplicaStoreError::Encode { what: "the claim".to_owned(), source })?;
-    folder.replace(CLAIM_NAME, bytes)
+    directory.replace(CLAIM_NAME, bytes)
 }

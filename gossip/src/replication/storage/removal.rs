@@ -1,22 +1,22 @@
-//! Dropping parts: what this node is to hold no more.
+//! Drops the parts that this node no longer has to hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::{PackId, ServiceName, SnapshotId};
 
-use super::catalog_index::Known;
+use super::catalog_index::CatalogIndex;
 use super::{ReplicaStore, ReplicaStoreError};
 use crate::replication::logic::{Part, Which};
 
 impl ReplicaStore {
-    /// Drops parts, whether they are synced, coming, or neither. A whole pack that a snapshot in the store lists goes
-    /// when the store lets the snapshot go by its own rules; or now, with the snapshot, if catalogs list that and this
-    /// node is to hold fragments of it instead.
+    /// Drops parts in any state. A complete pack that a snapshot in the store lists stays until the store prunes that
+    /// snapshot. If the catalogs list the snapshot and this node now holds fragments of it instead, it is pruned at
+    /// once.
     pub(crate) fn drop_parts(&self, parts: &[Part]) -> Result<(), ReplicaStoreError> {
         let (mut whole, mut fragments) = (BTreeSet::new(), BTreeSet::new());
         for part in parts {
-            let coming = self.coming.lock().remove(part);
-            if let Some(receiver) = coming {
+            let incoming = self.incoming.lock().remove(part);
+            if let Some(receiver) = incoming {
                 receiver.discard();
             }
             self.appended.lock().remove(part);
@@ -28,7 +28,7 @@ impl ReplicaStore {
                 Which::Fragment(index) => _ = fragments.insert((part.pack, index)),
             }
         }
-        self.forget_sheets(parts.iter().map(|part| part.pack));
+        self.evict_fragment_manifests(parts.iter().map(|part| part.pack));
         if !fragments.is_empty() {
             self.drop_fragments(&fragments)?;
         }
@@ -48,47 +48,46 @@ impl ReplicaStore {
     fn drop_whole(&self, packs: BTreeSet<PackId>) -> Result<(), ReplicaStoreError> {
         self.store.discard_received(&packs)?;
         self.dropped.lock().extend(packs);
-        self.let_go()
+        self.prune_dropped()
     }
 
-    /// Has the store let go of snapshots all of whose packs were dropped.
-    pub(super) fn let_go(&self) -> Result<(), ReplicaStoreError> {
+    /// Prunes the snapshots whose packs were all dropped.
+    pub(super) fn prune_dropped(&self) -> Result<(), ReplicaStoreError> {
         let known = self.known();
         let mut dropped = self.dropped.lock();
         dropped.retain(|pack| self.store.has_pack(pack) && known.pack(pack).is_some());
-        for (service, snapshots) in to_let_go(&known, &dropped) {
+        for (service, snapshots) in prunable(&known, &dropped) {
             self.store.let_go(&service, &snapshots, self.me)?;
         }
-        // Those that came for what is still to come, too.
+        // Also discard the packs of snapshots that were never imported.
         self.store.discard_received(&dropped)?;
         dropped.retain(|pack| self.store.has_pack(pack));
         Ok(())
     }
 
-    /// A pack is wanted again.
+    /// Marks a dropped pack as wanted again.
     pub(super) fn no_longer_dropped(&self, pack: &PackId) {
         self.dropped.lock().remove(pack);
     }
 }
 
-/// Snapshots that catalogs list and this node is not to have in its store any more, all of whose own packs were
-/// dropped.
-fn to_let_go(known: &Known, dropped: &BTreeSet<PackId>) -> BTreeMap<ServiceName, BTreeSet<SnapshotId>> {
-    let mut going: BTreeMap<ServiceName, BTreeSet<SnapshotId>> = BTreeMap::new();
-    let mut stays = BTreeSet::new();
+/// The listed snapshots that this node no longer has to keep in its store, and whose own packs were all dropped.
+fn prunable(known: &CatalogIndex, dropped: &BTreeSet<PackId>) -> BTreeMap<ServiceName, BTreeSet<SnapshotId>> {
+    let mut pruned: BTreeMap<ServiceName, BTreeSet<SnapshotId>> = BTreeMap::new();
+    let mut retained = BTreeSet::new();
     for catalog in known.catalogs() {
         for entry in &catalog.entries {
             let is_dropped =
                 !entry.packs.is_empty() && entry.packs.iter().all(|pack| dropped.contains(&pack.id));
             if known.is_whole(catalog, entry) || !is_dropped {
-                stays.insert(entry.id);
+                retained.insert(entry.id);
             } else {
-                going.entry(catalog.service.clone()).or_default().insert(entry.id);
+                pruned.entry(catalog.service.clone()).or_default().insert(entry.id);
             }
         }
     }
-    // Another line may say otherwise.
-    going.values_mut().for_each(|snapshots| snapshots.retain(|id| !stays.contains(id)));
-    going.retain(|_, snapshots| !snapshots.is_empty());
-    going
+    // Another branch may still need the snapshot.
+    pruned.values_mut().for_each(|snapshots| snapshots.retain(|id| !retained.contains(id)));
+    pruned.retain(|_, snapshots| !snapshots.is_empty());
+    pruned
 }

@@ -1,4 +1,4 @@
-//! Group commit: what has come of any number of parts is synced together, and what is complete by that is imported.
+//! Group commit: syncs any number of received parts together, then imports the snapshots that they complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,39 +10,39 @@ use super::incoming::{Kind, PartReceiver};
 use super::{ReplicaStore, ReplicaStoreError};
 use crate::replication::logic::{Part, Which};
 
-/// What became of parts.
+/// The result of [`ReplicaStore::sync`].
 #[derive(Debug, Default)]
 pub(crate) struct SyncReport {
-    /// Parts that are synced now, or can't be. Those that wait for others of their snapshots are not among them: they
-    /// are in the report of the call that has the last one, whoever asked for that.
+    /// The parts that are now synced or have failed. A pack that waits for the rest of its snapshot is reported by
+    /// whichever call completes that snapshot.
     pub(crate) parts: Vec<(Part, Result<(), Arc<ReplicaStoreError>>)>,
-    /// Snapshots that are in the store now and were not before.
+    /// The newly imported snapshots.
     pub(crate) imported: Vec<SnapshotId>,
 }
 
 impl ReplicaStore {
-    /// Makes parts that have come whole, or were made, survive a power cut, and imports what is complete then. Without
-    /// any parts it tries again what did not work before.
+    /// Makes received or rebuilt parts survive a power cut, and imports the snapshots that are then complete. With no
+    /// parts, retries earlier failures.
     pub(crate) fn sync(&self, parts: &[Part]) -> SyncReport {
         let mut report = SyncReport::default();
         let (whole, fragments): (BTreeSet<Part>, BTreeSet<Part>) =
             parts.iter().partition(|part| part.which == Which::Whole);
         self.sync_fragments(fragments, &whole, &mut report);
-        self.keep_whole(whole, &mut report);
+        self.store_packs(whole, &mut report);
         report.imported = self.import_complete();
         if parts.is_empty() {
-            if let Err(error) = self.let_go() {
+            if let Err(error) = self.prune_dropped() {
                 let error = error_chain(&error);
-                tracing::debug!(error, "what is not needed stays for now");
+                tracing::debug!(error, "could not prune unneeded snapshots; will retry");
             }
         }
-        self.settle_waiting(&mut report);
+        self.report_waiting(&mut report);
         let done = report.parts.iter().filter(|(_, outcome)| outcome.is_ok());
         self.synced.lock().extend(done.map(|(part, _)| *part));
         report
     }
 
-    /// Fragments, and the sheets of these packs.
+    /// Syncs fragments, and the fragment manifests of the complete packs in `whole`.
     fn sync_fragments(&self, parts: BTreeSet<Part>, whole: &BTreeSet<Part>, report: &mut SyncReport) {
         let mut appended: BTreeMap<Part, Appended> = BTreeMap::new();
         for part in parts {
@@ -54,8 +54,8 @@ impl ReplicaStore {
         }
         let mut all: Vec<Appended> = appended.values().cloned().collect();
         for part in whole {
-            let noted = self.sheets.lock().get(&part.pack).cloned();
-            // One that can't be kept is asked for again when it is needed.
+            let noted = self.fragment_manifests.lock().get(&part.pack).cloned();
+            // A manifest that cannot be stored is requested again when needed.
             all.extend(noted.and_then(|sheet| self.fragments.put_sheet(&sheet).ok()));
         }
         if all.is_empty() {
@@ -63,22 +63,22 @@ impl ReplicaStore {
         }
         let outcome = self.fragments.sync(&all).map_err(|error| Arc::new(ReplicaStoreError::from(error)));
         for part in appended.keys() {
-            // Also of one that is lost on its way: who receives it again finds what came.
-            self.coming.lock().remove(part);
+            // Also on failure: a new receiver finds the groups that were received.
+            self.incoming.lock().remove(part);
             self.appended.lock().remove(part);
             report.parts.push((*part, outcome.clone()));
         }
         if outcome.is_ok() {
-            self.forget_sheets(appended.keys().chain(whole).map(|part| part.pack));
+            self.evict_fragment_manifests(appended.keys().chain(whole).map(|part| part.pack));
         }
     }
 
-    /// Appends a fragment that has come or was made; none if it is held already.
+    /// Appends a received or rebuilt fragment; `None` if it is already stored.
     fn append(&self, part: &Part) -> Result<Option<Appended>, ReplicaStoreError> {
         if let Some(appended) = self.appended.lock().get(part) {
             return Ok(Some(appended.clone()));
         }
-        if let Some(receiver) = self.coming(part) {
+        if let Some(receiver) = self.incoming(part) {
             if let Kind::Fragment(receiver) = &receiver.kind {
                 return Ok(Some(receiver.finish()?));
             }
@@ -91,11 +91,11 @@ impl ReplicaStore {
         if is_held { Ok(None) } else { Err(ReplicaStoreError::NotHere { part: *part }) }
     }
 
-    /// Gives packs that have come their names in the store. They wait then.
-    fn keep_whole(&self, parts: BTreeSet<Part>, report: &mut SyncReport) {
+    /// Moves received packs into the store, where they wait for their snapshots.
+    fn store_packs(&self, parts: BTreeSet<Part>, report: &mut SyncReport) {
         let mut receivers = Vec::new();
         for part in parts {
-            match self.coming(&part) {
+            match self.incoming(&part) {
                 Some(receiver) => receivers.push((part, receiver)),
                 None if self.store.has_pack(&part.pack) => _ = self.waiting.lock().insert(part),
                 None => report.parts.push((part, Err(Arc::new(ReplicaStoreError::NotHere { part })))),
@@ -106,17 +106,17 @@ impl ReplicaStore {
             return;
         }
         match self.store.keep_received(&packs) {
-            Ok(()) => receivers.iter().for_each(|(part, _)| self.kept(part)),
-            // One of them may be what it is about.
+            Ok(()) => receivers.iter().for_each(|(part, _)| self.start_waiting(part)),
+            // Retry one at a time, since a single pack may have caused the failure.
             Err(_) if packs.len() > 1 => {
                 for (part, receiver) in &receivers {
                     let Some(pack) = pack(receiver) else { continue };
-                    self.keep_one(part, pack, report);
+                    self.store_pack(part, pack, report);
                 }
             }
             Err(error) => {
                 for (part, _) in &receivers {
-                    self.coming.lock().remove(part);
+                    self.incoming.lock().remove(part);
                 }
                 let error = Arc::new(ReplicaStoreError::from(error));
                 report.parts.extend(receivers.iter().map(|(part, _)| (*part, Err(error.clone()))));
@@ -124,32 +124,32 @@ impl ReplicaStore {
         }
     }
 
-    fn keep_one(&self, part: &Part, pack: Arc<GroupReceiver>, report: &mut SyncReport) {
+    fn store_pack(&self, part: &Part, pack: Arc<GroupReceiver>, report: &mut SyncReport) {
         match self.store.keep_received(&[pack]) {
-            Ok(()) => self.kept(part),
+            Ok(()) => self.start_waiting(part),
             Err(error) => {
-                self.coming.lock().remove(part);
+                self.incoming.lock().remove(part);
                 report.parts.push((*part, Err(Arc::new(error.into()))));
             }
         }
     }
 
-    fn kept(&self, part: &Part) {
-        self.coming.lock().remove(part);
+    fn start_waiting(&self, part: &Part) {
+        self.incoming.lock().remove(part);
         self.waiting.lock().insert(*part);
     }
 
-    /// Reports packs that waited and count now, or never will.
-    fn settle_waiting(&self, report: &mut SyncReport) {
+    /// Reports the waiting packs that can now be acknowledged or never will be.
+    fn report_waiting(&self, report: &mut SyncReport) {
         let known = self.known();
-        let is_settled = self.settled(&known);
+        let is_acknowledgeable = self.acknowledgeable(&known);
         self.waiting.lock().retain(|part| {
             let outcome = if known.pack(&part.pack).is_none() {
                 Err(Arc::new(ReplicaStoreError::Unlisted { part: *part }))
-            } else if is_settled(&part.pack) {
+            } else if is_acknowledgeable(&part.pack) {
                 Ok(())
             } else if !self.store.has_pack(&part.pack) {
-                // It was dropped from the store while it waited.
+                // The store removed the pack while it waited.
                 Err(Arc::new(ReplicaStoreError::NotHere { part: *part }))
             } else if let Some(snapshot) = self.refused_for(&known, &part.pack) {
                 Err(Arc::new(ReplicaStoreError::Refused { part: *part, snapshot }))
@@ -165,6 +165,6 @@ impl ReplicaStore {
 fn pack(receiver: &Arc<PartReceiver>) -> Option<Arc<GroupReceiver>> {
     match &receiver.kind {
         Kind::Pack(pack) => Some(pack.clone()),
-        Kind::Fragment(_) | Kind::Here(_) => None,
+        Kind::Fragment(_) | Kind::Stored(_) => None,
     }
 }

@@ -1,7 +1,7 @@
-//! Logic: keepers' messages as bytes, and the bytes of a catalog that its server signs.
+//! Logic: the encoding of replication messages, and the hashes that catalogs and claims sign.
 //!
-//! The envelope is that of everything that is stored or sent ([`sustain_proto::encode`]). A message has at most
-//! [`BULK_FRAME_BYTES_MAX`] bytes; the length of each list is checked while it is decoded.
+//! The envelope is the common one ([`sustain_proto::encode`]). A message has at most [`BULK_FRAME_BYTES_MAX`] bytes,
+//! and each list's length is checked during decoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,11 @@ use super::message::Message;
 use crate::limits;
 
 const MESSAGE: Format =
-    Format { name: "message of a keeper", magic: *b"SUKM", version: 1, bytes_max: BULK_FRAME_BYTES_MAX };
+    Format { name: "replication message", magic: *b"SUKM", version: 1, bytes_max: BULK_FRAME_BYTES_MAX };
 const CATALOG: Format =
     Format { name: "catalog", magic: *b"SUKC", version: 1, bytes_max: limits::CATALOG_BYTES_MAX };
 const ENTRY: Format =
-    Format { name: "entry of a catalog", magic: *b"SUKE", version: 1, bytes_max: BULK_FRAME_BYTES_MAX };
+    Format { name: "catalog entry", magic: *b"SUKE", version: 1, bytes_max: BULK_FRAME_BYTES_MAX };
 
 const CLAIM: Format = Format { name: "claim", magic: *b"SUKL", version: 1, bytes_max: 256 };
 
@@ -34,28 +34,28 @@ pub fn encode(message: &Message) -> Result<Vec<u8>, CodecError> {
 /// Decodes a message.
 ///
 /// # Errors
-/// If it is not exactly a message of this version, or has more of something than its limit.
+/// If the input is not exactly one message of this version, or exceeds a limit.
 pub fn decode(bytes: &[u8]) -> Result<Message, CodecError> {
     sustain_proto::decode(MESSAGE, bytes)
 }
 
-/// Encodes a catalog for the disk.
+/// Encodes a catalog for storage.
 ///
 /// # Errors
-/// If it is larger than a catalog may be.
+/// If it exceeds the size limit.
 pub fn encode_catalog(catalog: &Catalog) -> Result<Vec<u8>, CodecError> {
     sustain_proto::encode(CATALOG, catalog)
 }
 
-/// Decodes a catalog. Its signature is not checked.
+/// Decodes a catalog without checking its signature.
 ///
 /// # Errors
-/// If it is not exactly a catalog of this version, or has more of something than its limit.
+/// If the input is not exactly one catalog of this version, or exceeds a limit.
 pub fn decode_catalog(bytes: &[u8]) -> Result<Catalog, CodecError> {
     sustain_proto::decode(CATALOG, bytes)
 }
 
-/// Everything of a catalog but the entries and the signature.
+/// A catalog without its entries and signature.
 #[derive(Serialize)]
 struct Head<'a>(
     &'a ServiceName,
@@ -71,8 +71,8 @@ struct Head<'a>(
     usize,
 );
 
-/// What a server signs: the hash of all that a catalog says.
-pub(super) fn signed(catalog: &Catalog) -> Result<[u8; 32], CodecError> {
+/// The hash that the primary signs, which covers every field except the signature.
+pub(super) fn catalog_hash(catalog: &Catalog) -> Result<[u8; 32], CodecError> {
     let Catalog { service, version, inherits, server, tolerance, warm, encoders, .. } = catalog;
     let Catalog { spread_to, terms, merged, entries, .. } = catalog;
     let head = Head(
@@ -96,16 +96,16 @@ pub(super) fn signed(catalog: &Catalog) -> Result<[u8; 32], CodecError> {
     Ok(*hasher.finalize().as_bytes())
 }
 
-/// What a node signs of a claim.
-pub(super) fn claimed(claim: &Claim) -> Result<[u8; 32], CodecError> {
+/// The hash that a node signs for a claim.
+pub(super) fn claim_hash(claim: &Claim) -> Result<[u8; 32], CodecError> {
     let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 signature of a claim v1");
     hasher.update(&sustain_proto::encode(CLAIM, claim)?);
     Ok(*hasher.finalize().as_bytes())
 }
 
-/// At least the bytes that an entry takes in a message.
+/// An upper bound on the encoded size of an entry.
 pub(super) fn entry_bytes(entry: &Entry) -> usize {
-    // An id, a term and an origin, a base, some numbers; an id, a sheet's hash, a cut and two numbers.
+    // Per entry: an id, a term, an origin, a base and numbers. Per pack: an id, a hash, a code and two numbers.
     400 + entry.manifest.len() + entry.packs.len() * 110
 }
 

@@ -1,4 +1,4 @@
-//! What a keeper's messages are as bytes.
+//! The encoding of replication messages.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ fn catalog(entries: Vec<Entry>) -> Catalog {
     }
 }
 
-/// One of each kind, in the order of the kinds.
+/// One message of each kind, in tag order.
 pub(crate) fn one_of_each() -> Vec<Message> {
     let part = Part { pack: PackId::of(b"pack"), which: Which::Fragment(7) };
     let version = Version { term: term(), number: 6 };
@@ -101,20 +101,20 @@ pub(crate) fn one_of_each() -> Vec<Message> {
 }
 
 #[test]
-fn to_a_peer_of_the_version_before_claims_are_told_without_signatures() {
+fn older_peers_get_unsigned_claims() {
     let all = one_of_each();
     let claims = all.last().unwrap();
     assert_eq!(claims.in_version(4).as_deref(), Some(claims));
-    let Some(Message::Claims { claims: told, differing: 5 }) = claims.in_version(3).map(Cow::into_owned)
+    let Some(Message::Claims { claims: unsigned, differing: 5 }) = claims.in_version(3).map(Cow::into_owned)
     else {
-        panic!("claims are told");
+        panic!("claims are sent to older peers");
     };
-    assert_eq!(told.len(), 1);
+    assert_eq!(unsigned.len(), 1);
 }
 
-/// What kind of message a body is, is its first byte: a new kind goes to the end.
+/// A message's tag is the first byte of its body, so new variants must be appended.
 #[test]
-fn every_kind_is_read_as_it_was_written_and_keeps_its_number() {
+fn messages_round_trip_and_keep_their_tags() {
     for (kind, message) in one_of_each().iter().enumerate() {
         let bytes = encode(message).unwrap();
         assert_eq!(usize::from(bytes[6]), kind, "{message:?}");
@@ -125,14 +125,14 @@ fn every_kind_is_read_as_it_was_written_and_keeps_its_number() {
 }
 
 #[test]
-fn a_message_is_exactly_these_bytes() {
+fn golden_message_encoding() {
     let message = Message::Grant { request: 300, range: (5, 70_000) };
     let expected = [&b"SUKM"[..], &[1, 0], &[5], &[0xac, 2], &[5], &[0xf0, 0xa2, 4]].concat();
     assert_eq!(encode(&message).unwrap(), expected);
 }
 
 #[test]
-fn ranges_that_are_none_are_refused() {
+fn empty_and_reversed_ranges_are_rejected() {
     let part = Part { pack: PackId::of(b"pack"), which: Which::Whole };
     let good = encode(&Message::Have { part, ranges: Ranges::one(1, 2) }).unwrap();
     let start = good.len() - 2;
@@ -154,7 +154,7 @@ fn too_long_lists_are_refused() {
     assert!(decode(&bytes).is_err());
 }
 
-/// The largest of everything fits, and what is taken for the size of an entry is not less than it is.
+/// The largest messages fit, and `entry_bytes` is an upper bound.
 #[test]
 fn the_largest_messages_fit_a_frame() {
     let largest = entry(u64::MAX >> 16, sustain_proto::limits::MANIFEST_BYTES_MAX, 1_500);
@@ -182,18 +182,18 @@ fn the_largest_messages_fit_a_frame() {
 }
 
 #[test]
-fn a_catalog_is_read_as_it_was_written() {
+fn catalog_round_trips() {
     let catalog = catalog(vec![entry(1, 50, 1), entry(4, 60, 3)]);
     let bytes = encode_catalog(&catalog).unwrap();
     assert_eq!(decode_catalog(&bytes).unwrap(), catalog);
     assert!(decode_catalog(&bytes[..bytes.len() - 1]).is_err());
 }
 
-/// Whatever is changed, the signature is over something else.
+/// Changing any field changes the signed hash.
 #[test]
 fn all_of_a_catalog_is_signed() {
     let good = catalog(vec![entry(1, 50, 1), entry(4, 60, 3)]);
-    let hash = signed(&good).unwrap();
+    let hash = catalog_hash(&good).unwrap();
     let changes: [fn(&mut Catalog); 12] = [
         |it| it.service = ServiceName::new("web").unwrap(),
         |it| it.version.number += 1,
@@ -211,8 +211,8 @@ fn all_of_a_catalog_is_signed() {
     for (number, change) in changes.iter().enumerate() {
         let mut changed = good.clone();
         change(&mut changed);
-        assert_ne!(signed(&changed).unwrap(), hash, "change {number}");
+        assert_ne!(catalog_hash(&changed).unwrap(), hash, "change {number}");
     }
     let signature = Signature::from_bytes(&[0; 64]);
-    assert_eq!(signed(&Catalog { signature, ..good }).unwrap(), hash);
+    assert_eq!(catalog_hash(&Catalog { signature, ..good }).unwrap(), hash);
 }

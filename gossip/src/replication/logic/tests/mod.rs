@@ -1,4 +1,4 @@
-//! What a keeper does by itself, among others that are played by hand.
+//! Tests of a single replicator whose peers are scripted.
 
 mod catalogs;
 mod levels;
@@ -24,7 +24,7 @@ fn term(counter: u64, node: u8) -> Term {
     Term { counter, node: id(node), nonce: 0 }
 }
 
-fn line(counter: u64, node: u8) -> Branch {
+fn branch(counter: u64, node: u8) -> Branch {
     Branch { service: service(), term: term(counter, node) }
 }
 
@@ -49,65 +49,65 @@ fn report(term: Term, node: u8, to: u64, is_capped: bool) -> Message {
 }
 
 struct Node {
-    keeper: Replicator,
+    replicator: Replicator,
     random: StdRng,
     now_ms: u64,
-    /// What was to be done, with the time.
-    done: Vec<(u64, Action)>,
+    /// All actions so far, with their times.
+    history: Vec<(u64, Action)>,
 }
 
 impl Node {
     fn new(me: u8, config: ReplicatorConfig) -> Self {
         let signer = Arc::new(Stamp(id(me)));
-        let keeper =
+        let replicator =
             Replicator::new(id(me), config, OverlayCache::default(), 1, PersistedState::default(), signer);
-        Self { keeper, random: StdRng::seed_from_u64(me.into()), now_ms: 0, done: Vec::new() }
+        Self { replicator, random: StdRng::seed_from_u64(me.into()), now_ms: 0, history: Vec::new() }
     }
 
-    /// A node that knows of so many others, and has chosen what to hold.
-    fn among(me: u8, others: u8, config: ReplicatorConfig) -> Self {
+    /// A node in a cluster of `members` that has chosen its fragment.
+    fn in_cluster(me: u8, members: u8, config: ReplicatorConfig) -> Self {
         let mut node = Self::new(me, config);
-        let nodes = (0..others).map(|number| (id(number), String::new())).collect();
-        node.tell(Event::Alive { nodes });
+        let nodes = (0..members).map(|number| (id(number), String::new())).collect();
+        node.handle_event(Event::Alive { nodes });
         node.wait(4_000);
         node
     }
 
-    fn tell(&mut self, event: Event) -> Vec<Action> {
-        let actions = self.keeper.handle(self.now_ms, event, &mut self.random);
-        self.done.extend(actions.iter().map(|action| (self.now_ms, action.clone())));
+    fn handle_event(&mut self, event: Event) -> Vec<Action> {
+        let actions = self.replicator.handle(self.now_ms, event, &mut self.random);
+        self.history.extend(actions.iter().map(|action| (self.now_ms, action.clone())));
         actions
     }
 
-    fn hear(&mut self, from: u8, message: Message) -> Vec<Action> {
-        self.tell(Event::Message { from: id(from), message })
+    fn receive(&mut self, from: u8, message: Message) -> Vec<Action> {
+        self.handle_event(Event::Message { from: id(from), message })
     }
 
-    /// Lets time go by.
+    /// Advances virtual time.
     fn wait(&mut self, ms: u64) {
         let until_ms = self.now_ms + ms;
-        while self.keeper.wakes_ms() <= until_ms {
-            self.now_ms = self.keeper.wakes_ms();
-            let actions = self.tell(Event::Wake);
+        while self.replicator.wakes_ms() <= until_ms {
+            self.now_ms = self.replicator.wakes_ms();
+            let actions = self.handle_event(Event::Wake);
             self.answer(actions);
         }
         self.now_ms = until_ms;
     }
 
-    /// Node 1 gives one pack; nobody has anything else.
+    /// Answers download requests: node 1 supplies one pack, and everything else is refused.
     fn answer(&mut self, mut actions: Vec<Action>) {
         while let Some(action) = actions.pop() {
             let Action::Send { to, message: Message::Ask { request, part, missing, .. } } = action else {
                 continue;
             };
             let from = to.as_bytes()[0];
-            if part == pack(GIVEN).whole() && from == 1 {
+            if part == pack(AVAILABLE_PACK).whole() && from == 1 {
                 let range = missing.iter().next().unwrap();
-                actions.extend(self.hear(from, Message::Grant { request, range }));
-                actions.extend(self.tell(Event::Fetched { request, range, is_last: true }));
+                actions.extend(self.receive(from, Message::Grant { request, range }));
+                actions.extend(self.handle_event(Event::Fetched { request, range, is_last: true }));
             } else {
                 let why = Refusal::Lack { have: Ranges::default(), is_coming: false };
-                actions.extend(self.hear(from, Message::Refuse { request, why }));
+                actions.extend(self.receive(from, Message::Refuse { request, why }));
             }
         }
     }
@@ -116,7 +116,7 @@ impl Node {
         self.retain_without(term, tolerance, entries, BTreeSet::new())
     }
 
-    /// The store lists these, and lacks some of their packs.
+    /// Publishes `entries`, of which the store lacks the packs in `lacking`.
     fn retain_without(
         &mut self,
         term: Term,
@@ -126,22 +126,22 @@ impl Node {
     ) -> Arc<Catalog> {
         let (terms, merged, warm, service) = (BTreeMap::new(), BTreeSet::new(), Vec::new(), self::service());
         let event = Event::Retained { service, term, tolerance, warm, terms, merged, entries, lacking };
-        self.tell(event);
-        Arc::clone(self.keeper.catalog_of_line(&Branch { service: self::service(), term }).unwrap())
+        self.handle_event(event);
+        Arc::clone(self.replicator.catalog_of_line(&Branch { service: self::service(), term }).unwrap())
     }
 
-    /// Offers a catalog, and hands over what is asked for until nothing is. The messages that it took.
-    fn give(&mut self, from: u8, catalog: &Catalog, change: impl Fn(&mut Page)) -> usize {
+    /// Offers a catalog and answers all requests for it. Returns the number of pages sent.
+    fn offer_catalog(&mut self, from: u8, catalog: &Catalog, change: impl Fn(&mut Page)) -> usize {
         let digest = Message::Digest { catalogs: vec![(service(), catalog.version)], buckets: None };
-        let mut actions = self.hear(from, digest);
+        let mut actions = self.receive(from, digest);
         let mut pages = 0;
         while let Some(action) = actions.pop() {
             if let Action::Send { to: _, message: Message::Get { known, .. } } = &action {
                 let mut page = pages::page_of(catalog, known);
                 change(&mut page);
                 pages += 1;
-                assert!(pages < 100, "no end of it");
-                actions.extend(self.hear(from, Message::Catalog(Box::new(page))));
+                assert!(pages < 100, "too many pages");
+                actions.extend(self.receive(from, Message::Catalog(Box::new(page))));
             } else {
                 self.answer(vec![action]);
             }
@@ -149,10 +149,10 @@ impl Node {
         pages
     }
 
-    fn accused(&self) -> usize {
-        self.done.iter().filter(|(_, action)| matches!(action, Action::Misbehaved { .. })).count()
+    fn misbehaviour_count(&self) -> usize {
+        self.history.iter().filter(|(_, action)| matches!(action, Action::Misbehaved { .. })).count()
     }
 }
 
-/// The pack that node 1 gives.
-const GIVEN: u64 = 1_000;
+/// The pack that node 1 supplies.
+const AVAILABLE_PACK: u64 = 1_000;

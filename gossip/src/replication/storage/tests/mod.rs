@@ -1,4 +1,4 @@
-//! A depot beside another node's: what comes, what counts, what a restart says.
+//! Tests of transfers between replica stores, acknowledgement, and restarts.
 
 mod catalog_log;
 mod complete_packs;

@@ -1,4 +1,4 @@
-//! A server whose store has less than others keep for it: what it has not dropped stays, and comes back.
+//! A primary whose store has less than its replicas: snapshots that it has not pruned stay listed and are restored.
 
 use std::collections::BTreeSet;
 
@@ -10,78 +10,78 @@ fn ids(entries: &[Entry]) -> BTreeSet<SnapshotId> {
     entries.iter().map(|entry| entry.id).collect()
 }
 
-/// A server with three snapshots.
-fn server() -> (Node, Vec<(SnapshotId, Vec<u8>)>) {
-    let server = Node::new(1);
+/// A primary with three snapshots.
+fn primary() -> (Node, Vec<(SnapshotId, Vec<u8>)>) {
+    let primary = Node::new(1);
     let pushed =
-        (1..=3).map(|seed| noise(seed, 3 * GROUP)).map(|bytes| (server.push(&bytes), bytes)).collect();
-    (server, pushed)
+        (1..=3).map(|seed| noise(seed, 3 * GROUP)).map(|bytes| (primary.push(&bytes), bytes)).collect();
+    (primary, pushed)
 }
 
-/// It was installed anew, published its empty store, and everybody dropped what was durable.
+/// Regression: a reinstalled primary published its empty store, and every node dropped durable snapshots.
 #[test]
-fn a_server_with_an_empty_store_lists_what_others_keep_for_it_and_gets_it_back() {
-    let (server, pushed) = server();
-    let catalog = published(&server, None, None, &[]);
-    let anew = Node::knowing(1, &catalog);
-    let entries = anew.depot().entries(&service(SERVICE), term(1, 1), None, None).unwrap();
+fn primary_with_empty_store_lists_and_recovers_replicated_snapshots() {
+    let (primary, pushed) = primary();
+    let catalog = published(&primary, None, None, &[]);
+    let reinstalled = Node::with_catalog(1, &catalog);
+    let entries = reinstalled.replica().entries(&service(SERVICE), term(1, 1), None, None).unwrap();
     assert_eq!(ids(&entries), ids(&catalog.entries));
-    let lacking: Vec<Part> = anew.depot().lacking(&entries);
+    let lacking: Vec<Part> = reinstalled.replica().lacking(&entries);
     assert_eq!(lacking.len(), catalog.packs().len());
     for pack in catalog.packs() {
-        receive(server.depot(), anew.depot(), &pack.whole(), &pack).unwrap();
+        receive(primary.replica(), reinstalled.replica(), &pack.whole(), &pack).unwrap();
     }
-    assert_eq!(anew.depot().sync(&lacking).imported.len(), 3);
+    assert_eq!(reinstalled.replica().sync(&lacking).imported.len(), 3);
     for (id, bytes) in &pushed {
-        assert_eq!(anew.restored(*id), *bytes);
+        assert_eq!(reinstalled.restored(*id), *bytes);
     }
 }
 
-/// Another node had fetched the newest one only, went on from there, and its catalog replaced the first one's.
+/// Regression: a new primary had fetched only the newest snapshot, and its catalog replaced the complete one.
 #[test]
-fn who_goes_on_from_another_s_newest_snapshot_has_the_older_ones_kept_too() {
-    let (server, pushed) = server();
-    let catalog = published(&server, None, None, &[]);
-    let next = Node::knowing(2, &catalog);
+fn new_primary_keeps_ancestors_listed() {
+    let (primary, pushed) = primary();
+    let catalog = published(&primary, None, None, &[]);
+    let next = Node::with_catalog(2, &catalog);
     let newest = catalog.entries.iter().find(|entry| entry.id == pushed[2].0).unwrap();
     for pack in catalog.needed_by(newest).into_values() {
-        receive(server.depot(), next.depot(), &pack.whole(), &pack).unwrap();
-        next.depot().sync(&[pack.whole()]);
+        receive(primary.replica(), next.replica(), &pack.whole(), &pack).unwrap();
+        next.replica().sync(&[pack.whole()]);
     }
     next.push(&noise(4, 3 * GROUP));
     let newest = next.store.snapshots(Some(&service(SERVICE))).unwrap().pop().unwrap();
     assert_eq!(newest.term.node, next.me);
-    let entries = next.depot().entries(&service(SERVICE), newest.term, None, Some(&catalog)).unwrap();
+    let entries = next.replica().entries(&service(SERVICE), newest.term, None, Some(&catalog)).unwrap();
     assert_eq!(entries.len(), 4);
     assert!(ids(&entries).is_superset(&ids(&catalog.entries)));
 }
 
 #[test]
-fn what_a_rebase_has_dropped_does_not_come_back() {
-    let (server, _) = server();
-    let catalog = published(&server, None, None, &[]);
-    server.store.rebase(&service(SERVICE), None).unwrap();
-    let list = |server: &Node| {
-        let entries = server.depot().entries(&service(SERVICE), term(1, 1), None, Some(&catalog));
+fn rebased_snapshots_do_not_come_back() {
+    let (primary, _) = primary();
+    let catalog = published(&primary, None, None, &[]);
+    primary.store.rebase(&service(SERVICE), None).unwrap();
+    let list = |primary: &Node| {
+        let entries = primary.replica().entries(&service(SERVICE), term(1, 1), None, Some(&catalog));
         ids(&entries.unwrap())
     };
-    let left = list(&server);
+    let left = list(&primary);
     assert!(left.len() == 1 && left.is_disjoint(&ids(&catalog.entries)));
-    published(&server, Some(&catalog), None, &[]);
-    assert_eq!(list(&server.again()), left, "also not when nobody remembers having had it");
+    published(&primary, Some(&catalog), None, &[]);
+    assert_eq!(list(&primary.reopen()), left, "not even after a restart");
 }
 
-/// A second collection right after the first found the catalog of that one, and had back what it had dropped.
+/// Regression: a second GC right after the first found the older catalog and restored the pruned snapshots.
 #[test]
-fn what_is_dropped_before_any_catalog_listed_it_does_not_come_back_either() {
-    let (server, pushed) = server();
-    let list = |known| server.depot().entries(&service(SERVICE), term(1, 1), None, known).unwrap();
+fn snapshots_pruned_before_publication_do_not_come_back() {
+    let (primary, pushed) = primary();
+    let list = |known| primary.replica().entries(&service(SERVICE), term(1, 1), None, known).unwrap();
     let entries = list(None);
-    server.store.rebase(&service(SERVICE), None).unwrap();
-    // Only now is it published what there was before.
+    primary.store.rebase(&service(SERVICE), None).unwrap();
+    // The earlier state is published only now.
     let late = catalog(1, None, entries, &[]);
     assert!(late.entries.iter().any(|entry| entry.id == pushed[0].0));
-    server.depot().remember(&late).unwrap();
+    primary.replica().remember(&late).unwrap();
     assert_eq!(list(Some(&late)).len(), 1);
-    assert_eq!(server.store.snapshots(Some(&service(SERVICE))).unwrap().len(), 1);
+    assert_eq!(primary.store.snapshots(Some(&service(SERVICE))).unwrap().len(), 1);
 }

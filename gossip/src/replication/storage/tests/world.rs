@@ -1,4 +1,4 @@
-//! A server with snapshots, and nodes that take what it retains.
+//! Fixtures: nodes with real stores, and transfers between them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use sustain_store::disk::{Disk, RealDisk};
 use sustain_store::{
     DirectoryTarget, KeySource, NoProgress, PushLineage, PushRequest, RegionSource, Store, StoreOptions,
 };
+pub(super) use sustain_testkit::random::noise;
 use tempfile::TempDir;
 
 use crate::replication::logic::{Catalog, Entry, Pack, Part, PersistedState, Version};
@@ -43,13 +44,6 @@ impl RegionSource for Bytes<'_> {
     }
 }
 
-/// Bytes that don't compress, the same for the same seed.
-pub(super) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut noise = vec![0; bytes];
-    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
-    noise
-}
-
 pub(super) fn open_store(disk: &Arc<dyn Disk>, root: &Path, key: KeySource) -> Store {
     try_open_store(disk, root, key).unwrap()
 }
@@ -63,14 +57,14 @@ pub(super) fn try_open_store(
     Store::open(root, options)
 }
 
-/// A node: its store, and its depot while it is open.
+/// A node with its store and replica store.
 pub(super) struct Node {
     pub(super) me: NodeId,
-    pub(super) folder: TempDir,
+    pub(super) directory: TempDir,
     pub(super) key: KeySource,
     pub(super) store: Store,
-    pub(super) depot: Option<ReplicaStore>,
-    pub(super) kept: PersistedState,
+    pub(super) replica: Option<ReplicaStore>,
+    pub(super) persisted: PersistedState,
 }
 
 impl Node {
@@ -79,33 +73,34 @@ impl Node {
     }
 
     pub(super) fn with_key(number: u8, key: KeySource) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let store = open_store(&disk, &folder.path().join("store"), key.clone());
-        let (depot, kept) =
-            ReplicaStore::open(store.clone(), node(number), &folder.path().join("kept")).unwrap();
-        Self { me: node(number), folder, key, store, depot: Some(depot), kept }
+        let store = open_store(&disk, &directory.path().join("store"), key.clone());
+        let (replica, persisted) =
+            ReplicaStore::open(store.clone(), node(number), &directory.path().join("kept")).unwrap();
+        Self { me: node(number), directory, key, store, replica: Some(replica), persisted }
     }
 
-    /// A node that has heard of a catalog.
-    pub(super) fn knowing(number: u8, catalog: &Arc<Catalog>) -> Self {
+    /// A node that has stored `catalog`.
+    pub(super) fn with_catalog(number: u8, catalog: &Arc<Catalog>) -> Self {
         let node = Self::new(number);
-        node.depot().remember(catalog).unwrap();
+        node.replica().remember(catalog).unwrap();
         node
     }
 
-    pub(super) fn depot(&self) -> &ReplicaStore {
-        self.depot.as_ref().unwrap()
+    pub(super) fn replica(&self) -> &ReplicaStore {
+        self.replica.as_ref().unwrap()
     }
 
-    /// Closes it and opens it again.
-    pub(super) fn again(self) -> Self {
-        let Self { me, folder, key, store, depot, .. } = self;
-        drop((depot, store));
+    /// Closes and reopens the node.
+    pub(super) fn reopen(self) -> Self {
+        let Self { me, directory, key, store, replica, .. } = self;
+        drop((replica, store));
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let store = open_store(&disk, &folder.path().join("store"), key.clone());
-        let (depot, kept) = ReplicaStore::open(store.clone(), me, &folder.path().join("kept")).unwrap();
-        Self { me, folder, key, store, depot: Some(depot), kept }
+        let store = open_store(&disk, &directory.path().join("store"), key.clone());
+        let (replica, persisted) =
+            ReplicaStore::open(store.clone(), me, &directory.path().join("kept")).unwrap();
+        Self { me, directory, key, store, replica: Some(replica), persisted }
     }
 
     pub(super) fn push(&self, bytes: &[u8]) -> SnapshotId {
@@ -113,24 +108,24 @@ impl Node {
     }
 
     pub(super) fn restored(&self, id: SnapshotId) -> Vec<u8> {
-        let folder = tempfile::tempdir().unwrap();
-        self.store.restore(id, &DirectoryTarget::new(folder.path()), &NoProgress).unwrap();
-        std::fs::read(folder.path().join("ram")).unwrap()
+        let directory = tempfile::tempdir().unwrap();
+        self.store.restore(id, &DirectoryTarget::new(directory.path()), &NoProgress).unwrap();
+        std::fs::read(directory.path().join("ram")).unwrap()
     }
 
-    /// Where its store has a pack.
+    /// The path of a pack's file.
     pub(super) fn pack_file(&self, pack: &Pack) -> PathBuf {
         let name = pack.id.to_string();
-        self.folder.path().join("store/packs").join(&name[..2]).join(format!("{name}.pack"))
+        self.directory.path().join("store/packs").join(&name[..2]).join(format!("{name}.pack"))
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join("kept").join(name)
+        self.directory.path().join("kept").join(name)
     }
 
-    /// The parts that it said to be here when it was opened.
+    /// The parts that the replica store reported when it was opened.
     pub(super) fn parts(&self) -> BTreeSet<Part> {
-        self.kept.parts.iter().map(|(part, _)| *part).collect()
+        self.persisted.parts.iter().map(|(part, _)| *part).collect()
     }
 }
 
@@ -141,9 +136,9 @@ pub(super) fn push(store: &Store, name: &str, node: NodeId, bytes: &[u8]) -> Sna
     push.commit().unwrap().snapshot
 }
 
-/// A catalog of these entries, which follows one that is known.
+/// A catalog of `entries` that succeeds `known`.
 pub(super) fn catalog(
-    server: u8,
+    primary: u8,
     known: Option<&Catalog>,
     mut entries: Vec<Entry>,
     warm: &[NodeId],
@@ -159,9 +154,9 @@ pub(super) fn catalog(
     }
     Arc::new(Catalog {
         service: service(SERVICE),
-        version: Version { term: term(1, server), number: number + 99 },
+        version: Version { term: term(1, primary), number: number + 99 },
         inherits: None,
-        server: node(server),
+        server: node(primary),
         tolerance: 1,
         warm: warm.iter().copied().collect(),
         encoders: BTreeSet::new(),
@@ -173,31 +168,35 @@ pub(super) fn catalog(
     })
 }
 
-/// What a server's store retains, as the catalog that follows.
+/// Publishes the primary's snapshots as the catalog that succeeds `known`.
 pub(super) fn published(
-    server: &Node,
+    primary: &Node,
     known: Option<&Catalog>,
     cut: Option<Cut>,
     warm: &[NodeId],
 ) -> Arc<Catalog> {
     let entries =
-        server.depot().entries(&service(SERVICE), term(1, server.me.as_bytes()[0]), cut, known).unwrap();
-    let catalog = catalog(server.me.as_bytes()[0], known, entries, warm);
-    server.depot().remember(&catalog).unwrap();
+        primary.replica().entries(&service(SERVICE), term(1, primary.me.as_bytes()[0]), cut, known).unwrap();
+    let catalog = catalog(primary.me.as_bytes()[0], known, entries, warm);
+    primary.replica().remember(&catalog).unwrap();
     catalog
 }
 
-/// All bytes of a part as a depot gives them.
-pub(super) fn bytes_of(depot: &ReplicaStore, part: &Part, pack: &Pack) -> Result<Vec<u8>, ReplicaStoreError> {
+/// Reads a complete part.
+pub(super) fn bytes_of(
+    replica: &ReplicaStore,
+    part: &Part,
+    pack: &Pack,
+) -> Result<Vec<u8>, ReplicaStoreError> {
     let mut bytes = Vec::new();
-    depot.read(part, pack, 0..pack.part_bytes(part.which), &mut |more| {
+    replica.read(part, pack, 0..pack.part_bytes(part.which), &mut |more| {
         bytes.extend(more);
         true
     })?;
     Ok(bytes)
 }
 
-/// Has a depot receive a part, group by group from the last one on, without syncing it.
+/// Transfers a part group by group in reverse order, without syncing it.
 pub(super) fn receive(
     from: &ReplicaStore,
     to: &ReplicaStore,
@@ -214,7 +213,7 @@ pub(super) fn receive(
     Ok(())
 }
 
-/// Parts that a report says to be synced.
+/// The parts that a report lists as synced.
 pub(super) fn synced(report: &super::super::SyncReport) -> BTreeSet<Part> {
     report.parts.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(part, _)| *part).collect()
 }
