@@ -39,7 +39,7 @@ use crate::receive::import::{self, ImportError};
 use crate::receive::incoming;
 use crate::receive::pack::PackReceiver;
 use crate::receive::partial::{self, Later, Partial};
-use crate::state::catalog::quarantine::{self, BadPack};
+use crate::state::catalog::bad_packs::{self, BadPack};
 use crate::state::keys::key_files;
 use crate::sys::disk::Disk;
 use crate::sys::parallel::Pace;
@@ -686,12 +686,12 @@ impl Store {
     /// # Errors
     /// If the disk fails in a way that does not indicate damage to the pack.
     pub fn set_aside_if_damaged(&self, id: PackId) -> Result<bool, Fault> {
-        quarantine::set_aside_if_damaged(&self.parts.catalog, id)
+        bad_packs::set_aside_if_damaged(&self.parts.catalog, id)
     }
 
     /// Returns the packs that snapshots list and that are known to be missing or damaged.
     #[must_use]
     pub fn bad_packs(&self) -> Vec<BadPack> {
-        quarantine::bad_packs(&self.parts.catalog)
+        bad_packs::bad_packs(&self.parts.catalog)
     }
 }

@@ -20,10 +20,10 @@ use crate::fragments::record::with_check;
 use crate::fragments::scan::scan;
 use crate::gc::named_pins;
 use crate::state::journal;
-use crate::state::keys::{Keys, Ring, source};
+use crate::state::keys::{KeyRing, Keys, source};
 use crate::state::packs::file::{read_directory, read_ends};
 use crate::sys::disk::DiskFile;
-use crate::verify::scrub_log::{self, Checked};
+use crate::verify::scrub_log::{self, ScrubLog};
 
 /// The secret from which the key of [`SERVICE`] is derived. The corpus's packs are encrypted under that key.
 pub const SECRET: [u8; 32] = [7; 32];
@@ -78,7 +78,7 @@ impl DiskFile for InMemory<'_> {
 
 /// Parses a pack file: its header, trailer, directory and every block.
 pub fn pack(bytes: &[u8]) {
-    let mut ring = Ring::default();
+    let mut ring = KeyRing::default();
     if let Some((service, secrets)) = secrets() {
         ring.set(&service, Some(&secrets));
     }
@@ -95,14 +95,14 @@ pub fn directory(plain: &[u8]) {
     // Only the directory knows the total size of the blocks, so the input supplies it first.
     let Some((length, plain)) = plain.split_first_chunk::<4>() else { return };
     let offset = HEADER_BYTES as u64 + u64::from(u32::from_le_bytes(*length) % (1 << 27));
-    let (nonce, mut sealed) = ([0; NONCE_BYTES], plain.to_vec());
-    if key.seal().seal(nonce, &directory_context(offset, &key), &mut sealed).is_err() {
+    let (nonce, mut encrypted) = ([0; NONCE_BYTES], plain.to_vec());
+    if key.cipher().seal(nonce, &directory_context(offset, &key), &mut encrypted).is_err() {
         return;
     }
-    let trailer = Trailer { offset, directory_bytes: sealed.len(), key: key.id(), nonce };
-    let pack_bytes = offset + sealed.len() as u64 + TRAILER_BYTES as u64;
+    let trailer = Trailer { offset, directory_bytes: encrypted.len(), key: key.id(), nonce };
+    let pack_bytes = offset + encrypted.len() as u64 + TRAILER_BYTES as u64;
     let Ok(trailer) = Trailer::decode(&trailer.encode(), pack_bytes) else { return };
-    if let Ok(directory) = PackDirectory::open(key, &trailer, sealed) {
+    if let Ok(directory) = PackDirectory::open(key, &trailer, encrypted) {
         walk(&directory, &[]);
     }
 }
@@ -115,7 +115,7 @@ pub fn opened(pack: &[u8]) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
     let trailer = read_ends(Path::new("pack"), &file).ok()?;
     let start = usize::try_from(trailer.offset).ok()?;
     let mut plain = pack.get(start..start + trailer.directory_bytes)?.to_vec();
-    key.seal().open(trailer.nonce, &directory_context(trailer.offset, &key), &mut plain).ok()?;
+    key.cipher().open(trailer.nonce, &directory_context(trailer.offset, &key), &mut plain).ok()?;
     let length = u32::try_from(trailer.offset - HEADER_BYTES as u64).ok()?;
     let directory =
         PackDirectory::open(key, &trailer, pack[start..start + trailer.directory_bytes].to_vec()).ok()?;
@@ -123,7 +123,7 @@ pub fn opened(pack: &[u8]) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
     for (number, block) in (0_u32..).zip(directory.blocks()) {
         let start = block.offset as usize;
         let mut stored = pack.get(start..start + block.stored_bytes as usize)?.to_vec();
-        directory.open_block(number, &mut stored).ok()?;
+        directory.decrypt_block(number, &mut stored).ok()?;
         let encoding =
             [Encoding::Raw, Encoding::Zstd, Encoding::Delta].iter().position(|e| *e == block.encoding)?;
         let pages = directory.chunks_of(number).next().map_or(0, |chunk| directory.chunk(chunk).pages.bits());
@@ -147,7 +147,7 @@ fn walk(directory: &PackDirectory, file: &[u8]) {
         let mut data = Vec::new();
         if let Some(bytes) = file.get(start..start.saturating_add(stored)) {
             let mut bytes = bytes.to_vec();
-            if directory.open_block(number, &mut bytes).is_ok() {
+            if directory.decrypt_block(number, &mut bytes).is_ok() {
                 let _ = decoder.decode(block.encoding, &bytes, &[], block.plain_bytes as usize, &mut data);
             }
         }
@@ -184,16 +184,16 @@ pub fn block(bytes: &[u8]) {
     }
 }
 
-/// The contents of a pin file.
+/// Parses a pin file.
 pub fn pin(bytes: &[u8]) {
     named_pins::try_decode(bytes);
 }
 
 /// Parses the scrub log, and checks that it survives a round trip.
 pub fn checked(bytes: &[u8]) {
-    let Ok(read) = decode::<Checked>(scrub_log::FORMAT, bytes) else { return };
+    let Ok(read) = decode::<ScrubLog>(scrub_log::FORMAT, bytes) else { return };
     if let Ok(again) = encode(scrub_log::FORMAT, &read) {
-        assert!(decode::<Checked>(scrub_log::FORMAT, &again).is_ok_and(|twice| twice == read));
+        assert!(decode::<ScrubLog>(scrub_log::FORMAT, &again).is_ok_and(|twice| twice == read));
     }
 }
 

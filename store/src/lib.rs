@@ -80,7 +80,7 @@ pub use receive::groups::GroupReceiver;
 pub use receive::import::ImportError;
 pub use receive::pack::PackReceiver;
 pub use receive::partial::{Later, Partial};
-pub use state::catalog::quarantine::BadPack;
+pub use state::catalog::bad_packs::BadPack;
 pub use state::keys::source::{ClusterKeys, KeySource};
 pub use sys::disk;
 pub use sys::parallel::Pace;

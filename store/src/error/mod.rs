@@ -101,7 +101,7 @@ impl From<TooLong> for Fault {
     /// Unreachable in practice: blocks and directories are far smaller than the cipher's limit.
     fn from(_: TooLong) -> Self {
         let source = io::Error::from(io::ErrorKind::FileTooLarge);
-        Self::Disk { doing: "seal", path: PathBuf::from("a block"), source }
+        Self::Disk { doing: "encrypt", path: PathBuf::from("a block"), source }
     }
 }
 

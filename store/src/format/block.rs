@@ -134,7 +134,7 @@ impl Encoder {
         }
         let encoding = self.compress();
         let content = BlockContent::Chunks(&self.chunks);
-        seal(&self.key, content, encoding, &mut self.stored)?;
+        encrypt(&self.key, content, encoding, &mut self.stored)?;
         Ok(Some(NewBlock { content, encoding, stored: &self.stored }))
     }
 
@@ -147,17 +147,17 @@ impl Encoder {
 
     /// Encodes an index as a block.
     pub(crate) fn index(&mut self, root: IndexRoot, encoded: &[u8]) -> Result<NewBlock<'_>, TooLong> {
-        make_room(&mut self.stored, encoded.len());
+        make_space(&mut self.stored, encoded.len());
         let content = BlockContent::Index(root, encoded.len() as u32);
         let compressed = self.zstd.compress_to_buffer(encoded, &mut self.stored).ok();
         let encoding = keep_smaller(compressed, Encoding::Zstd, encoded, &mut self.stored);
-        seal(&self.key, content, encoding, &mut self.stored)?;
+        encrypt(&self.key, content, encoding, &mut self.stored)?;
         Ok(NewBlock { content, encoding, stored: &self.stored })
     }
 
     /// Compresses the data into `stored`, or copies it there if compression does not make it smaller.
     fn compress(&mut self) -> Encoding {
-        make_room(&mut self.stored, self.data.len());
+        make_space(&mut self.stored, self.data.len());
         let (encoding, compressed) = if self.prefix.is_empty() {
             (Encoding::Zstd, self.zstd.compress_to_buffer(&self.data, &mut self.stored).ok())
         } else {
@@ -188,7 +188,7 @@ fn is_plain(dictionary: &[u8]) -> bool {
 }
 
 /// Clears the buffer and reserves space for the ciphertext without zeroing it.
-fn make_room(stored: &mut Vec<u8>, bytes: usize) {
+fn make_space(stored: &mut Vec<u8>, bytes: usize) {
     stored.clear();
     stored.reserve(bytes + TAG_BYTES);
 }
@@ -214,14 +214,14 @@ fn keep_smaller(
 }
 
 /// Encrypts a block with its content description as associated data, so that it cannot pass for another block.
-fn seal(
+fn encrypt(
     key: &ServiceKey,
     content: BlockContent<'_>,
     encoding: Encoding,
     stored: &mut Vec<u8>,
 ) -> Result<(), TooLong> {
     let context = block_context(content, encoding);
-    let key = key.seal();
+    let key = key.cipher();
     key.seal(key.nonce(&context), &context, stored)
 }
 
@@ -298,7 +298,7 @@ mod tests {
     fn opened(block: &NewBlock<'_>) -> Vec<u8> {
         let context = block_context(block.content, block.encoding);
         let (mut stored, key) = (block.stored.to_vec(), ServiceKey::derive(&[3; 32]));
-        key.seal().open(key.seal().nonce(&context), &context, &mut stored).unwrap();
+        key.cipher().open(key.cipher().nonce(&context), &context, &mut stored).unwrap();
         stored
     }
 
@@ -335,7 +335,7 @@ mod tests {
 
     /// Unless told otherwise, zstd would parse such a page as a structured dictionary and reject it.
     #[test]
-    fn a_page_that_begins_like_a_dictionary_of_zstd_is_one_of_contents() {
+    fn a_page_with_the_zstd_dictionary_magic_is_raw_content() {
         let mut old = noise(1, CHUNK_BYTES);
         old[..4].copy_from_slice(&MAGIC_DICTIONARY.to_le_bytes());
         let mut new = old.clone();
@@ -353,7 +353,7 @@ mod tests {
 
     /// A reused compression context must still produce what the format specifies: a frame with a prefix.
     #[test]
-    fn a_dictionary_is_a_prefix_to_whoever_reads_it() {
+    fn a_dictionary_can_be_read_as_a_prefix() {
         let old = noise(1, CHUNK_BYTES);
         let mut encoder = encoder();
         for number in 2..5 {
@@ -371,7 +371,7 @@ mod tests {
 
     /// A random page with 100 changed bytes costs little more than those bytes.
     #[test]
-    fn a_dictionary_of_what_was_there_before_pays() {
+    fn the_previous_contents_as_dictionary_save_space() {
         let old = noise(1, CHUNK_BYTES);
         let mut encoder = encoder();
         for number in 0..BLOCK_CHUNKS_MAX as u8 {

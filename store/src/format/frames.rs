@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_torn_or_changed_is_none() {
+    fn a_torn_or_changed_frame_is_refused() {
         let (bytes, second) = journal();
         for end in second..bytes.len() {
             assert!(read_frame::<String>(SALT, second as u64, &bytes[second..end]).is_none(), "{end}");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn one_behind_a_damaged_one_is_found() {
+    fn a_frame_after_a_damaged_one_is_found() {
         let (mut bytes, second) = journal();
         assert!(!follows::<String>(SALT, second as u64, &bytes[second..]));
         bytes[HEADER_BYTES + 30] ^= 1;

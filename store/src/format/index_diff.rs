@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use sustain_proto::{ChunkId, Region, RegionIndex, SnapshotIndex, chunk_count};
 
 /// A base's complete index, without zeros and without positions outside its regions.
-pub(crate) fn whole_of_base(index: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
+pub(crate) fn complete_base(index: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
     overlay(index, &SnapshotIndex::default(), regions)
 }
 
@@ -111,12 +111,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_difference_laid_over_its_base_is_the_whole(
+        fn a_delta_over_its_base_gives_the_complete_index(
             (base, base_regions) in indexes(),
             (index, regions) in indexes(),
         ) {
-            let base = whole_of_base(&base, &base_regions);
-            let whole = whole_of_base(&index, &regions);
+            let base = complete_base(&base, &base_regions);
+            let whole = complete_base(&index, &regions);
             let delta = against(&base, &whole, &regions);
             prop_assert_eq!(&overlay(&base, &delta, &regions), &whole);
             prop_assert!(against(&whole, &whole, &regions).regions.is_empty());

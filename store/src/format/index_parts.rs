@@ -22,7 +22,7 @@ fn entries(index: &SnapshotIndex) -> usize {
 }
 
 /// Adds an older part's entries for the positions that the newer part does not mention.
-fn take_in(newer: &mut SnapshotIndex, older: &SnapshotIndex) {
+fn merge_older(newer: &mut SnapshotIndex, older: &SnapshotIndex) {
     for (name, chunks) in &older.regions {
         let newer = newer.regions.entry(name.clone()).or_default();
         *newer = chunks.overlaid_by(newer);
@@ -32,7 +32,7 @@ fn take_in(newer: &mut SnapshotIndex, older: &SnapshotIndex) {
 /// Merges parts, which are given oldest first.
 pub(crate) fn merged<'a>(parts: impl DoubleEndedIterator<Item = &'a SnapshotIndex>) -> SnapshotIndex {
     let mut all = SnapshotIndex::default();
-    parts.rev().for_each(|part| take_in(&mut all, part));
+    parts.rev().for_each(|part| merge_older(&mut all, part));
     all
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn extend(
             parts.push(last);
             break;
         }
-        take_in(&mut new, &last.index);
+        merge_older(&mut new, &last.index);
     }
     (parts, Some(new))
 }
@@ -75,14 +75,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_say_what_all_changes_together_say(changes in changes()) {
+        fn merged_parts_equal_all_changes(changes in changes()) {
             let mut parts = Vec::new();
             let mut all = SnapshotIndex::default();
             let (mut written, mut changed) = (0, 0);
             for change in &changes {
                 let change = index(change);
                 let mut newest = change.clone();
-                take_in(&mut newest, &all);
+                merge_older(&mut newest, &all);
                 all = newest;
                 changed += entries(&change);
                 let (mut kept, new) = extend(parts, change);

@@ -78,7 +78,7 @@ impl Trailer {
             Some(bytes)
                 if pack_bytes <= PACK_BYTES_MAX
                     && offset >= HEADER_BYTES as u64
-                    && bytes <= directory::SEALED_BYTES_MAX =>
+                    && bytes <= directory::ENCRYPTED_BYTES_MAX =>
             {
                 // The size is within the limit for packs, so it fits.
                 Ok(Self { offset, directory_bytes: bytes as usize, key, nonce })

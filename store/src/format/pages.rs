@@ -235,7 +235,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_taken_apart_is_put_together_again(
+        fn chunks_round_trip(
             plain in chunks(),
             old in prop::option::of(chunks()),
             before in chunks(),
@@ -266,7 +266,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bits_do_harm(bits: u32, bytes in 1..=CHUNK_BYTES, refers: bool, data in 0..CHUNK_BYTES, old in chunks()) {
+        fn arbitrary_page_maps_are_safe(bits: u32, bytes in 1..=CHUNK_BYTES, refers: bool, data in 0..CHUNK_BYTES, old in chunks()) {
             let map = PageMap::from_bits(bits);
             let checked = map.check(bytes, refers);
             let assembled = map.assemble(&vec![1; data], &old, &[], &mut vec![0; bytes]);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_stored() {
+    fn only_changed_pages_are_stored() {
         let (old, new) = (chunk(&[1, 2, 3, 0], CHUNK_BYTES), chunk(&[1, 7, 0, 8], CHUNK_BYTES));
         let map = PageMap::compare(&new, Some(&old), nowhere, &mut Vec::new());
         assert_eq!(map.bits(), 0b01_00_01_10);
@@ -295,7 +295,7 @@ mod tests {
 
     /// Regression test: a page that changed once was stored again whenever another page of its chunk changed.
     #[test]
-    fn what_the_position_had_before_is_not_stored_again() {
+    fn unchanged_pages_of_the_parent_are_not_stored_again() {
         let (base, before) = (chunk(&[1, 2, 3, 4], CHUNK_BYTES), chunk(&[1, 7, 3, 4], CHUNK_BYTES));
         let now = chunk(&[1, 7, 3, 8], CHUNK_BYTES);
         let mut found = Vec::new();

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_stays_and_older_ones_go() {
+    fn only_older_secrets_can_be_removed() {
         let mut secrets = three();
         secrets.remove_older(|secret| *secret != Secret([2; 32]));
         let all: Vec<_> = secrets.iter().cloned().collect();

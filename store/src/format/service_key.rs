@@ -14,7 +14,7 @@ pub struct ServiceKey(Arc<Derived>);
 struct Derived {
     id: KeyId,
     chunks: ChunkKey,
-    seal: SealKey,
+    cipher: SealKey,
 }
 
 impl ServiceKey {
@@ -22,7 +22,7 @@ impl ServiceKey {
     #[must_use]
     pub fn derive(secret: &[u8; 32]) -> Self {
         let chunks = ChunkKey::derive(secret);
-        Self(Arc::new(Derived { id: chunks.id(), chunks, seal: SealKey::derive(secret) }))
+        Self(Arc::new(Derived { id: chunks.id(), chunks, cipher: SealKey::derive(secret) }))
     }
 
     /// The public id.
@@ -37,8 +37,8 @@ impl ServiceKey {
         self.0.chunks.chunk_id(plain)
     }
 
-    pub(crate) fn seal(&self) -> &SealKey {
-        &self.0.seal
+    pub(crate) fn cipher(&self) -> &SealKey {
+        &self.0.cipher
     }
 }
 

@@ -6,8 +6,8 @@ use sustain_proto::{FragmentId, GroupHasher, GroupList, ServiceName};
 use super::error::FragmentError;
 use super::record::{Header, Key, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Salt, segment_header};
 use super::scan::Found;
-use super::table::{Current, Pending, Place, Shelf};
-use super::{Fragments, Inner, StoredSheet};
+use super::table::{Current, FragmentTable, Pending, Place};
+use super::{FragmentStore, Fragments, StoredSheet};
 use crate::error::{DiskContext, Fault};
 use crate::limits;
 use crate::sys::temporary::TemporaryFile;
@@ -94,43 +94,43 @@ pub(super) fn named(sheet: &StoredSheet, index: u8) -> Result<FragmentId, Fragme
     found.copied().ok_or(FragmentError::NoIndex { index, total: sheet.sheet.cut.total })
 }
 
-impl Inner {
+impl FragmentStore {
     /// Appends a record, unless it is already stored.
     pub(super) fn append(&self, record: &Record<'_>) -> Result<Appended, FragmentError> {
-        self.must_keep()?;
+        self.require_owner()?;
         let sheet = &record.sheet.sheet;
         let header = Header::of(sheet, record.index, &record.sheet.bytes, 0);
         let (service, key) = (sheet.service.clone(), header.key());
         let appended = Appended { service: service.clone(), key, fragment: header.fragment };
-        let mut shelves = self.shelves();
-        let count: usize = shelves.values().map(|shelf| shelf.records.len() + shelf.pending.len()).sum();
-        if !shelves.contains_key(&service) {
-            self.make_shelf(&service)?;
+        let mut tables = self.tables();
+        let count: usize = tables.values().map(|table| table.records.len() + table.pending.len()).sum();
+        if !tables.contains_key(&service) {
+            self.create_service_dir(&service)?;
         }
-        let shelf = shelves.entry(service.clone()).or_default();
-        if shelf.has(&key) {
+        let table = tables.entry(service.clone()).or_default();
+        if table.has(&key) {
             return Ok(appended);
         }
         if count >= limits::FRAGMENTS_MAX {
             return Err(FragmentError::TooMany);
         }
-        self.make_room(&service, shelf)?;
-        let place = self.write(&service, shelf, header, record)?;
-        shelf.pending.insert(key, Pending { place, from_part: record.from_part });
+        self.make_space(&service, table)?;
+        let place = self.write(&service, table, header, record)?;
+        table.pending.insert(key, Pending { place, from_part: record.from_part });
         Ok(appended)
     }
 
     /// Creates a service's directory durably.
-    pub(super) fn make_shelf(&self, service: &ServiceName) -> Result<(), Fault> {
-        let (disk, folder) = (self.catalog.disk.as_ref(), self.catalog.layout.fragments_of(service));
-        disk.create_folder(&folder).during("create", &folder)?;
+    pub(super) fn create_service_dir(&self, service: &ServiceName) -> Result<(), Fault> {
+        let (disk, dir) = (self.catalog.disk.as_ref(), self.catalog.layout.fragments_of(service));
+        disk.create_folder(&dir).during("create", &dir)?;
         let parent = self.catalog.layout.fragments();
         disk.sync_folder(&parent).during("sync", &parent)
     }
 
     /// Starts a new segment, unless the current one has space.
-    fn make_room(&self, service: &ServiceName, shelf: &mut Shelf) -> Result<(), Fault> {
-        if shelf.current.as_ref().is_some_and(|current| current.end < limits::SEGMENT_BYTES) {
+    fn make_space(&self, service: &ServiceName, table: &mut FragmentTable) -> Result<(), Fault> {
+        if table.current.as_ref().is_some_and(|current| current.end < limits::SEGMENT_BYTES) {
             return Ok(());
         }
         let mut salt = [0; 16];
@@ -140,28 +140,28 @@ impl Inner {
         // The header is written before the rename, because a segment without one would be unreadable.
         let header = segment_header(salt);
         let temporary = TemporaryFile::write(&self.catalog.disk, &self.catalog.layout, "segment", &header)?;
-        let number = shelf.next_number();
+        let number = table.next_number();
         let file = temporary.share();
         temporary.rename(&self.catalog.layout.segment(service, number))?;
         let end = SEGMENT_HEADER_BYTES as u64;
         let next = Current { number, file, salt, end, synced: end, marked: true };
-        shelf.full.extend(shelf.current.replace(next));
-        shelf.segments.insert(number, 0);
-        shelf.new_names = true;
+        table.full.extend(table.current.replace(next));
+        table.segments.insert(number, 0);
+        table.new_names = true;
         Ok(())
     }
 
     fn write(
         &self,
         service: &ServiceName,
-        shelf: &mut Shelf,
+        table: &mut FragmentTable,
         header: Header,
         record: &Record<'_>,
     ) -> Result<Place, FragmentError> {
-        let Some(current) = &mut shelf.current else { return Err(FragmentError::ReadOnly) };
+        let Some(current) = &mut table.current else { return Err(FragmentError::ReadOnly) };
         let path = self.catalog.layout.segment(service, current.number);
         let (header, at) = (Header { synced: current.synced, ..header }, current.end);
-        let found = Found { place: at, header, state: super::record::State::Here };
+        let found = Found { place: at, header, state: super::record::State::Present };
         let file = current.file.clone();
         let outcome = write_record(current.salt, &found, record, &mut |at, bytes| {
             file.write_at(at, bytes).during("write", &path)
@@ -169,13 +169,13 @@ impl Inner {
         if let Err(error) = outcome {
             // Discard the partial record. If that fails, stop appending to this segment.
             if current.file.set_bytes(at).is_err() {
-                shelf.current = None;
+                table.current = None;
             }
             return Err(error.into());
         }
         (current.end, current.marked) = (found.end(), false);
         let number = current.number;
-        *shelf.segments.entry(number).or_default() += 1;
+        *table.segments.entry(number).or_default() += 1;
         Ok(Place::of(number, &found))
     }
 
@@ -245,7 +245,7 @@ pub(crate) fn example(
     hasher.update(fragment);
     let list = hasher.finish();
     let header = Header::of(&sheet.sheet, Some(index), &sheet.bytes, place);
-    let found = Found { place, header, state: super::record::State::Here };
+    let found = Found { place, header, state: super::record::State::Present };
     let read = |offset: u64, buf: &mut [u8]| {
         let start = fragment.len().min(offset as usize);
         let end = fragment.len().min(start + buf.len());

@@ -11,32 +11,32 @@ use sustain_proto::{FragmentId, GroupHasher, GroupList, PackRef, Sheet};
 use super::append::{Appended, Record};
 use super::error::FragmentError;
 use super::incoming::FragmentReceiver;
-use super::sources::{Gather, Scratch};
+use super::sources::{Scratch, Sources};
 use super::{Fragments, StoredSheet};
 use crate::error::DiskContext;
 use crate::receive::group_file::Received;
 use crate::receive::pack::{PackReceiver, SyncedPack, receive_pack};
-use crate::sys::parallel::all_at_once;
+use crate::sys::parallel::concurrently;
 use crate::sys::temporary::{TemporaryFile, new_name};
 
 /// Builds a pack from its fragments. Dropping it early keeps the fragment data received so far.
 pub struct PackBuilder {
-    gather: Gather,
+    sources: Sources,
     /// The receiver is `None` once the pack is finished.
-    done: Mutex<Done<Option<PackReceiver>>>,
+    done: Mutex<Decoding<Option<PackReceiver>>>,
 }
 
 /// Builds a fragment from other fragments. Dropping it early keeps the fragment data received so far.
 pub struct FragmentBuilder {
-    gather: Gather,
+    sources: Sources,
     stored: StoredSheet,
     index: u8,
     id: FragmentId,
-    done: Mutex<Done<(TemporaryFile, GroupHasher)>>,
+    done: Mutex<Decoding<(TemporaryFile, GroupHasher)>>,
 }
 
 /// Decoding progress: the next extent and the output so far.
-struct Done<T> {
+struct Decoding<T> {
     extent: u64,
     scratch: Scratch,
     out: T,
@@ -44,12 +44,12 @@ struct Done<T> {
 
 /// Writes a group of a fragment, and decodes whatever has become decodable.
 fn take<T>(
-    gather: &Gather,
-    done: &Mutex<Done<T>>,
+    sources: &Sources,
+    done: &Mutex<Decoding<T>>,
     (index, group, bytes): (u8, usize, &[u8]),
-    decode: impl FnOnce(&mut Done<T>) -> Result<(), FragmentError>,
+    decode: impl FnOnce(&mut Decoding<T>) -> Result<(), FragmentError>,
 ) -> Result<Received, FragmentError> {
-    let outcome = gather.write(index, group, bytes)?;
+    let outcome = sources.write(index, group, bytes)?;
     if outcome == Received::New {
         // If another thread is decoding, that thread or the next caller picks this group up.
         if let Some(mut done) = done.try_lock() {
@@ -61,7 +61,7 @@ fn take<T>(
 
 impl fmt::Debug for PackBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PackBuilder").field("pack", &self.gather.sheet.pack.id).finish_non_exhaustive()
+        f.debug_struct("PackBuilder").field("pack", &self.sources.sheet.pack.id).finish_non_exhaustive()
     }
 }
 
@@ -77,11 +77,11 @@ impl Fragments {
     /// # Errors
     /// If the fragment manifest is inconsistent, or the disk fails.
     pub fn build_pack(&self, sheet: &Sheet) -> Result<PackBuilder, FragmentError> {
-        let gather = Gather::new(&self.0, sheet)?;
-        self.add_held(&gather);
+        let sources = Sources::new(&self.0, sheet)?;
+        self.add_held(&sources);
         let out = receive_pack(&self.0.catalog, sheet.pack.id, sheet.pack.bytes)?;
-        let done = Done { extent: 0, scratch: Scratch::default(), out: Some(out) };
-        Ok(PackBuilder { gather, done: Mutex::new(done) })
+        let done = Decoding { extent: 0, scratch: Scratch::default(), out: Some(out) };
+        Ok(PackBuilder { sources, done: Mutex::new(done) })
     }
 
     /// Starts to build a fragment. Locally held fragments are used automatically, and the caller adds the rest.
@@ -90,21 +90,21 @@ impl Fragments {
     /// If the fragment manifest does not list the fragment, or the disk fails.
     pub fn build_fragment(&self, sheet: StoredSheet, index: u8) -> Result<FragmentBuilder, FragmentError> {
         let id = super::append::named(&sheet, index)?;
-        let gather = Gather::new(&self.0, &sheet.sheet)?;
-        self.add_held(&gather);
+        let sources = Sources::new(&self.0, &sheet.sheet)?;
+        self.add_held(&sources);
         let catalog = &self.0.catalog;
         let path = catalog.layout.temporaries().join(new_name("fragment")?);
         let out = (TemporaryFile::create(&catalog.disk, path)?, GroupHasher::default());
-        let done = Mutex::new(Done { extent: 0, scratch: Scratch::default(), out });
-        Ok(FragmentBuilder { gather, stored: sheet, index, id, done })
+        let done = Mutex::new(Decoding { extent: 0, scratch: Scratch::default(), out });
+        Ok(FragmentBuilder { sources, stored: sheet, index, id, done })
     }
 
-    fn add_held(&self, gather: &Gather) {
-        let Sheet { service, pack, cut, .. } = &gather.sheet;
+    fn add_held(&self, sources: &Sources) {
+        let Sheet { service, pack, cut, .. } = &sources.sheet;
         for held in self.of_pack(service, &pack.id).iter().filter(|held| held.cut == *cut) {
             if let Some(index) = held.index {
                 // An unreadable fragment is skipped.
-                let _ = gather.add_held(index);
+                let _ = sources.add_held(index);
             }
         }
     }
@@ -121,7 +121,7 @@ impl PackBuilder {
         if self.has_ended() {
             return Ok(vec![true; list.count()]);
         }
-        self.gather.add_coming(index, list)
+        self.sources.add_incoming(index, list)
     }
 
     /// Whether the pack is finished, so that no more input is needed.
@@ -134,7 +134,7 @@ impl PackBuilder {
     /// # Errors
     /// If the fragment manifest lists a different fragment.
     pub fn add_received(&self, receiver: &FragmentReceiver) -> Result<(), FragmentError> {
-        self.gather.add_received(receiver)
+        self.sources.add_received(receiver)
     }
 
     /// Verifies and writes a group of an added fragment, and decodes whatever has become decodable. Groups may come
@@ -143,7 +143,7 @@ impl PackBuilder {
     /// # Errors
     /// If the fragment was not added, or the disk is full or fails.
     pub fn write(&self, index: u8, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
-        match take(&self.gather, &self.done, (index, group, bytes), |done| self.decode(done)) {
+        match take(&self.sources, &self.done, (index, group, bytes), |done| self.decode(done)) {
             Err(FragmentError::NoIndex { .. }) if self.has_ended() => Ok(Received::Known),
             outcome => outcome,
         }
@@ -162,17 +162,17 @@ impl PackBuilder {
     pub fn is_whole(&self) -> Result<bool, FragmentError> {
         let mut done = self.done.lock();
         self.decode(&mut done)?;
-        Ok(done.extent == self.gather.extents())
+        Ok(done.extent == self.sources.extents())
     }
 
-    fn decode(&self, done: &mut Done<Option<PackReceiver>>) -> Result<(), FragmentError> {
-        let shards: Vec<u8> = (0..self.gather.sheet.cut.needed).collect();
+    fn decode(&self, done: &mut Decoding<Option<PackReceiver>>) -> Result<(), FragmentError> {
+        let shards: Vec<u8> = (0..self.sources.sheet.cut.needed).collect();
         let Some(out) = &mut done.out else { return Ok(()) };
-        while done.extent < self.gather.extents() {
-            if !self.gather.make(done.extent, &shards, &mut done.scratch)? {
+        while done.extent < self.sources.extents() {
+            if !self.sources.make(done.extent, &shards, &mut done.scratch)? {
                 break;
             }
-            let bytes = self.gather.extent_bytes(done.extent) as usize;
+            let bytes = self.sources.extent_bytes(done.extent) as usize;
             out.write(&done.scratch.made[..bytes])?;
             done.extent += 1;
         }
@@ -194,7 +194,7 @@ impl PackBuilder {
     /// If the disk is full or fails, so that none of them can be stored.
     pub fn finish_all(builders: &[&Self]) -> Result<Vec<Result<PackRef, FragmentError>>, FragmentError> {
         let slots: Vec<_> = builders.iter().map(|builder| (*builder, OnceLock::new())).collect();
-        let Ok(()) = all_at_once(&slots, |(builder, slot)| {
+        let Ok(()) = concurrently(&slots, |(builder, slot)| {
             // Each slot is set only here.
             let _ = slot.set(builder.sync());
             Ok::<_, Infallible>(())
@@ -209,15 +209,15 @@ impl PackBuilder {
             }));
         }
         let (builders, packs): (Vec<&Self>, Vec<SyncedPack>) = synced.into_iter().unzip();
-        SyncedPack::name_all(&packs)?;
-        builders.iter().for_each(|builder| builder.gather.remove_parts());
+        SyncedPack::commit_all(&packs)?;
+        builders.iter().for_each(|builder| builder.sources.remove_parts());
         Ok(outcomes)
     }
 
     /// Verifies the pack against its id and syncs it.
     fn sync(&self) -> Result<SyncedPack, FragmentError> {
         if !self.is_whole()? {
-            let extents = self.gather.extents() - self.done.lock().extent;
+            let extents = self.sources.extents() - self.done.lock().extent;
             return Err(FragmentError::Incomplete { groups: extents as usize });
         }
         let Some(receiver) = self.done.lock().out.take() else {
@@ -226,7 +226,7 @@ impl PackBuilder {
         let outcome = receiver.sync();
         if outcome.as_ref().is_err_and(|error| error.kind() == crate::error::ErrorKind::Corrupt) {
             // The fragments do not decode to this pack, and a retry with them would fail again.
-            self.gather.remove_parts();
+            self.sources.remove_parts();
         }
         Ok(outcome?)
     }
@@ -238,7 +238,7 @@ impl FragmentBuilder {
     /// # Errors
     /// As for that method.
     pub fn add(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
-        self.gather.add_coming(index, list)
+        self.sources.add_incoming(index, list)
     }
 
     /// See [`PackBuilder::add_received`].
@@ -246,7 +246,7 @@ impl FragmentBuilder {
     /// # Errors
     /// As for that method.
     pub fn add_received(&self, receiver: &FragmentReceiver) -> Result<(), FragmentError> {
-        self.gather.add_received(receiver)
+        self.sources.add_received(receiver)
     }
 
     /// See [`PackBuilder::write`].
@@ -254,7 +254,7 @@ impl FragmentBuilder {
     /// # Errors
     /// As for that method.
     pub fn write(&self, index: u8, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
-        take(&self.gather, &self.done, (index, group, bytes), |done| self.decode(done))
+        take(&self.sources, &self.done, (index, group, bytes), |done| self.decode(done))
     }
 
     /// See [`PackBuilder::is_whole`].
@@ -264,13 +264,13 @@ impl FragmentBuilder {
     pub fn is_whole(&self) -> Result<bool, FragmentError> {
         let mut done = self.done.lock();
         self.decode(&mut done)?;
-        Ok(done.extent == self.gather.extents())
+        Ok(done.extent == self.sources.extents())
     }
 
-    fn decode(&self, done: &mut Done<(TemporaryFile, GroupHasher)>) -> Result<(), FragmentError> {
-        let cut = &self.gather.sheet.cut;
-        while done.extent < self.gather.extents() {
-            if !self.gather.make(done.extent, &[self.index], &mut done.scratch)? {
+    fn decode(&self, done: &mut Decoding<(TemporaryFile, GroupHasher)>) -> Result<(), FragmentError> {
+        let cut = &self.sources.sheet.cut;
+        while done.extent < self.sources.extents() {
+            if !self.sources.make(done.extent, &[self.index], &mut done.scratch)? {
                 break;
             }
             let (file, hasher) = &mut done.out;
@@ -288,23 +288,23 @@ impl FragmentBuilder {
     /// If data is missing, the result does not match the fragment manifest, or the disk is full or fails.
     pub fn finish(self) -> Result<Appended, FragmentError> {
         if !self.is_whole()? {
-            let extents = self.gather.extents() - self.done.lock().extent;
+            let extents = self.sources.extents() - self.done.lock().extent;
             return Err(FragmentError::Incomplete { groups: extents as usize });
         }
-        let Self { gather, stored, index, id, done } = self;
+        let Self { sources, stored, index, id, done } = self;
         let (file, hasher) = done.into_inner().out;
         let list = hasher.finish();
         if list.root() != id.as_bytes() {
-            gather.remove_parts();
-            return Err(FragmentError::Contradiction { pack: gather.sheet.pack.id });
+            sources.remove_parts();
+            return Err(FragmentError::Contradiction { pack: sources.sheet.pack.id });
         }
         let read = |offset: u64, buf: &mut [u8]| {
             file.file().read_at(offset, buf).map_err(|error| crate::error::Fault::reading(file.path(), error))
         };
         let (index, list) = (Some(index), Some(&list));
         let record = Record { sheet: &stored, index, list, read: &read, from_part: false };
-        let appended = gather.inner.append(&record)?;
-        gather.remove_parts();
+        let appended = sources.inner.append(&record)?;
+        sources.remove_parts();
         Ok(appended)
     }
 }

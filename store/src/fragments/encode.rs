@@ -10,7 +10,7 @@ use crate::format::coding::{Codes, CodingError, Recipe};
 use crate::limits;
 use crate::read::query::{PackReader, read_pack};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::quarantine::set_aside_if_damaged;
+use crate::state::catalog::bad_packs::set_aside_if_damaged;
 use crate::sys::parallel::{Pace, for_each_batch};
 
 /// Receives the next bytes of the fragment with the given number as they are encoded.

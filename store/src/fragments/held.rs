@@ -9,8 +9,8 @@ use super::error::FragmentError;
 use super::reader::{FragmentReader, check_all, read_sheet};
 use super::record::{Header, Key, RECORD_HEADER_BYTES, State};
 use super::recovery::write_state;
-use super::table::{Place, Shelf};
-use super::{Fragments, Inner};
+use super::table::{FragmentTable, Place};
+use super::{FragmentStore, Fragments};
 use crate::error::{BadFile, Fault};
 
 /// A held fragment, or a standalone fragment manifest.
@@ -47,37 +47,37 @@ fn describe((key, place): (&Key, &Place)) -> HeldFragment {
 }
 
 /// The records of a pack.
-fn of_pack<'a>(shelf: &'a Shelf, pack: &PackId) -> impl Iterator<Item = (&'a Key, &'a Place)> {
+fn of_pack<'a>(table: &'a FragmentTable, pack: &PackId) -> impl Iterator<Item = (&'a Key, &'a Place)> {
     let pack = *pack;
     let first = Key { pack, cut: Cut { needed: 0, total: 0, extent_bytes: 0 }, index: None };
-    shelf.records.range(first..).take_while(move |(key, _)| key.pack == pack)
+    table.records.range(first..).take_while(move |(key, _)| key.pack == pack)
 }
 
 impl Fragments {
     /// Lists the held fragments of a service, ordered by pack.
     #[must_use]
     pub fn held(&self, service: &ServiceName) -> Vec<HeldFragment> {
-        let shelves = self.0.shelves();
-        shelves.get(service).into_iter().flat_map(|shelf| shelf.records.iter()).map(describe).collect()
+        let tables = self.0.tables();
+        tables.get(service).into_iter().flat_map(|table| table.records.iter()).map(describe).collect()
     }
 
     /// Lists the held fragments of a pack.
     #[must_use]
     pub fn of_pack(&self, service: &ServiceName, pack: &PackId) -> Vec<HeldFragment> {
-        let shelves = self.0.shelves();
-        shelves.get(service).into_iter().flat_map(|shelf| of_pack(shelf, pack)).map(describe).collect()
+        let tables = self.0.tables();
+        tables.get(service).into_iter().flat_map(|table| of_pack(table, pack)).map(describe).collect()
     }
 
     /// Reports the space used by each service.
     #[must_use]
     pub fn usage(&self) -> BTreeMap<ServiceName, FragmentUsage> {
         let bytes = |(key, place): (&Key, &Place)| place.header(key).record_bytes();
-        let usage = |shelf: &Shelf| FragmentUsage {
-            fragments: shelf.records.keys().filter(|key| key.index.is_some()).count(),
-            bytes: shelf.records.iter().map(bytes).sum(),
-            aside: shelf.aside.len(),
+        let usage = |table: &FragmentTable| FragmentUsage {
+            fragments: table.records.keys().filter(|key| key.index.is_some()).count(),
+            bytes: table.records.iter().map(bytes).sum(),
+            aside: table.aside.len(),
         };
-        self.0.shelves().iter().map(|(service, shelf)| (service.clone(), usage(shelf))).collect()
+        self.0.tables().iter().map(|(service, table)| (service.clone(), usage(table))).collect()
     }
 
     /// The damaged files found when the fragments were opened.
@@ -91,9 +91,9 @@ impl Fragments {
     /// # Errors
     /// If the fragment is absent or damaged, or the disk fails.
     pub fn open(&self, id: &FragmentId) -> Result<FragmentReader, FragmentError> {
-        let found = self.0.shelves().iter().find_map(|(service, shelf)| {
-            let key = shelf.names.get(id)?;
-            Some((service.clone(), *key, *shelf.records.get(key)?))
+        let found = self.0.tables().iter().find_map(|(service, table)| {
+            let key = table.names.get(id)?;
+            Some((service.clone(), *key, *table.records.get(key)?))
         });
         let (service, key, place) = found.ok_or(FragmentError::NotFound { id: *id })?;
         FragmentReader::open(&self.0, &service, (key, place))
@@ -105,8 +105,8 @@ impl Fragments {
     /// If every stored copy is damaged, or the disk fails.
     pub fn sheet(&self, service: &ServiceName, pack: &PackId) -> Result<Option<Vec<u8>>, FragmentError> {
         let places: Vec<(Key, Place)> = {
-            let shelves = self.0.shelves();
-            let found = shelves.get(service).into_iter().flat_map(|shelf| of_pack(shelf, pack));
+            let tables = self.0.tables();
+            let found = tables.get(service).into_iter().flat_map(|table| of_pack(table, pack));
             found.map(|(key, place)| (*key, *place)).collect()
         };
         let mut outcome = Ok(None);
@@ -124,18 +124,18 @@ impl Fragments {
     }
 }
 
-impl Inner {
+impl FragmentStore {
     fn read_sheet(&self, service: &ServiceName, record: (Key, Place)) -> Result<Vec<u8>, FragmentError> {
         let (key, place) = record;
         let path = self.catalog.layout.segment(service, place.segment);
         let file = self.catalog.disk.open(&path, false).map_err(|error| Fault::reading(&path, error));
         let sheet = file.and_then(|file| read_sheet(&path, file.as_ref(), &place.header(&key), place.at));
-        sheet.map_err(|fault| self.doubt(service, record, fault))
+        sheet.map_err(|fault| self.classify_failure(service, record, fault))
     }
 
     /// Classifies a failed read of a record. A record that was dropped concurrently is reported as not found, and a
     /// damaged one is quarantined.
-    pub(crate) fn doubt(
+    pub(crate) fn classify_failure(
         &self,
         service: &ServiceName,
         (key, place): (Key, Place),
@@ -146,9 +146,9 @@ impl Inner {
         if !fault.is_unreadable() || self.check(service, &key, &place).is_ok() {
             return fault.into();
         }
-        let mut shelves = self.shelves();
-        let shelf = shelves.get_mut(service);
-        let Some(shelf) = shelf.filter(|shelf| shelf.records.get(&key) == Some(&place)) else {
+        let mut tables = self.tables();
+        let table = tables.get_mut(service);
+        let Some(table) = table.filter(|table| table.records.get(&key) == Some(&place)) else {
             return FragmentError::NotFound { id };
         };
         if self.lock.is_none() {
@@ -158,14 +158,14 @@ impl Inner {
                 FragmentError::Damaged { id }
             };
         }
-        shelf.hide(&key);
-        shelf.aside.push((key, place));
-        drop(shelves);
+        table.hide(&key);
+        table.aside.push((key, place));
+        drop(tables);
         tracing::warn!(fragment = %id, pack = %place.pack.id, %fault, "quarantined a damaged fragment");
         let path = self.catalog.layout.segment(service, place.segment);
         // If the mark cannot be written, the damage is detected again later.
         let noted = self.catalog.disk.open(&path, true).map_err(|error| Fault::reading(&path, error));
-        let noted = noted.and_then(|file| write_state(&path, file.as_ref(), place.at, State::Aside));
+        let noted = noted.and_then(|file| write_state(&path, file.as_ref(), place.at, State::Quarantined));
         if let Err(error) = noted {
             tracing::debug!(%error, "cannot mark a fragment as damaged");
         }
@@ -181,7 +181,7 @@ impl Inner {
 
     /// Whether a record that appeared damaged is still held, as opposed to having been dropped concurrently.
     pub(crate) fn is_held(&self, service: &ServiceName, (key, place): &(Key, Place)) -> bool {
-        let known = self.shelves().get(service).is_some_and(|shelf| shelf.records.get(key) == Some(place));
+        let known = self.tables().get(service).is_some_and(|table| table.records.get(key) == Some(place));
         known && (self.lock.is_some() || !self.is_dropped(service, place))
     }
 

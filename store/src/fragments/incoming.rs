@@ -9,14 +9,14 @@ use sustain_proto::{FragmentId, GroupList, ServiceName};
 
 use super::append::{Appended, Record, named};
 use super::error::FragmentError;
-use super::{Fragments, Inner, StoredSheet};
+use super::{FragmentStore, Fragments, StoredSheet};
 use crate::error::DiskContext;
 use crate::limits;
 use crate::receive::group_file::{GroupFile, Received, open_or_create};
 
 /// A claimed file with the received groups of a fragment. Dropping it releases the claim and keeps the file.
 pub(super) struct Part {
-    inner: Arc<Inner>,
+    inner: Arc<FragmentStore>,
     service: ServiceName,
     id: FragmentId,
     pub(super) groups: GroupFile,
@@ -24,8 +24,8 @@ pub(super) struct Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        if let Some(shelf) = self.inner.shelves().get_mut(&self.service) {
-            shelf.receiving.remove(&self.id);
+        if let Some(table) = self.inner.tables().get_mut(&self.service) {
+            table.receiving.remove(&self.id);
         }
     }
 }
@@ -33,20 +33,20 @@ impl Drop for Part {
 impl Part {
     /// Claims a fragment and opens its file, with any groups received earlier.
     pub(super) fn open(
-        inner: &Arc<Inner>,
+        inner: &Arc<FragmentStore>,
         service: &ServiceName,
         id: FragmentId,
         list: GroupList,
     ) -> Result<Self, FragmentError> {
-        inner.must_keep()?;
+        inner.require_owner()?;
         inner.claim(service, id)?;
         let path = inner.catalog.layout.fragment_part(service, &id);
         let file = open_or_create(inner.catalog.disk.as_ref(), &path);
         match file.and_then(|file| GroupFile::resume(path, file, list)) {
             Ok((groups, _)) => Ok(Self { inner: inner.clone(), service: service.clone(), id, groups }),
             Err(fault) => {
-                if let Some(shelf) = inner.shelves().get_mut(service) {
-                    shelf.receiving.remove(&id);
+                if let Some(table) = inner.tables().get_mut(service) {
+                    table.receiving.remove(&id);
                 }
                 Err(fault.into())
             }
@@ -61,8 +61,8 @@ impl Part {
     pub(super) fn remove(&self) {
         // After a failure, a later sweep removes the file.
         if self.inner.catalog.disk.remove(self.groups.path()).is_ok() {
-            if let Some(shelf) = self.inner.shelves().get_mut(&self.service) {
-                shelf.parts.remove(&self.id);
+            if let Some(table) = self.inner.tables().get_mut(&self.service) {
+                table.parts.remove(&self.id);
             }
         }
     }
@@ -175,23 +175,22 @@ impl FragmentReceiver {
     }
 }
 
-impl Inner {
+impl FragmentStore {
     /// Claims the exclusive right to receive a fragment.
     fn claim(&self, service: &ServiceName, id: FragmentId) -> Result<(), FragmentError> {
-        let mut shelves = self.shelves();
-        if !shelves.contains_key(service) {
-            self.make_shelf(service)?;
+        let mut tables = self.tables();
+        if !tables.contains_key(service) {
+            self.create_service_dir(service)?;
         }
-        let folder = self.catalog.layout.fragment_parts(service);
-        self.catalog.disk.create_folder(&folder).during("create", &folder)?;
-        let shelf = shelves.entry(service.clone()).or_default();
-        if !shelf.receiving.insert(id) {
+        let dir = self.catalog.layout.fragment_parts(service);
+        self.catalog.disk.create_folder(&dir).during("create", &dir)?;
+        let table = tables.entry(service.clone()).or_default();
+        if !table.receiving.insert(id) {
             return Err(FragmentError::Receiving { id });
         }
-        shelf.parts.insert(id);
-        let many =
-            shelves.values().map(|shelf| shelf.parts.len()).sum::<usize>() > limits::FRAGMENT_PARTS_MAX;
-        drop(shelves);
+        table.parts.insert(id);
+        let many = tables.values().map(|table| table.parts.len()).sum::<usize>() > limits::FRAGMENT_PARTS_MAX;
+        drop(tables);
         if many {
             self.remove_parts();
         }
@@ -200,11 +199,11 @@ impl Inner {
 
     /// Removes partly received fragments that are neither claimed nor waiting for a sync.
     pub(super) fn remove_parts(&self) {
-        for (service, shelf) in self.shelves().iter_mut() {
+        for (service, table) in self.tables().iter_mut() {
             let pending: BTreeSet<FragmentId> =
-                shelf.pending.values().map(|pending| pending.place.fragment).collect();
-            let receiving = &shelf.receiving;
-            shelf.parts.retain(|id| {
+                table.pending.values().map(|pending| pending.place.fragment).collect();
+            let receiving = &table.receiving;
+            table.parts.retain(|id| {
                 let path = self.catalog.layout.fragment_part(service, id);
                 receiving.contains(id) || pending.contains(id) || self.catalog.disk.remove(&path).is_err()
             });

@@ -10,8 +10,8 @@ use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId};
 use super::error::FragmentError;
 use super::open::{bad_file, list};
 use super::sweep::FragmentsFreed;
-use super::table::{KeptManifest, Shelf};
-use super::{Fragments, Inner};
+use super::table::{FragmentTable, KeptManifest};
+use super::{FragmentStore, Fragments};
 use crate::error::{BadFile, DiskContext, Fault};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::manifest_file::read_manifest;
@@ -26,37 +26,37 @@ impl Fragments {
     /// If a manifest is invalid, or the disk is full or fails.
     pub fn keep_manifests(&self, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, FragmentError> {
         let inner = &self.0;
-        inner.must_keep()?;
+        inner.require_owner()?;
         let mut given = Vec::new();
         for encoded in manifests {
             let (id, manifest) = Manifest::decode(encoded)?;
             given.push(Arc::new(KeptManifest { id, manifest, encoded: encoded.clone() }));
         }
         let ids = given.iter().map(|kept| kept.id).collect();
-        let _one = inner.syncing.lock();
+        let _one = inner.sync_lock.lock();
         {
-            let shelves = inner.shelves();
+            let tables = inner.tables();
             given.retain(|kept| {
-                let shelf = shelves.get(&kept.manifest.service);
-                !shelf.is_some_and(|shelf| shelf.manifests.contains_key(&kept.id))
+                let table = tables.get(&kept.manifest.service);
+                !table.is_some_and(|table| table.manifests.contains_key(&kept.id))
             });
         }
         let services: BTreeSet<&ServiceName> = given.iter().map(|kept| &kept.manifest.service).collect();
         for service in &services {
-            inner.make_folder_of_manifests(service)?;
+            inner.create_manifest_dir(service)?;
         }
         for kept in &given {
             write(&inner.catalog, kept)?;
         }
         for service in &services {
-            let folder = inner.catalog.layout.kept_manifests(service);
-            inner.catalog.disk.sync_folder(&folder).during("sync", &folder)?;
+            let dir = inner.catalog.layout.kept_manifests(service);
+            inner.catalog.disk.sync_folder(&dir).during("sync", &dir)?;
         }
-        let mut shelves = inner.shelves();
+        let mut tables = inner.tables();
         for kept in &given {
-            let shelf = shelves.entry(kept.manifest.service.clone()).or_default();
-            shelf.unreadable.remove(&kept.id);
-            shelf.manifests.insert(kept.id, kept.clone());
+            let table = tables.entry(kept.manifest.service.clone()).or_default();
+            table.unreadable.remove(&kept.id);
+            table.manifests.insert(kept.id, kept.clone());
         }
         Ok(ids)
     }
@@ -64,25 +64,25 @@ impl Fragments {
     /// The kept manifests of a service.
     #[must_use]
     pub fn manifests(&self, service: &ServiceName) -> Vec<Arc<KeptManifest>> {
-        let shelves = self.0.shelves();
-        shelves.get(service).into_iter().flat_map(|shelf| shelf.manifests.values()).cloned().collect()
+        let tables = self.0.tables();
+        tables.get(service).into_iter().flat_map(|table| table.manifests.values()).cloned().collect()
     }
 
     /// The services that have fragments or kept manifests.
     #[must_use]
     pub fn services(&self) -> Vec<ServiceName> {
-        self.0.shelves().keys().cloned().collect()
+        self.0.tables().keys().cloned().collect()
     }
 
     /// The packs that kept manifests list and that are present neither in full nor as a fragment.
     #[must_use]
     pub fn packs_without(&self, service: &ServiceName) -> Vec<PackRef> {
         let here: BTreeSet<_> = self.0.catalog.state().packs.keys().copied().collect();
-        let shelves = self.0.shelves();
-        let Some(shelf) = shelves.get(service) else { return Vec::new() };
+        let tables = self.0.tables();
+        let Some(table) = tables.get(service) else { return Vec::new() };
         let held: BTreeSet<_> =
-            shelf.records.keys().filter(|key| key.index.is_some()).map(|key| key.pack).collect();
-        let packs = shelf.manifests.values().flat_map(|kept| &kept.manifest.packs);
+            table.records.keys().filter(|key| key.index.is_some()).map(|key| key.pack).collect();
+        let packs = table.manifests.values().flat_map(|kept| &kept.manifest.packs);
         let lacking = packs.filter(|pack| !held.contains(&pack.id) && !here.contains(&pack.id));
         let lacking: BTreeMap<PackId, u64> = lacking.map(|pack| (pack.id, pack.bytes)).collect();
         lacking.into_iter().map(|(id, bytes)| PackRef { id, bytes }).collect()
@@ -94,17 +94,17 @@ impl Fragments {
     /// [`FragmentError::BaseNeeded`] if a remaining delta needs one of them, or if the disk fails.
     pub fn release(&self, ids: &BTreeSet<SnapshotId>) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
-        inner.must_keep()?;
-        let _one = inner.syncing.lock();
+        inner.require_owner()?;
+        let _one = inner.sync_lock.lock();
         let going = {
-            let shelves = inner.shelves();
-            for kept in shelves.values().flat_map(|shelf| shelf.manifests.values()) {
+            let tables = inner.tables();
+            for kept in tables.values().flat_map(|table| table.manifests.values()) {
                 let base = kept.manifest.base().filter(|base| ids.contains(base) && !ids.contains(&kept.id));
                 if let Some(base) = base {
                     return Err(FragmentError::BaseNeeded { base, delta: kept.id });
                 }
             }
-            going(&shelves, ids)
+            going(&tables, ids)
         };
         for (service, ids) in going {
             inner.remove_manifests(&service, &ids)?;
@@ -115,13 +115,13 @@ impl Fragments {
 
 /// Groups the manifests to remove by service: first the deltas, then bases and unreadable manifests.
 fn going(
-    shelves: &BTreeMap<ServiceName, Shelf>,
+    tables: &BTreeMap<ServiceName, FragmentTable>,
     ids: &BTreeSet<SnapshotId>,
 ) -> BTreeMap<ServiceName, [Vec<SnapshotId>; 2]> {
     let mut going = BTreeMap::new();
-    for (service, shelf) in shelves {
-        let found = ids.iter().filter(|id| shelf.manifests.contains_key(id) || shelf.unreadable.contains(id));
-        let is_delta = |id: &SnapshotId| shelf.manifests.get(id).is_some_and(|k| k.manifest.base().is_some());
+    for (service, table) in tables {
+        let found = ids.iter().filter(|id| table.manifests.contains_key(id) || table.unreadable.contains(id));
+        let is_delta = |id: &SnapshotId| table.manifests.get(id).is_some_and(|k| k.manifest.base().is_some());
         let (deltas, others): (Vec<_>, Vec<_>) = found.copied().partition(is_delta);
         if !(deltas.is_empty() && others.is_empty()) {
             going.insert(service.clone(), [deltas, others]);
@@ -135,26 +135,26 @@ fn write(catalog: &Catalog, kept: &KeptManifest) -> Result<(), Fault> {
     temporary.rename(&catalog.layout.kept_manifest(&kept.manifest.service, &kept.id))
 }
 
-impl Inner {
-    fn make_folder_of_manifests(&self, service: &ServiceName) -> Result<(), Fault> {
-        if self.shelves().get(service).is_some_and(|shelf| shelf.has_manifests) {
+impl FragmentStore {
+    fn create_manifest_dir(&self, service: &ServiceName) -> Result<(), Fault> {
+        if self.tables().get(service).is_some_and(|table| table.has_manifests) {
             return Ok(());
         }
-        self.make_shelf(service)?;
+        self.create_service_dir(service)?;
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
-        let folder = layout.kept_manifests(service);
-        disk.create_folder(&folder).during("create", &folder)?;
+        let dir = layout.kept_manifests(service);
+        disk.create_folder(&dir).during("create", &dir)?;
         // The directory may exist without being durable.
         let above = layout.fragments_of(service);
         disk.sync_folder(&above).during("sync", &above)?;
-        self.shelves().entry(service.clone()).or_default().has_manifests = true;
+        self.tables().entry(service.clone()).or_default().has_manifests = true;
         Ok(())
     }
 
     /// Removes manifest files in the given order, so that no delta is ever left without its base.
     fn remove_manifests(&self, service: &ServiceName, going: &[Vec<SnapshotId>; 2]) -> Result<(), Fault> {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
-        let folder = layout.kept_manifests(service);
+        let dir = layout.kept_manifests(service);
         for ids in going.iter().filter(|ids| !ids.is_empty()) {
             for id in ids {
                 let path = layout.kept_manifest(service, id);
@@ -162,12 +162,12 @@ impl Inner {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     outcome => outcome.during("remove", &path)?,
                 }
-                if let Some(shelf) = self.shelves().get_mut(service) {
-                    shelf.manifests.remove(id);
-                    shelf.unreadable.remove(id);
+                if let Some(table) = self.tables().get_mut(service) {
+                    table.manifests.remove(id);
+                    table.unreadable.remove(id);
                 }
             }
-            disk.sync_folder(&folder).during("sync", &folder)?;
+            disk.sync_folder(&dir).during("sync", &dir)?;
         }
         Ok(())
     }
@@ -177,27 +177,27 @@ impl Inner {
 pub(super) fn read(
     catalog: &Catalog,
     service: &ServiceName,
-    keeps: bool,
-    shelf: &mut Shelf,
+    is_owner: bool,
+    table: &mut FragmentTable,
     bad: &mut Vec<BadFile>,
 ) -> Result<(), Fault> {
-    let folder = catalog.layout.kept_manifests(service);
-    let Some(entries) = list(catalog.disk.as_ref(), &folder)? else { return Ok(()) };
-    if keeps {
-        catalog.disk.sync_folder(&folder).during("sync", &folder)?;
+    let dir = catalog.layout.kept_manifests(service);
+    let Some(entries) = list(catalog.disk.as_ref(), &dir)? else { return Ok(()) };
+    if is_owner {
+        catalog.disk.sync_folder(&dir).during("sync", &dir)?;
     }
     for entry in entries {
         let Some(id) = Layout::parse_manifest(&entry.name) else { continue };
-        let path = folder.join(&entry.name);
+        let path = dir.join(&entry.name);
         let read = || read_manifest(catalog.disk.as_ref(), &path, id);
         // Retry once, so that a transient read error does not make the manifest's packs uncertain.
         match read().or_else(|fault| if fault.is_unreadable() { read() } else { Err(fault) }) {
             Ok((manifest, encoded)) if manifest.service == *service => {
-                shelf.manifests.insert(id, Arc::new(KeptManifest { id, manifest, encoded }));
+                table.manifests.insert(id, Arc::new(KeptManifest { id, manifest, encoded }));
             }
             Ok(_) => bad.push(BadFile { path, reason: "the manifest belongs to another service".to_owned() }),
             Err(fault) if fault.is_unreadable() => {
-                shelf.unreadable.insert(id);
+                table.unreadable.insert(id);
                 bad.push(bad_file(path, &fault));
             }
             Err(fault) => return Err(fault),

@@ -4,8 +4,8 @@
 //!  receive ─▶ fragments/SERVICE/incoming/ID.fragment ─┐
 //!                                                     ├─▶ appended to a segment ─▶ sync ─▶ held
 //!  put ───────────────────────────────────────────────┘
-//!  held ─▶ open ─▶ read_at       held, or ranges as they come ─▶ PackBuilder ─▶ pack
-//!  pack ─▶ cut_pack ─▶ sheet, fragments                         FragmentBuilder ─▶ fragment
+//!  held ─▶ open ─▶ read_at       held or arriving fragments ───▶ PackBuilder ─▶ pack
+//!  pack ─▶ cut_pack ─▶ fragment manifest, fragments               FragmentBuilder ─▶ fragment
 //! ```
 //!
 //! One process at a time owns a store's fragments and holds the lock on their directory. Other processes may open
@@ -42,13 +42,13 @@ use crate::format::coding::Codes;
 use crate::state::catalog::Catalog;
 use crate::sys::disk::DiskLock;
 use error::FragmentError;
-use table::Shelf;
+use table::FragmentTable;
 
 /// A fragment manifest together with its signed encoding. The caller must have verified the signature and that the
 /// two agree; the store checks neither.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSheet {
-    /// The underlying error.
+    /// The decoded fragment manifest.
     pub sheet: Sheet,
     /// The bytes that are stored and returned.
     pub bytes: Vec<u8>,
@@ -56,7 +56,7 @@ pub struct StoredSheet {
 
 /// The fragments of a store. Clones are cheap and share one state.
 #[derive(Clone)]
-pub struct Fragments(pub(crate) Arc<Inner>);
+pub struct Fragments(pub(crate) Arc<FragmentStore>);
 
 impl fmt::Debug for Fragments {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -65,29 +65,29 @@ impl fmt::Debug for Fragments {
 }
 
 /// The state behind [`Fragments`]. `sync_lock` is taken before `tables`, which is never held during a sync.
-pub(crate) struct Inner {
+pub(crate) struct FragmentStore {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) codes: Arc<Codes>,
-    pub(crate) shelves: Mutex<BTreeMap<ServiceName, Shelf>>,
-    pub(crate) syncing: Mutex<()>,
+    pub(crate) tables: Mutex<BTreeMap<ServiceName, FragmentTable>>,
+    pub(crate) sync_lock: Mutex<()>,
     /// The damaged files found when the fragments were opened.
     pub(crate) bad: Vec<BadFile>,
     /// The directory lock; `None` if the fragments are open read-only.
     pub(crate) lock: Option<Box<dyn DiskLock>>,
 }
 
-impl Inner {
-    pub(crate) fn shelves(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Shelf>> {
-        self.shelves.lock()
+impl FragmentStore {
+    pub(crate) fn tables(&self) -> MutexGuard<'_, BTreeMap<ServiceName, FragmentTable>> {
+        self.tables.lock()
     }
 
     /// Fails if the fragments are open read-only.
-    pub(crate) fn must_keep(&self) -> Result<(), FragmentError> {
+    pub(crate) fn require_owner(&self) -> Result<(), FragmentError> {
         if self.lock.is_some() { Ok(()) } else { Err(FragmentError::ReadOnly) }
     }
 }
 
-impl Drop for Inner {
+impl Drop for FragmentStore {
     fn drop(&mut self) {
         if self.lock.is_some() {
             self.close();

@@ -10,10 +10,10 @@ use sustain_proto::ServiceName;
 
 use super::error::FragmentError;
 use super::record::State;
-use super::recovery::{drop_doubles, settle};
+use super::recovery::{drop_duplicates, settle};
 use super::scan::{Found, scan};
-use super::table::{Current, Place, Shelf};
-use super::{Fragments, Inner, manifests};
+use super::table::{Current, FragmentTable, Place};
+use super::{FragmentStore, Fragments, manifests};
 use crate::error::{BadFile, DiskContext, Fault, error_chain};
 use crate::format::coding::Codes;
 use crate::limits;
@@ -25,7 +25,7 @@ use crate::sys::layout::Layout;
 pub(crate) struct FragmentOpener {
     catalog: Arc<Catalog>,
     pub(crate) codes: Arc<Codes>,
-    current: Mutex<Weak<Inner>>,
+    current: Mutex<Weak<FragmentStore>>,
 }
 
 impl FragmentOpener {
@@ -41,16 +41,16 @@ pub(crate) fn fragments(opener: &FragmentOpener) -> Result<Fragments, FragmentEr
     if let Some(inner) = known.upgrade() {
         return Ok(Fragments(inner));
     }
-    let folder = catalog.layout.fragments();
-    catalog.disk.create_folder(&folder).during("create", &folder)?;
+    let dir = catalog.layout.fragments();
+    catalog.disk.create_folder(&dir).during("create", &dir)?;
     let root = catalog.layout.root();
     catalog.disk.sync_folder(root).during("sync", root)?;
-    let lock = match catalog.disk.lock(&folder) {
+    let lock = match catalog.disk.lock(&dir) {
         Ok(lock) => lock,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            return Err(FragmentError::Busy { path: folder });
+            return Err(FragmentError::Busy { path: dir });
         }
-        Err(error) => return Err(crate::sys::lock::fault(&folder, error).into()),
+        Err(error) => return Err(crate::sys::lock::fault(&dir, error).into()),
     };
     let inner = Arc::new(open(opener, Some(lock))?);
     *known = Arc::downgrade(&inner);
@@ -80,93 +80,93 @@ pub(crate) fn bad_file(path: PathBuf, fault: &Fault) -> BadFile {
 }
 
 /// Lists a directory, or returns `None` if it does not exist.
-pub(crate) fn list(disk: &dyn Disk, folder: &std::path::Path) -> Result<Option<Vec<DiskEntry>>, Fault> {
-    match disk.list(folder) {
+pub(crate) fn list(disk: &dyn Disk, dir: &std::path::Path) -> Result<Option<Vec<DiskEntry>>, Fault> {
+    match disk.list(dir) {
         Ok(entries) => Ok(Some(entries)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Fault::listing(folder, error)),
+        Err(error) => Err(Fault::listing(dir, error)),
     }
 }
 
-fn open(opener: &FragmentOpener, lock: Option<Box<dyn DiskLock>>) -> Result<Inner, FragmentError> {
+fn open(opener: &FragmentOpener, lock: Option<Box<dyn DiskLock>>) -> Result<FragmentStore, FragmentError> {
     let catalog = &opener.catalog;
     let disk = catalog.disk.as_ref();
-    let (mut shelves, mut bad) = (BTreeMap::new(), Vec::new());
+    let (mut tables, mut bad) = (BTreeMap::new(), Vec::new());
     for entry in list(disk, &catalog.layout.fragments())?.unwrap_or_default() {
         let Ok(service) = ServiceName::new(&entry.name) else { continue };
         if entry.folder {
-            let shelf = open_shelf(catalog, &service, lock.is_some(), &mut bad)?;
-            shelves.insert(service, shelf);
+            let table = open_table(catalog, &service, lock.is_some(), &mut bad)?;
+            tables.insert(service, table);
         }
     }
     if lock.is_some() {
-        let folder = catalog.layout.fragments();
-        disk.sync_folder(&folder).during("sync", &folder)?;
+        let dir = catalog.layout.fragments();
+        disk.sync_folder(&dir).during("sync", &dir)?;
     }
     for bad in &bad {
         tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a fragment file is damaged");
     }
-    Ok(Inner {
+    Ok(FragmentStore {
         catalog: catalog.clone(),
         codes: opener.codes.clone(),
-        shelves: Mutex::new(shelves),
-        syncing: Mutex::default(),
+        tables: Mutex::new(tables),
+        sync_lock: Mutex::default(),
         bad,
         lock,
     })
 }
 
-fn open_shelf(
+fn open_table(
     catalog: &Arc<Catalog>,
     service: &ServiceName,
-    keeps: bool,
+    is_owner: bool,
     bad: &mut Vec<BadFile>,
-) -> Result<Shelf, FragmentError> {
+) -> Result<FragmentTable, FragmentError> {
     let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
-    let mut shelf = Shelf::default();
-    manifests::read(catalog, service, keeps, &mut shelf, bad)?;
-    let folder = layout.fragments_of(service);
-    let entries = list(disk, &folder)?.unwrap_or_default();
+    let mut table = FragmentTable::default();
+    manifests::read(catalog, service, is_owner, &mut table, bad)?;
+    let dir = layout.fragments_of(service);
+    let entries = list(disk, &dir)?.unwrap_or_default();
     let mut numbers: Vec<u32> =
         entries.iter().filter(|entry| !entry.folder).filter_map(|e| Layout::parse_segment(&e.name)).collect();
     numbers.sort_unstable();
-    shelf.last_number = numbers.last().copied().unwrap_or_default();
+    table.last_number = numbers.last().copied().unwrap_or_default();
     let mut doubles = Vec::new();
     for number in &numbers {
         let path = layout.segment(service, *number);
         // Retry once, so that a transient read error does not cost a segment.
-        let open = |bad: &mut Vec<BadFile>| open_segment(catalog, service, *number, keeps, bad);
+        let open = |bad: &mut Vec<BadFile>| open_segment(catalog, service, *number, is_owner, bad);
         match open(bad).or_else(|fault| if fault.is_unreadable() { open(bad) } else { Err(fault) }) {
             // The segment has no valid records. Remove it, or records lost by an earlier failed sync could reappear.
             Ok((records, Some(_))) if records.is_empty() => {
                 disk.remove(&path).during("remove", &path)?;
-                shelf.current = None;
+                table.current = None;
             }
             Ok((records, current)) => {
-                shelf.segments.insert(*number, records.len());
+                table.segments.insert(*number, records.len());
                 for record in records {
-                    take(&mut shelf, *number, &record, &mut doubles);
+                    take(&mut table, *number, &record, &mut doubles);
                 }
-                shelf.current = current;
+                table.current = current;
             }
             // The owning process has just removed it.
-            Err(fault) if fault.is_unreadable() && !keeps && disk.stamp(&path).is_err() => {}
+            Err(fault) if fault.is_unreadable() && !is_owner && disk.stamp(&path).is_err() => {}
             // Keep the file, because it may become readable again.
             Err(fault) if fault.is_unreadable() => {
                 bad.push(bad_file(path, &fault));
-                shelf.segments.insert(*number, usize::MAX);
-                shelf.current = None;
+                table.segments.insert(*number, usize::MAX);
+                table.current = None;
             }
             Err(fault) => return Err(fault.into()),
         }
     }
-    if keeps {
+    if is_owner {
         // Directory entries may exist without being durable.
-        disk.sync_folder(&folder).during("sync", &folder)?;
-        drop_doubles(catalog, service, &mut shelf, doubles)?;
-        find_parts(catalog, service, &mut shelf)?;
+        disk.sync_folder(&dir).during("sync", &dir)?;
+        drop_duplicates(catalog, service, &mut table, doubles)?;
+        find_parts(catalog, service, &mut table)?;
     }
-    Ok(shelf)
+    Ok(table)
 }
 
 /// Scans a segment and recovers its tail. Only an undamaged segment can be appended to.
@@ -174,21 +174,21 @@ fn open_segment(
     catalog: &Catalog,
     service: &ServiceName,
     number: u32,
-    keeps: bool,
+    is_owner: bool,
     bad: &mut Vec<BadFile>,
 ) -> Result<(Vec<Found>, Option<Current>), Fault> {
     let path = catalog.layout.segment(service, number);
-    let file = catalog.disk.open(&path, keeps).map_err(|error| Fault::reading(&path, error))?;
+    let file = catalog.disk.open(&path, is_owner).map_err(|error| Fault::reading(&path, error))?;
     let mut scanned = scan(&path, file.as_ref())?;
     for gap in scanned.damaged() {
         let reason = format!("the record at byte {} is damaged", gap.start);
         bad.push(BadFile { path: path.clone(), reason });
     }
     let is_whole = scanned.damaged().next().is_none();
-    if keeps {
+    if is_owner {
         settle(&path, file.as_ref(), &mut scanned)?;
     }
-    let current = (keeps && is_whole && scanned.end < limits::SEGMENT_BYTES).then(|| Current {
+    let current = (is_owner && is_whole && scanned.end < limits::SEGMENT_BYTES).then(|| Current {
         number,
         file: file.into(),
         salt: scanned.salt,
@@ -201,24 +201,24 @@ fn open_segment(
     Ok((records, current))
 }
 
-fn take(shelf: &mut Shelf, number: u32, record: &Found, doubles: &mut Vec<Place>) {
+fn take(table: &mut FragmentTable, number: u32, record: &Found, doubles: &mut Vec<Place>) {
     let (key, place) = (record.header.key(), Place::of(number, record));
-    if record.state == State::Aside {
-        shelf.aside.push((key, place));
-    } else if shelf.has(&key) {
+    if record.state == State::Quarantined {
+        table.aside.push((key, place));
+    } else if table.has(&key) {
         doubles.push(place);
     } else {
-        shelf.show(key, place);
+        table.show(key, place);
     }
 }
 
 /// Finds partly received fragments, and removes those that are no longer needed.
-fn find_parts(catalog: &Catalog, service: &ServiceName, shelf: &mut Shelf) -> Result<(), Fault> {
+fn find_parts(catalog: &Catalog, service: &ServiceName, table: &mut FragmentTable) -> Result<(), Fault> {
     let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
     for entry in list(disk, &layout.fragment_parts(service))?.unwrap_or_default() {
         match Layout::parse_fragment_part(&entry.name) {
-            Some(id) if !shelf.names.contains_key(&id) => {
-                shelf.parts.insert(id);
+            Some(id) if !table.names.contains_key(&id) => {
+                table.parts.insert(id);
             }
             _ if !entry.folder => {
                 let path = layout.fragment_parts(service).join(&entry.name);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{GROUP_VALUE_BYTES, GroupList, ServiceName};
 
-use super::Inner;
+use super::FragmentStore;
 use super::error::FragmentError;
 use super::record::{Header, Key, half_hash};
 use super::scan::Found;
@@ -17,7 +17,7 @@ use crate::sys::disk::DiskFile;
 
 /// A held fragment opened for reading.
 pub struct FragmentReader {
-    inner: Arc<Inner>,
+    inner: Arc<FragmentStore>,
     service: ServiceName,
     key: Key,
     place: Place,
@@ -34,7 +34,7 @@ impl fmt::Debug for FragmentReader {
 
 impl FragmentReader {
     pub(super) fn open(
-        inner: &Arc<Inner>,
+        inner: &Arc<FragmentStore>,
         service: &ServiceName,
         (key, place): (Key, Place),
     ) -> Result<Self, FragmentError> {
@@ -48,7 +48,7 @@ impl FragmentReader {
             Ok((file, list)) => {
                 Ok(Self { inner: inner.clone(), service: service.clone(), key, place, path, file, list })
             }
-            Err(fault) => Err(inner.doubt(service, (key, place), fault)),
+            Err(fault) => Err(inner.classify_failure(service, (key, place), fault)),
         }
     }
 
@@ -81,7 +81,7 @@ impl FragmentReader {
             return Err(Fault::Disk { doing: "read", path: self.path.clone(), source }.into());
         }
         self.try_read(offset, buf)
-            .map_err(|fault| self.inner.doubt(&self.service, (self.key, self.place), fault))
+            .map_err(|fault| self.inner.classify_failure(&self.service, (self.key, self.place), fault))
     }
 
     fn try_read(&self, offset: u64, buf: &mut [u8]) -> Result<(), Fault> {

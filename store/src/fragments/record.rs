@@ -63,10 +63,10 @@ pub(crate) enum Kind {
 /// The state of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
-    /// Nothing.
-    Here,
+    /// It is valid.
+    Present,
     /// It is damaged and quarantined.
-    Aside,
+    Quarantined,
     /// It was dropped.
     Dropped,
     /// It was dropped and its space was freed.
@@ -77,8 +77,8 @@ impl State {
     /// The stored value.
     pub(crate) const fn byte(self) -> u8 {
         match self {
-            Self::Here => 0,
-            Self::Aside => 1,
+            Self::Present => 0,
+            Self::Quarantined => 1,
             Self::Dropped => 2,
             Self::Free => 3,
         }
@@ -87,10 +87,10 @@ impl State {
     /// An unknown value is damage. It reads as present, so that no data is lost.
     const fn of(byte: u8) -> Self {
         match byte {
-            1 => Self::Aside,
+            1 => Self::Quarantined,
             2 => Self::Dropped,
             3 => Self::Free,
-            _ => Self::Here,
+            _ => Self::Present,
         }
     }
 }
@@ -297,7 +297,7 @@ mod tests {
     fn a_header_is_read_as_it_was_written_and_only_in_its_place() {
         let header = header();
         let mut bytes = header.encode(SALT, 1_000);
-        assert_eq!(Header::decode(SALT, 1_000, &bytes), Some((header.clone(), State::Here)));
+        assert_eq!(Header::decode(SALT, 1_000, &bytes), Some((header.clone(), State::Present)));
         assert_eq!(Header::decode(SALT, 1_008, &bytes), None);
         assert_eq!(Header::decode(Salt([6; 16]), 1_000, &bytes), None);
         bytes[STATE_AT] = State::Dropped.byte();
@@ -310,11 +310,11 @@ mod tests {
         assert_eq!(header.groups_bytes(), 3 * 32);
         let mark = Header::mark(77, 16);
         assert_eq!(mark.record_bytes(), 160);
-        assert_eq!(Header::decode(SALT, 8, &mark.encode(SALT, 8)), Some((mark, State::Here)));
+        assert_eq!(Header::decode(SALT, 8, &mark.encode(SALT, 8)), Some((mark, State::Present)));
     }
 
     #[test]
-    fn a_header_that_contradicts_itself_is_none() {
+    fn an_inconsistent_header_is_refused() {
         for change in [
             |header: &mut Header| header.fragment_bytes += 1,
             |header: &mut Header| header.index = 4,

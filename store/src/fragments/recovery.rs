@@ -7,7 +7,7 @@ use sustain_proto::ServiceName;
 use super::reader::check_record;
 use super::record::{Header, RECORD_HEADER_BYTES, STATE_AT, State};
 use super::scan::{Found, Scanned};
-use super::table::{Place, Shelf};
+use super::table::{FragmentTable, Place};
 use crate::error::{DiskContext, Fault};
 use crate::state::catalog::Catalog;
 use crate::sys::disk::DiskFile;
@@ -22,7 +22,7 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
         // Retry once, so that a transient read error does not cost a record.
         match check_record(path, file, record).or_else(|_| check_record(path, file, record)) {
             Ok(()) => rewrite(path, file, record)?,
-            Err(fault) if fault.is_unreadable() => record.state = State::Aside,
+            Err(fault) if fault.is_unreadable() => record.state = State::Quarantined,
             Err(fault) => return Err(fault),
         }
     }
@@ -32,14 +32,15 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
         return Ok(());
     }
     // A power cut during a write damages the last records.
-    let whole = doubtful.iter().rposition(|record| record.state != State::Aside).map_or(0, |last| last + 1);
+    let whole =
+        doubtful.iter().rposition(|record| record.state != State::Quarantined).map_or(0, |last| last + 1);
     doubtful.truncate(whole);
     if !(doubtful.is_empty() && scanned.marked) {
         let end = doubtful.last().or(scanned.records.last()).map_or(scanned.synced, Found::end);
         (scanned.end, scanned.marked) = (end.max(scanned.synced), false);
     }
-    for record in doubtful.iter().filter(|record| record.state == State::Aside) {
-        write_state(path, file, record.place, State::Aside)?;
+    for record in doubtful.iter().filter(|record| record.state == State::Quarantined) {
+        write_state(path, file, record.place, State::Quarantined)?;
     }
     for gap in gaps.iter().filter(|gap| gap.end <= scanned.end) {
         // Cover the gap with a mark, so that later scans do not report it as damage.
@@ -49,7 +50,7 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
     }
     scanned.records.append(&mut doubtful);
     if scanned.bytes > scanned.end && scanned.damaged().next().is_none() {
-        file.set_bytes(scanned.end).during("cut", path)?;
+        file.set_bytes(scanned.end).during("truncate", path)?;
     }
     file.sync().during("sync", path)?;
     scanned.synced = scanned.synced.max(scanned.end);
@@ -78,10 +79,10 @@ pub(super) fn write_state(path: &Path, file: &dyn DiskFile, place: u64, state: S
 }
 
 /// Drops duplicate records, which a failed sync can leave.
-pub(super) fn drop_doubles(
+pub(super) fn drop_duplicates(
     catalog: &Catalog,
     service: &ServiceName,
-    shelf: &mut Shelf,
+    table: &mut FragmentTable,
     doubles: Vec<Place>,
 ) -> Result<(), Fault> {
     for place in doubles {
@@ -90,7 +91,7 @@ pub(super) fn drop_doubles(
         write_state(&path, file.as_ref(), place.at, State::Dropped)?;
         // Without the sync, the duplicate could reappear after the other copy is dropped.
         file.sync().during("sync", &path)?;
-        shelf.release(place.segment);
+        table.release(place.segment);
     }
     Ok(())
 }

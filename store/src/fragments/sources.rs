@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{GroupList, Sheet};
 
-use super::Inner;
+use super::FragmentStore;
 use super::error::FragmentError;
 use super::incoming::{FragmentReceiver, Part};
 use super::reader::FragmentReader;
@@ -16,7 +16,7 @@ use crate::receive::group_file::Received;
 
 enum Source {
     Held(FragmentReader),
-    Coming(Part),
+    Incoming(Part),
     /// Being received by a separate [`FragmentReceiver`].
     Received(Arc<Part>),
 }
@@ -25,7 +25,7 @@ impl Source {
     fn has(&self, range: &Range<u64>) -> bool {
         match self {
             Self::Held(_) => true,
-            Self::Coming(part) => part.groups.has(range),
+            Self::Incoming(part) => part.groups.has(range),
             Self::Received(part) => part.groups.has(range),
         }
     }
@@ -33,18 +33,18 @@ impl Source {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), FragmentError> {
         match self {
             Self::Held(reader) => reader.read_at(offset, buf),
-            Self::Coming(part) => Ok(part.groups.read_at(offset, buf)?),
+            Self::Incoming(part) => Ok(part.groups.read_at(offset, buf)?),
             Self::Received(part) => Ok(part.groups.read_at(offset, buf)?),
         }
     }
 }
 
 /// The input fragments, by number.
-pub(super) struct Gather {
-    pub(super) inner: Arc<Inner>,
+pub(super) struct Sources {
+    pub(super) inner: Arc<FragmentStore>,
     pub(super) sheet: Sheet,
     code: Arc<Code>,
-    sources: Mutex<BTreeMap<u8, Arc<Source>>>,
+    by_index: Mutex<BTreeMap<u8, Arc<Source>>>,
 }
 
 /// Buffers that are reused from one extent to the next.
@@ -56,16 +56,16 @@ pub(super) struct Scratch {
     pub(super) made: Vec<u8>,
 }
 
-impl Gather {
-    pub(super) fn new(inner: &Arc<Inner>, sheet: &Sheet) -> Result<Self, FragmentError> {
-        inner.must_keep()?;
+impl Sources {
+    pub(super) fn new(inner: &Arc<FragmentStore>, sheet: &Sheet) -> Result<Self, FragmentError> {
+        inner.require_owner()?;
         sheet.check()?;
         let code = inner.codes.of(&sheet.cut);
-        Ok(Self { inner: inner.clone(), sheet: sheet.clone(), code, sources: Mutex::default() })
+        Ok(Self { inner: inner.clone(), sheet: sheet.clone(), code, by_index: Mutex::default() })
     }
 
-    fn sources(&self) -> MutexGuard<'_, BTreeMap<u8, Arc<Source>>> {
-        self.sources.lock()
+    fn by_index(&self) -> MutexGuard<'_, BTreeMap<u8, Arc<Source>>> {
+        self.by_index.lock()
     }
 
     /// Adds a fragment that is held.
@@ -74,12 +74,12 @@ impl Gather {
         let id =
             self.sheet.fragments.get(usize::from(index)).ok_or(FragmentError::NoIndex { index, total })?;
         let reader = super::Fragments(self.inner.clone()).open(id)?;
-        self.sources().insert(index, Arc::new(Source::Held(reader)));
+        self.by_index().insert(index, Arc::new(Source::Held(reader)));
         Ok(())
     }
 
     /// Adds a fragment that arrives group by group. Returns, for each group, whether it is already present.
-    pub(super) fn add_coming(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
+    pub(super) fn add_incoming(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
         let total = self.sheet.cut.total;
         let id =
             *self.sheet.fragments.get(usize::from(index)).ok_or(FragmentError::NoIndex { index, total })?;
@@ -88,13 +88,13 @@ impl Gather {
         {
             return Err(FragmentError::Wrong { id });
         }
-        if let Some(Source::Coming(part)) = self.sources().get(&index).map(Arc::as_ref) {
+        if let Some(Source::Incoming(part)) = self.by_index().get(&index).map(Arc::as_ref) {
             // The transfer continues from another peer.
             return Ok(part.groups.present());
         }
         let part = Part::open(&self.inner, &self.sheet.service, id, list)?;
         let here = part.groups.present();
-        self.sources().insert(index, Arc::new(Source::Coming(part)));
+        self.by_index().insert(index, Arc::new(Source::Incoming(part)));
         Ok(here)
     }
 
@@ -104,14 +104,14 @@ impl Gather {
         if self.sheet.fragments.get(usize::from(index)) != Some(&receiver.part.id()) {
             return Err(FragmentError::Wrong { id: receiver.part.id() });
         }
-        self.sources().insert(index, Arc::new(Source::Received(receiver.part.clone())));
+        self.by_index().insert(index, Arc::new(Source::Received(receiver.part.clone())));
         Ok(())
     }
 
     pub(super) fn write(&self, index: u8, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
-        let source = self.sources().get(&index).cloned();
+        let source = self.by_index().get(&index).cloned();
         match source.as_deref() {
-            Some(Source::Coming(part)) => Ok(part.groups.write(group, bytes)?),
+            Some(Source::Incoming(part)) => Ok(part.groups.write(group, bytes)?),
             Some(Source::Received(part)) => Ok(part.groups.write(group, bytes)?),
             Some(Source::Held(_)) => Ok(Received::Known),
             None => Err(FragmentError::NoIndex { index, total: self.sheet.cut.total }),
@@ -142,8 +142,8 @@ impl Gather {
         let range = start..start + shard;
         let needed = usize::from(cut.needed);
         let ready: Vec<(u8, Arc<Source>)> = {
-            let sources = self.sources();
-            let ready = sources.iter().filter(|(_, source)| source.has(&range));
+            let by_index = self.by_index();
+            let ready = by_index.iter().filter(|(_, source)| source.has(&range));
             // Prefer the lowest numbers: they are the pack's own shards and need no decoding.
             ready.take(needed).map(|(index, source)| (*index, source.clone())).collect()
         };
@@ -160,7 +160,7 @@ impl Gather {
         for ((index, source), input) in ready.iter().zip(scratch.inputs.chunks_exact_mut(shard)) {
             if let Err(error) = source.read_at(start, input) {
                 // Another fragment may be able to replace it.
-                self.sources().remove(index);
+                self.by_index().remove(index);
                 tracing::debug!(%error, index, "skipping an unreadable fragment");
                 return self.make(extent, wanted, scratch);
             }
@@ -174,9 +174,9 @@ impl Gather {
 
     /// Removes the files of the received inputs, which are no longer needed.
     pub(super) fn remove_parts(&self) {
-        let sources = std::mem::take(&mut *self.sources());
-        for source in sources.into_values() {
-            if let Source::Coming(part) = &*source {
+        let by_index = std::mem::take(&mut *self.by_index());
+        for source in by_index.into_values() {
+            if let Source::Incoming(part) = &*source {
                 part.remove();
             }
         }

@@ -10,8 +10,8 @@ use super::error::FragmentError;
 use super::open::{FragmentOpener, fragments, look_at_fragments};
 use super::record::{Key, RECORD_HEADER_BYTES, State};
 use super::recovery::write_state;
-use super::table::{Place, Shelf};
-use super::{Fragments, Inner};
+use super::table::{FragmentTable, Place};
+use super::{FragmentStore, Fragments};
 use crate::error::{DiskContext, Fault};
 
 /// A summary of what was dropped.
@@ -26,7 +26,7 @@ pub struct FragmentsFreed {
 }
 
 /// The records of a service to drop, by segment.
-type Going = BTreeMap<u32, Vec<(Key, Place)>>;
+type ToDrop = BTreeMap<u32, Vec<(Key, Place)>>;
 
 impl Fragments {
     /// Drops the fragments that no kept manifest and no snapshot lists.
@@ -35,8 +35,8 @@ impl Fragments {
     /// If the disk fails. The next sweep drops the rest.
     pub fn sweep(&self) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
-        inner.must_keep()?;
-        let _one = inner.syncing.lock();
+        inner.require_owner()?;
+        let _one = inner.sync_lock.lock();
         inner.sweep()
     }
 
@@ -51,15 +51,15 @@ impl Fragments {
         fragments: &BTreeSet<(PackId, u8)>,
     ) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
-        inner.must_keep()?;
+        inner.require_owner()?;
         let goes = |key: &Key| key.index.is_some_and(|index| fragments.contains(&(key.pack, index)));
-        let _one = inner.syncing.lock();
-        let is_pending = |shelf: &Shelf| shelf.pending.keys().any(goes);
-        if inner.shelves().get(service).is_some_and(is_pending) {
+        let _one = inner.sync_lock.lock();
+        let is_pending = |table: &FragmentTable| table.pending.keys().any(goes);
+        if inner.tables().get(service).is_some_and(is_pending) {
             inner.sync_all()?;
         }
         let mut freed = FragmentsFreed::default();
-        inner.drop_those(service, &goes, &mut freed)?;
+        inner.drop_matching(service, &goes, &mut freed)?;
         Ok(freed)
     }
 
@@ -73,8 +73,8 @@ impl Fragments {
                 freed.uncertain.insert(service);
                 continue;
             };
-            let shelves = inner.shelves();
-            let records = shelves.get(&service).into_iter().flat_map(|shelf| &shelf.records);
+            let tables = inner.tables();
+            let records = tables.get(&service).into_iter().flat_map(|table| &table.records);
             for (key, place) in records.filter(|(key, _)| !listed.contains(&key.pack)) {
                 freed.fragments += 1;
                 freed.bytes += place.header(key).record_bytes();
@@ -106,18 +106,18 @@ pub(crate) fn sweep_fragments(
     }
 }
 
-impl Inner {
+impl FragmentStore {
     /// The caller holds `sync_lock`.
     pub(super) fn sweep(&self) -> Result<FragmentsFreed, FragmentError> {
         self.sync_all()?;
         let mut freed = FragmentsFreed::default();
-        let services: Vec<ServiceName> = self.shelves().keys().cloned().collect();
+        let services: Vec<ServiceName> = self.tables().keys().cloned().collect();
         for service in services {
             let Some(listed) = self.listed(&service) else {
                 freed.uncertain.insert(service);
                 continue;
             };
-            self.drop_those(&service, &|key| !listed.contains(&key.pack), &mut freed)?;
+            self.drop_matching(&service, &|key| !listed.contains(&key.pack), &mut freed)?;
         }
         Ok(freed)
     }
@@ -131,19 +131,19 @@ impl Inner {
             let snapshots: BTreeSet<SnapshotId> = state.snapshots.keys().copied().collect();
             (snapshots, state.listed_packs())
         };
-        let shelves = self.shelves();
-        let Some(shelf) = shelves.get(service) else { return Some(listed) };
-        let is_known = |base: &SnapshotId| shelf.manifests.contains_key(base) || snapshots.contains(base);
-        let mut bases = shelf.manifests.values().filter_map(|kept| kept.manifest.base());
-        if !shelf.unreadable.is_empty() || !bases.all(|base| is_known(&base)) {
+        let tables = self.tables();
+        let Some(table) = tables.get(service) else { return Some(listed) };
+        let is_known = |base: &SnapshotId| table.manifests.contains_key(base) || snapshots.contains(base);
+        let mut bases = table.manifests.values().filter_map(|kept| kept.manifest.base());
+        if !table.unreadable.is_empty() || !bases.all(|base| is_known(&base)) {
             return None;
         }
-        listed.extend(shelf.manifests.values().flat_map(|kept| kept.manifest.packs.iter().map(|p| p.id)));
+        listed.extend(table.manifests.values().flat_map(|kept| kept.manifest.packs.iter().map(|p| p.id)));
         Some(listed)
     }
 
     /// The caller holds `sync_lock`.
-    fn drop_those(
+    fn drop_matching(
         &self,
         service: &ServiceName,
         goes: &dyn Fn(&Key) -> bool,
@@ -169,21 +169,21 @@ impl Inner {
             freed.bytes += records.iter().map(|(key, place)| place.header(key).record_bytes()).sum::<u64>();
         }
         if !whole.is_empty() {
-            let folder = self.catalog.layout.fragments_of(service);
-            self.catalog.disk.sync_folder(&folder).during("sync", &folder)?;
+            let dir = self.catalog.layout.fragments_of(service);
+            self.catalog.disk.sync_folder(&dir).during("sync", &dir)?;
         }
         Ok(())
     }
 
     /// Hides the records to drop, so that no new read starts. Also returns the segments that hold nothing else.
-    fn hide(&self, service: &ServiceName, goes: &dyn Fn(&Key) -> bool) -> (Going, BTreeSet<u32>) {
-        let (mut going, mut whole) = (Going::new(), BTreeSet::new());
-        let mut shelves = self.shelves();
-        let Some(shelf) = shelves.get_mut(service) else { return (going, whole) };
-        let gone: Vec<Key> = shelf.records.keys().filter(|key| goes(key)).copied().collect();
-        let gone = gone.into_iter().filter_map(|key| shelf.hide(&key).map(|place| (key, place)));
+    fn hide(&self, service: &ServiceName, goes: &dyn Fn(&Key) -> bool) -> (ToDrop, BTreeSet<u32>) {
+        let (mut going, mut whole) = (ToDrop::new(), BTreeSet::new());
+        let mut tables = self.tables();
+        let Some(table) = tables.get_mut(service) else { return (going, whole) };
+        let gone: Vec<Key> = table.records.keys().filter(|key| goes(key)).copied().collect();
+        let gone = gone.into_iter().filter_map(|key| table.hide(&key).map(|place| (key, place)));
         let mut gone: Vec<(Key, Place)> = gone.collect();
-        let Shelf { aside, records, .. } = shelf;
+        let FragmentTable { aside, records, .. } = table;
         // A quarantined record is also dropped once it has been replaced.
         aside.retain(|(key, place)| {
             let stays = !goes(key) && !records.contains_key(key);
@@ -193,15 +193,15 @@ impl Inner {
             stays
         });
         for (key, place) in gone {
-            if shelf.release(place.segment) {
+            if table.release(place.segment) {
                 whole.insert(place.segment);
             }
             going.entry(place.segment).or_default().push((key, place));
         }
         for number in &whole {
-            shelf.segments.remove(number);
-            if shelf.current.as_ref().is_some_and(|current| current.number == *number) {
-                shelf.current = None;
+            table.segments.remove(number);
+            if table.current.as_ref().is_some_and(|current| current.number == *number) {
+                table.current = None;
             }
         }
         (going, whole)

@@ -9,11 +9,11 @@ use sustain_proto::ServiceName;
 use super::append::Appended;
 use super::error::FragmentError;
 use super::record::Key;
-use super::table::{Pending, Shelf};
-use super::{Fragments, Inner};
+use super::table::{FragmentTable, Pending};
+use super::{FragmentStore, Fragments};
 use crate::error::{DiskContext, Fault};
 use crate::sys::disk::DiskFile;
-use crate::sys::parallel::all_at_once;
+use crate::sys::parallel::concurrently;
 
 /// A segment with new records, and its end when the batch was taken.
 struct Written {
@@ -28,7 +28,7 @@ struct Written {
 #[derive(Default)]
 struct Batch {
     files: Vec<Written>,
-    folders: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
     services: Vec<ServiceName>,
     pending: BTreeMap<ServiceName, BTreeMap<Key, Pending>>,
 }
@@ -41,37 +41,35 @@ impl Fragments {
     /// If the disk fails, or failed while another caller was syncing these records.
     pub fn sync(&self, appended: &[Appended]) -> Result<(), FragmentError> {
         let inner = &self.0;
-        inner.must_keep()?;
-        let one = inner.syncing.lock();
+        inner.require_owner()?;
+        let one = inner.sync_lock.lock();
         inner.sync_all()?;
         drop(one);
-        let shelves = inner.shelves();
-        let is_here = |appended: &&Appended| {
-            !shelves.get(&appended.service).is_some_and(|shelf| shelf.records.contains_key(&appended.key))
+        let tables = inner.tables();
+        let is_present = |appended: &&Appended| {
+            !tables.get(&appended.service).is_some_and(|table| table.records.contains_key(&appended.key))
         };
-        match appended.iter().find(is_here) {
+        match appended.iter().find(is_present) {
             Some(lost) => Err(FragmentError::NotDurable { id: lost.fragment }),
             None => Ok(()),
         }
     }
 }
 
-impl Inner {
+impl FragmentStore {
     /// The caller holds `sync_lock`.
     pub(super) fn sync_all(&self) -> Result<(), Fault> {
         let batch = self.take_batch();
         let disk = self.catalog.disk.as_ref();
-        let outcome = all_at_once(&batch.files, |written| written.file.sync().during("sync", &written.path))
-            .and_then(|()| {
-                all_at_once(&batch.folders, |folder| disk.sync_folder(folder).during("sync", folder))
-            });
+        let outcome = concurrently(&batch.files, |written| written.file.sync().during("sync", &written.path))
+            .and_then(|()| concurrently(&batch.dirs, |dir| disk.sync_folder(dir).during("sync", dir)));
         match outcome {
             Ok(()) => {
                 self.finish(batch);
                 Ok(())
             }
             Err(fault) => {
-                self.give_up(&batch);
+                self.discard_batch(&batch);
                 Err(fault)
             }
         }
@@ -79,12 +77,12 @@ impl Inner {
 
     fn take_batch(&self) -> Batch {
         let mut batch = Batch::default();
-        for (service, shelf) in self.shelves().iter_mut() {
-            let pending = std::mem::take(&mut shelf.pending);
+        for (service, table) in self.tables().iter_mut() {
+            let pending = std::mem::take(&mut table.pending);
             if pending.is_empty() {
                 continue;
             }
-            for current in shelf.full.iter().chain(&shelf.current) {
+            for current in table.full.iter().chain(&table.current) {
                 if current.synced < current.end && !current.marked {
                     batch.files.push(Written {
                         service: service.clone(),
@@ -96,8 +94,8 @@ impl Inner {
                 }
             }
             // A segment created after this point belongs to the next sync.
-            if std::mem::take(&mut shelf.new_names) {
-                batch.folders.push(self.catalog.layout.fragments_of(service));
+            if std::mem::take(&mut table.new_names) {
+                batch.dirs.push(self.catalog.layout.fragments_of(service));
             }
             batch.services.push(service.clone());
             batch.pending.insert(service.clone(), pending);
@@ -107,32 +105,32 @@ impl Inner {
 
     fn finish(&self, batch: Batch) {
         let mut parts = Vec::new();
-        let mut shelves = self.shelves();
+        let mut tables = self.tables();
         for Written { service, number, end, .. } in &batch.files {
-            let Some(shelf) = shelves.get_mut(service) else { continue };
-            for current in shelf.full.iter_mut().chain(&mut shelf.current) {
+            let Some(table) = tables.get_mut(service) else { continue };
+            for current in table.full.iter_mut().chain(&mut table.current) {
                 if current.number == *number {
                     current.synced = current.synced.max(*end);
                 }
             }
-            for mut full in std::mem::take(&mut shelf.full) {
+            for mut full in std::mem::take(&mut table.full) {
                 if full.synced < full.end {
-                    shelf.full.push(full);
+                    table.full.push(full);
                 } else {
                     self.mark(service, &mut full);
                 }
             }
         }
         for (service, pending) in batch.pending {
-            let Some(shelf) = shelves.get_mut(&service) else { continue };
+            let Some(table) = tables.get_mut(&service) else { continue };
             for (key, Pending { place, from_part }) in pending {
-                shelf.show(key, place);
-                if from_part && shelf.parts.remove(&place.fragment) {
+                table.show(key, place);
+                if from_part && table.parts.remove(&place.fragment) {
                     parts.push(self.catalog.layout.fragment_part(&service, &place.fragment));
                 }
             }
         }
-        drop(shelves);
+        drop(tables);
         for path in parts {
             // After a failure, the next open removes the file.
             let _ = self.catalog.disk.remove(&path);
@@ -140,7 +138,7 @@ impl Inner {
     }
 
     /// Discards a batch whose sync failed.
-    fn give_up(&self, batch: &Batch) {
+    fn discard_batch(&self, batch: &Batch) {
         for service in &batch.services {
             let lost = batch.pending.get(service).into_iter().flat_map(BTreeMap::values);
             self.abandon(service, lost.map(|pending| pending.place.segment).collect());
@@ -151,15 +149,15 @@ impl Inner {
     /// records are discarded and nothing more is appended to these files. `lost` holds the segment of each record
     /// that was already taken out of `pending`.
     pub(super) fn abandon(&self, service: &ServiceName, lost: Vec<u32>) {
-        let mut shelves = self.shelves();
-        let Some(shelf) = shelves.get_mut(service) else { return };
-        shelf.new_names = true;
-        let pending = std::mem::take(&mut shelf.pending);
+        let mut tables = self.tables();
+        let Some(table) = tables.get_mut(service) else { return };
+        table.new_names = true;
+        let pending = std::mem::take(&mut table.pending);
         let lost = lost.into_iter().chain(pending.values().map(|pending| pending.place.segment));
         lost.for_each(|segment| {
-            shelf.release(segment);
+            table.release(segment);
         });
-        for left in std::mem::take(&mut shelf.full).into_iter().chain(shelf.current.take()) {
+        for left in std::mem::take(&mut table.full).into_iter().chain(table.current.take()) {
             // Best effort: the next open verifies whatever remains.
             let _ = left.file.set_bytes(left.synced);
         }
@@ -167,9 +165,9 @@ impl Inner {
 
     /// Marks the synced segments, so that the next open need not verify their records.
     pub(super) fn close(&self) {
-        let _one = self.syncing.lock();
-        for (service, shelf) in self.shelves().iter_mut() {
-            let Shelf { current, full, .. } = shelf;
+        let _one = self.sync_lock.lock();
+        for (service, table) in self.tables().iter_mut() {
+            let FragmentTable { current, full, .. } = table;
             full.iter_mut().chain(current).for_each(|current| self.mark(service, current));
         }
     }

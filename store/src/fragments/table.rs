@@ -68,7 +68,7 @@ pub(crate) struct Pending {
 pub struct KeptManifest {
     /// The snapshot's id.
     pub id: SnapshotId,
-    /// The underlying error.
+    /// The decoded manifest.
     pub manifest: Manifest,
     /// The encoded manifest, whose hash is the id.
     pub encoded: Vec<u8>,
@@ -76,7 +76,7 @@ pub struct KeptManifest {
 
 /// The fragments, fragment manifests and kept manifests of a service.
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
+pub(crate) struct FragmentTable {
     /// The number of live records in each segment.
     pub(crate) segments: BTreeMap<u32, usize>,
     pub(crate) records: BTreeMap<Key, Place>,
@@ -102,7 +102,7 @@ pub(crate) struct Shelf {
     pub(crate) parts: BTreeSet<FragmentId>,
 }
 
-impl Shelf {
+impl FragmentTable {
     /// Makes a record visible.
     pub(crate) fn show(&mut self, key: Key, place: Place) {
         if key.index.is_some() {

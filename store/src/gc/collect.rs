@@ -9,16 +9,16 @@ use std::time::Duration;
 use serde::Serialize;
 use sustain_proto::{ServiceName, SnapshotId};
 
-use super::decision::{Fate, Goal};
+use super::decision::{Decision, Goal};
 use super::growth::{measure, to_promote};
-use super::holds::{Reason, Wishes};
+use super::holds::{KeepRules, Reason};
 use super::named_pins::NamedPins;
 use super::policy::{Growth, Trigger};
 use super::rebase::error::RebaseError;
 use super::rebase::report::RebaseReport;
 use super::rebase::{PreparedRebase, RebaseOptions, prepare};
 use crate::error::{DiskContext, ErrorKind, Fault, ReadError};
-use crate::read::selector::refuse_doubt;
+use crate::read::selector::refuse_if_lost;
 use crate::receive::incoming::{Incoming, remove_incoming};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
@@ -96,16 +96,16 @@ pub(crate) fn prepare_gc(
     progress: &dyn Progress,
 ) -> Result<PreparedGc, RebaseError> {
     // A lost manifest may be the newest snapshot, and an older one must not be promoted in its place.
-    refuse_doubt(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
+    refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = &catalog.state().lineage(service).clone();
-    let wishes = Wishes { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
     let why = Cell::new(None);
     let choose = |state: &State| {
         let promoted = to_promote(state, service);
         let promoted =
             promoted.ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?;
-        why.set(new_generation(catalog, state, &promoted, &options, wishes));
+        why.set(new_generation(catalog, state, &promoted, &options, rules));
         let goal = if why.get().is_some() { Goal::NewGeneration } else { Goal::ItsGeneration };
         Ok((promoted, goal))
     };
@@ -126,22 +126,22 @@ fn new_generation(
     state: &State,
     promoted: &Arc<Snapshot>,
     options: &RebaseOptions,
-    wishes: Wishes<'_>,
+    rules: KeepRules<'_>,
 ) -> Option<NewGeneration> {
     let growth = Growth {
         changes_key: catalog.keys.changes_key(&promoted.manifest),
-        ..measure(state, promoted, wishes)
+        ..measure(state, promoted, rules)
     };
     if let Some(trigger) = options.policy.due(&growth) {
         return Some(NewGeneration::Due(trigger));
     }
-    let fate = Fate::decide(state, promoted, Goal::ItsGeneration, wishes);
-    if options.is_followed && !fate.dropped.is_empty() {
+    let decision = Decision::decide(state, promoted, Goal::ItsGeneration, rules);
+    if options.is_followed && !decision.dropped.is_empty() {
         return Some(NewGeneration::Followed);
     }
     let base = promoted.manifest.base()?;
     let is_needed_only = |why: &BTreeSet<Reason>| why.iter().all(|reason| *reason == Reason::Needed);
-    fate.reasons.get(&base).is_none_or(is_needed_only).then_some(NewGeneration::BaseUnneeded)
+    decision.reasons.get(&base).is_none_or(is_needed_only).then_some(NewGeneration::BaseUnneeded)
 }
 
 /// Implements [`Store::remove_unlisted`](crate::Store::remove_unlisted).
@@ -210,19 +210,19 @@ impl PreparedGc {
     /// # Errors
     /// As for [`commit`](Self::commit).
     pub fn preview(&self) -> Result<GcReport, RebaseError> {
-        let (state, _, fate) = self.rebase.look()?;
+        let (state, _, decision) = self.rebase.evaluate()?;
         let report = self.rebase.preview()?;
-        Ok(describe(&state, &fate, report, self))
+        Ok(describe(&state, &decision, report, self))
     }
 
     /// Commits the collection.
     ///
     /// # Errors
     /// As for [`PreparedRebase::commit`].
-    pub fn commit(self, patience: Duration) -> Result<GcReport, RebaseError> {
-        let (state, _, fate) = self.rebase.look()?;
-        let described = describe(&state, &fate, self.rebase.preview()?, &self);
-        let done = self.rebase.commit(patience)?;
+    pub fn commit(self, timeout: Duration) -> Result<GcReport, RebaseError> {
+        let (state, _, decision) = self.rebase.evaluate()?;
+        let described = describe(&state, &decision, self.rebase.preview()?, &self);
+        let done = self.rebase.commit(timeout)?;
         Ok(GcReport {
             base: done.base,
             packs_freed: done.packs_freed,
@@ -237,12 +237,12 @@ impl PreparedGc {
     }
 }
 
-fn describe(state: &State, fate: &Fate, report: RebaseReport, gc: &PreparedGc) -> GcReport {
+fn describe(state: &State, decision: &Decision, report: RebaseReport, gc: &PreparedGc) -> GcReport {
     let collected = |snapshot: &Arc<Snapshot>| Collected {
         id: snapshot.id,
         seq: snapshot.manifest.seq,
         time_ms: snapshot.manifest.time_ms,
-        why: fate.reasons.get(&snapshot.id).cloned().unwrap_or_default(),
+        why: decision.reasons.get(&snapshot.id).cloned().unwrap_or_default(),
     };
     let goes: BTreeSet<SnapshotId> = report.dropped.iter().copied().collect();
     let service = gc.rebase.service().clone();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sustain_proto::limits::HELD_MAX;
 use sustain_proto::{Held, SnapshotId};
 
-use super::holds::{Family, Reason, Wishes, holds};
+use super::holds::{Ancestry, KeepRules, Reason, holds};
 use super::named_pins::Identity;
 use crate::state::catalog::view::{Snapshot, State};
 
@@ -21,36 +21,36 @@ pub(crate) enum Goal {
 
 /// The snapshots to drop and the snapshots to rewrite under new ids.
 #[derive(Debug)]
-pub(crate) struct Fate {
+pub(crate) struct Decision {
     pub(crate) dropped: Vec<Arc<Snapshot>>,
     /// Oldest first, excluding the promoted snapshot.
     pub(crate) rewritten: Vec<Arc<Snapshot>>,
     /// Snapshots dropped as duplicates, each with the copy that remains.
-    pub(crate) doubles: Vec<(SnapshotId, SnapshotId)>,
+    pub(crate) duplicates: Vec<(SnapshotId, SnapshotId)>,
     /// The reasons to keep each remaining snapshot.
     pub(crate) reasons: BTreeMap<SnapshotId, BTreeSet<Reason>>,
 }
 
-impl Fate {
+impl Decision {
     /// Drops the promoted snapshot's ancestors and anything else that has no reason to stay. Newer snapshots are
     /// kept, as are heads that no lineage shows to be ancestors.
-    pub(crate) fn decide(state: &State, promoted: &Snapshot, goal: Goal, wishes: Wishes<'_>) -> Self {
+    pub(crate) fn decide(state: &State, promoted: &Snapshot, goal: Goal, rules: KeepRules<'_>) -> Self {
         let all = state.of_service(&promoted.manifest.service);
-        let mut reasons = holds(&all, promoted, wishes);
-        let doubles = doubles(&all, promoted, goal);
-        doubles.iter().for_each(|(double, _)| drop(reasons.remove(double)));
+        let mut reasons = holds(&all, promoted, rules);
+        let duplicates = duplicates(&all, promoted, goal);
+        duplicates.iter().for_each(|(duplicate, _)| drop(reasons.remove(duplicate)));
         let target = (goal == Goal::ItsGeneration).then(|| promoted.generation());
         let others = all.iter().filter(|snapshot| snapshot.id != promoted.id);
         let (kept, unheld): (Vec<_>, Vec<_>) =
             others.cloned().partition(|snapshot| reasons.contains_key(&snapshot.id));
-        let mut fate = Self { dropped: Vec::new(), rewritten: Vec::new(), doubles, reasons };
+        let mut decision = Self { dropped: Vec::new(), rewritten: Vec::new(), duplicates, reasons };
         let is_elsewhere = |snapshot: &Arc<Snapshot>| target.is_none_or(|to| snapshot.generation() != to);
-        fate.rewritten = kept.into_iter().filter(is_elsewhere).collect();
-        fate.dropped = unheld;
+        decision.rewritten = kept.into_iter().filter(is_elsewhere).collect();
+        decision.dropped = unheld;
         // A rewritten snapshot no longer needs its old base.
-        fate.keep_bases(state, &all, promoted, target);
-        fate.drop_broken(state, promoted, target);
-        fate
+        decision.keep_bases(state, &all, promoted, target);
+        decision.drop_incomplete(state, promoted, target);
+        decision
     }
 
     /// Keeps every base that has a delta which is neither dropped nor rewritten.
@@ -61,14 +61,14 @@ impl Fate {
         promoted: &Snapshot,
         target: Option<SnapshotId>,
     ) {
-        let family = Family::of(all, state.lineage(&promoted.manifest.service));
+        let ancestry = Ancestry::of(all, state.lineage(&promoted.manifest.service));
         let rewritten: BTreeSet<SnapshotId> = self.rewritten.iter().map(|snapshot| snapshot.id).collect();
         let dropped: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
         let stays = |s: &Snapshot| {
             // A snapshot with missing files may still be repaired.
-            let is_broken = !state.is_whole(s);
-            let goes_broken = is_broken && goes_broken(&family, s, promoted, target);
-            !rewritten.contains(&s.id) && !dropped.contains(&s.id) && !goes_broken && s.id != promoted.id
+            let is_broken = !state.is_complete(s);
+            let drops_incomplete = is_broken && drops_incomplete(&ancestry, s, promoted, target);
+            !rewritten.contains(&s.id) && !dropped.contains(&s.id) && !drops_incomplete && s.id != promoted.id
         };
         let of_service = state.all_of_service(&promoted.manifest.service);
         let needed = of_service.iter().filter(|s| stays(s)).map(|s| s.generation());
@@ -80,10 +80,11 @@ impl Fate {
     }
 
     /// Drops snapshots with missing packs: they cannot be rewritten and do not outlive their base.
-    fn drop_broken(&mut self, state: &State, promoted: &Snapshot, target: Option<SnapshotId>) {
+    fn drop_incomplete(&mut self, state: &State, promoted: &Snapshot, target: Option<SnapshotId>) {
         let all = state.all_of_service(&promoted.manifest.service);
-        let family = Family::of(&all, state.lineage(&promoted.manifest.service));
-        let goes = |s: &&Arc<Snapshot>| !state.is_whole(s) && goes_broken(&family, s, promoted, target);
+        let ancestry = Ancestry::of(&all, state.lineage(&promoted.manifest.service));
+        let goes =
+            |s: &&Arc<Snapshot>| !state.is_complete(s) && drops_incomplete(&ancestry, s, promoted, target);
         self.dropped.extend(all.iter().filter(goes).cloned());
     }
 
@@ -105,24 +106,29 @@ impl Fate {
 }
 
 /// Whether an unreadable snapshot is dropped, either with its generation or as an ancestor.
-fn goes_broken(family: &Family, s: &Snapshot, promoted: &Snapshot, target: Option<SnapshotId>) -> bool {
+fn drops_incomplete(
+    ancestry: &Ancestry,
+    s: &Snapshot,
+    promoted: &Snapshot,
+    target: Option<SnapshotId>,
+) -> bool {
     let ends_with_it = target.is_none() && s.generation() == promoted.generation();
-    ends_with_it || family.precedes(s, promoted)
+    ends_with_it || ancestry.precedes(s, promoted)
 }
 
 /// Pairs each duplicate snapshot with the copy to keep, which is the promoted snapshot or else the newest form.
-fn doubles(all: &[Arc<Snapshot>], promoted: &Snapshot, goal: Goal) -> Vec<(SnapshotId, SnapshotId)> {
+fn duplicates(all: &[Arc<Snapshot>], promoted: &Snapshot, goal: Goal) -> Vec<(SnapshotId, SnapshotId)> {
     let mut kept = BTreeMap::from([(Identity::of(promoted), promoted.id)]);
     let is_home = |s: &&Arc<Snapshot>| s.generation() == promoted.generation();
     let (home, others): (Vec<_>, Vec<_>) = all.iter().rev().partition(is_home);
-    let mut doubles = Vec::new();
+    let mut duplicates = Vec::new();
     for snapshot in home.into_iter().chain(others) {
         let first = *kept.entry(Identity::of(snapshot)).or_insert(snapshot.id);
         // The base of the target generation is never a duplicate.
         let is_target = goal == Goal::ItsGeneration && snapshot.id == promoted.generation();
         if first != snapshot.id && !is_target {
-            doubles.push((snapshot.id, first));
+            duplicates.push((snapshot.id, first));
         }
     }
-    doubles
+    duplicates
 }

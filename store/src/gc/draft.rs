@@ -9,11 +9,11 @@ use sustain_proto::{
 };
 
 use super::rebase::error::RebaseError;
-use super::rekey::{NewNames, change_key};
-use super::rewrite::{BasePacks, Effort, chunks_of, write_base_packs};
+use super::rekey::{ChunkIdMap, change_key};
+use super::rewrite::{BaseOptions, BasePacks, chunks_of, write_base_packs};
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
-use crate::read::loaded::{Whole, with_base};
+use crate::read::loaded::{LoadedSnapshot, with_base};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::publish::sync_packs;
 use crate::state::catalog::view::{Snapshot, State};
@@ -37,9 +37,9 @@ pub(crate) struct Plan {
 #[derive(Debug)]
 pub(crate) struct Draft {
     /// The snapshot that has the base's chunks: the promoted snapshot, or the base itself if it already exists.
-    pub(crate) whole: Whole,
+    pub(crate) loaded: LoadedSnapshot,
     /// The ids of chunks under the generation's key.
-    pub(crate) names: NewNames,
+    pub(crate) names: ChunkIdMap,
     pub(crate) base: Arc<Snapshot>,
     pub(crate) in_base: HashSet<ChunkId>,
     /// The rewritten snapshots by former id, including the base if it is new.
@@ -60,29 +60,29 @@ impl Draft {
         promoted: &Arc<Snapshot>,
         key: ServiceKey,
         held: Vec<Held>,
-        effort: &Effort<'_>,
+        options: &BaseOptions<'_>,
     ) -> Result<Self, RebaseError> {
         let (base, snapshot) = with_base(&catalog.lost, state, promoted)?;
-        let whole = Whole::load(&catalog.pack_store, &base, &snapshot)?;
-        let names = NewNames::under(key);
+        let loaded = LoadedSnapshot::load(&catalog.pack_store, &base, &snapshot)?;
+        let names = ChunkIdMap::under(key);
         let BasePacks { mut listed, packs, index } =
-            write_base_packs(&catalog.pack_store, &whole, &names, effort)?;
+            write_base_packs(&catalog.pack_store, &loaded, &names, options)?;
         listed.extend(packs.iter().map(|pack| pack.reference));
-        let base = describe_base(&whole, &index, names.key().id(), listed, held)?;
+        let base = describe_base(&loaded, &index, names.key().id(), listed, held)?;
         let described = BTreeMap::from([(promoted.id, base.clone())]);
-        Ok(Self { described, packs, ..Self::against(whole, names, base) })
+        Ok(Self { described, packs, ..Self::against(loaded, names, base) })
     }
 
     /// Starts a draft that adds to the generation of an existing base.
     pub(crate) fn onto(catalog: &Catalog, base: &Arc<Snapshot>) -> Result<Self, RebaseError> {
-        let names = NewNames::under(catalog.keys.find(base.manifest.key)?);
-        Ok(Self::against(Whole::load(&catalog.pack_store, base, base)?, names, base.clone()))
+        let names = ChunkIdMap::under(catalog.keys.find(base.manifest.key)?);
+        Ok(Self::against(LoadedSnapshot::load(&catalog.pack_store, base, base)?, names, base.clone()))
     }
 
-    fn against(whole: Whole, names: NewNames, base: Arc<Snapshot>) -> Self {
+    fn against(loaded: LoadedSnapshot, names: ChunkIdMap, base: Arc<Snapshot>) -> Self {
         Self {
-            in_base: chunks_of(&whole, &names),
-            whole,
+            in_base: chunks_of(&loaded, &names),
+            loaded,
             names,
             base,
             described: BTreeMap::new(),
@@ -104,7 +104,7 @@ impl Draft {
         for old in snapshots {
             if !self.described.contains_key(&old.id) {
                 let (base, old) = with_base(&catalog.lost, state, old)?;
-                let old = Whole::load(&catalog.pack_store, &base, &old)?;
+                let old = LoadedSnapshot::load(&catalog.pack_store, &base, &old)?;
                 let new = self.rewrite(&catalog.pack_store, &old, progress)?;
                 self.described.insert(old.snapshot.id, new);
             }
@@ -131,7 +131,7 @@ impl Draft {
 
     /// The snapshots that [`finish`](Self::finish) would return.
     pub(crate) fn planned(&self, snapshots: &[Arc<Snapshot>]) -> Vec<Planned> {
-        let promoted = self.whole.snapshot.id;
+        let promoted = self.loaded.snapshot.id;
         let kept = std::iter::once(promoted).chain(snapshots.iter().map(|snapshot| snapshot.id));
         let new = |old| self.described.get(&old).map(|new| Planned { old, new: new.clone() });
         kept.filter_map(new).collect()
@@ -139,13 +139,13 @@ impl Draft {
 }
 
 fn describe_base(
-    whole: &Whole,
+    loaded: &LoadedSnapshot,
     index: &SnapshotIndex,
     key: KeyId,
     packs: Vec<PackRef>,
     held: Vec<Held>,
 ) -> Result<Arc<Snapshot>, RebaseError> {
-    let old = &whole.snapshot;
+    let old = &loaded.snapshot;
     let mut came_from = vec![old.id];
     came_from.extend(old.came_from());
     came_from.truncate(CAME_FROM_MAX);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sustain_proto::{PackId, ServiceName};
 
-use super::holds::{Family, Reason, Wishes, holds};
+use super::holds::{Ancestry, KeepRules, Reason, holds};
 use super::named_pins::NamedPins;
 use super::policy::Growth;
 use super::rebase::RebaseOptions;
@@ -27,9 +27,9 @@ pub(crate) fn growth(
             .ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?,
     };
     let lineage = state.lineage(service);
-    let wishes = Wishes { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
     let changes_key = catalog.keys.changes_key(&promoted.manifest);
-    Ok(Growth { changes_key, ..measure(&state, &promoted, wishes) })
+    Ok(Growth { changes_key, ..measure(&state, &promoted, rules) })
 }
 
 /// Implements [`Store::held`](crate::Store::held).
@@ -41,32 +41,32 @@ pub(crate) fn held(
     let all = state.of_service(service);
     let Some(newest) = all.last() else { return Ok(Vec::new()) };
     let Some(base) = state.snapshots.get(&newest.generation()) else { return Ok(Vec::new()) };
-    let family = Family::of(&all, state.lineage(service));
+    let ancestry = Ancestry::of(&all, state.lineage(service));
     let held = all.iter().rev().filter(|s| s.manifest.base() == Some(base.id));
-    Ok(held.filter(|s| !family.precedes(base, s)).map(|s| s.id).collect())
+    Ok(held.filter(|s| !ancestry.precedes(base, s)).map(|s| s.id).collect())
 }
 
 /// The newest durable snapshot on the newest snapshot's branch, or the newest snapshot if none is durable.
 pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Snapshot>> {
     let all = state.of_service(service);
     let newest = all.last()?;
-    let family = Family::of(&all, state.lineage(service));
-    let of_line = |s: &&Arc<Snapshot>| s.id == newest.id || family.precedes(s, newest);
-    let durable = all.iter().rev().filter(|s| s.level.is_some()).filter(of_line);
+    let ancestry = Ancestry::of(&all, state.lineage(service));
+    let on_branch = |s: &&Arc<Snapshot>| s.id == newest.id || ancestry.precedes(s, newest);
+    let durable = all.iter().rev().filter(|s| s.level.is_some()).filter(on_branch);
     durable.max_by_key(|s| s.manifest.seq).or(Some(newest)).cloned()
 }
 
 /// Measures the generation of a snapshot that may become the base.
-pub(crate) fn measure(state: &State, promoted: &Snapshot, wishes: Wishes<'_>) -> Growth {
+pub(crate) fn measure(state: &State, promoted: &Snapshot, rules: KeepRules<'_>) -> Growth {
     let all = state.of_service(&promoted.manifest.service);
-    let reasons = holds(&all, promoted, wishes);
-    let family = Family::of(&all, wishes.lineage);
+    let reasons = holds(&all, promoted, rules);
+    let ancestry = Ancestry::of(&all, rules.lineage);
     let of_generation: Vec<_> =
         all.iter().filter(|s| s.generation() == promoted.generation()).cloned().collect();
     let Some(base) = state.snapshots.get(&promoted.generation()) else { return Growth::default() };
     let is_delta = |s: &&Arc<Snapshot>| s.id != base.id;
     let (following, held): (Vec<_>, Vec<_>) =
-        of_generation.iter().filter(is_delta).partition(|s| family.precedes(base, s));
+        of_generation.iter().filter(is_delta).partition(|s| ancestry.precedes(base, s));
     let packs = |snapshots: &mut dyn Iterator<Item = &Arc<Snapshot>>| -> BTreeMap<PackId, u64> {
         snapshots.flat_map(|s| &s.manifest.packs).map(|pack| (pack.id, pack.bytes)).collect()
     };

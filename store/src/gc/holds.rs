@@ -38,7 +38,7 @@ pub enum Reason {
 
 /// The rules for keeping snapshots beyond those that are always kept.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wishes<'a> {
+pub(crate) struct KeepRules<'a> {
     pub(crate) retention: Retention,
     pub(crate) now_ms: u64,
     pub(crate) pins: &'a NamedPins,
@@ -55,7 +55,7 @@ fn at(snapshot: &Snapshot) -> At {
 
 /// The ancestry of a service's snapshots.
 #[derive(Debug)]
-pub(crate) struct Family {
+pub(crate) struct Ancestry {
     lineage: Lineage,
     /// The newest snapshot of each term.
     tips: Vec<At>,
@@ -63,7 +63,7 @@ pub(crate) struct Family {
     merged: BTreeSet<At>,
 }
 
-impl Family {
+impl Ancestry {
     /// Intermediate snapshots may have been dropped; `known` supplies their terms.
     pub(crate) fn of(all: &[Arc<Snapshot>], known: &Lineage) -> Self {
         let mut lineage = known.clone();
@@ -74,17 +74,17 @@ impl Family {
             let tip = tips.entry(term).or_insert(seq);
             *tip = seq.max(*tip);
         }
-        let mut family = Self { lineage, tips: tips.into_iter().collect(), merged: BTreeSet::new() };
+        let mut ancestry = Self { lineage, tips: tips.into_iter().collect(), merged: BTreeSet::new() };
         for merge in all.iter().filter(|snapshot| snapshot.manifest.parents.len() > 1) {
             let is_durable = |s: &Arc<Snapshot>| {
-                s.level.is_some() && (at(s) == at(merge) || family.is_before(at(merge), at(s)))
+                s.level.is_some() && (at(s) == at(merge) || ancestry.is_before(at(merge), at(s)))
             };
             if all.iter().any(is_durable) {
                 let parents = all.iter().filter(|s| merge.manifest.parents[1..].contains(&s.id));
-                family.merged.extend(parents.map(|s| at(s)));
+                ancestry.merged.extend(parents.map(|s| at(s)));
             }
         }
-        family
+        ancestry
     }
 
     fn is_before(&self, older: At, newer: At) -> bool {
@@ -111,8 +111,8 @@ impl Family {
         let mut ends: BTreeMap<At, BTreeSet<Reason>> = BTreeMap::new();
         for head in self.heads() {
             ends.entry(head).or_default().insert(Reason::Head);
-            let of_line = |s: &&Arc<Snapshot>| at(s) == head || self.is_before(at(s), head);
-            let durable = all.iter().filter(|s| s.level.is_some()).filter(of_line);
+            let on_branch = |s: &&Arc<Snapshot>| at(s) == head || self.is_before(at(s), head);
+            let durable = all.iter().filter(|s| s.level.is_some()).filter(on_branch);
             if let Some(newest) = durable.max_by_key(|s| s.manifest.seq).map(|s| at(s)) {
                 ends.entry(newest).or_default().insert(Reason::NewestDurable);
             }
@@ -126,32 +126,35 @@ impl Family {
 pub(crate) fn holds(
     all: &[Arc<Snapshot>],
     promoted: &Snapshot,
-    wishes: Wishes<'_>,
+    rules: KeepRules<'_>,
 ) -> BTreeMap<SnapshotId, BTreeSet<Reason>> {
-    let family = Family::of(all, wishes.lineage);
-    let ends = family.ends(all);
-    let everything = wishes.retention == Retention::EVERYTHING;
-    let of_line = |s: &&Arc<Snapshot>| {
-        everything || at(s) == at(promoted) || family.precedes(s, promoted) || family.precedes(promoted, s)
+    let ancestry = Ancestry::of(all, rules.lineage);
+    let ends = ancestry.ends(all);
+    let everything = rules.retention == Retention::EVERYTHING;
+    let on_branch = |s: &&Arc<Snapshot>| {
+        everything
+            || at(s) == at(promoted)
+            || ancestry.precedes(s, promoted)
+            || ancestry.precedes(promoted, s)
     };
     let line: Vec<Dated> = all
         .iter()
-        .filter(of_line)
+        .filter(on_branch)
         .map(|s| Dated { id: s.id, seq: s.manifest.seq, time_ms: s.manifest.time_ms })
         .collect();
-    let retained = wishes.retention.keeps(&line, wishes.now_ms);
+    let retained = rules.retention.keeps(&line, rules.now_ms);
     let mut holds = BTreeMap::new();
     for snapshot in all {
         let mut reasons = ends.get(&at(snapshot)).cloned().unwrap_or_default();
         if snapshot.id == promoted.id {
             reasons.insert(Reason::Base);
         }
-        if family.precedes(promoted, snapshot) {
+        if ancestry.precedes(promoted, snapshot) {
             reasons.insert(Reason::Newer);
         }
-        let rules = retained.get(&snapshot.id).into_iter().flatten();
-        reasons.extend(rules.map(|rule| Reason::Retained { rule: *rule }));
-        let names = wishes.pins.of(snapshot).iter();
+        let retained_by = retained.get(&snapshot.id).into_iter().flatten();
+        reasons.extend(retained_by.map(|rule| Reason::Retained { rule: *rule }));
+        let names = rules.pins.of(snapshot).iter();
         reasons.extend(names.map(|name| Reason::Pinned { name: name.clone() }));
         if !reasons.is_empty() {
             holds.insert(snapshot.id, reasons);

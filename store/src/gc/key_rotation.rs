@@ -1,8 +1,8 @@
 //! Key rotation. A new secret is used from the next rebase on, and old secrets are removed once nothing needs them.
 //!
 //! ```text
-//! change_key ─▶ a file with both, synced ─▶ rebase: everything that stays is sealed anew, synced, one transaction
-//!            ─▶ the old manifests and packs are removed, synced ─▶ a file without the old secret
+//! change_key ─▶ sync a key file with both secrets ─▶ rebase: re-encrypt all kept data, sync, commit once
+//!            ─▶ remove the old manifests and packs, sync ─▶ write a key file without the old secret
 //! ```
 //!
 //! At every step the key file holds every secret that a manifest names, so a crash loses nothing.
@@ -120,7 +120,7 @@ pub(crate) fn lacks_key(catalog: &Catalog, service: &ServiceName) -> Option<KeyI
 /// Implements [`Store::all_keys`](crate::Store::all_keys).
 pub(crate) fn all_keys(catalog: &Catalog) -> Vec<ServiceKeys> {
     let mut services = catalog.state().services();
-    services.extend(catalog.keys.with(crate::state::keys::Ring::services));
+    services.extend(catalog.keys.with(crate::state::keys::KeyRing::services));
     services.iter().map(|service| keys(catalog, service)).collect()
 }
 
@@ -152,12 +152,12 @@ pub(crate) fn forget_unused_keys(catalog: &Catalog, service: &ServiceName) {
 
 /// Removes unused secrets of every service that has more than one.
 pub(crate) fn forget_all_unused_keys(catalog: &Catalog) {
-    let services = catalog.keys.with(crate::state::keys::Ring::with_several_own);
+    let services = catalog.keys.with(crate::state::keys::KeyRing::with_several_own);
     services.iter().for_each(|service| forget_unused_keys(catalog, service));
 }
 
 fn used_keys(catalog: &Catalog, service: &ServiceName) -> BTreeSet<KeyId> {
-    let state = catalog.seen();
+    let state = catalog.cached_state();
     state.snapshots.values().filter(|s| s.manifest.service == *service).map(|s| s.manifest.key).collect()
 }
 
@@ -176,7 +176,7 @@ fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
         return Ok(());
     };
     // Consider all services: a key file may have been copied over another one temporarily.
-    let used: BTreeSet<KeyId> = catalog.seen().snapshots.values().map(|s| s.manifest.key).collect();
+    let used: BTreeSet<KeyId> = catalog.cached_state().snapshots.values().map(|s| s.manifest.key).collect();
     let Some(oldest) = secrets.iter().map(Secret::id).find(|id| used.contains(id)) else { return Ok(()) };
     // A secret newer than one in use may be about to be used.
     let mut is_passed = false;
@@ -195,9 +195,9 @@ fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
 
 /// Whether the file of a dropped manifest remains. It would become visible again if the journal were lost.
 fn has_unknown_manifests(catalog: &Catalog) -> Result<bool, Fault> {
-    let folder = catalog.layout.manifests();
-    let entries = catalog.disk.list(&folder).during("list", &folder)?;
-    let state = catalog.seen();
+    let dir = catalog.layout.manifests();
+    let entries = catalog.disk.list(&dir).during("list", &dir)?;
+    let state = catalog.cached_state();
     let mut ids = entries.iter().filter_map(|entry| Layout::parse_manifest(&entry.name));
     Ok(ids.any(|id| !state.snapshots.contains_key(&id)))
 }

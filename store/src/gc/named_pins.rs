@@ -68,11 +68,11 @@ impl NamedPins {
 }
 
 fn read_files(disk: &dyn Disk, layout: &Layout) -> Result<Vec<(PinName, PinFile)>, Fault> {
-    let folder = layout.pins();
-    let entries = match disk.list(&folder) {
+    let dir = layout.pins();
+    let entries = match disk.list(&dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Fault::listing(&folder, error)),
+        Err(error) => return Err(Fault::listing(&dir, error)),
     };
     let mut files = Vec::new();
     for entry in entries {
@@ -214,13 +214,13 @@ pub(crate) fn pin(catalog: &Catalog, snapshot: SnapshotId, name: &PinName) -> Re
     }
     let file = PinFile { identity, pinned_as: snapshot.id };
     let encoded = file.encode()?;
-    let folder = catalog.layout.pins();
-    catalog.disk.create_folder(&folder).during("create", &folder)?;
+    let dir = catalog.layout.pins();
+    catalog.disk.create_folder(&dir).during("create", &dir)?;
     let root = catalog.layout.root();
     catalog.disk.sync_folder(root).during("sync", root)?;
     let temporary = TemporaryFile::write(&catalog.disk, &catalog.layout, "pin", &encoded)?;
     temporary.rename(&catalog.layout.pin(name))?;
-    catalog.disk.sync_folder(&folder).during("sync", &folder)?;
+    catalog.disk.sync_folder(&dir).during("sync", &dir)?;
     Ok(describe(&catalog.state(), name.clone(), &file))
 }
 
@@ -235,8 +235,8 @@ pub(crate) fn unpin(catalog: &Catalog, name: &PinName) -> Result<(), PinError> {
         }
         Err(error) => return Err(error).during("remove", &path).map_err(Into::into),
     }
-    let folder = catalog.layout.pins();
-    Ok(catalog.disk.sync_folder(&folder).during("sync", &folder)?)
+    let dir = catalog.layout.pins();
+    Ok(catalog.disk.sync_folder(&dir).during("sync", &dir)?)
 }
 
 /// Implements [`Store::pins`](crate::Store::pins).

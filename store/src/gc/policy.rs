@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn each_measure_ends_a_generation_by_itself() {
+    fn each_threshold_triggers_a_rebase() {
         let policy = RebasePolicy { deltas: 60, delta_percent: 100, dead_percent: 50 };
         assert_eq!(policy.due(&growth(59, 100 * MIB, 60 * MIB)), None);
         assert_eq!(policy.due(&growth(60, 0, 0)), Some(Trigger::Deltas));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_alone_and_what_is_small_are_left_alone() {
+    fn a_lone_base_and_small_generations_are_not_rebased() {
         let policy = RebasePolicy { deltas: 60, delta_percent: 0, dead_percent: 0 };
         assert_eq!(policy.due(&growth(0, u64::MAX, u64::MAX)), None);
         assert_eq!(policy.due(&growth(1, limits::REBASE_BYTES_MIN - 1, 0)), None);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_stays_until_its_dead_share_is_over_the_policys() {
+    fn a_pack_is_kept_until_its_dead_share_exceeds_the_limit() {
         let policy = RebasePolicy::default();
         assert!(policy.keeps(50, 100) && !policy.keeps(49, 100) && !policy.keeps(0, 0));
         let strict = RebasePolicy { dead_percent: 0, ..policy };

@@ -39,7 +39,7 @@ pub(crate) fn let_go(
     let _change = catalog.gates.take(Work::Change, service).ok_or_else(busy)?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let mut commit = catalog.begin_commit()?;
-    let going = going(&catalog.seen(), service, |snapshot: &Snapshot| {
+    let going = going(&catalog.cached_state(), service, |snapshot: &Snapshot| {
         let is_only_here = snapshot.manifest.term.node == own && snapshot.level.is_none();
         snapshots.contains(&snapshot.id) && !is_only_here && pins.of(snapshot).is_empty()
     });
@@ -62,13 +62,13 @@ fn going(state: &State, service: &ServiceName, may_go: impl Fn(&Snapshot) -> boo
 /// Implements [`Store::forget_lost`](crate::Store::forget_lost).
 pub(crate) fn forget_lost(catalog: &Catalog, dry_run: bool) -> Result<BTreeSet<SnapshotId>, Fault> {
     let mut commit = catalog.begin_commit()?;
-    let state = catalog.seen().clone();
+    let state = catalog.cached_state().clone();
     let is_lost = |id: &SnapshotId| {
         let path = catalog.layout.manifest(id);
         !state.snapshots.contains_key(id) && read_manifest(catalog.disk.as_ref(), &path, *id).is_err()
     };
-    let folder = catalog.layout.manifests();
-    let bad = catalog.lost.bad_files.iter().filter(|bad| bad.path.parent() == Some(&folder));
+    let dir = catalog.layout.manifests();
+    let bad = catalog.lost.bad_files.iter().filter(|bad| bad.path.parent() == Some(&dir));
     let lost: BTreeSet<SnapshotId> =
         bad.filter_map(|bad| Layout::manifest_of(&bad.path)).filter(is_lost).collect();
     let needs_lost = |s: &&Arc<Snapshot>| s.manifest.base().is_some_and(|base| lost.contains(&base));

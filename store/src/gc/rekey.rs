@@ -6,23 +6,23 @@ use parking_lot::{Mutex, MutexGuard};
 use sustain_proto::{ChunkId, KeyId, Manifest, RegionIndex, SnapshotIndex};
 
 use super::rebase::error::RebaseError;
-use super::rewrite::stop_if_wanted;
+use super::rewrite::check_cancelled;
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
 use crate::read::chunk_reader::{ChunkReader, Chunks};
-use crate::read::loaded::Whole;
+use crate::read::loaded::LoadedSnapshot;
 use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::Place;
 use crate::sys::progress::Progress;
 
 /// The ids of chunks under one key, indexed by their ids under other keys.
 #[derive(Debug)]
-pub(crate) struct NewNames {
+pub(crate) struct ChunkIdMap {
     key: ServiceKey,
     names: Mutex<HashMap<ChunkId, ChunkId>>,
 }
 
-impl NewNames {
+impl ChunkIdMap {
     pub(crate) fn under(key: ServiceKey) -> Self {
         Self { key, names: Mutex::default() }
     }
@@ -60,18 +60,18 @@ impl NewNames {
     pub(crate) fn index(
         &self,
         pack_store: &PackStore,
-        whole: &Whole,
+        loaded: &LoadedSnapshot,
         progress: &dyn Progress,
     ) -> Result<SnapshotIndex, RebaseError> {
-        let mut index = whole.index();
-        if !self.differ_from(&whole.snapshot.manifest) {
+        let mut index = loaded.index();
+        if !self.differ_from(&loaded.snapshot.manifest) {
             return Ok(index);
         }
-        self.read_unknown(pack_store, whole, progress)?;
+        self.read_unknown(pack_store, loaded, progress)?;
         let names = self.names();
         for chunks in index.regions.values_mut() {
             let renamed = chunks.chunks().map(|(position, former)| {
-                let new = names.get(&former).ok_or_else(|| absent(whole, former))?;
+                let new = names.get(&former).ok_or_else(|| absent(loaded, former))?;
                 Ok((position, Some(*new)))
             });
             *chunks = renamed.collect::<Result<RegionIndex, Fault>>()?;
@@ -84,29 +84,29 @@ impl NewNames {
     fn read_unknown(
         &self,
         pack_store: &PackStore,
-        whole: &Whole,
+        loaded: &LoadedSnapshot,
         progress: &dyn Progress,
     ) -> Result<(), RebaseError> {
-        let mut unknown: BTreeSet<Place> = whole.located.places(&whole.catalogue).collect();
+        let mut unknown: BTreeSet<Place> = loaded.located.places(&loaded.chunk_index).collect();
         {
             let names = self.names();
-            unknown.retain(|place| !names.contains_key(&whole.catalogue.id_at(*place)));
+            unknown.retain(|place| !names.contains_key(&loaded.chunk_index.id_at(*place)));
         }
-        let from = Chunks::new(pack_store, &whole.catalogue);
+        let from = Chunks::new(pack_store, &loaded.chunk_index);
         let mut reader = ChunkReader::new()?;
         for place in unknown {
-            stop_if_wanted(progress)?;
+            check_cancelled(progress)?;
             let plain = reader.chunk(from, place)?;
-            self.name(whole.catalogue.id_at(place), plain);
+            self.name(loaded.chunk_index.id_at(place), plain);
         }
         Ok(())
     }
 }
 
 /// The fault for a missing chunk, although loading the snapshot found it in the packs.
-pub(crate) fn absent(whole: &Whole, chunk: ChunkId) -> Fault {
+pub(crate) fn absent(loaded: &LoadedSnapshot, chunk: ChunkId) -> Fault {
     let reason = format!("no pack contains chunk {}", chunk.short());
-    Fault::damaged(std::path::Path::new(&whole.snapshot.id.to_string()), reason)
+    Fault::damaged(std::path::Path::new(&loaded.snapshot.id.to_string()), reason)
 }
 
 /// Updates a manifest to a new key. `index` is the snapshot's index under that key.

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_keeps_its_own_and_they_add_up() {
+    fn retention_rules_are_additive() {
         // Every twenty minutes for three days.
         let line: Vec<_> = (0..216).map(|number| dated(number, number * HOUR_MS / 3)).collect();
         let now_ms = 3 * DAY_MS;
@@ -115,7 +115,7 @@ mod tests {
 
     /// Hours without snapshots do not count, so a service that was stopped for a week keeps its last hours.
     #[test]
-    fn hours_without_snapshots_use_up_nothing() {
+    fn hours_without_snapshots_do_not_count() {
         let line = [dated(1, HOUR_MS), dated(2, 2 * HOUR_MS), dated(3, 500 * HOUR_MS)];
         let retention = Retention { keep_hourly: 3, ..Retention::NOTHING };
         assert_eq!(seqs(retention, &line, 900 * HOUR_MS), [1, 2, 3]);
@@ -123,7 +123,7 @@ mod tests {
 
     /// A primary's clock was a year ahead for a while.
     #[test]
-    fn a_clock_that_was_ahead_crowds_nobody_out() {
+    fn future_timestamps_displace_no_snapshot() {
         let line: Vec<_> = (0..50)
             .map(|number| {
                 dated(number, if number < 40 { (9_000 + number) * HOUR_MS } else { number * HOUR_MS })
@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_more_is_kept_than_the_rules_say_and_the_newest_always_is(
+        fn retention_stays_within_its_rules_and_keeps_the_newest(
             times in prop::collection::vec(0..200 * HOUR_MS, 1..60),
             (keep_last, keep_hourly, keep_daily) in (0..9_u32, 0..9_u32, 0..9_u32),
             now_ms in 0..200 * HOUR_MS,

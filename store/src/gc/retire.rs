@@ -7,7 +7,7 @@ use serde::Serialize;
 use sustain_proto::{Held, SnapshotId};
 
 use super::draft::{Draft, Plan};
-use super::holds::{Family, Reason, Wishes, holds};
+use super::holds::{Ancestry, KeepRules, Reason, holds};
 use super::named_pins::{Identity, NamedPins};
 use super::rebase::error::RebaseError;
 use super::retention::Retention;
@@ -16,7 +16,9 @@ use crate::read::loaded::visible;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::commit::Commit;
 use crate::state::catalog::gate::Work;
-use crate::state::catalog::publish::{Unpublished, instead_of, intend, rename_packs, write_manifests};
+use crate::state::catalog::publish::{
+    Unpublished, record_intents, rename_packs, replacement_intents, write_manifests,
+};
 use crate::state::catalog::replace::replace;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::sys::parallel::behind;
@@ -39,33 +41,33 @@ struct Outcome {
     /// Dropped without replacement.
     dropped: Vec<Arc<Snapshot>>,
     /// Dropped because the base's generation has the same snapshot in another form.
-    doubles: Vec<(Arc<Snapshot>, Arc<Snapshot>)>,
+    duplicates: Vec<(Arc<Snapshot>, Arc<Snapshot>)>,
     /// To be rewritten against the base, because the primary may not have them.
     own: Vec<Arc<Snapshot>>,
 }
 
 impl Outcome {
-    fn is_nothing(&self) -> bool {
-        self.dropped.is_empty() && self.doubles.is_empty() && self.own.is_empty()
+    fn is_empty(&self) -> bool {
+        self.dropped.is_empty() && self.duplicates.is_empty() && self.own.is_empty()
     }
 
     /// Exempts the snapshots that the caller relies on.
     fn keep(&mut self, expected: &BTreeSet<SnapshotId>) {
-        let Self { dropped, doubles, own } = self;
+        let Self { dropped, duplicates, own } = self;
         dropped.retain(|s| !expected.contains(&s.id));
-        doubles.retain(|(s, _)| !expected.contains(&s.id));
+        duplicates.retain(|(s, _)| !expected.contains(&s.id));
         own.retain(|s| !expected.contains(&s.id));
     }
 
     /// Exempts old bases that remaining snapshots need. `described` tells which snapshots are rewritten.
     fn keep_bases(&mut self, state: &State, base: &Snapshot, described: impl Fn(&SnapshotId) -> bool) {
         let mut going: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
-        going.extend(self.doubles.iter().map(|(double, _)| double.id));
+        going.extend(self.duplicates.iter().map(|(duplicate, _)| duplicate.id));
         let of_service = state.all_of_service(&base.manifest.service);
         let stays = of_service.iter().filter(|s| !going.contains(&s.id) && !described(&s.id));
         let needed: BTreeSet<SnapshotId> = stays.map(|s| s.generation()).collect();
         self.dropped.retain(|s| !needed.contains(&s.id));
-        self.doubles.retain(|(s, _)| !needed.contains(&s.id));
+        self.duplicates.retain(|(s, _)| !needed.contains(&s.id));
         self.own.retain(|s| described(&s.id) && !needed.contains(&s.id));
     }
 }
@@ -75,15 +77,15 @@ pub(crate) fn retire_superseded(
     catalog: &Arc<Catalog>,
     base: SnapshotId,
 ) -> Result<RetireReport, RebaseError> {
-    let (found, outcome) = look(catalog, &catalog.state().clone(), base)?;
-    if outcome.is_nothing() {
+    let (found, outcome) = evaluate(catalog, &catalog.state().clone(), base)?;
+    if outcome.is_empty() {
         return Ok(RetireReport::default());
     }
     let service = found.manifest.service.clone();
     let busy = || RebaseError::Busy { service: service.clone() };
     let _rebase = catalog.gates.take(Work::Rebase, &service).ok_or_else(busy)?;
     let choose = |state: &State| {
-        let (base, outcome) = look(catalog, state, base)?;
+        let (base, outcome) = evaluate(catalog, state, base)?;
         let packs = base.manifest.packs.iter().chain(outcome.own.iter().flat_map(|s| {
             let base = state.snapshots.get(&s.generation());
             s.manifest.packs.iter().chain(base.into_iter().flat_map(|base| &base.manifest.packs))
@@ -97,7 +99,7 @@ pub(crate) fn retire_superseded(
     // Decide again under the commit lock, because snapshots may have arrived or been dropped.
     let mut lock = catalog.begin_commit()?;
     let state = catalog.state().clone();
-    let (base, outcome) = look(catalog, &state, base.id)?;
+    let (base, outcome) = evaluate(catalog, &state, base.id)?;
     drop(pin);
     commit(catalog, &mut lock, &state, &base, (outcome, draft))
 }
@@ -127,12 +129,16 @@ fn describe_own(
         .ok()
 }
 
-fn look(catalog: &Catalog, state: &State, base: SnapshotId) -> Result<(Arc<Snapshot>, Outcome), RebaseError> {
+fn evaluate(
+    catalog: &Catalog,
+    state: &State,
+    base: SnapshotId,
+) -> Result<(Arc<Snapshot>, Outcome), RebaseError> {
     let base = visible(state, base)?;
     if base.manifest.base().is_some() {
         return Err(RebaseError::NoBase { id: base.id });
     }
-    if !state.is_whole(&base) {
+    if !state.is_complete(&base) {
         return Err(ReadError::NotFound { selector: base.id.to_string() }.into());
     }
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
@@ -150,9 +156,9 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
     }
     let all = state.of_service(&base.manifest.service);
     let lineage = state.lineage(&base.manifest.service);
-    let family = Family::of(&all, lineage);
-    let wishes = Wishes { retention: Retention::NOTHING, now_ms: 0, pins, lineage };
-    let reasons = holds(&all, base, wishes);
+    let ancestry = Ancestry::of(&all, lineage);
+    let rules = KeepRules { retention: Retention::NOTHING, now_ms: 0, pins, lineage };
+    let reasons = holds(&all, base, rules);
     let expected: BTreeSet<Held> = base.held().iter().copied().collect();
     // Two nodes may have rewritten a snapshot against this base differently. Every node keeps the lowest id.
     let mut of_base: Vec<_> = all.iter().filter(|s| s.generation() == base.id).collect();
@@ -161,12 +167,12 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
     for snapshot in of_base {
         let first = *here.entry(Identity::of(snapshot)).or_insert(snapshot);
         if first.id != snapshot.id {
-            outcome.doubles.push((snapshot.clone(), first.clone()));
+            outcome.duplicates.push((snapshot.clone(), first.clone()));
         }
     }
     for snapshot in all.iter().filter(|s| state.is_older(s, base)) {
         if let Some(same) = here.get(&Identity::of(snapshot)) {
-            outcome.doubles.push((snapshot.clone(), Arc::clone(same)));
+            outcome.duplicates.push((snapshot.clone(), Arc::clone(same)));
             continue;
         }
         let (term, seq) = (snapshot.manifest.term, snapshot.manifest.seq);
@@ -183,8 +189,8 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
     }
     // A snapshot with missing packs cannot be rewritten, and is dropped if it is an ancestor of the base.
     let all_known = state.all_of_service(&base.manifest.service);
-    let broken = all_known.iter().filter(|s| !state.is_whole(s) && state.is_older(s, base));
-    outcome.dropped.extend(broken.filter(|s| family.precedes(s, base)).cloned());
+    let broken = all_known.iter().filter(|s| !state.is_complete(s) && state.is_older(s, base));
+    outcome.dropped.extend(broken.filter(|s| ancestry.precedes(s, base)).cloned());
     outcome
 }
 
@@ -199,33 +205,36 @@ fn commit(
     let mut outcome = outcome;
     let described = |id: &SnapshotId| draft.as_ref().is_some_and(|draft| draft.described.contains_key(id));
     outcome.keep_bases(state, base, described);
-    if outcome.is_nothing() {
+    if outcome.is_empty() {
         return Ok(RetireReport::default());
     }
-    let Outcome { dropped, doubles, own } = outcome;
+    let Outcome { dropped, duplicates, own } = outcome;
     let Plan { snapshots, packs } = draft.map(|draft| draft.finish(&own)).unwrap_or_default();
     let kept: Vec<_> = snapshots.iter().map(|planned| (planned.old, planned.new.id)).collect();
-    let old: Vec<Arc<Snapshot>> =
-        dropped.into_iter().chain(doubles.iter().map(|(double, _)| double.clone())).chain(own).collect();
+    let old: Vec<Arc<Snapshot>> = dropped
+        .into_iter()
+        .chain(duplicates.iter().map(|(duplicate, _)| duplicate.clone()))
+        .chain(own)
+        .collect();
     let replaced: BTreeSet<SnapshotId> = kept.iter().map(|(old, _)| *old).collect();
     let mut undo = Unpublished::new(catalog);
-    intend(lock, instead_of(&kept))?;
+    record_intents(lock, replacement_intents(&kept))?;
     let refs = rename_packs(catalog, packs, &mut undo)?;
     write_manifests(catalog, snapshots.iter().map(|p| (p.new.id, p.new.encoded.as_slice())), &mut undo)?;
     undo.keep();
     let mut renamed = kept.clone();
-    renamed.extend(doubles.iter().map(|(old, same)| (old.id, same.id)));
+    renamed.extend(duplicates.iter().map(|(old, same)| (old.id, same.id)));
     let mut new: Vec<_> = snapshots.into_iter().map(|planned| planned.new).collect();
-    new.extend(marked(&catalog.state(), &doubles));
+    new.extend(marked(&catalog.state(), &duplicates));
     let freed = replace(catalog, lock, new, &refs, &old, &renamed)?;
     let dropped = old.iter().map(|s| s.id).filter(|id| !replaced.contains(id)).collect();
     Ok(RetireReport { dropped, kept, bytes_freed: freed.bytes })
 }
 
 /// Carries durable marks over from dropped duplicates to the copies that remain.
-fn marked(state: &State, doubles: &[(Arc<Snapshot>, Arc<Snapshot>)]) -> Vec<Arc<Snapshot>> {
+fn marked(state: &State, duplicates: &[(Arc<Snapshot>, Arc<Snapshot>)]) -> Vec<Arc<Snapshot>> {
     let mut marked: Vec<Arc<Snapshot>> = Vec::new();
-    for (old, same) in doubles {
+    for (old, same) in duplicates {
         let level = |s: &Snapshot| state.snapshots.get(&s.id).and_then(|now| now.level);
         if level(old) > level(same) {
             marked.push(Arc::new(Snapshot { level: level(old), ..Snapshot::clone(same) }));

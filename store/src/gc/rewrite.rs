@@ -14,25 +14,25 @@ use sustain_proto::{
 use super::draft::Draft;
 use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
-use super::rekey::{NewNames, absent, change_key};
+use super::rekey::{ChunkIdMap, absent, change_key};
 use crate::error::{Fault, ReadError, no_memory};
 use crate::format::block::Encoder;
 use crate::format::index_diff::difference;
 use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::read::chunk_reader::{ChunkReader, Chunks};
-use crate::read::loaded::Whole;
+use crate::read::loaded::LoadedSnapshot;
 use crate::state::catalog::view::Snapshot;
 use crate::state::packs::PackStore;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::{Catalogue, Place};
+use crate::state::packs::chunk_index::{ChunkIndex, Place};
 use crate::state::packs::writer::{FinishedPack, PackSink};
 use crate::sys::parallel::{Pace, for_each_batch};
 use crate::sys::progress::Progress;
 use crate::write::listing::append_index;
 
 /// The policy, priority and progress reporting for writing a new base.
-pub(crate) struct Effort<'a> {
+pub(crate) struct BaseOptions<'a> {
     pub(crate) policy: &'a RebasePolicy,
     pub(crate) pace: Pace,
     pub(crate) progress: &'a dyn Progress,
@@ -58,15 +58,15 @@ pub(crate) struct BasePacks {
 
 /// Chooses the packs with enough live data to keep, if `may_keep`, and lists each chunk once in position order. In
 /// that order each block is decoded about once.
-fn sort(whole: &Whole, policy: &RebasePolicy, may_keep: bool) -> (Vec<PackRef>, Vec<Job>) {
-    let catalogue = &whole.catalogue;
+fn sort(loaded: &LoadedSnapshot, policy: &RebasePolicy, may_keep: bool) -> (Vec<PackRef>, Vec<Job>) {
+    let chunk_index = &loaded.chunk_index;
     let mut seen = HashSet::new();
-    let places: Vec<Place> = whole.located.places(catalogue).filter(|place| seen.insert(*place)).collect();
-    let mut alive = vec![0; catalogue.packs().len()];
-    for place in places.iter().filter(|place| catalogue.is_alone(**place)) {
-        alive[place.pack as usize] += share_of_block(catalogue, *place);
+    let places: Vec<Place> = loaded.located.places(chunk_index).filter(|place| seen.insert(*place)).collect();
+    let mut alive = vec![0; chunk_index.packs().len()];
+    for place in places.iter().filter(|place| chunk_index.is_self_contained(**place)) {
+        alive[place.pack as usize] += share_of_block(chunk_index, *place);
     }
-    let keeps: Vec<bool> = catalogue
+    let keeps: Vec<bool> = chunk_index
         .packs()
         .iter()
         .zip(&alive)
@@ -75,13 +75,15 @@ fn sort(whole: &Whole, policy: &RebasePolicy, may_keep: bool) -> (Vec<PackRef>, 
             // Even a dead chunk with a reference rules a pack out: it could be found by id after its reference is
             // gone.
             let mut chunks = (0..directory.chunk_count() as u32).map(|chunk| Place { pack: number, chunk });
-            may_keep && policy.keeps(*alive, pack.bytes) && chunks.all(|place| catalogue.is_alone(place))
+            may_keep
+                && policy.keeps(*alive, pack.bytes)
+                && chunks.all(|place| chunk_index.is_self_contained(place))
         })
         .collect();
     // A base's chunks must be self-contained, so any others are always copied.
-    let moves = |place: &Place| !keeps[place.pack as usize] || !catalogue.is_alone(*place);
+    let moves = |place: &Place| !keeps[place.pack as usize] || !chunk_index.is_self_contained(*place);
     let jobs = places.iter().map(|place| Job { place: *place, moves: moves(place) }).collect();
-    let packs = catalogue.packs().iter().zip(&keeps);
+    let packs = chunk_index.packs().iter().zip(&keeps);
     (packs.filter(|(_, keeps)| **keeps).map(|((pack, _), _)| *pack).collect(), jobs)
 }
 
@@ -89,24 +91,24 @@ fn sort(whole: &Whole, policy: &RebasePolicy, may_keep: bool) -> (Vec<PackRef>, 
 /// change. Every chunk is read once, so the entire new base is verified before the old one is dropped.
 pub(crate) fn write_base_packs(
     pack_store: &PackStore,
-    whole: &Whole,
-    names: &NewNames,
-    effort: &Effort<'_>,
+    loaded: &LoadedSnapshot,
+    names: &ChunkIdMap,
+    options: &BaseOptions<'_>,
 ) -> Result<BasePacks, RebaseError> {
-    let catalogue = &whole.catalogue;
-    let may_keep = !names.differ_from(&whole.snapshot.manifest);
-    let (listed, jobs) = sort(whole, effort.policy, may_keep);
-    effort.progress.total(jobs.iter().map(|job| u64::from(catalogue.plain_bytes(job.place))).sum());
+    let chunk_index = &loaded.chunk_index;
+    let may_keep = !names.differ_from(&loaded.snapshot.manifest);
+    let (listed, jobs) = sort(loaded, options.policy, may_keep);
+    options.progress.total(jobs.iter().map(|job| u64::from(chunk_index.plain_bytes(job.place))).sum());
     let key = names.key().clone();
     let mut sink = pack_store.sink(key);
     // Use an empty cache, so that the data on disk is verified rather than an earlier read.
     let cache = BlockCache::default();
-    let from = Chunks { cache: &cache, ..Chunks::new(pack_store, catalogue) };
-    check_and_move(from, &jobs, &mut sink, (!may_keep).then_some(names), effort)?;
-    let index = names.index(pack_store, whole, effort.progress)?;
+    let from = Chunks { cache: &cache, ..Chunks::new(pack_store, chunk_index) };
+    check_and_move(from, &jobs, &mut sink, (!may_keep).then_some(names), options)?;
+    let index = names.index(pack_store, loaded, options.progress)?;
     let (root, encoded) = index.encode().map_err(RebaseError::Index)?;
     // If a kept pack already holds this index, listing that pack is enough.
-    let stored = catalogue.index(&root).map(|place| catalogue.pack(place.pack));
+    let stored = chunk_index.index(&root).map(|place| chunk_index.pack(place.pack));
     if !stored.is_some_and(|pack| listed.contains(&pack)) {
         append_index(&mut sink, root, &encoded, pack_store.zstd_level)?;
     }
@@ -114,9 +116,9 @@ pub(crate) fn write_base_packs(
 }
 
 /// A chunk's share of its block's stored size, in proportion to its plaintext.
-fn share_of_block(catalogue: &Catalogue, place: Place) -> u64 {
-    let block = catalogue.block(catalogue.block_of(place));
-    let (data, all) = (catalogue.entry(place).data_bytes() as u64, u64::from(block.plain_bytes).max(1));
+fn share_of_block(chunk_index: &ChunkIndex, place: Place) -> u64 {
+    let block = chunk_index.block(chunk_index.block_of(place));
+    let (data, all) = (chunk_index.entry(place).data_bytes() as u64, u64::from(block.plain_bytes).max(1));
     u64::from(block.stored_bytes) * data / all
 }
 
@@ -126,8 +128,8 @@ fn check_and_move(
     from: Chunks<'_>,
     jobs: &[Job],
     sink: &mut PackSink,
-    names: Option<&NewNames>,
-    effort: &Effort<'_>,
+    names: Option<&ChunkIdMap>,
+    options: &BaseOptions<'_>,
 ) -> Result<(), RebaseError> {
     let key = sink.key().clone();
     let sink = Mutex::new(sink);
@@ -141,11 +143,11 @@ fn check_and_move(
     let make = || Ok::<_, RebaseError>((ChunkReader::new()?, encoder(from.pack_store, &key)?));
     let work = |(reader, encoder): &mut (ChunkReader, Encoder), batch: Range<u64>| {
         for job in &jobs[batch.start as usize..batch.end as usize] {
-            stop_if_wanted(effort.progress)?;
+            check_cancelled(options.progress)?;
             let plain = reader.chunk(from, job.place)?;
-            effort.progress.advance(plain.len() as u64);
+            options.progress.advance(plain.len() as u64);
             if job.moves {
-                let id = from.catalogue.id_at(job.place);
+                let id = from.chunk_index.id_at(job.place);
                 encoder.add(names.map_or(id, |names| names.name(id, plain)), plain, None, |_, _| None);
                 if encoder.chunk_count() == limits::BASE_BLOCK_CHUNKS {
                     append(encoder)?;
@@ -154,7 +156,7 @@ fn check_and_move(
         }
         Ok(append(encoder)?)
     };
-    for_each_batch(effort.pace, jobs.len() as u64, limits::BATCH_JOBS as u64, make, work)?;
+    for_each_batch(options.pace, jobs.len() as u64, limits::BATCH_JOBS as u64, make, work)?;
     Ok(())
 }
 
@@ -177,13 +179,13 @@ impl Draft {
     pub(crate) fn rewrite(
         &mut self,
         pack_store: &PackStore,
-        old: &Whole,
+        old: &LoadedSnapshot,
         progress: &dyn Progress,
     ) -> Result<Arc<Snapshot>, RebaseError> {
         let index = self.names.index(pack_store, old, progress)?;
-        let (located, catalogue, names) = (&self.whole.located, &self.whole.catalogue, &self.names);
+        let (located, chunk_index, names) = (&self.loaded.located, &self.loaded.chunk_index, &self.names);
         let base = |region: &Region| {
-            let chunks = located.named(&region.name, catalogue);
+            let chunks = located.named(&region.name, chunk_index);
             chunks.map(|(position, chunk)| (position, names.now(chunk)))
         };
         let base = old.snapshot.manifest.regions.iter().map(|region| (region, base(region)));
@@ -212,15 +214,15 @@ impl Draft {
     fn write(
         &mut self,
         pack_store: &PackStore,
-        old: &Whole,
+        old: &LoadedSnapshot,
         (delta, root, encoded): (&SnapshotIndex, IndexRoot, &[u8]),
         progress: &dyn Progress,
     ) -> Result<(), RebaseError> {
         let key = self.names.key().clone();
         let mut sink = pack_store.sink(key);
         let mut encoder = encoder(pack_store, sink.key())?;
-        let base = Chunks::new(pack_store, &self.whole.catalogue);
-        let from = Chunks::new(pack_store, &old.catalogue);
+        let base = Chunks::new(pack_store, &self.loaded.chunk_index);
+        let from = Chunks::new(pack_store, &old.chunk_index);
         let (mut reader, mut references) = (ChunkReader::new()?, ChunkReader::new()?);
         let mut new = BTreeSet::new();
         for (name, chunks) in &delta.regions {
@@ -228,7 +230,7 @@ impl Draft {
                 if self.written.contains_key(&chunk) || !new.insert(chunk) {
                     continue;
                 }
-                stop_if_wanted(progress)?;
+                check_cancelled(progress)?;
                 let reference = self.reference(base, &mut references, name, position)?;
                 let place = place_at(old, name, position).ok_or_else(|| absent(old, chunk))?;
                 let plain = reader.chunk(from, place)?;
@@ -258,24 +260,28 @@ impl Draft {
         name: &RegionName,
         position: u64,
     ) -> Result<Option<(ChunkId, &'r [u8])>, ReadError> {
-        let chunk = self.whole.located.region(name).and_then(|chunks| chunks.get(position));
+        let chunk = self.loaded.located.region(name).and_then(|chunks| chunks.get(position));
         let Some(chunk) = chunk else { return Ok(None) };
-        let catalogue = &self.whole.catalogue;
-        let id = self.names.now(catalogue.id(chunk));
-        Ok(Some((id, reader.chunk(base, catalogue.place(chunk))?)))
+        let chunk_index = &self.loaded.chunk_index;
+        let id = self.names.now(chunk_index.id(chunk));
+        Ok(Some((id, reader.chunk(base, chunk_index.place(chunk))?)))
     }
 }
 
 /// The location of the chunk at a position, regardless of its id.
-fn place_at(whole: &Whole, name: &RegionName, position: u64) -> Option<Place> {
-    Some(whole.catalogue.place(whole.located.region(name)?.get(position)?))
+fn place_at(loaded: &LoadedSnapshot, name: &RegionName, position: u64) -> Option<Place> {
+    Some(loaded.chunk_index.place(loaded.located.region(name)?.get(position)?))
 }
 
 /// The new ids of all chunks of a snapshot.
-pub(crate) fn chunks_of(whole: &Whole, names: &NewNames) -> HashSet<ChunkId> {
-    whole.located.places(&whole.catalogue).map(|place| names.now(whole.catalogue.id_at(place))).collect()
+pub(crate) fn chunks_of(loaded: &LoadedSnapshot, names: &ChunkIdMap) -> HashSet<ChunkId> {
+    loaded
+        .located
+        .places(&loaded.chunk_index)
+        .map(|place| names.now(loaded.chunk_index.id_at(place)))
+        .collect()
 }
 
-pub(crate) fn stop_if_wanted(progress: &dyn Progress) -> Result<(), RebaseError> {
+pub(crate) fn check_cancelled(progress: &dyn Progress) -> Result<(), RebaseError> {
     if progress.cancelled() { Err(RebaseError::Cancelled) } else { Ok(()) }
 }

@@ -13,17 +13,17 @@ use crate::gc::key_rotation::forget_all_unused_keys;
 use crate::limits;
 use crate::receive::incoming::{Incoming, sweep_incoming};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::processes::{Others, Registration, new_process};
+use crate::state::catalog::processes::{OtherProcesses, Registration, new_process};
 use crate::state::catalog::view::State;
-use crate::state::journal::{Database, Trust};
+use crate::state::journal::{Condition, Journal};
 use crate::state::keys::Keys;
 use crate::state::keys::source::{KeySource, compare_keys, read_keys};
 use crate::state::packs::PackStore;
 use crate::sys::disk::{Disk, DiskLock, RealDisk};
 use crate::sys::layout::Layout;
-use crate::sys::lock::lock_folder;
+use crate::sys::lock::lock_dir;
 use crate::sys::owner::preserve_owner;
-use crate::sys::read_only::Lenient;
+use crate::sys::read_only::ReadOnlyOverlay;
 use crate::sys::reserve;
 use crate::write::Writer;
 use join::join;
@@ -81,13 +81,13 @@ pub(crate) struct Parts {
 /// Implements [`Store::open`](crate::Store::open).
 pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError> {
     let StoreOptions { key, create, disk, zstd_level, node } = options;
-    let lenient = Lenient::over(preserve_owner(disk, dir));
-    let disk: Arc<dyn Disk> = lenient.clone();
+    let overlay = ReadOnlyOverlay::over(preserve_owner(disk, dir));
+    let disk: Arc<dyn Disk> = overlay.clone();
     let layout = Layout::new(dir, new_process(node)?);
     let lock = prepare(&disk, &layout, create)?;
     let (mut ring, note) = read_keys(disk.as_ref(), &layout, key)?;
     let mut report = OpenReport::default();
-    let others = Others::look(disk.as_ref(), &layout)?;
+    let others = OtherProcesses::probe(disk.as_ref(), &layout)?;
     if node && others.have_node() {
         return Err(OpenError::Node { path: dir.to_owned() });
     }
@@ -97,7 +97,7 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
         registration.enter()?;
     }
     reserve::keep(disk.as_ref(), &layout);
-    let (database, state) = settle(&disk, &layout, others, lock, &mut report)?;
+    let (journal, state) = load_state(&disk, &layout, others, lock, &mut report)?;
     state.services().iter().for_each(|service| ring.learn(service));
     state.snapshots.values().for_each(|s| ring.note_owner(&s.manifest.service, s.manifest.key));
     if !note.on_disk {
@@ -109,10 +109,10 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
     for bad in &report.bad {
         tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a store file is missing or damaged");
     }
-    lenient.seal();
+    overlay.freeze();
     let keys = Arc::new(Keys::new(ring, note.own.then(|| (disk.clone(), layout.clone())), note.on_disk));
     let pack_store = PackStore::new(disk, layout, keys, zstd_level);
-    let catalog = Arc::new(Catalog::new(pack_store, database, state, registration, report.bad.clone()));
+    let catalog = Arc::new(Catalog::new(pack_store, journal, state, registration, report.bad.clone()));
     forget_all_unused_keys(&catalog);
     Ok(Parts {
         writer: Arc::new(Writer::new(catalog.clone())),
@@ -125,26 +125,26 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
 
 /// Loads the journal and the visible state. A process that is alone, or finds a dead process, runs recovery under the
 /// commit lock. No commit is in progress then, so recovery cannot remove a live process's files.
-fn settle(
+fn load_state(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
-    mut others: Others,
+    mut others: OtherProcesses,
     mut lock: Box<dyn DiskLock>,
     report: &mut OpenReport,
-) -> Result<(Database, State), Fault> {
-    let (mut database, mut trust) = Database::open(disk, layout)?;
-    if !others.living.is_empty() && others.dead.is_empty() && trust == Trust::Whole {
+) -> Result<(Journal, State), Fault> {
+    let (mut journal, mut condition) = Journal::open(disk, layout)?;
+    if !others.living.is_empty() && others.dead.is_empty() && condition == Condition::Intact {
         drop(lock);
-        if let Some(state) = join(disk.as_ref(), layout, &mut database)? {
-            return Ok((database, state));
+        if let Some(state) = join(disk.as_ref(), layout, &mut journal)? {
+            return Ok((journal, state));
         }
-        lock = lock_folder(disk.as_ref(), layout.root(), limits::COMMIT_LOCK_PATIENCE)?;
-        others = Others::look(disk.as_ref(), layout)?;
-        (database, trust) = Database::open(disk, layout)?;
+        lock = lock_dir(disk.as_ref(), layout.root(), limits::COMMIT_LOCK_PATIENCE)?;
+        others = OtherProcesses::probe(disk.as_ref(), layout)?;
+        (journal, condition) = Journal::open(disk, layout)?;
     }
     report.swept = sweep_temporaries(disk.as_ref(), layout, &others)?;
     let pins = others.pins(disk.as_ref(), layout);
-    let state = reconcile(disk, layout, &mut database, (trust, &pins), report)?;
+    let state = reconcile(disk, layout, &mut journal, (condition, &pins), report)?;
     report.swept += sweep_incoming(disk.as_ref(), layout, &state);
     // Remove these last, so that an interrupted recovery is repeated by the next open.
     for dead in &others.dead {
@@ -156,7 +156,7 @@ fn settle(
         }
     }
     drop(lock);
-    Ok((database, state))
+    Ok((journal, state))
 }
 
 /// A store's directory contains at least one of these names.
@@ -167,8 +167,8 @@ const HARMLESS: [&str; 2] = ["lost+found", "keys"];
 
 /// Makes a directory's own entry durable, even if it already existed, because its creator may not have done so. A
 /// user who cannot read the parent did not create it.
-fn sync_name(disk: &dyn Disk, folder: &Path) -> Result<(), Fault> {
-    let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) else { return Ok(()) };
+fn sync_name(disk: &dyn Disk, dir: &Path) -> Result<(), Fault> {
+    let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) else { return Ok(()) };
     match disk.sync_folder(parent) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         outcome => outcome.during("sync", parent),
@@ -205,9 +205,9 @@ fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dy
         }
         sync_name(disk.as_ref(), root)?;
     }
-    let lock = lock_folder(disk.as_ref(), root, limits::COMMIT_LOCK_PATIENCE)?;
-    for folder in [layout.packs(), layout.manifests(), layout.all_temporaries(), layout.processes()] {
-        disk.create_folder(&folder).map_err(|error| match Fault::listing(&folder, error) {
+    let lock = lock_dir(disk.as_ref(), root, limits::COMMIT_LOCK_PATIENCE)?;
+    for dir in [layout.packs(), layout.manifests(), layout.all_temporaries(), layout.processes()] {
+        disk.create_folder(&dir).map_err(|error| match Fault::listing(&dir, error) {
             Fault::Disk { path, source, .. } => Fault::Disk { doing: "create", path, source },
             damage => damage,
         })?;

@@ -14,17 +14,21 @@ use sustain_proto::{Manifest, PackId, SnapshotId};
 use super::OpenReport;
 use crate::error::{BadFile, DiskContext, Fault};
 use crate::state::catalog::manifest_file::read_manifest;
-use crate::state::catalog::processes::{Others, OthersPins};
+use crate::state::catalog::processes::{OtherPins, OtherProcesses};
 use crate::state::catalog::view::{IN_DOUBT, Snapshot, State};
 use crate::state::journal::contents::{Changes, Contents};
-use crate::state::journal::{Database, Trust};
-use crate::state::packs::aside;
+use crate::state::journal::{Condition, Journal};
 use crate::state::packs::file::list_packs;
+use crate::state::packs::quarantine;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 
 /// Removes the temporary files of dead processes.
-pub(crate) fn sweep_temporaries(disk: &dyn Disk, layout: &Layout, others: &Others) -> Result<usize, Fault> {
+pub(crate) fn sweep_temporaries(
+    disk: &dyn Disk,
+    layout: &Layout,
+    others: &OtherProcesses,
+) -> Result<usize, Fault> {
     let root = layout.all_temporaries();
     let mut swept = 0;
     for entry in disk.list(&root).during("list", &root)? {
@@ -33,33 +37,33 @@ pub(crate) fn sweep_temporaries(disk: &dyn Disk, layout: &Layout, others: &Other
             disk.remove(&path).during("remove", &path)?;
             swept += 1;
         } else if entry.name != layout.process() && !others.living.contains(&entry.name) {
-            swept += sweep_folder(disk, &path, FOLDERS_DEEP_MAX)?;
+            swept += sweep_dir(disk, &path, DIR_DEPTH_MAX)?;
         }
     }
     Ok(swept)
 }
 
 /// The maximum depth of nested temporary directories to remove. The store creates none, so they come from elsewhere.
-const FOLDERS_DEEP_MAX: u32 = 16;
+const DIR_DEPTH_MAX: u32 = 16;
 
 /// Removes a directory recursively. A directory that is nested too deeply remains, along with its parents.
-fn sweep_folder(disk: &dyn Disk, folder: &Path, deep: u32) -> Result<usize, Fault> {
+fn sweep_dir(disk: &dyn Disk, dir: &Path, deep: u32) -> Result<usize, Fault> {
     let mut swept = 0;
-    for entry in disk.list(folder).during("list", folder)? {
-        let path = folder.join(entry.name);
+    for entry in disk.list(dir).during("list", dir)? {
+        let path = dir.join(entry.name);
         if !entry.folder {
             disk.remove(&path).during("remove", &path)?;
             swept += 1;
         } else if deep > 0 {
-            swept += sweep_folder(disk, &path, deep - 1)?;
+            swept += sweep_dir(disk, &path, deep - 1)?;
         }
     }
-    match disk.remove_folder(folder) {
+    match disk.remove_folder(dir) {
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-            tracing::warn!(path = %folder.display(), "cannot remove a temporary directory that is not empty");
+            tracing::warn!(path = %dir.display(), "cannot remove a temporary directory that is not empty");
             Ok(swept)
         }
-        outcome => outcome.during("remove", folder).map(|()| swept),
+        outcome => outcome.during("remove", dir).map(|()| swept),
     }
 }
 
@@ -67,26 +71,26 @@ fn sweep_folder(disk: &dyn Disk, folder: &Path, deep: u32) -> Result<usize, Faul
 pub(crate) fn reconcile(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
-    database: &mut Database,
-    (trust, pins): (Trust, &OthersPins),
+    journal: &mut Journal,
+    (condition, pins): (Condition, &OtherPins),
     report: &mut OpenReport,
 ) -> Result<State, Fault> {
-    let fresh = trust != Trust::Whole;
-    let contents = database.contents().clone();
+    let fresh = condition != Condition::Intact;
+    let contents = journal.contents().clone();
     let mut manifests = read_manifests(disk.as_ref(), layout, report)?;
-    let trusted = match trust {
-        Trust::Whole => true,
+    let trusted = match condition {
+        Condition::Intact => true,
         // Without a journal, the store is new only if it contains nothing.
-        Trust::Fresh
+        Condition::Fresh
             if manifests.is_empty() && report.bad.is_empty() && has_no_packs(disk.as_ref(), layout)? =>
         {
             true
         }
-        Trust::Fresh => {
+        Condition::Fresh => {
             report.rebuilt = Some("it is missing".to_owned());
             false
         }
-        Trust::Rebuilt(reason) => {
+        Condition::Rebuilt(reason) => {
             report.rebuilt = Some(reason);
             false
         }
@@ -113,8 +117,8 @@ pub(crate) fn reconcile(
     let mut state = State { aliases: contents.aliases.clone(), ..State::default() };
     state.snapshots = manifests.into_iter().map(|(id, snapshot)| (id, Arc::new(snapshot))).collect();
     settle_packs(disk.as_ref(), layout, (&contents, trusted, pins), &mut state, &mut changes, report)?;
-    if fresh || !changes.is_nothing() {
-        database.note(&changes)?;
+    if fresh || !changes.is_empty() {
+        journal.record_recovery(&changes)?;
     }
     Ok(state)
 }
@@ -122,7 +126,8 @@ pub(crate) fn reconcile(
 /// Whether the store has no packs. If it has lost its journal and manifests but has packs, the manifests may come
 /// back.
 fn has_no_packs(disk: &dyn Disk, layout: &Layout) -> Result<bool, Fault> {
-    Ok(list_packs(disk, layout)?.is_empty() && aside::list(disk, layout).is_ok_and(|aside| aside.is_empty()))
+    Ok(list_packs(disk, layout)?.is_empty()
+        && quarantine::list(disk, layout).is_ok_and(|aside| aside.is_empty()))
 }
 
 /// Finds snapshots whose manifests are missing or unreadable and that the journal does not know. The journal lists
@@ -147,13 +152,13 @@ pub(crate) fn read_manifests(
     layout: &Layout,
     report: &mut OpenReport,
 ) -> Result<BTreeMap<SnapshotId, Snapshot>, Fault> {
-    let folder = layout.manifests();
+    let dir = layout.manifests();
     let mut manifests = BTreeMap::new();
-    for entry in disk.list(&folder).during("list", &folder)? {
+    for entry in disk.list(&dir).during("list", &dir)? {
         let Some(id) = Layout::parse_manifest(&entry.name) else {
             continue;
         };
-        let path = folder.join(&entry.name);
+        let path = dir.join(&entry.name);
         let read = || read_manifest(disk, &path, id);
         // Retry once, so that a transient read error does not cost the packs that only this manifest lists.
         let again = |fault| if matches!(fault, Fault::Damaged { .. }) { read() } else { Err(fault) };
@@ -202,8 +207,8 @@ fn remove_dropped(
     }
     // Sync before the journal forgets these removals. This also keeps a power cut from bringing back a manifest that
     // a failed push removed.
-    let folder = layout.manifests();
-    disk.sync_folder(&folder).during("sync", &folder)
+    let dir = layout.manifests();
+    disk.sync_folder(&dir).during("sync", &dir)
 }
 
 /// Finds manifests of failed pushes that were repeated with different contents and acknowledged. Of two snapshots at
@@ -229,7 +234,7 @@ fn superseded<'a>(
 fn settle_packs(
     disk: &dyn Disk,
     layout: &Layout,
-    (contents, trusted, pins): (&Contents, bool, &OthersPins),
+    (contents, trusted, pins): (&Contents, bool, &OtherPins),
     state: &mut State,
     changes: &mut Changes,
     report: &mut OpenReport,
@@ -267,10 +272,10 @@ fn settle_packs(
             }
         }
     }
-    settle_aside(disk, layout, &listed, may_sweep, state, report)?;
+    clean_quarantine(disk, layout, &listed, may_sweep, state, report)?;
     for id in listed.keys().filter(|id| !present.contains(id)) {
-        let (path, reason) = match aside::reason(disk, layout, id) {
-            Some(reason) => (layout.aside_pack(id), format!("it is quarantined: {reason}")),
+        let (path, reason) = match quarantine::reason(disk, layout, id) {
+            Some(reason) => (layout.quarantined_pack(id), format!("it is quarantined: {reason}")),
             None => (layout.pack(id), "the file is missing".to_owned()),
         };
         report.bad.push(BadFile { path, reason });
@@ -287,7 +292,7 @@ fn settle_packs(
 }
 
 /// Removes quarantined packs that nothing needs.
-fn settle_aside(
+fn clean_quarantine(
     disk: &dyn Disk,
     layout: &Layout,
     listed: &BTreeMap<PackId, u64>,
@@ -295,7 +300,7 @@ fn settle_aside(
     state: &State,
     report: &mut OpenReport,
 ) -> Result<(), Fault> {
-    let aside = match aside::list(disk, layout) {
+    let aside = match quarantine::list(disk, layout) {
         Err(Fault::Damaged { path, reason }) => {
             report.bad.push(BadFile { path, reason });
             return Ok(());
@@ -304,7 +309,7 @@ fn settle_aside(
     };
     for id in aside {
         if state.packs.contains_key(&id) || (may_sweep && !listed.contains_key(&id)) {
-            aside::remove(disk, layout, &id);
+            quarantine::remove(disk, layout, &id);
             report.swept += 1;
         }
     }

@@ -2,9 +2,9 @@
 //! id.
 //!
 //! ```text
-//! chunk ─┬─ its block ── with a dictionary: what its chunks refer to ── chunks that stand alone
-//!        ├─ pages that are as in the chunk referred to ──────────────── a chunk that stands alone
-//!        └─ pages that are stored with other chunks ── their blocks
+//! chunk ─┬─ its block ── dictionary: the references of the block's chunks ── self-contained chunks
+//!        ├─ pages equal to the reference ─────────────────────────────────── a self-contained chunk
+//!        └─ pages stored with other chunks ── their blocks
 //! ```
 //!
 //! A referenced chunk must be self-contained, and a shared page must be stored in the chunk that is named. The
@@ -26,7 +26,7 @@ use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::packs::PackStore;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::{BlockPlace, Catalogue, Place};
+use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex, Place};
 use crate::state::packs::file::PackFile;
 
 const FORGED: &str = "a chunk does not match its id";
@@ -35,7 +35,7 @@ const FORGED: &str = "a chunk does not match its id";
 #[derive(Clone, Copy)]
 pub(crate) struct Chunks<'a> {
     pub(crate) pack_store: &'a PackStore,
-    pub(crate) catalogue: &'a Catalogue,
+    pub(crate) chunk_index: &'a ChunkIndex,
     /// Data received for absent packs.
     pub(crate) supplied: Option<&'a Supplied>,
     /// Caches the blocks that other chunks depend on. Pass an empty cache to verify what is on disk.
@@ -57,14 +57,14 @@ impl Supplied {
 
     pub(crate) fn put(&self, chunk: ChunkId, plain: Arc<[u8]>) {
         let mut chunks = self.chunks.lock();
-        if kept(&mut chunks, &chunk).is_none() {
-            keep(&mut chunks, chunk, plain, limits::SUPPLIED_CHUNKS_MAX);
+        if touch(&mut chunks, &chunk).is_none() {
+            insert_lru(&mut chunks, chunk, plain, limits::SUPPLIED_CHUNKS_MAX);
         }
     }
 
     fn get(&self, chunk: &ChunkId) -> Option<Arc<[u8]>> {
         let mut chunks = self.chunks.lock();
-        kept(&mut chunks, chunk).map(|found| chunks[found].1.clone())
+        touch(&mut chunks, chunk).map(|found| chunks[found].1.clone())
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    fn whole(bytes: Vec<u8>) -> Self {
+    fn owned(bytes: Vec<u8>) -> Self {
         let range = 0..bytes.len();
         Self { bytes: Arc::new(bytes), range }
     }
@@ -104,17 +104,17 @@ impl Part {
 }
 
 impl<'a> Chunks<'a> {
-    pub(crate) fn new(pack_store: &'a PackStore, catalogue: &'a Catalogue) -> Self {
-        Self { pack_store, catalogue, supplied: None, cache: &pack_store.blocks }
+    pub(crate) fn new(pack_store: &'a PackStore, chunk_index: &'a ChunkIndex) -> Self {
+        Self { pack_store, chunk_index, supplied: None, cache: &pack_store.blocks }
     }
 
     fn damaged(&self, pack: u32, reason: impl Display) -> Fault {
-        Fault::damaged(&self.pack_store.layout.pack(&self.catalogue.pack(pack).id), reason)
+        Fault::damaged(&self.pack_store.layout.pack(&self.chunk_index.pack(pack).id), reason)
     }
 
     /// Locates a chunk that another chunk depends on.
     fn needed(&self, by: u32, chunk: &ChunkId) -> Result<Place, Fault> {
-        let place = self.catalogue.chunk(chunk);
+        let place = self.chunk_index.chunk(chunk);
         place.ok_or_else(|| {
             self.damaged(by, format_args!("it needs chunk {}, which no pack contains", chunk.short()))
         })
@@ -127,7 +127,7 @@ impl<'a> Chunks<'a> {
         if supplied.arrived.lock().contains(&number) {
             return Ok(true);
         }
-        let (pack, given) = &self.catalogue.packs()[number as usize];
+        let (pack, given) = &self.chunk_index.packs()[number as usize];
         let here = supplied.catalog.state().packs.contains_key(&pack.id);
         let has = here && *self.pack_store.directory(pack)? == **given;
         if has {
@@ -137,7 +137,7 @@ impl<'a> Chunks<'a> {
     }
 
     fn check(&self, place: Place, id: &ChunkId, plain: &[u8]) -> Result<(), Fault> {
-        if self.catalogue.directory(place.pack).key().chunk_id(plain) == *id {
+        if self.chunk_index.directory(place.pack).key().chunk_id(plain) == *id {
             Ok(())
         } else {
             Err(self.damaged(place.pack, FORGED))
@@ -146,7 +146,7 @@ impl<'a> Chunks<'a> {
 }
 
 /// Looks up a key and marks it as most recently used.
-fn kept<K: PartialEq, V>(cache: &mut VecDeque<(K, V)>, key: &K) -> Option<usize> {
+fn touch<K: PartialEq, V>(cache: &mut VecDeque<(K, V)>, key: &K) -> Option<usize> {
     let found = cache.iter().position(|(other, _)| other == key)?;
     if let Some(used) = cache.remove(found) {
         cache.push_back(used);
@@ -154,7 +154,7 @@ fn kept<K: PartialEq, V>(cache: &mut VecDeque<(K, V)>, key: &K) -> Option<usize>
     Some(cache.len() - 1)
 }
 
-fn keep<K, V>(cache: &mut VecDeque<(K, V)>, key: K, value: V, most: usize) {
+fn insert_lru<K, V>(cache: &mut VecDeque<(K, V)>, key: K, value: V, most: usize) {
     if cache.len() >= most {
         cache.pop_front();
     }
@@ -179,13 +179,13 @@ impl ChunkReader {
     /// Reads a chunk without verifying it. These are the bytes that a chunk sharing its pages would get.
     pub(crate) fn as_stored(&mut self, from: Chunks<'_>, place: Place) -> Result<&[u8], ReadError> {
         self.part = None;
-        self.read(from, place, &from.catalogue.entry(place))?;
+        self.read(from, place, &from.chunk_index.entry(place))?;
         Ok(self.last())
     }
 
     /// Reads a chunk and verifies it against its id.
     pub(crate) fn chunk(&mut self, from: Chunks<'_>, place: Place) -> Result<&[u8], ReadError> {
-        let entry = from.catalogue.entry(place);
+        let entry = from.chunk_index.entry(place);
         self.part = None;
         let read = self.read(from, place, &entry);
         match read.and_then(|()| Ok(from.check(place, &entry.id, self.last())?)) {
@@ -206,26 +206,26 @@ impl ChunkReader {
         let reference = match &entry.reference {
             Some(reference) => Some(self.reference(from, place.pack, reference)?),
             None if entry.shared.is_empty() => {
-                self.part = Some(self.alone(from, place, entry, false)?);
+                self.part = Some(self.read_self_contained(from, place, entry, false)?);
                 return Ok(());
             }
             None => None,
         };
-        let block = self.block(from, from.catalogue.block_of(place), true)?;
+        let block = self.block(from, from.chunk_index.block_of(place), true)?;
         let mut shared = std::mem::take(&mut self.shared);
         shared.clear();
         for page in &entry.shared {
             let owner = from.needed(place.pack, &page.chunk)?;
-            let owned = from.catalogue.entry(owner);
+            let owned = from.chunk_index.entry(owner);
             let range = owned.pages.data_range(owned.plain_bytes as usize, page.page.into());
             let range = range.ok_or_else(|| {
                 from.damaged(place.pack, "a chunk shares a page that the other chunk does not store")
             })?;
-            let block = self.block(from, from.catalogue.block_of(owner), true)?;
-            let start = from.catalogue.start_of(owner);
+            let block = self.block(from, from.chunk_index.block_of(owner), true)?;
+            let start = from.chunk_index.start_of(owner);
             shared.extend_from_slice(&block[start + range.start..start + range.end]);
         }
-        let start = from.catalogue.start_of(place);
+        let start = from.chunk_index.start_of(place);
         self.plain.resize(entry.plain_bytes as usize, 0);
         let (data, reference) = (&block[start..start + entry.data_bytes()], reference.as_ref());
         let reference = reference.map(Part::get).unwrap_or_default();
@@ -235,24 +235,24 @@ impl ChunkReader {
     }
 
     /// Reads a self-contained chunk. `needed` is set if another chunk depends on it.
-    fn alone(
+    fn read_self_contained(
         &mut self,
         from: Chunks<'_>,
         place: Place,
         entry: &StoredChunk,
         needed: bool,
     ) -> Result<Part, ReadError> {
-        if from.catalogue.is_foreign(place.pack) {
+        if from.chunk_index.is_foreign(place.pack) {
             if let Some(plain) = from.supplied.and_then(|supplied| supplied.get(&entry.id)) {
-                return Ok(Part::whole(plain.to_vec()));
+                return Ok(Part::owned(plain.to_vec()));
             }
             if !from.has_arrived(place.pack)? {
-                let pack = from.catalogue.pack(place.pack);
+                let pack = from.chunk_index.pack(place.pack);
                 return Err(ReadError::Elsewhere { pack, chunk: entry.id });
             }
         }
-        let block = self.block(from, from.catalogue.block_of(place), needed)?;
-        let start = from.catalogue.start_of(place);
+        let block = self.block(from, from.chunk_index.block_of(place), needed)?;
+        let start = from.chunk_index.start_of(place);
         let range = start..start + entry.data_bytes();
         if entry.pages == PageMap::all_data(entry.plain_bytes as usize) {
             return Ok(Part { bytes: block, range });
@@ -260,7 +260,7 @@ impl ChunkReader {
         let mut plain = vec![0; entry.plain_bytes as usize];
         let assembled = entry.pages.assemble(&block[range], &[], &[], &mut plain);
         assembled.map_err(|reason| from.damaged(place.pack, reason))?;
-        Ok(Part::whole(plain))
+        Ok(Part::owned(plain))
     }
 
     /// Returns a decompressed block. If `needed`, other chunks depend on it, and it goes into the shared cache.
@@ -270,17 +270,17 @@ impl ChunkReader {
         place: BlockPlace,
         needed: bool,
     ) -> Result<Arc<Vec<u8>>, ReadError> {
-        if let Some(found) = kept(&mut self.blocks, &place) {
+        if let Some(found) = touch(&mut self.blocks, &place) {
             return Ok(self.blocks[found].1.clone());
         }
-        let pack = from.catalogue.pack(place.pack).id;
+        let pack = from.chunk_index.pack(place.pack).id;
         if let Some(found) = from.cache.get(pack, place.block) {
             return Ok(found);
         }
         let mut prefix = std::mem::take(&mut self.prefix);
         prefix.clear();
-        if from.catalogue.block(place).encoding == Encoding::Delta {
-            for (at, chunk) in from.catalogue.chunks_of(place) {
+        if from.chunk_index.block(place).encoding == Encoding::Delta {
+            for (at, chunk) in from.chunk_index.chunks_of(place) {
                 let Some(reference) = &chunk.reference else { continue };
                 let reference = self.reference(from, at.pack, reference)?;
                 chunk.pages.append_prefix(chunk.plain_bytes as usize, reference.get(), &mut prefix);
@@ -295,7 +295,7 @@ impl ChunkReader {
         if needed {
             from.cache.put(pack, place.block, data.clone());
         } else {
-            keep(&mut self.blocks, place, data.clone(), limits::BLOCKS_KEPT);
+            insert_lru(&mut self.blocks, place, data.clone(), limits::BLOCKS_KEPT);
         }
         Ok(data)
     }
@@ -303,7 +303,7 @@ impl ChunkReader {
     /// Reads the chunk that another one refers to.
     fn reference(&mut self, from: Chunks<'_>, by: u32, id: &ChunkId) -> Result<Part, ReadError> {
         let place = from.needed(by, id)?;
-        if !from.catalogue.is_alone(place) {
+        if !from.chunk_index.is_self_contained(place) {
             return Err(from.damaged(by, "a chunk refers to one that is not self-contained").into());
         }
         self.referred(from, place)
@@ -311,11 +311,11 @@ impl ChunkReader {
 
     /// Reads a self-contained chunk for use as a reference, without verifying it against its id.
     pub(crate) fn referred(&mut self, from: Chunks<'_>, place: Place) -> Result<Part, ReadError> {
-        if let Some(found) = kept(&mut self.references, &place) {
+        if let Some(found) = touch(&mut self.references, &place) {
             return Ok(self.references[found].1.clone());
         }
-        let plain = self.alone(from, place, &from.catalogue.entry(place), true)?;
-        keep(&mut self.references, place, plain.clone(), limits::BLOCK_CHUNKS_MAX);
+        let plain = self.read_self_contained(from, place, &from.chunk_index.entry(place), true)?;
+        insert_lru(&mut self.references, place, plain.clone(), limits::BLOCK_CHUNKS_MAX);
         Ok(plain)
     }
 
@@ -327,18 +327,18 @@ impl ChunkReader {
         prefix: &[u8],
         data: &mut Vec<u8>,
     ) -> Result<(), ReadError> {
-        let block = from.catalogue.block(place);
-        let file = match kept(&mut self.files, &place.pack) {
+        let block = from.chunk_index.block(place);
+        let file = match touch(&mut self.files, &place.pack) {
             Some(found) => found,
             None => {
-                let id = from.catalogue.pack(place.pack).id;
+                let id = from.chunk_index.pack(place.pack).id;
                 let file = from.pack_store.open(&id)?;
-                keep(&mut self.files, place.pack, file, limits::PACKS_KEPT_OPEN);
+                insert_lru(&mut self.files, place.pack, file, limits::PACKS_KEPT_OPEN);
                 self.files.len() - 1
             }
         };
-        let directory = from.catalogue.directory(place.pack);
-        self.files[file].1.open_block(directory, place.block, &mut self.stored)?;
+        let directory = from.chunk_index.directory(place.pack);
+        self.files[file].1.decrypt_block(directory, place.block, &mut self.stored)?;
         let bytes = block.plain_bytes as usize;
         let decoded = self.decoder.decode(block.encoding, &self.stored, prefix, bytes, data);
         Ok(decoded.map_err(|reason| from.damaged(place.pack, reason))?)
@@ -346,16 +346,16 @@ impl ChunkReader {
 
     /// Finds the damaged dependency, if any, that makes a chunk unreadable.
     fn blame(&mut self, from: Chunks<'_>, place: Place) -> Option<Fault> {
-        let mut blocks = vec![from.catalogue.block_of(place)];
-        let owners = from.catalogue.entry(place).shared;
-        let owners = owners.iter().filter_map(|page| from.catalogue.chunk(&page.chunk));
-        blocks.extend(owners.map(|owner| from.catalogue.block_of(owner)));
+        let mut blocks = vec![from.chunk_index.block_of(place)];
+        let owners = from.chunk_index.entry(place).shared;
+        let owners = owners.iter().filter_map(|page| from.chunk_index.chunk(&page.chunk));
+        blocks.extend(owners.map(|owner| from.chunk_index.block_of(owner)));
         self.blocks.clear();
         from.cache.clear();
         self.references.clear();
         for block in &blocks {
-            for reference in from.catalogue.chunks_of(*block).filter_map(|(_, chunk)| chunk.reference) {
-                let Some(referred) = from.catalogue.chunk(&reference) else { continue };
+            for reference in from.chunk_index.chunks_of(*block).filter_map(|(_, chunk)| chunk.reference) {
+                let Some(referred) = from.chunk_index.chunk(&reference) else { continue };
                 let read = self.reference(from, block.pack, &reference);
                 let read = read.and_then(|plain| Ok(from.check(referred, &reference, plain.get())?));
                 if let Err(ReadError::Fault(fault)) = read {

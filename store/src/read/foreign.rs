@@ -94,13 +94,15 @@ impl ForeignDirectory {
     #[must_use]
     pub fn run(&self, chunk: &ChunkId, bytes_max: u64) -> Option<RecordRun> {
         let directory = &self.directory;
-        let start = directory.find(chunk).filter(|chunk| directory.is_alone(*chunk))?;
+        let start = directory.find(chunk).filter(|chunk| directory.is_self_contained(*chunk))?;
         let start = directory.block_of(start);
         let mut bytes = 0;
         let follows = |block: &u32| {
             bytes += u64::from(directory.blocks()[*block as usize].stored_bytes);
             // An index holds no chunks.
-            !directory.chunks_of(*block).is_empty() && directory.is_block_alone(*block) && bytes <= bytes_max
+            !directory.chunks_of(*block).is_empty()
+                && directory.is_block_self_contained(*block)
+                && bytes <= bytes_max
         };
         let count = (start..directory.blocks().len() as u32).take_while(follows).count().max(1);
         Some(RecordRun { of: self.clone(), wanted: *chunk, blocks: start..start + count as u32 })
@@ -136,7 +138,7 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
         let opened = rest.split_at_checked(block.stored_bytes as usize).ok_or("the data is truncated");
         let opened = opened.and_then(|(record, after)| {
             rest = after;
-            open_block(&mut decoder, directory, number, record)
+            decrypt_block(&mut decoder, directory, number, record)
         });
         let mut opened = match opened {
             Ok(opened) => opened,
@@ -160,14 +162,14 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
 }
 
 /// Decrypts and decompresses a self-contained block into its chunks, without verifying their ids.
-fn open_block(
+fn decrypt_block(
     decoder: &mut Decoder,
     directory: &PackDirectory,
     number: u32,
     stored: &[u8],
 ) -> Result<Vec<(ChunkId, Vec<u8>)>, &'static str> {
     let mut stored = stored.to_vec();
-    directory.open_block(number, &mut stored)?;
+    directory.decrypt_block(number, &mut stored)?;
     let block = directory.blocks()[number as usize];
     let mut data = Vec::new();
     decoder.decode(block.encoding, &stored, &[], block.plain_bytes as usize, &mut data)?;

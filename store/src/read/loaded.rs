@@ -10,16 +10,16 @@ use sustain_proto::{
 
 use super::located::Located;
 use crate::error::{Fault, ReadError};
-use crate::format::index_diff::{overlay, whole_of_base};
+use crate::format::index_diff::{complete_base, overlay};
 use crate::format::index_parts::{IndexPart, merged};
 use crate::state::catalog::lost::Lost;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::PackStore;
-use crate::state::packs::chunk_index::{BlockPlace, Catalogue};
+use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex};
 
 /// A snapshot with its complete index and the chunk index of all packs it needs.
 #[derive(Debug)]
-pub(crate) struct Whole {
+pub(crate) struct LoadedSnapshot {
     pub(crate) snapshot: Arc<Snapshot>,
     /// The chunks of its base, or its own if it is a base.
     pub(crate) base: Arc<Located>,
@@ -28,7 +28,7 @@ pub(crate) struct Whole {
     /// A delta's index parts, as stored.
     pub(crate) parts: Vec<IndexPart>,
     /// The base's packs come first, so that a chunk present in both resolves to the base's copy.
-    pub(crate) catalogue: Catalogue,
+    pub(crate) chunk_index: ChunkIndex,
 }
 
 /// Returns a snapshot's base and the snapshot; for a base, both are the same. A missing base is damage.
@@ -44,17 +44,17 @@ pub(crate) fn with_base(
     Ok((base.clone(), snapshot.clone()))
 }
 
-impl Whole {
+impl LoadedSnapshot {
     /// Loads a visible snapshot. The caller has pinned its packs.
     pub(crate) fn load(
         pack_store: &PackStore,
         base: &Arc<Snapshot>,
         snapshot: &Arc<Snapshot>,
     ) -> Result<Self, ReadError> {
-        let mut catalogue = Catalogue::default();
-        catalogue.add(pack_store, &base.manifest.packs)?;
-        catalogue.add(pack_store, &snapshot.manifest.packs)?;
-        Self::load_with(pack_store, base, snapshot, catalogue)
+        let mut chunk_index = ChunkIndex::default();
+        chunk_index.add(pack_store, &base.manifest.packs)?;
+        chunk_index.add(pack_store, &snapshot.manifest.packs)?;
+        Self::load_with(pack_store, base, snapshot, chunk_index)
     }
 
     /// Loads a snapshot using an existing chunk index. The packs that hold its indexes must be present.
@@ -62,7 +62,7 @@ impl Whole {
         pack_store: &PackStore,
         base: &Arc<Snapshot>,
         snapshot: &Arc<Snapshot>,
-        catalogue: Catalogue,
+        chunk_index: ChunkIndex,
     ) -> Result<Self, ReadError> {
         let inconsistent = |reason: String| ReadError::Inconsistent {
             id: snapshot.id,
@@ -70,27 +70,33 @@ impl Whole {
             reason,
         };
         let read = |of: &Snapshot| {
-            read_parts(pack_store, &catalogue, &of.manifest).map_err(|error| error.in_read(inconsistent))
+            read_parts(pack_store, &chunk_index, &of.manifest).map_err(|error| error.in_read(inconsistent))
         };
-        let base_index = whole_of_base(&together(&read(base)?), &base.manifest.regions);
+        let base_index = complete_base(&merge_parts(&read(base)?), &base.manifest.regions);
         if base.id == snapshot.id {
-            let located = check_whole(&snapshot.manifest, &base_index, &catalogue).map_err(inconsistent)?;
+            let located = check_index(&snapshot.manifest, &base_index, &chunk_index).map_err(inconsistent)?;
             let (located, parts) = (Arc::new(located), Vec::new());
-            return Ok(Self { snapshot: snapshot.clone(), base: located.clone(), located, parts, catalogue });
+            return Ok(Self {
+                snapshot: snapshot.clone(),
+                base: located.clone(),
+                located,
+                parts,
+                chunk_index,
+            });
         }
         let parts = read(snapshot)?;
-        let index = overlay(&base_index, &together(&parts), &snapshot.manifest.regions);
-        let located = check_whole(&snapshot.manifest, &index, &catalogue).map_err(inconsistent)?;
+        let index = overlay(&base_index, &merge_parts(&parts), &snapshot.manifest.regions);
+        let located = check_index(&snapshot.manifest, &index, &chunk_index).map_err(inconsistent)?;
         let find = |name: &RegionName, _, chunk: &ChunkId| {
-            catalogue.number(chunk).ok_or_else(|| inconsistent(absent(name, chunk)))
+            chunk_index.number(chunk).ok_or_else(|| inconsistent(absent(name, chunk)))
         };
         let (base, located) = (Arc::new(Located::new(&base_index, find)?), Arc::new(located));
-        Ok(Self { snapshot: snapshot.clone(), base, located, parts, catalogue })
+        Ok(Self { snapshot: snapshot.clone(), base, located, parts, chunk_index })
     }
 
     /// The complete index.
     pub(crate) fn index(&self) -> SnapshotIndex {
-        self.located.index(&self.catalogue)
+        self.located.index(&self.chunk_index)
     }
 }
 
@@ -128,12 +134,12 @@ impl IndexFault {
 /// Reads the parts of a snapshot's index.
 pub(crate) fn read_parts(
     pack_store: &PackStore,
-    catalogue: &Catalogue,
+    chunk_index: &ChunkIndex,
     manifest: &Manifest,
 ) -> Result<Vec<IndexPart>, IndexFault> {
     let mut entries = 0;
     let read = |root: &IndexRoot| {
-        let index = read_index(pack_store, catalogue, root)?;
+        let index = read_index(pack_store, chunk_index, root)?;
         entries += index.regions.values().map(RegionIndex::len).sum::<usize>();
         if entries > INDEX_ENTRIES_MAX {
             return Err(IndexFault::TooLarge);
@@ -144,21 +150,21 @@ pub(crate) fn read_parts(
 }
 
 /// Merges the parts of an index.
-pub(crate) fn together(parts: &[IndexPart]) -> SnapshotIndex {
+pub(crate) fn merge_parts(parts: &[IndexPart]) -> SnapshotIndex {
     merged(parts.iter().map(|part| part.index.as_ref()))
 }
 
 /// Reads one index part from its pack.
 fn read_index(
     pack_store: &PackStore,
-    catalogue: &Catalogue,
+    chunk_index: &ChunkIndex,
     root: &IndexRoot,
 ) -> Result<SnapshotIndex, IndexFault> {
-    let place = catalogue.index(root).ok_or(IndexFault::Absent(*root))?;
-    let pack = catalogue.pack(place.pack);
+    let place = chunk_index.index(root).ok_or(IndexFault::Absent(*root))?;
+    let pack = chunk_index.pack(place.pack);
     let read = || {
         let file = pack_store.open(&pack.id)?;
-        file.index(catalogue.directory(place.pack), place.block, root)
+        file.index(chunk_index.directory(place.pack), place.block, root)
     };
     let bytes = read().map_err(IndexFault::Fault)?;
     SnapshotIndex::decode(&bytes).map_err(IndexFault::Undecodable)
@@ -166,10 +172,10 @@ fn read_index(
 
 /// Locates every chunk of an index. Checks that the index matches the manifest, and that each chunk is in a listed
 /// pack and has the length that its position requires.
-pub(crate) fn check_whole(
+pub(crate) fn check_index(
     manifest: &Manifest,
     index: &SnapshotIndex,
-    catalogue: &Catalogue,
+    chunk_index: &ChunkIndex,
 ) -> Result<Located, String> {
     if index.content_hash(&manifest.regions) != manifest.content {
         return Err("its index does not match its content hash".to_owned());
@@ -177,15 +183,15 @@ pub(crate) fn check_whole(
     let mut blocks = HashSet::new();
     let region_of = |name: &RegionName| manifest.regions.iter().find(|region| region.name == *name);
     Located::new(index, |name, position, chunk| {
-        let number = catalogue.number(chunk).ok_or_else(|| absent(name, chunk))?;
-        let place = catalogue.place(number);
+        let number = chunk_index.number(chunk).ok_or_else(|| absent(name, chunk))?;
+        let place = chunk_index.place(number);
         let expected = region_of(name).map_or(0, |region| chunk_bytes_at(region.bytes, position));
-        if catalogue.plain_bytes(place) as usize != expected {
+        if chunk_index.plain_bytes(place) as usize != expected {
             return Err(format!("chunk {position} of region {name} does not have {expected} bytes"));
         }
         // A self-contained chunk has no dependencies to check.
-        if !catalogue.is_alone(place) {
-            check_references(catalogue, catalogue.block_of(place), &mut blocks)?;
+        if !chunk_index.is_self_contained(place) {
+            check_references(chunk_index, chunk_index.block_of(place), &mut blocks)?;
         }
         Ok(number)
     })
@@ -194,7 +200,7 @@ pub(crate) fn check_whole(
 /// Checks a block's dependencies transitively: references must be self-contained chunks in listed packs, and shared
 /// pages must be stored in listed packs.
 fn check_references(
-    catalogue: &Catalogue,
+    chunk_index: &ChunkIndex,
     block: BlockPlace,
     blocks: &mut HashSet<BlockPlace>,
 ) -> Result<(), String> {
@@ -204,20 +210,20 @@ fn check_references(
         if !blocks.insert(block) {
             continue;
         }
-        for (_, chunk) in catalogue.chunks_of(block) {
+        for (_, chunk) in chunk_index.chunks_of(block) {
             if let Some(reference) = chunk.reference {
-                let place = catalogue.chunk(&reference).ok_or_else(|| absent(&reference))?;
-                if !catalogue.is_alone(place) {
+                let place = chunk_index.chunk(&reference).ok_or_else(|| absent(&reference))?;
+                if !chunk_index.is_self_contained(place) {
                     return Err(format!("chunk {} is referenced but not self-contained", reference.short()));
                 }
             }
             for page in chunk.shared {
-                let place = catalogue.chunk(&page.chunk).ok_or_else(|| absent(&page.chunk))?;
-                let owner = catalogue.entry(place);
+                let place = chunk_index.chunk(&page.chunk).ok_or_else(|| absent(&page.chunk))?;
+                let owner = chunk_index.entry(place);
                 if owner.pages.data_range(owner.plain_bytes as usize, page.page.into()).is_none() {
                     return Err(format!("chunk {} does not store a shared page", page.chunk.short()));
                 }
-                waiting.push(catalogue.block_of(place));
+                waiting.push(chunk_index.block_of(place));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sustain_proto::{ChunkId, RegionIndex, RegionName, SnapshotIndex};
 
-use crate::state::packs::chunk_index::{Catalogue, ChunkNumber, Place};
+use crate::state::packs::chunk_index::{ChunkIndex, ChunkNumber, Place};
 
 /// The chunks of a region, by position.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -72,21 +72,21 @@ impl Located {
     pub(crate) fn named<'a>(
         &'a self,
         name: &RegionName,
-        catalogue: &'a Catalogue,
+        chunk_index: &'a ChunkIndex,
     ) -> impl Iterator<Item = (u64, ChunkId)> + use<'a> {
-        self.chunks_from(name, 0).map(|(position, chunk)| (position, catalogue.id(chunk)))
+        self.chunks_from(name, 0).map(|(position, chunk)| (position, chunk_index.id(chunk)))
     }
 
     /// The locations of the chunks of all regions.
-    pub(crate) fn places<'a>(&'a self, catalogue: &'a Catalogue) -> impl Iterator<Item = Place> + 'a {
+    pub(crate) fn places<'a>(&'a self, chunk_index: &'a ChunkIndex) -> impl Iterator<Item = Place> + 'a {
         let chunks = self.regions.values().flat_map(|region| region.chunks_from(0));
-        chunks.map(|(_, chunk)| catalogue.place(chunk))
+        chunks.map(|(_, chunk)| chunk_index.place(chunk))
     }
 
     /// Reconstructs the index.
-    pub(crate) fn index(&self, catalogue: &Catalogue) -> SnapshotIndex {
+    pub(crate) fn index(&self, chunk_index: &ChunkIndex) -> SnapshotIndex {
         let region = |name: &RegionName| -> RegionIndex {
-            self.named(name, catalogue).map(|(position, chunk)| (position, Some(chunk))).collect()
+            self.named(name, chunk_index).map(|(position, chunk)| (position, Some(chunk))).collect()
         };
         SnapshotIndex { regions: self.regions.keys().map(|name| (name.clone(), region(name))).collect() }
     }

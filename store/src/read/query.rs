@@ -111,7 +111,7 @@ pub(crate) fn snapshots_known(catalog: &Catalog, service: &ServiceName) -> Vec<(
     let mut seen = BTreeSet::new();
     let info = |snapshot: &Snapshot| {
         let new = snapshot.manifest.packs.iter().filter(|pack| seen.insert(pack.id));
-        (describe(snapshot, new.map(|pack| pack.bytes).sum()), state.is_whole(snapshot))
+        (describe(snapshot, new.map(|pack| pack.bytes).sum()), state.is_complete(snapshot))
     };
     state.all_of_service(service).iter().map(|snapshot| &**snapshot).map(info).collect()
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
 use super::chunk_reader::{ChunkReader, Chunks, Supplied};
-use super::loaded::{Whole, visible, with_base};
+use super::loaded::{LoadedSnapshot, visible, with_base};
 use crate::error::{Fault, ReadError};
 use crate::limits;
 use crate::state::catalog::Catalog;
@@ -28,7 +28,7 @@ pub enum ChunkRead {
 /// Reads a snapshot's chunks in any order and from several threads. While it exists, no rebase removes its packs.
 pub struct SnapshotReader {
     pub(crate) catalog: Arc<Catalog>,
-    pub(crate) whole: Whole,
+    pub(crate) loaded: LoadedSnapshot,
     _pin: Pin,
     supplied: Supplied,
     /// Idle chunk readers, at most one per concurrently reading thread.
@@ -37,7 +37,7 @@ pub struct SnapshotReader {
 
 impl fmt::Debug for SnapshotReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SnapshotReader").field("snapshot", &self.whole.snapshot.id).finish_non_exhaustive()
+        f.debug_struct("SnapshotReader").field("snapshot", &self.loaded.snapshot.id).finish_non_exhaustive()
     }
 }
 
@@ -50,17 +50,17 @@ impl SnapshotReader {
             Ok::<_, ReadError>(((base, snapshot), pinned))
         };
         let ((base, snapshot), pin) = catalog.pinned(choose)?;
-        let whole = Whole::load(&catalog.pack_store, &base, &snapshot)?;
-        Ok(Self::new(catalog, whole, pin))
+        let loaded = LoadedSnapshot::load(&catalog.pack_store, &base, &snapshot)?;
+        Ok(Self::new(catalog, loaded, pin))
     }
 
     /// Wraps a loaded snapshot whose packs are pinned.
-    pub(crate) fn new(catalog: &Arc<Catalog>, mut whole: Whole, pin: Pin) -> Self {
+    pub(crate) fn new(catalog: &Arc<Catalog>, mut loaded: LoadedSnapshot, pin: Pin) -> Self {
         // Only a push needs the stored index parts.
-        whole.parts = Vec::new();
+        loaded.parts = Vec::new();
         Self {
             catalog: catalog.clone(),
-            whole,
+            loaded,
             _pin: pin,
             supplied: Supplied::new(catalog.clone()),
             idle: Mutex::default(),
@@ -70,12 +70,12 @@ impl SnapshotReader {
     /// The snapshot's regions.
     #[must_use]
     pub fn regions(&self) -> &[Region] {
-        &self.whole.snapshot.manifest.regions
+        &self.loaded.snapshot.manifest.regions
     }
 
     /// The non-zero positions of a region, in ascending order.
     pub fn data_positions(&self, region: &RegionName) -> impl Iterator<Item = u64> + '_ {
-        self.whole.located.chunks_from(region, 0).map(|(position, _)| position)
+        self.loaded.located.chunks_from(region, 0).map(|(position, _)| position)
     }
 
     /// Reads the chunk at a position. The buffer must be [`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES) long or,
@@ -90,7 +90,7 @@ impl SnapshotReader {
         position: u64,
         buf: &mut [u8],
     ) -> Result<ChunkRead, ReadError> {
-        let id = self.whole.snapshot.id;
+        let id = self.loaded.snapshot.id;
         let outside =
             || ReadError::NotFound { selector: format!("{id}, chunk {position} of region {region}") };
         let described = self.regions().iter().find(|known| known.name == *region).ok_or_else(outside)?;
@@ -100,9 +100,9 @@ impl SnapshotReader {
         {
             return Err(outside());
         }
-        let chunk = self.whole.located.region(region).and_then(|chunks| chunks.get(position));
+        let chunk = self.loaded.located.region(region).and_then(|chunks| chunks.get(position));
         let Some(chunk) = chunk else { return Ok(ChunkRead::Zero) };
-        let place = self.whole.catalogue.place(chunk);
+        let place = self.loaded.chunk_index.place(chunk);
         let mut reader = self.take()?;
         buf.copy_from_slice(reader.chunk(self.chunks(), place)?);
         self.put(reader);
@@ -119,12 +119,12 @@ impl SnapshotReader {
     #[must_use]
     pub fn packs_elsewhere(&self) -> Vec<PackRef> {
         let state = self.catalog.state();
-        self.whole.catalogue.foreign().filter(|pack| !state.packs.contains_key(&pack.id)).collect()
+        self.loaded.chunk_index.foreign().filter(|pack| !state.packs.contains_key(&pack.id)).collect()
     }
 
     /// The source for reading the snapshot's chunks.
     pub(crate) fn chunks(&self) -> Chunks<'_> {
-        let chunks = Chunks::new(&self.catalog.pack_store, &self.whole.catalogue);
+        let chunks = Chunks::new(&self.catalog.pack_store, &self.loaded.chunk_index);
         Chunks { supplied: Some(&self.supplied), ..chunks }
     }
 
@@ -143,46 +143,46 @@ impl SnapshotReader {
     /// The snapshot's id.
     #[must_use]
     pub fn snapshot(&self) -> SnapshotId {
-        self.whole.snapshot.id
+        self.loaded.snapshot.id
     }
 
     /// Its manifest.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
-        &self.whole.snapshot.manifest
+        &self.loaded.snapshot.manifest
     }
 
     /// The id of the chunk at a position; `None` if it is zero or there is no such position or region. Equal chunks
     /// under the same key have equal ids in all snapshots.
     #[must_use]
     pub fn chunk_id(&self, region: &RegionName, position: u64) -> Option<ChunkId> {
-        let chunk = self.whole.located.region(region)?.get(position)?;
-        Some(self.whole.catalogue.id(chunk))
+        let chunk = self.loaded.located.region(region)?.get(position)?;
+        Some(self.loaded.chunk_index.id(chunk))
     }
 
     /// The non-zero positions from `first` on, in ascending order, with their chunk ids.
     pub fn chunks_from(&self, region: &RegionName, first: u64) -> impl Iterator<Item = (u64, ChunkId)> + '_ {
-        let chunks = self.whole.located.chunks_from(region, first);
-        chunks.map(|(position, chunk)| (position, self.whole.catalogue.id(chunk)))
+        let chunks = self.loaded.located.chunks_from(region, first);
+        chunks.map(|(position, chunk)| (position, self.loaded.chunk_index.id(chunk)))
     }
 
     /// The chunk at a position and its pack, if the chunk is non-zero and can be fetched on its own.
     #[must_use]
     pub fn chunk_of(&self, region: &RegionName, position: u64) -> Option<(PackRef, ChunkId)> {
         let (chunk, place) = self.place_of(region, position)?;
-        let catalogue = &self.whole.catalogue;
-        catalogue.is_alone(place).then(|| (catalogue.pack(place.pack), chunk))
+        let chunk_index = &self.loaded.chunk_index;
+        chunk_index.is_self_contained(place).then(|| (chunk_index.pack(place.pack), chunk))
     }
 
     /// The packs needed to read the chunk at a position, starting with its own. Empty if the chunk is zero.
     #[must_use]
     pub fn packs_of(&self, region: &RegionName, position: u64) -> Vec<PackRef> {
-        let catalogue = &self.whole.catalogue;
+        let chunk_index = &self.loaded.chunk_index;
         let Some((_, place)) = self.place_of(region, position) else { return Vec::new() };
-        let own = catalogue.block_of(place);
-        let mut packs = vec![catalogue.pack(own.pack)];
-        for block in catalogue.blocks_needed([own]) {
-            let pack = catalogue.pack(block.pack);
+        let own = chunk_index.block_of(place);
+        let mut packs = vec![chunk_index.pack(own.pack)];
+        for block in chunk_index.blocks_needed([own]) {
+            let pack = chunk_index.pack(block.pack);
             if !packs.contains(&pack) {
                 packs.push(pack);
             }
@@ -191,15 +191,15 @@ impl SnapshotReader {
     }
 
     fn place_of(&self, region: &RegionName, position: u64) -> Option<(ChunkId, Place)> {
-        let chunk = self.whole.located.region(region)?.get(position)?;
-        Some((self.whole.catalogue.id(chunk), self.whole.catalogue.place(chunk)))
+        let chunk = self.loaded.located.region(region)?.get(position)?;
+        Some((self.loaded.chunk_index.id(chunk), self.loaded.chunk_index.place(chunk)))
     }
 
     /// The packs that were present when the snapshot was opened.
     #[must_use]
     pub fn packs_here(&self) -> Vec<PackRef> {
-        let foreign: BTreeSet<PackId> = self.whole.catalogue.foreign().map(|pack| pack.id).collect();
-        let packs = self.whole.catalogue.packs().iter().map(|(pack, _)| *pack);
+        let foreign: BTreeSet<PackId> = self.loaded.chunk_index.foreign().map(|pack| pack.id).collect();
+        let packs = self.loaded.chunk_index.packs().iter().map(|(pack, _)| *pack);
         packs.filter(|pack| !foreign.contains(&pack.id)).collect()
     }
 }

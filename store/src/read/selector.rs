@@ -13,7 +13,7 @@ pub(crate) fn resolve(catalog: &Catalog, selector: &str) -> Result<SnapshotId, R
     match selector.split_once('@') {
         Some((service, which)) => {
             if let Ok(service) = ServiceName::new(service) {
-                refuse_doubt(catalog, &state, &service, selector)?;
+                refuse_if_lost(catalog, &state, &service, selector)?;
             }
             by_age(&state, selector, service, which)
         }
@@ -22,7 +22,7 @@ pub(crate) fn resolve(catalog: &Catalog, selector: &str) -> Result<SnapshotId, R
 }
 
 /// Fails if a lost manifest may be the service's newest snapshot, so that an older one is not mistaken for it.
-pub(crate) fn refuse_doubt(
+pub(crate) fn refuse_if_lost(
     catalog: &Catalog,
     state: &State,
     service: &ServiceName,

@@ -10,12 +10,12 @@ use sustain_proto::{GroupList, GroupValue, PackId, PackRef, group_value};
 use super::group_file::{GroupFile, Received};
 use super::import::ImportError;
 use super::incoming::{Incoming, IncomingFile};
-use super::pack::{check_directory, name_packs};
+use super::pack::{check_directory, commit_packs};
 use crate::error::{DiskContext, Fault, ReadError};
 use crate::limits;
 use crate::read::query::read_pack;
 use crate::state::catalog::Catalog;
-use crate::sys::parallel::all_at_once;
+use crate::sys::parallel::concurrently;
 
 /// Receives a pack group by group. Dropping it keeps the received groups, so that a later receiver can resume.
 pub struct GroupReceiver {
@@ -57,7 +57,7 @@ pub(crate) fn receive_groups(
     }
     let (groups, file_bytes) = GroupFile::resume(file.path(), file.share(), list)?;
     if file_bytes > bytes {
-        file.file().set_bytes(bytes).during("cut", &file.path())?;
+        file.file().set_bytes(bytes).during("truncate", &file.path())?;
     }
 
     let is_kept = matches!(file, IncomingFile::Kept { .. });
@@ -70,7 +70,7 @@ pub(crate) fn receive_groups(
 
 /// Implements [`Store::keep_received`](crate::Store::keep_received).
 pub(crate) fn keep_received(catalog: &Catalog, receivers: &[Arc<GroupReceiver>]) -> Result<(), ImportError> {
-    all_at_once(receivers, |receiver| receiver.sync())?;
+    concurrently(receivers, |receiver| receiver.sync())?;
     let mut checked = Vec::with_capacity(receivers.len());
     for receiver in receivers {
         match check_directory(&catalog.keys, receiver.pack.id, &receiver.file.path(), receiver.file.file()) {
@@ -81,7 +81,7 @@ pub(crate) fn keep_received(catalog: &Catalog, receivers: &[Arc<GroupReceiver>])
             }
         }
     }
-    Ok(name_packs(catalog, checked)?)
+    Ok(commit_packs(catalog, checked)?)
 }
 
 /// Implements [`Store::pack_groups`](crate::Store::pack_groups).

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use sustain_proto::{Manifest, ManifestError, PackId, RegionName, SnapshotId, SnapshotIndex};
 
 use crate::error::{ErrorKind, Fault, ReadError};
-use crate::format::index_diff::{overlay, whole_of_base};
-use crate::read::loaded::{IndexFault, check_whole, read_parts, together};
+use crate::format::index_diff::{complete_base, overlay};
+use crate::read::loaded::{IndexFault, check_index, merge_parts, read_parts};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::publish::{Unpublished, add_snapshots, intend, write_manifests};
+use crate::state::catalog::publish::{Unpublished, add_snapshots, record_intents, write_manifests};
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::keys::Keys;
 use crate::state::packs::PackStore;
-use crate::state::packs::chunk_index::Catalogue;
+use crate::state::packs::chunk_index::ChunkIndex;
 
 /// An error from receiving a pack or importing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -98,26 +98,26 @@ impl ImportError {
 }
 
 /// The decoded manifests of an import.
-pub(crate) struct Given {
+pub(crate) struct ImportBatch {
     snapshots: BTreeMap<SnapshotId, Arc<Snapshot>>,
     order: Vec<SnapshotId>,
 }
 
-impl Given {
+impl ImportBatch {
     /// Decodes manifests, and makes the keys of their services available.
     pub(crate) fn decode(keys: &Keys, manifests: &[Vec<u8>]) -> Result<Self, ImportError> {
-        let mut given = Self { snapshots: BTreeMap::new(), order: Vec::new() };
+        let mut batch = Self { snapshots: BTreeMap::new(), order: Vec::new() };
         for encoded in manifests {
             let (id, manifest) = Manifest::decode(encoded)?;
             keys.learn(&manifest.service);
             let snapshot = Snapshot { id, manifest, encoded: encoded.clone(), level: None };
-            if given.snapshots.insert(id, Arc::new(snapshot)).is_none() {
-                given.order.push(id);
+            if batch.snapshots.insert(id, Arc::new(snapshot)).is_none() {
+                batch.order.push(id);
             }
         }
         // Bases come first, because their deltas need them.
-        given.order.sort_by_key(|id| given.snapshots[id].manifest.base().is_some());
-        Ok(given)
+        batch.order.sort_by_key(|id| batch.snapshots[id].manifest.base().is_some());
+        Ok(batch)
     }
 
     pub(crate) fn in_order(&self) -> impl Iterator<Item = &Arc<Snapshot>> {
@@ -147,13 +147,13 @@ impl Given {
 
 /// Implements [`Store::packs_lacking`](crate::Store::packs_lacking).
 pub(crate) fn packs_lacking(catalog: &Catalog, manifests: &[Vec<u8>]) -> Result<Vec<PackId>, ImportError> {
-    let given = Given::decode(&catalog.keys, manifests)?;
+    let batch = ImportBatch::decode(&catalog.keys, manifests)?;
     let state = catalog.state();
     let mut lacking = Vec::new();
     let mut seen = BTreeSet::new();
-    for snapshot in given.in_order() {
+    for snapshot in batch.in_order() {
         // A local base may have lost packs, which must then be received again.
-        let base = given.base(&state, snapshot)?;
+        let base = batch.base(&state, snapshot)?;
         for pack in base.manifest.packs.iter().chain(&snapshot.manifest.packs) {
             if seen.insert(pack.id) && !state.packs.contains_key(&pack.id) {
                 lacking.push(pack.id);
@@ -165,10 +165,10 @@ pub(crate) fn packs_lacking(catalog: &Catalog, manifests: &[Vec<u8>]) -> Result<
 
 /// Implements [`Store::import`](crate::Store::import).
 pub(crate) fn import(catalog: &Arc<Catalog>, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, ImportError> {
-    let given = Given::decode(&catalog.keys, manifests)?;
+    let batch = ImportBatch::decode(&catalog.keys, manifests)?;
     let choose = |state: &State| {
-        let pair = |snapshot: &Arc<Snapshot>| Ok((given.base(state, snapshot)?, snapshot.clone()));
-        let pairs = given.in_order().map(pair).collect::<Result<Vec<_>, ImportError>>()?;
+        let pair = |snapshot: &Arc<Snapshot>| Ok((batch.base(state, snapshot)?, snapshot.clone()));
+        let pairs = batch.in_order().map(pair).collect::<Result<Vec<_>, ImportError>>()?;
         let packs = pairs.iter().flat_map(|(base, s)| base.manifest.packs.iter().chain(&s.manifest.packs));
         let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
         Ok::<_, ImportError>((pairs, pinned))
@@ -185,20 +185,20 @@ pub(crate) fn import(catalog: &Arc<Catalog>, manifests: &[Vec<u8>]) -> Result<Ve
     }
     // From now on the key note must identify the cluster's secret.
     catalog.keys.note_given_key(&catalog.disk, &catalog.layout)?;
-    publish_imported(catalog, &given)?;
-    Ok(given.order)
+    publish_imported(catalog, &batch)?;
+    Ok(batch.order)
 }
 
-fn publish_imported(catalog: &Catalog, given: &Given) -> Result<(), ImportError> {
+fn publish_imported(catalog: &Catalog, batch: &ImportBatch) -> Result<(), ImportError> {
     let mut commit = catalog.begin_commit()?;
     let new: Vec<Arc<Snapshot>> = {
         let state = catalog.state();
         // Check again under the lock: a pack or a base may have been dropped since the first check.
-        for snapshot in given.in_order() {
+        for snapshot in batch.in_order() {
             require_packs(&state, snapshot)?;
-            given.base(&state, snapshot)?;
+            batch.base(&state, snapshot)?;
         }
-        given.in_order().filter(|s| !state.snapshots.contains_key(&s.id)).cloned().collect()
+        batch.in_order().filter(|s| !state.snapshots.contains_key(&s.id)).cloned().collect()
     };
     if new.is_empty() {
         return Ok(());
@@ -207,7 +207,7 @@ fn publish_imported(catalog: &Catalog, given: &Given) -> Result<(), ImportError>
     let with_new_base = |s: &&Arc<Snapshot>| {
         s.manifest.base().is_some_and(|base| new.iter().any(|snapshot| snapshot.id == base))
     };
-    intend(&mut commit, new.iter().filter(with_new_base).map(|snapshot| (snapshot.id, Vec::new())))?;
+    record_intents(&mut commit, new.iter().filter(with_new_base).map(|snapshot| (snapshot.id, Vec::new())))?;
     let mut undo = Unpublished::new(catalog);
     write_manifests(catalog, new.iter().map(|s| (s.id, s.encoded.as_slice())), &mut undo)?;
     undo.keep();
@@ -231,15 +231,15 @@ fn require_packs(state: &State, snapshot: &Snapshot) -> Result<(), ImportError> 
 /// Checks that the listed packs contain the index and every chunk that it names.
 fn check(pack_store: &PackStore, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<(), ImportError> {
     let contradiction = |reason| ImportError::Contradiction { snapshot: snapshot.id, reason };
-    let mut catalogue = Catalogue::default();
-    catalogue.add(pack_store, &base.manifest.packs)?;
-    catalogue.add(pack_store, &snapshot.manifest.packs)?;
+    let mut chunk_index = ChunkIndex::default();
+    chunk_index.add(pack_store, &base.manifest.packs)?;
+    chunk_index.add(pack_store, &snapshot.manifest.packs)?;
     let load = |of: &Snapshot| -> Result<SnapshotIndex, ImportError> {
-        let parts = read_parts(pack_store, &catalogue, &of.manifest).map_err(|error| match error {
+        let parts = read_parts(pack_store, &chunk_index, &of.manifest).map_err(|error| match error {
             IndexFault::Fault(fault) => ImportError::Fault(fault),
             other => contradiction(other.reason()),
         })?;
-        let index = together(&parts);
+        let index = merge_parts(&parts);
         let known = |name: &RegionName| of.manifest.regions.iter().any(|region| region.name == *name);
         match index.regions.keys().find(|name| !known(name)) {
             Some(name) => {
@@ -248,12 +248,12 @@ fn check(pack_store: &PackStore, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>)
             None => Ok(index),
         }
     };
-    let base_index = whole_of_base(&load(base)?, &base.manifest.regions);
+    let base_index = complete_base(&load(base)?, &base.manifest.regions);
     let index = if base.id == snapshot.id {
         base_index
     } else {
         overlay(&base_index, &load(snapshot)?, &snapshot.manifest.regions)
     };
-    check_whole(&snapshot.manifest, &index, &catalogue).map_err(contradiction)?;
+    check_index(&snapshot.manifest, &index, &chunk_index).map_err(contradiction)?;
     Ok(())
 }

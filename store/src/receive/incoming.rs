@@ -129,7 +129,7 @@ impl IncomingFile {
             return Ok(None);
         }
         if used.claimed.get(&id).is_none_or(Claim::is_over) && used.enter(disk.as_ref(), layout) {
-            used.make_room(disk.as_ref(), layout);
+            used.make_space(disk.as_ref(), layout);
             let file = open_or_create(disk.as_ref(), &layout.incoming_pack(&id))?;
             used.claims_ever += 1;
             let claim = used.claims_ever;
@@ -213,11 +213,11 @@ impl Used {
         if self.lock.is_some() {
             return true;
         }
-        let folder = layout.incoming();
+        let dir = layout.incoming();
         let taken = || {
-            disk.create_folder(&folder)?;
-            let lock = disk.lock(&folder)?;
-            Ok::<_, io::Error>((lock, disk.list(&folder)?))
+            disk.create_folder(&dir)?;
+            let lock = disk.lock(&dir)?;
+            Ok::<_, io::Error>((lock, disk.list(&dir)?))
         };
         match taken() {
             Ok((lock, files)) => {
@@ -227,7 +227,7 @@ impl Used {
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::WouldBlock {
-                    tracing::warn!(path = %folder.display(), %error, "cannot use the incoming directory; interrupted transfers will not resume");
+                    tracing::warn!(path = %dir.display(), %error, "cannot use the incoming directory; interrupted transfers will not resume");
                 }
                 false
             }
@@ -235,7 +235,7 @@ impl Used {
     }
 
     /// Removes unclaimed files if there are too many files.
-    fn make_room(&mut self, disk: &dyn Disk, layout: &Layout) {
+    fn make_space(&mut self, disk: &dyn Disk, layout: &Layout) {
         if self.files.len() >= limits::INCOMING_FILES_MAX {
             self.remove_unclaimed(disk, layout);
         }
@@ -260,9 +260,9 @@ pub(crate) fn remove_incoming(incoming: &Incoming) {
 /// Removes files of packs that are already stored, and unrelated files, unless another process uses the directory.
 /// Returns the number removed. A file that cannot be removed only wastes space.
 pub(crate) fn sweep_incoming(disk: &dyn Disk, layout: &Layout, state: &State) -> usize {
-    let folder = layout.incoming();
-    let Ok(_lock) = disk.lock(&folder) else { return 0 };
+    let dir = layout.incoming();
+    let Ok(_lock) = disk.lock(&dir) else { return 0 };
     let is_of_use = |name: &str| Layout::parse_pack(name).is_some_and(|id| !state.packs.contains_key(&id));
-    let entries = disk.list(&folder).unwrap_or_default().into_iter().filter(|entry| !entry.folder);
-    entries.filter(|entry| !is_of_use(&entry.name) && disk.remove(&folder.join(&entry.name)).is_ok()).count()
+    let entries = disk.list(&dir).unwrap_or_default().into_iter().filter(|entry| !entry.folder);
+    entries.filter(|entry| !is_of_use(&entry.name) && disk.remove(&dir.join(&entry.name)).is_ok()).count()
 }

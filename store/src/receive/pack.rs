@@ -87,7 +87,7 @@ impl PackReceiver {
     /// If the bytes do not match the pack's id, or the disk is full or fails.
     pub fn finish(self) -> Result<PackRef, ImportError> {
         let pack = self.expected;
-        SyncedPack::name_all(&[self.sync()?])?;
+        SyncedPack::commit_all(&[self.sync()?])?;
         Ok(pack)
     }
 
@@ -123,9 +123,12 @@ pub(crate) struct SyncedPack {
 
 impl SyncedPack {
     /// Commits packs, which must belong to the same store.
-    pub(crate) fn name_all(packs: &[Self]) -> Result<(), Fault> {
+    pub(crate) fn commit_all(packs: &[Self]) -> Result<(), Fault> {
         let Some(first) = packs.first() else { return Ok(()) };
-        name_packs(&first.catalog, packs.iter().map(|it| (it.pack, &it.file, it.directory.clone())).collect())
+        commit_packs(
+            &first.catalog,
+            packs.iter().map(|it| (it.pack, &it.file, it.directory.clone())).collect(),
+        )
     }
 }
 
@@ -133,20 +136,20 @@ impl SyncedPack {
 type Unnamed<'a> = (PackRef, &'a IncomingFile, Option<Arc<PackDirectory>>);
 
 /// Renames synced packs into place and commits them together. Files of packs that are already stored are removed.
-pub(crate) fn name_packs(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
+pub(crate) fn commit_packs(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
     let files: Vec<&IncomingFile> = packs.iter().map(|(_, file, _)| *file).collect();
-    let outcome = name_and_note(catalog, packs);
+    let outcome = rename_and_commit(catalog, packs);
     files.into_iter().for_each(IncomingFile::settled);
     outcome
 }
 
-fn name_and_note(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
+fn rename_and_commit(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
     let mut commit = catalog.begin_commit()?;
-    let is_here = |pack: &PackRef| catalog.state().packs.get(&pack.id) == Some(&pack.bytes);
-    let (here, new): (Vec<_>, Vec<_>) = packs.into_iter().partition(|(pack, ..)| is_here(pack));
+    let is_present = |pack: &PackRef| catalog.state().packs.get(&pack.id) == Some(&pack.bytes);
+    let (here, new): (Vec<_>, Vec<_>) = packs.into_iter().partition(|(pack, ..)| is_present(pack));
     here.into_iter().for_each(|(_, file, _)| file.remove());
-    let folders: BTreeSet<_> = new.iter().map(|(pack, ..)| catalog.layout.pack_folder(&pack.id)).collect();
-    catalog.pack_store.make_pack_folders(&folders)?;
+    let dirs: BTreeSet<_> = new.iter().map(|(pack, ..)| catalog.layout.pack_dir(&pack.id)).collect();
+    catalog.pack_store.create_pack_dirs(&dirs)?;
     let mut named = Vec::with_capacity(new.len());
     for (pack, file, directory) in new {
         file.rename(catalog, &pack.id)?;
@@ -155,7 +158,7 @@ fn name_and_note(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault
         }
         named.push(pack);
     }
-    catalog.pack_store.sync_pack_folders(folders)?;
+    catalog.pack_store.sync_pack_dirs(dirs)?;
     register(catalog, &mut commit, &named)
 }
 
@@ -199,7 +202,7 @@ fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Re
     drop(state);
     changes.remove.packs.clone_from(&changes.remove.received);
     commit.apply(&changes, Vec::new())?;
-    commit.settle_aside();
+    commit.clean_quarantine();
     for id in changes.remove.received.keys() {
         // After a failure, the next open removes the file.
         let _ = commit.remove_pack(*id);
@@ -209,14 +212,14 @@ fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Re
 
 /// Implements [`Store::discard_received`](crate::Store::discard_received).
 pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> Result<(), Fault> {
-    let is_waiting = |id: &PackId| catalog.seen().received.contains_key(id);
+    let is_waiting = |id: &PackId| catalog.cached_state().received.contains_key(id);
     if !packs.iter().any(is_waiting) {
         return Ok(());
     }
     let mut commit = catalog.begin_commit()?;
     let mut changes = Changes::default();
     {
-        let state = catalog.seen();
+        let state = catalog.cached_state();
         // Packs in doubt stay, because a lost manifest may list them.
         let waits = |id: &&PackId| state.received.get(id).is_some_and(|turn| *turn < IN_DOUBT);
         for id in packs.iter().filter(waits).filter(|id| !state.lists(id)) {
@@ -225,7 +228,7 @@ pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> R
         }
     }
     commit.apply(&changes, Vec::new())?;
-    commit.settle_aside();
+    commit.clean_quarantine();
     for id in changes.remove.packs.keys() {
         // After a failure, the next open removes the file.
         let _ = commit.remove_pack(*id);

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use sustain_proto::{PackRef, RegionName};
 
-use super::import::{Given, ImportError};
+use super::import::{ImportBatch, ImportError};
 use crate::error::ReadError;
 use crate::read::foreign::ForeignDirectory;
-use crate::read::loaded::Whole;
+use crate::read::loaded::LoadedSnapshot;
 use crate::read::reader::SnapshotReader;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
-use crate::state::packs::chunk_index::Catalogue;
+use crate::state::packs::chunk_index::ChunkIndex;
 
 /// The result of opening a snapshot with absent packs.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(crate) fn open_partial(
     directories: &[ForeignDirectory],
     later: Later<'_>,
 ) -> Result<Partial, ImportError> {
-    let given = Given::decode(&catalog.keys, manifests)?;
+    let given = ImportBatch::decode(&catalog.keys, manifests)?;
     let snapshot = given.in_order().last().cloned();
     let snapshot = snapshot.ok_or_else(|| ReadError::NotFound { selector: "no manifest".to_owned() })?;
     let choose = |state: &State| {
@@ -47,40 +47,44 @@ pub(crate) fn open_partial(
         let packs: Vec<PackRef> =
             base.manifest.packs.iter().chain(&snapshot.manifest.packs).copied().collect();
         let pinned = packs.iter().map(|pack| *pack.id.as_bytes()).collect();
-        let is_here = |pack: &PackRef| state.packs.get(&pack.id) == Some(&pack.bytes);
-        let (here, elsewhere): (Vec<_>, Vec<_>) = packs.into_iter().partition(is_here);
+        let is_present = |pack: &PackRef| state.packs.get(&pack.id) == Some(&pack.bytes);
+        let (here, elsewhere): (Vec<_>, Vec<_>) = packs.into_iter().partition(is_present);
         Ok::<_, ImportError>(((base, here, elsewhere), pinned))
     };
     let ((base, here, elsewhere), pin) = catalog.pinned(choose)?;
-    let mut catalogue = Catalogue::default();
+    let mut chunk_index = ChunkIndex::default();
     // Add local packs first, so that they take precedence for records that are also remote.
-    catalogue.add(&catalog.pack_store, &here)?;
+    chunk_index.add(&catalog.pack_store, &here)?;
     for pack in elsewhere {
         let found = directories.iter().find(|given| given.pack() == pack);
         let found = found.ok_or(ImportError::PackMissing { id: pack.id })?;
-        catalogue.add_foreign(pack, found.directory().clone());
+        chunk_index.add_foreign(pack, found.directory().clone());
     }
-    let lacking = lacking_for_indexes(&catalogue, &base, &snapshot)?;
+    let lacking = lacking_for_indexes(&chunk_index, &base, &snapshot)?;
     if !lacking.is_empty() {
         return Ok(Partial::Lacking(lacking));
     }
-    let whole =
-        Whole::load_with(&catalog.pack_store, &base, &snapshot, catalogue).map_err(|error| match error {
-            ReadError::Inconsistent { id, reason, .. } => ImportError::Contradiction { snapshot: id, reason },
-            error => error.into(),
+    let loaded =
+        LoadedSnapshot::load_with(&catalog.pack_store, &base, &snapshot, chunk_index).map_err(|error| {
+            match error {
+                ReadError::Inconsistent { id, reason, .. } => {
+                    ImportError::Contradiction { snapshot: id, reason }
+                }
+                error => error.into(),
+            }
         })?;
     let lacking = match later {
-        Later::Regions(lazy) => lacking_for_regions(&whole, lazy),
+        Later::Regions(lazy) => lacking_for_regions(&loaded, lazy),
         Later::Packs => Vec::new(),
     };
     if !lacking.is_empty() {
         return Ok(Partial::Lacking(lacking));
     }
-    Ok(Partial::Open(Box::new(SnapshotReader::new(catalog, whole, pin))))
+    Ok(Partial::Open(Box::new(SnapshotReader::new(catalog, loaded, pin))))
 }
 
 fn lacking_for_indexes(
-    catalogue: &Catalogue,
+    chunk_index: &ChunkIndex,
     base: &Arc<Snapshot>,
     snapshot: &Arc<Snapshot>,
 ) -> Result<Vec<PackRef>, ImportError> {
@@ -90,31 +94,35 @@ fn lacking_for_indexes(
         of.manifest.indexes.clone().into_iter().map(move |root| (id, root))
     };
     for (id, root) in roots(base).chain(roots(snapshot)) {
-        let place = catalogue.index(&root).ok_or_else(|| ImportError::Contradiction {
+        let place = chunk_index.index(&root).ok_or_else(|| ImportError::Contradiction {
             snapshot: id,
             reason: format!("no listed pack holds the index {}", root.short()),
         })?;
-        let pack = catalogue.pack(place.pack);
-        if catalogue.is_foreign(place.pack) && !lacking.contains(&pack) {
+        let pack = chunk_index.pack(place.pack);
+        if chunk_index.is_foreign(place.pack) && !lacking.contains(&pack) {
             lacking.push(pack);
         }
     }
     Ok(lacking)
 }
 
-fn lacking_for_regions(whole: &Whole, lazy: &[RegionName]) -> Vec<PackRef> {
-    let catalogue = &whole.catalogue;
+fn lacking_for_regions(loaded: &LoadedSnapshot, lazy: &[RegionName]) -> Vec<PackRef> {
+    let chunk_index = &loaded.chunk_index;
     let places = |may_wait: bool| {
-        let regions = whole.snapshot.manifest.regions.iter().map(|region| &region.name);
+        let regions = loaded.snapshot.manifest.regions.iter().map(|region| &region.name);
         let regions = regions.filter(move |name| lazy.contains(name) == may_wait);
-        let chunks = regions.flat_map(|name| whole.located.chunks_from(name, 0));
-        chunks.map(|(_, chunk)| catalogue.place(chunk))
+        let chunks = regions.flat_map(|name| loaded.located.chunks_from(name, 0));
+        chunks.map(|(_, chunk)| chunk_index.place(chunk))
     };
-    let mut blocks = catalogue.blocks_needed(places(false).map(|place| catalogue.block_of(place)));
+    let mut blocks = chunk_index.blocks_needed(places(false).map(|place| chunk_index.block_of(place)));
     // Self-contained chunks can be fetched individually, whether they are wanted directly or as references.
-    let together = places(true).filter(|place| !catalogue.is_alone(*place));
-    let needed = catalogue.blocks_needed(together.map(|place| catalogue.block_of(place)));
-    blocks.extend(needed.into_iter().filter(|block| !catalogue.is_block_alone(*block)));
+    let merge_parts = places(true).filter(|place| !chunk_index.is_self_contained(*place));
+    let needed = chunk_index.blocks_needed(merge_parts.map(|place| chunk_index.block_of(place)));
+    blocks.extend(needed.into_iter().filter(|block| !chunk_index.is_block_self_contained(*block)));
     let packs: BTreeSet<u32> = blocks.into_iter().map(|block| block.pack).collect();
-    packs.into_iter().filter(|pack| catalogue.is_foreign(*pack)).map(|pack| catalogue.pack(pack)).collect()
+    packs
+        .into_iter()
+        .filter(|pack| chunk_index.is_foreign(*pack))
+        .map(|pack| chunk_index.pack(pack))
+        .collect()
 }

@@ -21,12 +21,12 @@ enum State {
 
 /// A file that must be synced. Dropping it waits for a running sync.
 #[derive(Debug)]
-pub(crate) struct Syncing {
+pub(crate) struct BackgroundSync {
     file: Arc<dyn DiskFile>,
     state: Mutex<State>,
 }
 
-impl Syncing {
+impl BackgroundSync {
     /// Wraps a file that has been completely written.
     pub(crate) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self { file, state: Mutex::new(State::NotBegun) }
@@ -64,7 +64,7 @@ impl Syncing {
     }
 }
 
-impl Drop for Syncing {
+impl Drop for BackgroundSync {
     fn drop(&mut self) {
         let state = self.state.get_mut();
         if let State::Running(thread) = std::mem::replace(state, State::Done) {
@@ -117,10 +117,10 @@ mod tests {
 
     /// A second sync would succeed although the data that the first one lost never reaches the disk.
     #[test]
-    fn a_sync_that_failed_is_told_each_time_and_not_tried_again() {
+    fn a_failed_sync_is_always_reported_and_never_retried() {
         for begun in [true, false] {
             let file = Arc::new(Failing::default());
-            let syncing = Syncing::new(file.clone());
+            let syncing = BackgroundSync::new(file.clone());
             if begun {
                 syncing.begin();
                 syncing.begin();

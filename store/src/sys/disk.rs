@@ -43,7 +43,7 @@ pub trait Disk: Debug + Send + Sync {
     ///
     /// # Errors
     /// Any I/O error.
-    fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>>;
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>>;
 
     /// Creates a new file that only its owner can read. The file must not exist.
     ///
@@ -160,9 +160,9 @@ impl Disk for RealDisk {
         fs::create_dir_all(path)
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>> {
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
         let mut entries = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
@@ -182,7 +182,7 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(RealFile(open_here(path, write)?)))
+        Ok(Box::new(RealFile(open_regular(path, write)?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -194,7 +194,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
-        open_here(path, false)?.sync_all()
+        open_regular(path, false)?.sync_all()
     }
 
     fn remove_folder(&self, path: &Path) -> io::Result<()> {
@@ -207,7 +207,7 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let file = open_here(path, false)?;
+        let file = open_regular(path, false)?;
         rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
         Ok(Box::new(RealLock { _locked: file }))
     }
@@ -219,7 +219,7 @@ impl Disk for RealDisk {
 }
 
 /// Opens a regular file or a directory. Anything else is refused, without waiting for the other end of a pipe.
-fn open_here(path: &Path, write: bool) -> io::Result<File> {
+fn open_regular(path: &Path, write: bool) -> io::Result<File> {
     let open =
         |flags: OFlags| File::options().read(true).write(write).custom_flags(flags.bits() as i32).open(path);
     let file = match open(OFlags::NONBLOCK) {
@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_holder_of_a_lock_is_told() {
+    fn the_holder_of_a_lock_is_found() {
         let locks = "1: POSIX  ADVISORY  WRITE 77 fe:00:5 0 EOF\n2: FLOCK  ADVISORY  WRITE 78 fe:00:5 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 79 fe:00:6 0 EOF\n";
         assert_eq!(holder_in(locks, 5), Some(78));
@@ -297,11 +297,11 @@ mod tests {
             (None, None),
             "a waiting process does not hold the lock"
         );
-        let folder = tempfile::tempdir().unwrap();
-        let lock = RealDisk.lock(folder.path()).unwrap();
-        assert_eq!(RealDisk.lock(folder.path()).unwrap_err().kind(), io::ErrorKind::WouldBlock);
-        assert_eq!(RealDisk.lock_holder(folder.path()), Some(std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let lock = RealDisk.lock(dir.path()).unwrap();
+        assert_eq!(RealDisk.lock(dir.path()).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(RealDisk.lock_holder(dir.path()), Some(std::process::id()));
         drop(lock);
-        assert_eq!(RealDisk.lock_holder(folder.path()), None);
+        assert_eq!(RealDisk.lock_holder(dir.path()), None);
     }
 }

@@ -45,7 +45,7 @@ impl Layout {
         self.keys().join(service.as_str())
     }
 
-    pub(crate) fn database(&self) -> PathBuf {
+    pub(crate) fn journal(&self) -> PathBuf {
         self.root.join("journal")
     }
 
@@ -58,12 +58,12 @@ impl Layout {
     }
 
     /// The quarantine directory for damaged packs.
-    pub(crate) fn aside(&self) -> PathBuf {
+    pub(crate) fn quarantine(&self) -> PathBuf {
         self.root.join("aside")
     }
 
-    pub(crate) fn aside_pack(&self, id: &PackId) -> PathBuf {
-        self.aside().join(format!("{id}{PACK_SUFFIX}"))
+    pub(crate) fn quarantined_pack(&self, id: &PackId) -> PathBuf {
+        self.quarantine().join(format!("{id}{PACK_SUFFIX}"))
     }
 
     /// The directory of partly received packs.
@@ -76,8 +76,8 @@ impl Layout {
     }
 
     /// The file that records why a pack was quarantined.
-    pub(crate) fn aside_reason(&self, id: &PackId) -> PathBuf {
-        self.aside().join(format!("{id}{REASON_SUFFIX}"))
+    pub(crate) fn quarantine_reason(&self, id: &PackId) -> PathBuf {
+        self.quarantine().join(format!("{id}{REASON_SUFFIX}"))
     }
 
     /// The space reserved for freeing space on a full disk.
@@ -162,12 +162,12 @@ impl Layout {
     }
 
     /// A pack's directory. There are 256, so that none grows too large to list.
-    pub(crate) fn pack_folder(&self, id: &PackId) -> PathBuf {
+    pub(crate) fn pack_dir(&self, id: &PackId) -> PathBuf {
         self.packs().join(&id.to_string()[..2])
     }
 
     pub(crate) fn pack(&self, id: &PackId) -> PathBuf {
-        self.pack_folder(id).join(format!("{id}{PACK_SUFFIX}"))
+        self.pack_dir(id).join(format!("{id}{PACK_SUFFIX}"))
     }
 
     pub(crate) fn manifest(&self, id: &SnapshotId) -> PathBuf {
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(segment, Path::new("/s/fragments/mail/00000007.segment"));
         assert_eq!(Layout::parse_segment("00000007.segment"), Some(7));
         assert_eq!(Layout::parse_segment("x.segment"), None);
-        assert_eq!(Layout::pack_of(&layout.aside_pack(&pack)), Some(pack));
+        assert_eq!(Layout::pack_of(&layout.quarantined_pack(&pack)), Some(pack));
         assert_eq!(Layout::pack_of(Path::new("/")), None);
     }
 }

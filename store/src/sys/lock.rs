@@ -10,21 +10,17 @@ use crate::error::Fault;
 use crate::limits;
 
 /// Locks the store's directory, waiting up to the timeout.
-pub(crate) fn lock_folder(
-    disk: &dyn Disk,
-    folder: &Path,
-    patience: Duration,
-) -> Result<Box<dyn DiskLock>, Fault> {
+pub(crate) fn lock_dir(disk: &dyn Disk, dir: &Path, timeout: Duration) -> Result<Box<dyn DiskLock>, Fault> {
     let started = Instant::now();
     let mut pause = Duration::from_micros(50);
     loop {
-        match disk.lock(folder) {
+        match disk.lock(dir) {
             Ok(lock) => return Ok(lock),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(fault(folder, error)),
+            Err(error) => return Err(fault(dir, error)),
         }
-        if started.elapsed() >= patience {
-            return Err(Fault::Busy { path: folder.to_owned(), process: disk.lock_holder(folder) });
+        if started.elapsed() >= timeout {
+            return Err(Fault::Busy { path: dir.to_owned(), process: disk.lock_holder(dir) });
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(limits::LOCK_POLL_MAX);
@@ -49,21 +45,21 @@ mod tests {
     use crate::sys::disk::RealDisk;
 
     #[test]
-    fn who_holds_the_lock_too_long_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = RealDisk.lock(folder.path()).unwrap();
-        let busy = lock_folder(&RealDisk, folder.path(), Duration::from_millis(20)).unwrap_err();
+    fn a_lock_timeout_names_the_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = RealDisk.lock(dir.path()).unwrap();
+        let busy = lock_dir(&RealDisk, dir.path(), Duration::from_millis(20)).unwrap_err();
         assert_eq!(busy.kind(), ErrorKind::Busy);
         assert!(busy.to_string().contains(&format!("process {}", std::process::id())), "{busy}");
         drop(held);
-        lock_folder(&RealDisk, folder.path(), Duration::ZERO).unwrap();
+        lock_dir(&RealDisk, dir.path(), Duration::ZERO).unwrap();
     }
 
     #[test]
-    fn a_file_system_without_locks_is_told_from_one_that_fails() {
+    fn missing_lock_support_is_distinguished_from_an_io_error() {
         let code = |errno: rustix::io::Errno| io::Error::from_raw_os_error(errno.raw_os_error());
-        let said = fault(Path::new("/s"), code(rustix::io::Errno::NOLCK)).to_string();
-        assert!(said.contains("no locks"), "{said}");
+        let message = fault(Path::new("/s"), code(rustix::io::Errno::NOLCK)).to_string();
+        assert!(message.contains("no locks"), "{message}");
         assert!(matches!(fault(Path::new("/s"), code(rustix::io::Errno::IO)), Fault::Disk { .. }));
     }
 }

@@ -21,11 +21,9 @@ struct OwnerDisk {
 /// Wraps the disk if this process is root and the store's directory belongs to another user.
 pub(crate) fn preserve_owner(disk: Arc<dyn Disk>, store: &Path) -> Arc<dyn Disk> {
     match store.metadata() {
-        Ok(folder) if geteuid().is_root() && folder.uid() != 0 => Arc::new(OwnerDisk {
-            disk,
-            user: Uid::from_raw(folder.uid()),
-            group: Gid::from_raw(folder.gid()),
-        }),
+        Ok(dir) if geteuid().is_root() && dir.uid() != 0 => {
+            Arc::new(OwnerDisk { disk, user: Uid::from_raw(dir.uid()), group: Gid::from_raw(dir.gid()) })
+        }
         _ => disk,
     }
 }
@@ -59,8 +57,8 @@ impl Disk for OwnerDisk {
         self.as_owner(|| self.disk.create(path))
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>> {
-        self.disk.list(folder)
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
+        self.disk.list(dir)
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {

@@ -67,7 +67,7 @@ pub(crate) fn for_each_batch_then<S: Send, E: Send>(
     };
     thread::scope(|scope| {
         let behind = || {
-            step_back();
+            lower_priority();
             run()
         };
         let handles: Vec<_> = (0..spawned)
@@ -89,7 +89,7 @@ pub(crate) fn for_each_batch_then<S: Send, E: Send>(
 }
 
 /// Runs `work` concurrently for each of a few items, and returns the first error.
-pub(crate) fn all_at_once<T: Sync, E: Send>(
+pub(crate) fn concurrently<T: Sync, E: Send>(
     things: &[T],
     work: impl Fn(&T) -> Result<(), E> + Sync,
 ) -> Result<(), E> {
@@ -119,7 +119,7 @@ pub(crate) fn all_at_once<T: Sync, E: Send>(
 pub(crate) fn behind<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let outcome = thread::scope(|scope| {
         let work = || {
-            step_back();
+            lower_priority();
             work()
         };
         scope.spawn(work).join()
@@ -145,7 +145,7 @@ fn worker_count(pace: Pace, cores: usize, batches: u64) -> u64 {
 }
 
 /// Lowers this thread's priority. Only root could raise it again, so the thread must end with its work.
-fn step_back() {
+fn lower_priority() {
     // Without a process id, this applies to the calling thread. If it is refused, the work still runs.
     let rank = rustix::process::getpriority_process(None).unwrap_or_default();
     let _ = rustix::process::setpriority_process(None, rank + limits::NICE_BEHIND);
@@ -176,16 +176,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_at_once_is_all_done_and_says_the_first_error() {
+    fn concurrent_work_completes_and_returns_the_first_error() {
         let things: Vec<usize> = (0..2 * limits::AT_ONCE_MAX + 1).collect();
         let seen = parking_lot::Mutex::new(Vec::new());
         let work = |thing: &usize| {
             seen.lock().push(*thing);
             if *thing < 3 { Ok(()) } else { Err(*thing) }
         };
-        assert_eq!(all_at_once(&things[..3], work), Ok(()));
-        assert_eq!(all_at_once(&[], work), Ok(()));
-        assert_eq!(all_at_once(&things, work), Err(3));
+        assert_eq!(concurrently(&things[..3], work), Ok(()));
+        assert_eq!(concurrently(&[], work), Ok(()));
+        assert_eq!(concurrently(&things, work), Err(3));
         let seen = seen.into_inner();
         assert!(things[..limits::AT_ONCE_MAX].iter().all(|thing| seen.contains(thing)));
     }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn work_behind_others_leaves_them_a_core_and_the_callers_thread_its_rank() {
+    fn background_work_leaves_a_core_free_and_keeps_the_callers_priority() {
         let rank = || rustix::process::getpriority_process(None).unwrap();
         let (before, caller) = (rank(), thread::current().id());
         let work = |seen: &mut Vec<_>, _: Range<u64>| {

@@ -64,7 +64,7 @@ mod tests {
     proptest! {
         /// A caller that waits as instructed stays within the rate plus the burst.
         #[test]
-        fn who_waits_as_told_keeps_to_the_rate(
+        fn waiting_as_instructed_keeps_to_the_rate(
             rate in 1_u64..1 << 30,
             parts in proptest::collection::vec((1_u64..1 << 20, 0_u64..50), 1..200),
         ) {

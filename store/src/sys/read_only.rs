@@ -22,25 +22,25 @@ const IN_MEMORY: u64 = u64::MAX;
 struct Shadow {
     /// Files written in memory; `None` marks a removed file.
     files: BTreeMap<PathBuf, Option<MemoryFile>>,
-    folders: BTreeSet<PathBuf>,
+    dirs: BTreeSet<PathBuf>,
 }
 
 /// A disk that emulates writes to a read-only file system until it is frozen.
 #[derive(Debug)]
-pub(crate) struct Lenient {
-    below: Arc<dyn Disk>,
+pub(crate) struct ReadOnlyOverlay {
+    inner: Arc<dyn Disk>,
     shadow: Mutex<Shadow>,
-    sealed: Arc<AtomicBool>,
+    frozen: Arc<AtomicBool>,
 }
 
-impl Lenient {
-    pub(crate) fn over(below: Arc<dyn Disk>) -> Arc<Self> {
-        Arc::new(Self { below, shadow: Mutex::default(), sealed: Arc::default() })
+impl ReadOnlyOverlay {
+    pub(crate) fn over(inner: Arc<dyn Disk>) -> Arc<Self> {
+        Arc::new(Self { inner, shadow: Mutex::default(), frozen: Arc::default() })
     }
 
     /// Ends the emulation once the store is open. From now on, only real writes succeed.
-    pub(crate) fn seal(&self) {
-        self.sealed.store(true, Ordering::Release);
+    pub(crate) fn freeze(&self) {
+        self.frozen.store(true, Ordering::Release);
     }
 
     fn shadow(&self) -> MutexGuard<'_, Shadow> {
@@ -51,37 +51,35 @@ impl Lenient {
     fn refused<T>(&self, outcome: &io::Result<T>) -> bool {
         let read_only =
             outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem);
-        read_only && !self.sealed.load(Ordering::Acquire)
+        read_only && !self.frozen.load(Ordering::Acquire)
     }
 
     fn keep(&self, path: &Path, bytes: Vec<u8>) -> Box<dyn DiskFile> {
-        let file = MemoryFile { bytes: Arc::new(Mutex::new(bytes)), sealed: self.sealed.clone() };
+        let file = MemoryFile { bytes: Arc::new(Mutex::new(bytes)), frozen: self.frozen.clone() };
         self.shadow().files.insert(path.to_owned(), Some(file.clone()));
         Box::new(file)
     }
 }
 
-impl Disk for Lenient {
+impl Disk for ReadOnlyOverlay {
     fn create_folder(&self, path: &Path) -> io::Result<()> {
-        let outcome = self.below.create_folder(path);
+        let outcome = self.inner.create_folder(path);
         if !self.refused(&outcome) {
             return outcome;
         }
-        self.shadow().folders.insert(path.to_owned());
+        self.shadow().dirs.insert(path.to_owned());
         Ok(())
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>> {
-        let outcome = self.below.list(folder);
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
+        let outcome = self.inner.list(dir);
         let shadow = self.shadow();
         let mut entries = match outcome {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && shadow.folders.contains(folder) => {
-                Vec::new()
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound && shadow.dirs.contains(dir) => Vec::new(),
             outcome => outcome?,
         };
-        entries.retain(|entry| !shadow.files.contains_key(&folder.join(&entry.name)));
-        for (path, file) in shadow.files.iter().filter(|(path, _)| path.parent() == Some(folder)) {
+        entries.retain(|entry| !shadow.files.contains_key(&dir.join(&entry.name)));
+        for (path, file) in shadow.files.iter().filter(|(path, _)| path.parent() == Some(dir)) {
             if let (Some(file), Some(name)) = (file, path.file_name().and_then(|name| name.to_str())) {
                 entries.push(DiskEntry { name: name.to_owned(), folder: false, bytes: file.bytes()? });
             }
@@ -90,8 +88,8 @@ impl Disk for Lenient {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let in_memory = path.parent().is_some_and(|folder| self.shadow().folders.contains(folder));
-        let outcome = if in_memory { Err(rustix::io::Errno::ROFS.into()) } else { self.below.create(path) };
+        let in_memory = path.parent().is_some_and(|dir| self.shadow().dirs.contains(dir));
+        let outcome = if in_memory { Err(rustix::io::Errno::ROFS.into()) } else { self.inner.create(path) };
         if self.refused(&outcome) { Ok(self.keep(path, Vec::new())) } else { outcome }
     }
 
@@ -101,11 +99,11 @@ impl Disk for Lenient {
             Some(None) => return Err(io::ErrorKind::NotFound.into()),
             None => {}
         }
-        let outcome = self.below.open(path, write);
+        let outcome = self.inner.open(path, write);
         if !write || !self.refused(&outcome) {
             return outcome;
         }
-        let file = self.below.open(path, false)?;
+        let file = self.inner.open(path, false)?;
         let bytes = file.bytes()?;
         if bytes > limits::READ_ONLY_COPY_BYTES_MAX {
             return outcome;
@@ -122,36 +120,36 @@ impl Disk for Lenient {
             return Ok(());
         }
         drop(shadow);
-        self.below.rename(from, to)
+        self.inner.rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         if let Some(file) = self.shadow().files.get_mut(path) {
             return file.take().map(drop).ok_or_else(|| io::ErrorKind::NotFound.into());
         }
-        let outcome = self.below.remove(path);
+        let outcome = self.inner.remove(path);
         if !self.refused(&outcome) {
             return outcome;
         }
-        self.below.open(path, false)?;
+        self.inner.open(path, false)?;
         self.shadow().files.insert(path.to_owned(), None);
         Ok(())
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
-        let outcome = self.below.sync_folder(path);
-        if self.refused(&outcome) || self.shadow().folders.contains(path) { Ok(()) } else { outcome }
+        let outcome = self.inner.sync_folder(path);
+        if self.refused(&outcome) || self.shadow().dirs.contains(path) { Ok(()) } else { outcome }
     }
 
     fn remove_folder(&self, path: &Path) -> io::Result<()> {
-        if self.shadow().folders.remove(path) { Ok(()) } else { self.below.remove_folder(path) }
+        if self.shadow().dirs.remove(path) { Ok(()) } else { self.inner.remove_folder(path) }
     }
 
     fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
         match self.shadow().files.get(path) {
             Some(Some(file)) => Ok(DiskStamp { number: IN_MEMORY, bytes: file.bytes()? }),
             Some(None) => Err(io::ErrorKind::NotFound.into()),
-            None => self.below.stamp(path),
+            None => self.inner.stamp(path),
         }
     }
 
@@ -160,12 +158,12 @@ impl Disk for Lenient {
             // No other process can see an in-memory file.
             Some(Some(_)) => Ok(Box::new(NoLock)),
             Some(None) => Err(io::ErrorKind::NotFound.into()),
-            None => self.below.lock(path),
+            None => self.inner.lock(path),
         }
     }
 
     fn lock_holder(&self, path: &Path) -> Option<u32> {
-        self.below.lock_holder(path)
+        self.inner.lock_holder(path)
     }
 }
 
@@ -179,7 +177,7 @@ impl DiskLock for NoLock {}
 #[derive(Debug, Clone)]
 struct MemoryFile {
     bytes: Arc<Mutex<Vec<u8>>>,
-    sealed: Arc<AtomicBool>,
+    frozen: Arc<AtomicBool>,
 }
 
 impl MemoryFile {
@@ -189,7 +187,7 @@ impl MemoryFile {
 
     /// Locks the bytes for modification, and converts `place` to an index.
     fn change(&self, place: u64) -> io::Result<(MutexGuard<'_, Vec<u8>>, usize)> {
-        if self.sealed.load(Ordering::Acquire) {
+        if self.frozen.load(Ordering::Acquire) {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());
         }
         if place > limits::READ_ONLY_COPY_BYTES_MAX {
@@ -236,7 +234,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.sealed.load(Ordering::Acquire) {
+        if self.frozen.load(Ordering::Acquire) {
             Err(io::ErrorKind::ReadOnlyFilesystem.into())
         } else {
             Ok(())

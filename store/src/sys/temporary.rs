@@ -30,8 +30,8 @@ impl TemporaryFile {
         let file = match disk.create(&path) {
             // There was no space for the process's directory when it started.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let folder = path.parent().unwrap_or(&path);
-                disk.create_folder(folder).during("create", folder)?;
+                let dir = path.parent().unwrap_or(&path);
+                disk.create_folder(dir).during("create", dir)?;
                 disk.create(&path)
             }
             outcome => outcome,

@@ -12,12 +12,12 @@ use crate::error::{Fault, ReadError};
 use crate::format::secret::Secret;
 use crate::gc::named_pins::NamedPins;
 use crate::read::chunk_reader::{ChunkReader, Chunks};
-use crate::read::loaded::{Whole, with_base};
+use crate::read::loaded::{LoadedSnapshot, with_base};
 use crate::state::catalog::manifest_file::read_manifest;
 use crate::state::catalog::view::Snapshot;
 use crate::state::keys::key_files;
 use crate::state::keys::source::read_note;
-use crate::state::packs::chunk_index::{BlockPlace, Catalogue};
+use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex};
 use crate::sys::parallel::for_each_batch;
 
 impl Run<'_> {
@@ -31,7 +31,7 @@ impl Run<'_> {
         }
         self.packs()?;
         self.manifests()?;
-        if self.options.scope == Scope::Everything { self.database() } else { Ok(()) }
+        if self.options.scope == Scope::Everything { self.journal() } else { Ok(()) }
     }
 
     /// Checks that the key files are readable and hold every key that the store needs.
@@ -65,35 +65,35 @@ impl Run<'_> {
     }
 
     fn packs(&self) -> Result<(), VerifyError> {
-        let mut catalogue = Catalogue::default();
+        let mut chunk_index = ChunkIndex::default();
         let mut scratch = Vec::new();
         let wanted: BTreeSet<PackId> = self.order.iter().map(|(id, _)| *id).collect();
         for (id, bytes) in &self.in_scope {
-            let outcome = match catalogue.add(&self.catalog.pack_store, &[PackRef { id: *id, bytes: *bytes }])
-            {
-                Err(Fault::KeyMissing { .. }) if !wanted.contains(id) => Ok(()),
-                Err(Fault::KeyMissing { .. }) => self.sealed_pack(id, &mut scratch),
-                outcome => outcome.map_err(VerifyError::from),
-            };
+            let outcome =
+                match chunk_index.add(&self.catalog.pack_store, &[PackRef { id: *id, bytes: *bytes }]) {
+                    Err(Fault::KeyMissing { .. }) if !wanted.contains(id) => Ok(()),
+                    Err(Fault::KeyMissing { .. }) => self.encrypted_pack(id, &mut scratch),
+                    outcome => outcome.map_err(VerifyError::from),
+                };
             self.unless_dropped(id, outcome)?;
         }
         let numbers: BTreeMap<PackId, u32> =
-            (0..).zip(catalogue.packs()).map(|(n, (p, _))| (p.id, n)).collect();
+            (0..).zip(chunk_index.packs()).map(|(n, (p, _))| (p.id, n)).collect();
         let order: Vec<u32> = self.order.iter().filter_map(|(id, _)| numbers.get(id)).copied().collect();
         // An unlisted pack may refer to packs that have not arrived yet.
         let listed = self.state.listed_packs();
         let make = || Ok::<_, VerifyError>((ChunkReader::new()?, Vec::new()));
         for_each_batch(self.options.pace, order.len() as u64, 1, make, |(reader, scratch), range| {
             let number = order[range.start as usize];
-            let id = catalogue.pack(number).id;
+            let id = chunk_index.pack(number).id;
             let chunks = listed.contains(&id).then_some(reader);
-            self.unless_dropped(&id, self.pack(&catalogue, number, chunks, scratch))
+            self.unless_dropped(&id, self.pack(&chunk_index, number, chunks, scratch))
         })?;
         Ok(())
     }
 
     /// Verifies a pack by hash alone, because its key is missing.
-    fn sealed_pack(&self, id: &PackId, scratch: &mut Vec<u8>) -> Result<(), VerifyError> {
+    fn encrypted_pack(&self, id: &PackId, scratch: &mut Vec<u8>) -> Result<(), VerifyError> {
         let file = self.catalog.pack_store.open(id)?;
         file.check_hash(*id, scratch, |part| self.done(part))?;
         self.good(*id, true);
@@ -103,19 +103,20 @@ impl Run<'_> {
     /// Verifies a pack's hash and indexes and, given a reader, all its chunks.
     fn pack(
         &self,
-        catalogue: &Catalogue,
+        chunk_index: &ChunkIndex,
         number: u32,
         reader: Option<&mut ChunkReader>,
         scratch: &mut Vec<u8>,
     ) -> Result<(), VerifyError> {
-        let (pack, directory) = &catalogue.packs()[number as usize];
+        let (pack, directory) = &chunk_index.packs()[number as usize];
         let file = self.catalog.pack_store.open(&pack.id)?;
         file.check_hash(pack.id, scratch, |part| self.done(part))?;
         for (root, block) in directory.indexes() {
             file.index(directory, *block, root)?;
         }
         if let Some(reader) = reader {
-            self.chunks(catalogue, number, reader).or_else(|error| self.chunks_as_listed(&pack.id, error))?;
+            self.chunks(chunk_index, number, reader)
+                .or_else(|error| self.chunks_as_listed(&pack.id, error))?;
         }
         self.good(pack.id, false);
         self.findings.lock().chunks += directory.chunk_count() as u64;
@@ -128,41 +129,46 @@ impl Run<'_> {
     /// copy cannot be read from the other. The packs of a single snapshot never conflict in this way.
     fn chunks_as_listed(&self, id: &PackId, error: VerifyError) -> Result<(), VerifyError> {
         let lists = |snapshot: &&Arc<Snapshot>| snapshot.manifest.packs.iter().any(|pack| pack.id == *id);
-        let whole = self.state.snapshots.values().find(lists).and_then(|snapshot| {
+        let loaded = self.state.snapshots.values().find(lists).and_then(|snapshot| {
             let (base, snapshot) = with_base(&self.catalog.lost, &self.state, snapshot).ok()?;
-            Whole::load(&self.catalog.pack_store, &base, &snapshot).ok()
+            LoadedSnapshot::load(&self.catalog.pack_store, &base, &snapshot).ok()
         });
-        let Some(Whole { catalogue, .. }) = whole else { return Err(error) };
-        let number = (0..).zip(catalogue.packs()).find(|(_, (pack, _))| pack.id == *id);
-        number.map_or(Err(error), |(number, _)| self.chunks(&catalogue, number, &mut ChunkReader::new()?))
+        let Some(LoadedSnapshot { chunk_index, .. }) = loaded else { return Err(error) };
+        let number = (0..).zip(chunk_index.packs()).find(|(_, (pack, _))| pack.id == *id);
+        number.map_or(Err(error), |(number, _)| self.chunks(&chunk_index, number, &mut ChunkReader::new()?))
     }
 
-    fn chunks(&self, catalogue: &Catalogue, pack: u32, reader: &mut ChunkReader) -> Result<(), VerifyError> {
-        let from = Chunks { cache: &self.cache, ..Chunks::new(&self.catalog.pack_store, catalogue) };
-        for block in 0..catalogue.packs()[pack as usize].1.blocks().len() as u32 {
+    fn chunks(
+        &self,
+        chunk_index: &ChunkIndex,
+        pack: u32,
+        reader: &mut ChunkReader,
+    ) -> Result<(), VerifyError> {
+        let from = Chunks { cache: &self.cache, ..Chunks::new(&self.catalog.pack_store, chunk_index) };
+        for block in 0..chunk_index.packs()[pack as usize].1.blocks().len() as u32 {
             let block = BlockPlace { pack, block };
             // The block depends on an unreadable pack, which is reported instead.
-            if !self.can_read(catalogue, block) {
+            if !self.can_read(chunk_index, block) {
                 continue;
             }
-            for (place, _) in catalogue.chunks_of(block) {
+            for (place, _) in chunk_index.chunks_of(block) {
                 reader.chunk(from, place).map_err(|error| match error {
                     ReadError::Fault(fault) => fault,
-                    error => Fault::damaged(&self.catalog.layout.pack(&catalogue.pack(pack).id), error),
+                    error => Fault::damaged(&self.catalog.layout.pack(&chunk_index.pack(pack).id), error),
                 })?;
             }
         }
         Ok(())
     }
 
-    fn can_read(&self, catalogue: &Catalogue, block: BlockPlace) -> bool {
-        let mut needed = catalogue.needed_by(block);
+    fn can_read(&self, chunk_index: &ChunkIndex, block: BlockPlace) -> bool {
+        let mut needed = chunk_index.needed_by(block);
         needed.all(|chunk| {
-            let place = catalogue.chunk(&chunk);
-            let block = place.map(|place| catalogue.block_of(place));
+            let place = chunk_index.chunk(&chunk);
+            let block = place.map(|place| chunk_index.block_of(place));
             block.is_some_and(|block| {
-                catalogue.chunks_of(block).all(|(_, chunk)| {
-                    chunk.reference.is_none_or(|reference| catalogue.chunk(&reference).is_some())
+                chunk_index.chunks_of(block).all(|(_, chunk)| {
+                    chunk.reference.is_none_or(|reference| chunk_index.chunk(&reference).is_some())
                 })
             })
         })
@@ -186,7 +192,7 @@ impl Run<'_> {
         let path = self.catalog.layout.manifest(&snapshot.id);
         read_manifest(self.catalog.disk.as_ref(), &path, snapshot.id)?;
         let loaded = with_base(&self.catalog.lost, &self.state, snapshot)
-            .and_then(|(base, snapshot)| Whole::load(&self.catalog.pack_store, &base, &snapshot));
+            .and_then(|(base, snapshot)| LoadedSnapshot::load(&self.catalog.pack_store, &base, &snapshot));
         match loaded {
             Ok(_) => Ok(()),
             Err(ReadError::Fault(fault)) => Err(fault),
@@ -195,17 +201,17 @@ impl Run<'_> {
     }
 
     /// Checks that the journal lists exactly the visible snapshots.
-    fn database(&self) -> Result<(), VerifyError> {
+    fn journal(&self) -> Result<(), VerifyError> {
         let commit = self.catalog.begin_commit()?;
-        let path = self.catalog.layout.database();
-        let contents = match commit.database.load() {
+        let path = self.catalog.layout.journal();
+        let contents = match commit.journal.load() {
             Ok(contents) => contents,
             Err(reason) => {
                 self.blame(&path, &reason);
                 return Ok(());
             }
         };
-        let state = self.catalog.seen();
+        let state = self.catalog.cached_state();
         let listed: BTreeSet<_> = contents.snapshots.keys().copied().collect();
         let present: BTreeSet<_> = state.snapshots.keys().copied().collect();
         for id in present.difference(&listed) {

@@ -10,7 +10,7 @@ use crate::fragments::open::{FragmentOpener, fragments, look_at_fragments};
 use crate::fragments::reader::check_all;
 use crate::fragments::record::Key;
 use crate::fragments::table::Place;
-use crate::fragments::{Fragments, Inner};
+use crate::fragments::{FragmentStore, Fragments};
 use crate::sys::parallel::for_each_batch;
 
 /// The fragment records that a run reads.
@@ -41,9 +41,9 @@ impl ToVerify {
             looked
         };
         let mut records = Vec::new();
-        for (name, shelf) in fragments.0.shelves().iter() {
+        for (name, table) in fragments.0.tables().iter() {
             if service.is_none_or(|service| service == name) {
-                records.extend(shelf.records.iter().map(|(key, place)| (name.clone(), *key, *place)));
+                records.extend(table.records.iter().map(|(key, place)| (name.clone(), *key, *place)));
             }
         }
         if let Depth::Sample(how_many) = options.depth {
@@ -97,7 +97,7 @@ impl Run<'_> {
 
     fn fragment(
         &self,
-        inner: &Inner,
+        inner: &FragmentStore,
         service: &ServiceName,
         record: (Key, Place),
     ) -> Result<(), VerifyError> {
@@ -121,7 +121,7 @@ impl Run<'_> {
                     };
                     self.blame_also(&path, &format!("{what}, of pack {} is damaged", place.pack.id.short()));
                     if self.options.set_aside {
-                        inner.doubt(service, record, fault);
+                        inner.classify_failure(service, record, fault);
                     }
                 }
                 Ok(())

@@ -37,7 +37,7 @@ pub(crate) struct Candidate {
 }
 
 /// Orders packs by their last check, oldest first. A check in the future counts as none, because the clock was wrong.
-pub(crate) fn in_turn(mut candidates: Vec<Candidate>, now_ms: u64, seed: u64) -> Vec<PackId> {
+pub(crate) fn oldest_first(mut candidates: Vec<Candidate>, now_ms: u64, seed: u64) -> Vec<PackId> {
     candidates.sort_by_cached_key(|candidate| {
         (candidate.checked_ms.filter(|ms| *ms <= now_ms), shuffled(&candidate.id, seed))
     });
@@ -48,7 +48,7 @@ pub(crate) fn in_turn(mut candidates: Vec<Candidate>, now_ms: u64, seed: u64) ->
 /// are random, so that any pack may be checked at any time.
 pub(crate) fn sample(candidates: Vec<Candidate>, how_many: Sample, now_ms: u64, seed: u64) -> Vec<PackId> {
     let count = how_many.of(candidates.len() as u64) as usize;
-    let mut order = in_turn(candidates, now_ms, seed);
+    let mut order = oldest_first(candidates, now_ms, seed);
     let rest = order.split_off(count.div_ceil(2));
     let mut rest: Vec<([u8; 32], PackId)> = rest.into_iter().map(|id| (shuffled(&id, seed), id)).collect();
     rest.sort_unstable();
@@ -87,16 +87,16 @@ mod tests {
     }
 
     #[test]
-    fn longest_ago_comes_first_and_never_before_that() {
+    fn unchecked_packs_come_first_then_the_oldest() {
         let checked = BTreeMap::from([(pack(0), 30), (pack(1), 10), (pack(3), 20), (pack(4), 1_000)]);
-        let order = in_turn(candidates(&checked, 5), 100, 7);
+        let order = oldest_first(candidates(&checked, 5), 100, 7);
         assert_eq!(order[2..], [pack(1), pack(3), pack(0)]);
         let unknown: BTreeSet<_> = order[..2].iter().copied().collect();
         assert_eq!(unknown, BTreeSet::from([pack(2), pack(4)]), "a check in the future counts as no check");
     }
 
     #[test]
-    fn other_seeds_draw_others() {
+    fn different_seeds_draw_different_samples() {
         let all = BTreeMap::new();
         let draw = |seed| sample(candidates(&all, 100), Sample::Packs(10), 1, seed);
         assert_eq!(draw(1), draw(1));

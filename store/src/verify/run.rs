@@ -10,21 +10,21 @@ use parking_lot::Mutex;
 use sustain_proto::PackId;
 
 use super::fragments::ToVerify;
-use super::plan::{Candidate, in_turn, sample};
-use super::scrub_log::Checked;
+use super::plan::{Candidate, oldest_first, sample};
+use super::scrub_log::ScrubLog;
 use super::{DamagedSnapshot, Depth, Scope, VerifyError, VerifyOptions, VerifyReport};
 use crate::error::{BadFile, Fault, ReadError};
 use crate::fragments::open::FragmentOpener;
 use crate::limits;
 use crate::read::loaded::visible;
 use crate::state::catalog::Catalog;
+use crate::state::catalog::bad_packs::{bad_packs, set_aside_if_damaged};
 use crate::state::catalog::manifest_file::read_manifest;
 use crate::state::catalog::pins::Pin;
-use crate::state::catalog::quarantine::{bad_packs, set_aside_if_damaged};
 use crate::state::catalog::view::{Snapshot, State};
-use crate::state::packs::aside;
 use crate::state::packs::block_cache::BlockCache;
 use crate::state::packs::file::list_packs;
+use crate::state::packs::quarantine;
 use crate::sys::layout::Layout;
 use crate::sys::progress::Progress;
 use crate::sys::rate::Bucket;
@@ -43,7 +43,7 @@ pub(crate) struct Findings {
 
 /// The scrub log, and when it was last written.
 struct Notes {
-    checked: Checked,
+    checked: ScrubLog,
     written: Instant,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Run<'a> {
             Ok::<_, Fault>((state.clone(), packs))
         })?;
         let snapshots = snapshots_of(&state, &options.scope).map_err(VerifyError::Scope)?;
-        let mut checked = Checked::read(catalog.disk.as_ref(), &catalog.layout);
+        let mut checked = ScrubLog::read(catalog.disk.as_ref(), &catalog.layout);
         let (now_ms, started) = (now_ms(), Instant::now());
         let resumed_ms = checked.began_ms.filter(|_| options.resume);
         let on_disk = list_packs(catalog.disk.as_ref(), &catalog.layout)?;
@@ -113,7 +113,7 @@ impl<'a> Run<'a> {
                     resumed_ms
                         .is_none_or(|began| candidate.checked_ms.is_none_or(|ms| ms < began || ms > now_ms))
                 };
-                in_turn(all.into_iter().filter(is_left).collect(), now_ms, options.seed)
+                oldest_first(all.into_iter().filter(is_left).collect(), now_ms, options.seed)
             }
         };
         let order: Vec<(PackId, u64)> = order.into_iter().map(|id| (id, in_scope[&id])).collect();
@@ -152,7 +152,7 @@ impl<'a> Run<'a> {
         }
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         for id in listed.iter().filter(|id| disk.open(&layout.pack(id), false).is_err()) {
-            match aside::reason(disk, layout, id) {
+            match quarantine::reason(disk, layout, id) {
                 Some(reason) => self.blame(&layout.pack(id), &format!("it is quarantined: {reason}")),
                 None => self.blame(&layout.pack(id), "the file is missing"),
             }
@@ -223,7 +223,7 @@ impl<'a> Run<'a> {
 
     pub(crate) fn blame(&self, path: &Path, reason: &str) {
         let layout = &self.catalog.layout;
-        let aside = path.parent() == Some(&layout.aside());
+        let aside = path.parent() == Some(&layout.quarantine());
         let pack = Layout::pack_of(path).filter(|_| aside);
         let path = pack.map_or_else(|| path.to_owned(), |id| layout.pack(&id));
         // Keep the first reason, which is closest to the cause.
@@ -284,10 +284,10 @@ impl<'a> Run<'a> {
     }
 
     /// Records that a pack is intact.
-    pub(crate) fn good(&self, id: PackId, is_sealed: bool) {
+    pub(crate) fn good(&self, id: PackId, lacks_key: bool) {
         let mut findings = self.findings.lock();
         findings.packs += 1;
-        findings.packs_sealed += u64::from(is_sealed);
+        findings.packs_sealed += u64::from(lacks_key);
         drop(findings);
         let mut notes = self.notes.lock();
         notes.checked.packs.insert(id, now_ms());
@@ -340,7 +340,7 @@ fn describe(snapshot: &Snapshot) -> DamagedSnapshot {
 
 /// Describes a damaged file by its current path, since a pack may have been quarantined.
 fn bad_file(catalog: &Catalog, path: PathBuf, reason: String) -> BadFile {
-    let aside = Layout::pack_of(&path).map(|id| catalog.layout.aside_pack(&id));
+    let aside = Layout::pack_of(&path).map(|id| catalog.layout.quarantined_pack(&id));
     let is_there = |path: &Path| catalog.disk.stamp(path).is_ok();
     match aside.filter(|aside| !is_there(&path) && is_there(aside)) {
         Some(aside) => BadFile { path: aside, reason },

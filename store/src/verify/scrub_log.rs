@@ -22,7 +22,7 @@ pub(crate) const FORMAT: Format = Format {
 
 /// The contents of the scrub log. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Checked {
+pub(crate) struct ScrubLog {
     /// The start of the unfinished full pass, if there is one.
     pub(crate) began_ms: Option<u64>,
     /// The end of the last full pass.
@@ -47,13 +47,14 @@ pub struct Scrubbed {
 
 /// Implements [`Store::scrubbed`](crate::Store::scrubbed).
 pub(crate) fn scrubbed(catalog: &Catalog) -> Scrubbed {
-    let Checked { began_ms, full_ms, packs: checked } = Checked::read(catalog.disk.as_ref(), &catalog.layout);
+    let ScrubLog { began_ms, full_ms, packs: checked } =
+        ScrubLog::read(catalog.disk.as_ref(), &catalog.layout);
     let state = catalog.state();
     let unchecked = state.packs.keys().filter(|id| !checked.contains_key(id));
     Scrubbed { began_ms, full_ms, packs: state.packs.len() as u64, packs_unchecked: unchecked.count() as u64 }
 }
 
-impl Checked {
+impl ScrubLog {
     /// Reads the log. A missing or damaged log is treated as empty.
     pub(crate) fn read(disk: &dyn Disk, layout: &Layout) -> Self {
         let read = || {

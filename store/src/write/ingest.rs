@@ -23,7 +23,7 @@ use crate::read::chunk_reader::{ChunkReader, Chunks};
 use crate::read::located::LocatedRegion;
 use crate::state::packs::PackStore;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::{Catalogue, Place};
+use crate::state::packs::chunk_index::{ChunkIndex, Place};
 use crate::state::packs::writer::PackSink;
 use crate::sys::parallel::{Pace, for_each_batch_then};
 
@@ -31,10 +31,10 @@ use crate::sys::parallel::{Pace, for_each_batch_then};
 const CHUNKS_MAX: u64 = (INDEX_BYTES_MAX / 34) as u64;
 
 /// The context needed to recognise existing chunks and to store new ones.
-pub(crate) struct Known<'a> {
+pub(crate) struct IngestContext<'a> {
     pub(crate) pack_store: &'a PackStore,
     pub(crate) marks: &'a MarkCache,
-    pub(crate) catalogue: &'a Catalogue,
+    pub(crate) chunk_index: &'a ChunkIndex,
     pub(crate) cache: &'a BlockCache,
     pub(crate) key: &'a ServiceKey,
     /// The base's chunks of the region, used as references; `None` if the push creates a base.
@@ -66,7 +66,7 @@ pub(crate) struct Worker {
 /// Reads these positions of a region, and stores the chunks that neither the generation nor this push has yet.
 /// All-zero positions are omitted from the result.
 pub(crate) fn ingest(
-    known: &Known<'_>,
+    context: &IngestContext<'_>,
     region: &Region,
     source: &dyn RegionSource,
     spans: &Spans,
@@ -81,7 +81,7 @@ pub(crate) fn ingest(
         if let Some(worker) = idle.lock().pop() {
             return Ok(worker);
         }
-        let encoder = Encoder::new(known.key, known.pack_store.zstd_level, limits::ZSTD_DELTA_LEVEL);
+        let encoder = Encoder::new(context.key, context.pack_store.zstd_level, limits::ZSTD_DELTA_LEVEL);
         let encoder = encoder.map_err(no_memory)?;
         Ok(Worker { plain: vec![0; CHUNK_BYTES], encoder, reader: ChunkReader::new()?, found: Vec::new() })
     };
@@ -92,13 +92,13 @@ pub(crate) fn ingest(
             if is_zero(plain) {
                 continue;
             }
-            let id = known.key.chunk_id(plain);
+            let id = context.key.chunk_id(plain);
             worker.found.push((position, id));
-            if known.catalogue.chunk(&id).is_none() {
-                add_chunk(known, &output, &mut worker.encoder, &mut worker.reader, position, id, plain)?;
+            if context.chunk_index.chunk(&id).is_none() {
+                add_chunk(context, &output, &mut worker.encoder, &mut worker.reader, position, id, plain)?;
             }
         }
-        if known.base.is_none() {
+        if context.base.is_none() {
             // A base's chunks are read individually, so keep the chunks of a block adjacent in the region.
             store_block(&output, &mut worker.encoder)?;
         }
@@ -126,7 +126,7 @@ pub(crate) fn ingest(
 
 /// Adds a chunk to the worker's current block.
 fn add_chunk(
-    known: &Known<'_>,
+    context: &IngestContext<'_>,
     output: &Output<'_>,
     encoder: &mut Encoder,
     reader: &mut ChunkReader,
@@ -138,45 +138,50 @@ fn add_chunk(
     if !output.new.lock().insert(id) {
         return Ok(());
     }
-    let at = |region: &LocatedRegion| region.get(position).map(|chunk| known.catalogue.place(chunk));
+    let at = |region: &LocatedRegion| region.get(position).map(|chunk| context.chunk_index.place(chunk));
     // A reference must be self-contained, as a base's chunks are.
-    let base = known.base.and_then(at).filter(|place| known.catalogue.is_alone(*place));
+    let base = context.base.and_then(at).filter(|place| context.chunk_index.is_self_contained(*place));
     // If the parent still has the base's chunk, the reference already covers it.
-    let parent = known.parent.and_then(at).filter(|parent| Some(*parent) != base);
-    let chunks = Chunks { cache: known.cache, ..Chunks::new(known.pack_store, known.catalogue) };
-    let reference = base.and_then(|place| made_use_of(known, place, reader.referred(chunks, place)));
+    let parent = context.parent.and_then(at).filter(|parent| Some(*parent) != base);
+    let chunks = Chunks { cache: context.cache, ..Chunks::new(context.pack_store, context.chunk_index) };
+    let reference = base.and_then(|place| usable(context, place, reader.referred(chunks, place)));
     let reference = reference.as_ref().map(|(chunk, part)| (chunk.id, part.get()));
-    let before = parent.and_then(|place| Before::of(known, chunks, reader, place));
+    let before = parent.and_then(|place| ParentChunk::of(context, chunks, reader, place));
     let mut marks = PageMarks::default();
     encoder.add(id, plain, reference, |number, page| {
         // A base's chunks need no page marks, because changes are compared with the base itself.
-        known.base?;
-        let mark = PageMark::of(known.key, page);
+        context.base?;
+        let mark = PageMark::of(context.key, page);
         marks[number] = Some(mark);
         before.as_ref().and_then(|before| before.has(number, mark))
     });
-    if known.base.is_some() {
-        known.marks.put(id, marks);
+    if context.base.is_some() {
+        context.marks.put(id, marks);
     }
-    let most = if known.base.is_some() { limits::BLOCK_CHUNKS_MAX } else { limits::BASE_BLOCK_CHUNKS };
+    let most = if context.base.is_some() { limits::BLOCK_CHUNKS_MAX } else { limits::BASE_BLOCK_CHUNKS };
     if encoder.chunk_count() == most { store_block(output, encoder) } else { Ok(()) }
 }
 
 /// The parent's chunk at a position.
-struct Before {
+struct ParentChunk {
     marks: Arc<PageMarks>,
     stored: [Option<SharedPage>; PAGES_MAX],
 }
 
-impl Before {
-    fn of(known: &Known<'_>, chunks: Chunks<'_>, reader: &mut ChunkReader, place: Place) -> Option<Self> {
-        let chunk = known.catalogue.entry(place);
-        if let Some(marks) = known.marks.get(&chunk.id) {
+impl ParentChunk {
+    fn of(
+        context: &IngestContext<'_>,
+        chunks: Chunks<'_>,
+        reader: &mut ChunkReader,
+        place: Place,
+    ) -> Option<Self> {
+        let chunk = context.chunk_index.entry(place);
+        if let Some(marks) = context.marks.get(&chunk.id) {
             return Some(Self { marks, stored: stored_pages(&chunk) });
         }
-        let (chunk, plain) = made_use_of(known, place, reader.as_stored(chunks, place))?;
+        let (chunk, plain) = usable(context, place, reader.as_stored(chunks, place))?;
         let stored = stored_pages(&chunk);
-        let mark = |number: usize| stored[number].map(|_| PageMark::of(known.key, page_at(plain, number)));
+        let mark = |number: usize| stored[number].map(|_| PageMark::of(context.key, page_at(plain, number)));
         Some(Self { marks: Arc::new(std::array::from_fn(mark)), stored })
     }
 
@@ -187,8 +192,12 @@ impl Before {
 }
 
 /// Pairs a stored chunk with the result of reading it. If the read failed, the new chunk is stored without it.
-fn made_use_of<T>(known: &Known<'_>, place: Place, read: Result<T, ReadError>) -> Option<(StoredChunk, T)> {
-    let chunk = known.catalogue.entry(place);
+fn usable<T>(
+    context: &IngestContext<'_>,
+    place: Place,
+    read: Result<T, ReadError>,
+) -> Option<(StoredChunk, T)> {
+    let chunk = context.chunk_index.entry(place);
     match read {
         Ok(read) => Some((chunk, read)),
         Err(error) => {
@@ -285,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_has_no_spans() {
+    fn empty_ranges_have_no_spans() {
         assert_eq!(Spans::of(&[], 100).total, 0);
         assert_eq!(Spans::of(&[0..100, 3..3], 0).total, 0);
     }

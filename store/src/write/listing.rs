@@ -7,7 +7,7 @@ use sustain_proto::{ChunkId, IndexRoot, PackId, PackRef, RegionIndex, SnapshotIn
 use crate::error::{Fault, no_memory};
 use crate::format::block::Encoder;
 use crate::limits;
-use crate::state::packs::chunk_index::Catalogue;
+use crate::state::packs::chunk_index::ChunkIndex;
 use crate::state::packs::writer::PackSink;
 
 /// Adds an encoded index to the packs that are being written.
@@ -25,7 +25,7 @@ pub(crate) fn append_index(
 /// The packs that a manifest lists: the new packs, and those that hold its index and chunks, excluding the base's.
 /// `shared` holds the chunks that the new chunks share pages with.
 pub(crate) fn manifest_packs(
-    catalogue: &Catalogue,
+    chunk_index: &ChunkIndex,
     base_packs: Option<&BTreeSet<PackId>>,
     stored: &SnapshotIndex,
     roots: &[IndexRoot],
@@ -33,10 +33,10 @@ pub(crate) fn manifest_packs(
     shared: &BTreeSet<ChunkId>,
 ) -> Vec<PackRef> {
     let chunks = stored.regions.values().flat_map(RegionIndex::chunks).map(|(_, chunk)| chunk);
-    let places = chunks.chain(shared.iter().copied()).filter_map(|chunk| catalogue.chunk(&chunk));
-    let mut numbers = catalogue.packs_sharing(places.map(|place| catalogue.block_of(place)));
-    numbers.extend(roots.iter().filter_map(|root| catalogue.index(root)).map(|place| place.pack));
-    let old = numbers.into_iter().map(|number| catalogue.packs()[number as usize].0);
+    let places = chunks.chain(shared.iter().copied()).filter_map(|chunk| chunk_index.chunk(&chunk));
+    let mut numbers = chunk_index.packs_sharing(places.map(|place| chunk_index.block_of(place)));
+    numbers.extend(roots.iter().filter_map(|root| chunk_index.index(root)).map(|place| place.pack));
+    let old = numbers.into_iter().map(|number| chunk_index.packs()[number as usize].0);
     let old = old.filter(|pack| base_packs.is_none_or(|base| !base.contains(&pack.id)));
     let mut listed: Vec<PackRef> = old.collect();
     for pack in new {

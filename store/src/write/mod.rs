@@ -13,18 +13,18 @@ use std::sync::Arc;
 
 use crate::state::catalog::Catalog;
 use page_marks::MarkCache;
-use recent::Recents;
+use recent::PushCache;
 
 /// The state that consecutive pushes share.
 #[derive(Debug)]
 pub(crate) struct Writer {
     catalog: Arc<Catalog>,
     marks: MarkCache,
-    recents: Recents,
+    push_cache: PushCache,
 }
 
 impl Writer {
     pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
-        Self { catalog, marks: MarkCache::default(), recents: Recents::default() }
+        Self { catalog, marks: MarkCache::default(), push_cache: PushCache::default() }
     }
 }

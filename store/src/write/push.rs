@@ -13,15 +13,15 @@ use sustain_proto::{
 
 use super::Writer;
 use super::error::PushError;
-use super::ingest::{Known, Spans, Worker, ingest};
+use super::ingest::{IngestContext, Spans, Worker, ingest};
 use super::listing::{append_index, manifest_packs};
-use super::recent::{Parent, Recent};
+use super::recent::{Parent, PushState};
 use super::request::{PushLineage, PushReport, PushRequest};
 use super::source::RegionSource;
 use crate::format::index_diff::{difference, differing};
 use crate::format::index_parts::{IndexPart, extend};
 use crate::format::service_key::ServiceKey;
-use crate::read::loaded::{Whole, with_base};
+use crate::read::loaded::{LoadedSnapshot, with_base};
 use crate::read::located::{Located, LocatedRegion};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::gate::{Gate, Work};
@@ -31,7 +31,7 @@ use crate::state::catalog::publish::{Unpublished, add_snapshots, rename_packs, s
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::catalog::write_key::key_to_write;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::Catalogue;
+use crate::state::packs::chunk_index::ChunkIndex;
 use crate::state::packs::writer::{FinishedPack, PackSink};
 use crate::sys::parallel::workers_max;
 
@@ -55,7 +55,7 @@ pub struct Push {
     time_ms: u64,
     parent: Option<Parent>,
     /// All chunks that the generation has stored.
-    catalogue: Catalogue,
+    chunk_index: ChunkIndex,
     /// A private block cache, used instead of the store's.
     cache: Option<BlockCache>,
     /// Workers that are reused from earlier regions.
@@ -97,7 +97,7 @@ fn place(
                     Position { term, origin, parents: vec![newest.id], seq },
                     // A damaged snapshot is still continued, by a base. Otherwise it would become the newest again
                     // once repaired.
-                    Some(newest).filter(|newest| state.is_whole(newest)),
+                    Some(newest).filter(|newest| state.is_complete(newest)),
                 )
             }
             None => {
@@ -112,14 +112,15 @@ fn place(
             let position = Position { term, origin, parents: ids.collect(), seq };
             // Changes are relative to the first parent. The other parent of a merge is a different state.
             let first = held.into_iter().next().flatten();
-            let is_good = |first: &Arc<Snapshot>| first.manifest.service == *service && state.is_whole(first);
+            let is_good =
+                |first: &Arc<Snapshot>| first.manifest.service == *service && state.is_complete(first);
             (position, first.filter(is_good))
         }
     }
 }
 
 /// Logs that a damaged parent forces a base, which costs more than the expected delta.
-fn say_why_base(state: &State, service: &ServiceName, parents: &[SnapshotId]) {
+fn log_forced_base(state: &State, service: &ServiceName, parents: &[SnapshotId]) {
     let parent = parents.first().and_then(|id| state.snapshots.get(id));
     if let Some(parent) = parent.filter(|parent| parent.manifest.service == *service) {
         let snapshot = parent.id.short();
@@ -144,16 +145,16 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
     };
     let ((position, found, siblings), pin) = catalog.pinned(choose)?;
     if found.is_none() {
-        say_why_base(&catalog.seen(), &service, &position.parents);
+        log_forced_base(&catalog.cached_state(), &service, &position.parents);
     }
     let parent = found.as_ref().map(|(_, snapshot)| snapshot.id);
-    let recent = parent.and_then(|parent| writer.recents.take(&service, parent, &catalog.state()));
+    let recent = parent.and_then(|parent| writer.push_cache.take(&service, parent, &catalog.state()));
     // A generation always uses the key of its base.
     let key = match &found {
         Some((base, _)) => catalog.keys.find(base.manifest.key)?,
         None => key_to_write(&catalog, &service)?,
     };
-    let (mut parent, mut catalogue) = (None, Catalogue::default());
+    let (mut parent, mut chunk_index) = (None, ChunkIndex::default());
     // The store's cache pays off only for repeated pushes.
     let cache = recent.is_none().then(|| BlockCache::of_push(workers_max()));
     if let Some((base, snapshot)) = found {
@@ -161,10 +162,10 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
             Some(recent) => recent,
             None => load(&catalog, &base, &snapshot)?,
         };
-        catalogue = recent.catalogue;
+        chunk_index = recent.chunk_index;
         for sibling in siblings {
             let is_visible = |pack: &PackId| catalog.state().packs.contains_key(pack);
-            catalogue.add_related(&catalog.pack_store, &sibling.manifest.packs, is_visible);
+            chunk_index.add_related(&catalog.pack_store, &sibling.manifest.packs, is_visible);
         }
         parent = Some(recent.parent);
     }
@@ -188,7 +189,7 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
         relies_on_parent: false,
         time_ms,
         parent,
-        catalogue,
+        chunk_index,
         cache,
         workers: Vec::new(),
         sink,
@@ -200,13 +201,13 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
 }
 
 /// Loads the parent of a push.
-fn load(catalog: &Catalog, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<Recent, PushError> {
-    let whole = Whole::load(&catalog.pack_store, base, snapshot)?;
-    let Whole { base: base_located, located, parts, catalogue, .. } = whole;
+fn load(catalog: &Catalog, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<PushState, PushError> {
+    let loaded = LoadedSnapshot::load(&catalog.pack_store, base, snapshot)?;
+    let LoadedSnapshot { base: base_located, located, parts, chunk_index, .. } = loaded;
     let base_packs = base.manifest.packs.iter().map(|pack| pack.id).collect();
     let regions = snapshot.manifest.regions.clone();
     let parent = Parent { base: base.id, base_packs, base_located, located, parts, regions };
-    Ok(Recent { snapshot: snapshot.id, parent, catalogue })
+    Ok(PushState { snapshot: snapshot.id, parent, chunk_index })
 }
 
 impl Push {
@@ -227,7 +228,7 @@ impl Push {
         let (mut parts, new) = self.index_parts(&stored);
         if let Some(index) = new {
             let (root, encoded) = index.encode().map_err(PushError::Index)?;
-            if self.catalogue.index(&root).is_none() {
+            if self.chunk_index.index(&root).is_none() {
                 append_index(&mut self.sink, root, &encoded, self.catalog.pack_store.zstd_level)?;
             }
             parts.push(IndexPart { root, index: Arc::new(index) });
@@ -240,17 +241,17 @@ impl Push {
         let base_packs = self.parent.as_ref().map(|parent| &parent.base_packs);
         let new: Vec<PackRef> = packs.iter().map(|pack| pack.reference).collect();
         let owners = packs.iter().flat_map(|pack| pack.directory.owners()).collect();
-        let listed = manifest_packs(&self.catalogue, base_packs, &stored, &roots, &new, &owners);
+        let listed = manifest_packs(&self.chunk_index, base_packs, &stored, &roots, &new, &owners);
         let manifest = self.describe(roots, listed)?;
         sync_packs(&packs)?;
         let report = self.publish(manifest, packs, chunks_new)?;
-        self.leave(report.snapshot, parts, &new);
+        self.cache_for_next_push(report.snapshot, parts, &new);
         Ok(report)
     }
 
     /// The index entries in which this snapshot differs from another.
     fn difference(&self, other: &Located) -> SnapshotIndex {
-        let chunks = |region: &Region| other.named(&region.name, &self.catalogue);
+        let chunks = |region: &Region| other.named(&region.name, &self.chunk_index);
         difference(self.regions.iter().map(|region| (region, chunks(region))), &self.index)
     }
 
@@ -270,16 +271,16 @@ impl Push {
     }
 
     /// Caches the state that the next push would otherwise have to read.
-    fn leave(self, snapshot: SnapshotId, parts: Vec<IndexPart>, new: &[PackRef]) {
-        let Self { catalog, writer, service, parent, mut catalogue, index, regions, .. } = self;
+    fn cache_for_next_push(self, snapshot: SnapshotId, parts: Vec<IndexPart>, new: &[PackRef]) {
+        let Self { catalog, writer, service, parent, mut chunk_index, index, regions, .. } = self;
         // After a base, the next push reads the index once.
         let Some(parent) = parent else { return };
-        if catalogue.add(&catalog.pack_store, new).is_err() {
+        if chunk_index.add(&catalog.pack_store, new).is_err() {
             return;
         }
-        if let Ok(located) = Located::new(&index, |_, _, chunk| catalogue.number(chunk).ok_or(())) {
+        if let Ok(located) = Located::new(&index, |_, _, chunk| chunk_index.number(chunk).ok_or(())) {
             let parent = Parent { located: Arc::new(located), parts, regions, ..parent };
-            writer.recents.put(service, Recent { snapshot, parent, catalogue });
+            writer.push_cache.put(service, PushState { snapshot, parent, chunk_index });
         }
     }
 
@@ -312,7 +313,7 @@ impl Push {
     fn chunks_changed(&self) -> u64 {
         let changed = |region: &Region| {
             let before =
-                self.parent.iter().flat_map(|parent| parent.located.named(&region.name, &self.catalogue));
+                self.parent.iter().flat_map(|parent| parent.located.named(&region.name, &self.chunk_index));
             let now = self.index.regions.get(&region.name).into_iter().flat_map(RegionIndex::chunks);
             let count = chunk_count(region.bytes);
             differing(before.take_while(|(position, _)| *position < count), now).count() as u64
@@ -329,8 +330,8 @@ impl Push {
         let bytes_new = packs.iter().map(|pack| pack.reference.bytes).sum();
         let chunks_changed = self.chunks_changed();
         let mut commit = self.catalog.begin_commit()?;
-        self.settle(&mut manifest)?;
-        let mut listed = self.still_here(&manifest, &packs)?;
+        self.rebase_position(&mut manifest)?;
+        let mut listed = self.revived_packs(&manifest, &packs)?;
         let (id, encoded) = manifest.encode()?;
         let report = PushReport {
             snapshot: id,
@@ -420,7 +421,7 @@ impl Push {
     fn inherited(&self, region: &Region) -> Result<RegionIndex, PushError> {
         let parent = self.parent.as_ref().filter(|parent| parent.regions.contains(region));
         let parent = parent.ok_or_else(|| PushError::NothingToContinue { region: region.name.clone() })?;
-        let chunks = parent.located.named(&region.name, &self.catalogue);
+        let chunks = parent.located.named(&region.name, &self.chunk_index);
         Ok(chunks.map(|(position, chunk)| (position, Some(chunk))).collect())
     }
 
@@ -447,15 +448,16 @@ impl Push {
         source: &dyn RegionSource,
         spans: &Spans,
     ) -> Result<RegionIndex, PushError> {
-        let (pack_store, catalogue, key) = (&self.catalog.pack_store, &self.catalogue, &self.key);
+        let (pack_store, chunk_index, key) = (&self.catalog.pack_store, &self.chunk_index, &self.key);
         let none = LocatedRegion::default();
         let base = self.parent.as_ref().map(|parent| parent.base_located.region(&region.name));
         let base = base.map(|region| region.unwrap_or(&none));
         let parent = self.parent.as_ref().and_then(|parent| parent.located.region(&region.name));
         let cache = self.cache.as_ref().unwrap_or(&pack_store.blocks);
-        let known = Known { pack_store, marks: &self.writer.marks, catalogue, cache, key, base, parent };
+        let context =
+            IngestContext { pack_store, marks: &self.writer.marks, chunk_index, cache, key, base, parent };
         let output = (&mut self.sink, &mut self.new);
-        let stored = ingest(&known, region, source, spans, &mut self.workers, output);
+        let stored = ingest(&context, region, source, spans, &mut self.workers, output);
         let stored = stored.and_then(|ingested| {
             if self.sink.finished_count() > MANIFEST_PACKS_MAX {
                 return Err(PushError::TooManyPacks { service: self.service.clone() });
@@ -468,7 +470,7 @@ impl Push {
 
     /// Moves the snapshot after the currently newest one, if it is meant to continue the newest. The caller holds the
     /// commit lock.
-    fn settle(&self, manifest: &mut Manifest) -> Result<(), PushError> {
+    fn rebase_position(&self, manifest: &mut Manifest) -> Result<(), PushError> {
         let overtaken = || PushError::Overtaken { service: self.service.clone() };
         let state = self.catalog.state();
         if manifest.base().is_some_and(|base| !state.snapshots.contains_key(&base)) {
@@ -492,7 +494,7 @@ impl Push {
 
     /// Returns the existing packs that the snapshot lists but that another process has dropped. They are pinned, so
     /// their files still exist and can be made visible again. The caller holds the commit lock.
-    fn still_here(&self, manifest: &Manifest, own: &[FinishedPack]) -> Result<Vec<PackRef>, PushError> {
+    fn revived_packs(&self, manifest: &Manifest, own: &[FinishedPack]) -> Result<Vec<PackRef>, PushError> {
         let state = self.catalog.state();
         let is_own = |id: &PackId| own.iter().any(|pack| pack.reference.id == *id);
         let mut dropped: Vec<PackRef> = manifest.packs.clone();

@@ -11,37 +11,42 @@ use crate::format::index_parts::IndexPart;
 use crate::limits;
 use crate::read::located::Located;
 use crate::state::catalog::view::State;
-use crate::state::packs::chunk_index::Catalogue;
+use crate::state::packs::chunk_index::ChunkIndex;
 
 /// A generation's state right after a push.
 #[derive(Debug)]
-pub(crate) struct Recent {
+pub(crate) struct PushState {
     pub(crate) snapshot: SnapshotId,
     pub(crate) parent: Parent,
     /// All chunks that the generation had stored.
-    pub(crate) catalogue: Catalogue,
+    pub(crate) chunk_index: ChunkIndex,
 }
 
 /// The cached state of each recently pushed service.
 #[derive(Debug, Default)]
-pub(crate) struct Recents {
-    services: Mutex<BTreeMap<ServiceName, Recent>>,
+pub(crate) struct PushCache {
+    services: Mutex<BTreeMap<ServiceName, PushState>>,
 }
 
-impl Recents {
-    fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Recent>> {
+impl PushCache {
+    fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, PushState>> {
         self.services.lock()
     }
 
     /// Takes the cached state for this parent, if all its packs are still present.
-    pub(crate) fn take(&self, service: &ServiceName, snapshot: SnapshotId, state: &State) -> Option<Recent> {
+    pub(crate) fn take(
+        &self,
+        service: &ServiceName,
+        snapshot: SnapshotId,
+        state: &State,
+    ) -> Option<PushState> {
         let recent = self.services().remove(service)?;
-        let here = recent.catalogue.packs().iter().all(|(pack, _)| state.packs.contains_key(&pack.id));
+        let here = recent.chunk_index.packs().iter().all(|(pack, _)| state.packs.contains_key(&pack.id));
         (recent.snapshot == snapshot && here).then_some(recent)
     }
 
     /// Caches the state for the next push, evicting another service's if there are too many.
-    pub(crate) fn put(&self, service: ServiceName, recent: Recent) {
+    pub(crate) fn put(&self, service: ServiceName, recent: PushState) {
         let mut services = self.services();
         if services.len() >= limits::RECENT_SERVICES_MAX && !services.contains_key(&service) {
             services.pop_first();

@@ -30,7 +30,7 @@ fn all_of(code: &Code, shards: &[Vec<u8>]) -> Vec<Vec<u8>> {
 
 /// Pins the format: if this result changes, existing fragments become unreadable.
 #[test]
-fn the_fragments_of_a_version_1_code_are_these() {
+fn version_1_fragments_are_stable() {
     let code = Code::new(&cut(3, 6));
     let shards = [vec![1, 0, 0, 255, 1], vec![0, 1, 0, 128, 2], vec![0, 0, 1, 7, 5]];
     let all = all_of(&code, &shards);
@@ -59,7 +59,7 @@ fn each_byte_is_the_sum_of_the_products() {
 }
 
 #[test]
-fn what_is_no_set_of_fragments_is_refused() {
+fn invalid_fragment_sets_are_refused() {
     let code = Code::new(&cut(3, 6));
     let wrong = CodingError::Fragments { needed: 3, total: 6 };
     for have in [&[0, 1][..], &[0, 1, 2, 3], &[0, 0, 1], &[0, 1, 6]] {

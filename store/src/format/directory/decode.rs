@@ -26,7 +26,7 @@ pub(super) fn decode(
     let stored_bytes = reader.number()?;
     let first = directory.chunks.len() as u32;
     let mut block =
-        Block { encoding, offset, stored_bytes, plain_bytes: 0, first, chunks: count, alone: true };
+        Block { encoding, offset, stored_bytes, plain_bytes: 0, first, chunks: count, self_contained: true };
     let mut refers = false;
     if code & KIND_INDEX != 0 {
         let root = IndexRoot::from_bytes(reader.take()?);
@@ -54,8 +54,8 @@ pub(super) fn decode(
 
 fn check_lengths(block: &Block, plain_bytes_max: usize) -> Result<(), String> {
     let Block { plain_bytes, stored_bytes, .. } = *block;
-    let sealed = stored_bytes.checked_sub(TAG_BYTES as u32);
-    if plain_bytes as usize > plain_bytes_max || sealed.is_none_or(|bytes| bytes > plain_bytes) {
+    let encrypted = stored_bytes.checked_sub(TAG_BYTES as u32);
+    if plain_bytes as usize > plain_bytes_max || encrypted.is_none_or(|bytes| bytes > plain_bytes) {
         return Err("a block has an invalid length".to_owned());
     }
     Ok(())

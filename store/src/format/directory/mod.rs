@@ -5,13 +5,13 @@
 //!
 //! ```text
 //! header    "SPCK" version(u16) zero(u16)
-//! blocks    stored bytes, no gaps: a block begins where the one before ends
+//! blocks    stored bytes, without gaps
 //! directory blocks(u32) chunks(u32)
 //!           per block: kind and encoding(u8) chunks(u8) stored bytes(u32), then
 //!             per chunk: id(32) flags(u8) [plain bytes(u32)] [pages(u32)] [reference(32)]
 //!               [owners(u8) ids(32 each), then per shared page: owner(u8) page(u8)]
-//!             or, of an index: root(32) plain bytes(u32)
-//! trailer   directory's offset(u64) key's id(8) directory's nonce(12) checksum of these(4) "KCPS"
+//!             or, for an index: root(32) plain bytes(u32)
+//! trailer   directory offset(u64) key id(8) directory nonce(12) checksum of these(4) "KCPS"
 //! ```
 //!
 //! All numbers are little endian. Stored sizes include the authentication tag. The associated data of a block is
@@ -41,12 +41,12 @@ use super::service_key::ServiceKey;
 const COUNTS_BYTES: usize = 8;
 
 /// Looks up a chunk's value in a sparse list sorted by chunk number.
-fn said<T: Copy>(list: &[(u32, T)], chunk: u32) -> Option<T> {
+fn sparse_get<T: Copy>(list: &[(u32, T)], chunk: u32) -> Option<T> {
     list.binary_search_by_key(&chunk, |(chunk, _)| *chunk).ok().map(|found| list[found].1)
 }
 
 /// The maximum size of an encrypted directory.
-pub(crate) const SEALED_BYTES_MAX: u64 =
+pub(crate) const ENCRYPTED_BYTES_MAX: u64 =
     (COUNTS_BYTES + TAG_BYTES) as u64 + encoded_bytes_max(PACK_RECORDS_MAX as u32, PACK_RECORDS_MAX as u32);
 
 /// One block of a pack.
@@ -64,7 +64,7 @@ pub(crate) struct Block {
     /// The number of chunks; zero for an index.
     chunks: u8,
     /// Set if none of its chunks has a reference or shared pages.
-    alone: bool,
+    self_contained: bool,
 }
 
 /// The fields that every chunk has. Rarer fields are kept in sparse lists to save memory.
@@ -122,7 +122,7 @@ impl PackDirectory {
     }
 
     /// Decrypts a block in place. The result is still in the block's encoding.
-    pub(crate) fn open_block(&self, block: u32, stored: &mut Vec<u8>) -> Result<(), &'static str> {
+    pub(crate) fn decrypt_block(&self, block: u32, stored: &mut Vec<u8>) -> Result<(), &'static str> {
         let encoding = self.blocks[block as usize].encoding;
         let context = match self.indexes.binary_search_by_key(&block, |(_, block)| *block) {
             Ok(index) => {
@@ -134,7 +134,7 @@ impl PackDirectory {
                 block_context(BlockContent::Chunks(&chunks), encoding)
             }
         };
-        let key = self.key.seal();
+        let key = self.key.cipher();
         key.open(key.nonce(&context), &context, stored)
     }
 
@@ -147,7 +147,7 @@ impl PackDirectory {
             plain_bytes: 0,
             first: self.chunks.len() as u32,
             chunks: 0,
-            alone: true,
+            self_contained: true,
         };
         match block.content {
             BlockContent::Index(root, plain_bytes) => {
@@ -170,7 +170,8 @@ impl PackDirectory {
     }
 
     fn push_chunks(&mut self, mut block: Block, chunks: &[StoredChunk]) {
-        block.alone = chunks.iter().all(|chunk| chunk.reference.is_none() && chunk.shared.is_empty());
+        block.self_contained =
+            chunks.iter().all(|chunk| chunk.reference.is_none() && chunk.shared.is_empty());
         self.encoded_bytes += BLOCK_BYTES;
         for chunk in chunks {
             self.encoded_bytes += chunk_entry_bytes(chunk);
@@ -212,19 +213,19 @@ impl PackDirectory {
 
     /// A chunk's plaintext size.
     pub(crate) fn plain_bytes(&self, chunk: u32) -> u32 {
-        said(&self.short, chunk).unwrap_or(CHUNK_BYTES as u32)
+        sparse_get(&self.short, chunk).unwrap_or(CHUNK_BYTES as u32)
     }
 
     /// The chunk with this number.
     pub(crate) fn chunk(&self, number: u32) -> StoredChunk {
         let PackedChunk { id, pages } = self.chunks[number as usize];
-        let shared = said(&self.sharing, number)
+        let shared = sparse_get(&self.sharing, number)
             .map(|start| self.shared[start as usize..][..pages.count(Page::Shared)].to_vec());
         StoredChunk {
             id,
             plain_bytes: self.plain_bytes(number),
             pages,
-            reference: said(&self.references, number),
+            reference: sparse_get(&self.references, number),
             shared: shared.unwrap_or_default(),
         }
     }
@@ -240,13 +241,13 @@ impl PackDirectory {
     }
 
     /// Whether a block is self-contained: its chunks depend on no others.
-    pub(crate) fn is_block_alone(&self, block: u32) -> bool {
-        self.blocks[block as usize].alone
+    pub(crate) fn is_block_self_contained(&self, block: u32) -> bool {
+        self.blocks[block as usize].self_contained
     }
 
     /// Whether a chunk's block is self-contained.
-    pub(crate) fn is_alone(&self, chunk: u32) -> bool {
-        self.is_block_alone(self.block_of(chunk))
+    pub(crate) fn is_self_contained(&self, chunk: u32) -> bool {
+        self.is_block_self_contained(self.block_of(chunk))
     }
 
     /// Looks up a chunk's number.
@@ -294,7 +295,7 @@ impl PackDirectory {
     }
 
     /// The size of the encrypted directory plus the trailer.
-    pub(crate) fn sealed_bytes(&self) -> u64 {
+    pub(crate) fn encrypted_bytes(&self) -> u64 {
         (COUNTS_BYTES + self.encoded_bytes + TAG_BYTES + TRAILER_BYTES) as u64
     }
 
@@ -302,7 +303,7 @@ impl PackDirectory {
     pub(crate) fn seal(&self) -> Result<Vec<u8>, TooLong> {
         let (mut bytes, offset) = self.encode();
         let context = directory_context(offset, &self.key);
-        let key = self.key.seal();
+        let key = self.key.cipher();
         // The nonce is derived from the associated data and the plaintext, so it differs whenever either does.
         let nonce = key.nonce(&[&context, bytes.as_slice()].concat());
         key.seal(nonce, &context, &mut bytes)?;
@@ -313,7 +314,7 @@ impl PackDirectory {
 
     /// Returns the plaintext and its offset in the file.
     fn encode(&self) -> (Vec<u8>, u64) {
-        let mut bytes = Vec::with_capacity(self.sealed_bytes() as usize);
+        let mut bytes = Vec::with_capacity(self.encrypted_bytes() as usize);
         // Both are at most PACK_RECORDS_MAX.
         bytes.extend_from_slice(&(self.blocks.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&(self.chunks.len() as u32).to_le_bytes());
@@ -340,11 +341,11 @@ impl PackDirectory {
     }
 
     /// Decrypts and parses the directory that a trailer describes. `key` is the key that the trailer names.
-    pub(crate) fn open(key: ServiceKey, trailer: &Trailer, mut sealed: Vec<u8>) -> Result<Self, String> {
+    pub(crate) fn open(key: ServiceKey, trailer: &Trailer, mut encrypted: Vec<u8>) -> Result<Self, String> {
         let context = directory_context(trailer.offset, &key);
-        let opened = key.seal().open(trailer.nonce, &context, &mut sealed);
+        let opened = key.cipher().open(trailer.nonce, &context, &mut encrypted);
         opened.map_err(|reason| format!("cannot decrypt its directory: {reason}"))?;
-        Self::decode(key, trailer, &sealed)
+        Self::decode(key, trailer, &encrypted)
     }
 
     fn decode(key: ServiceKey, trailer: &Trailer, bytes: &[u8]) -> Result<Self, String> {

@@ -62,7 +62,7 @@ fn decode(bytes: &[u8], offset: u64) -> Result<PackDirectory, String> {
 fn directories_are_read_back() {
     let (directory, offset) = sample();
     let bytes = directory.seal().unwrap();
-    assert_eq!(bytes.len() as u64, directory.sealed_bytes());
+    assert_eq!(bytes.len() as u64, directory.encrypted_bytes());
     assert_eq!(bytes, directory.seal().unwrap());
     assert_eq!(open(&bytes, offset + bytes.len() as u64), Ok(directory.clone()));
     assert_eq!(directory.chunks_of(1), 1..3);
@@ -85,7 +85,7 @@ fn any_flipped_bit_is_refused() {
 
 /// Pins the directory cost of a full chunk. A gigabyte of memory has 16,384 chunks.
 #[test]
-fn a_whole_chunk_takes_39_bytes() {
+fn a_full_chunk_takes_39_bytes() {
     let whole = chunk(1, CHUNK_BYTES as u32, PageMap::all_data(CHUNK_BYTES).bits(), None);
     let (one, _) = filled(&[(BlockContent::Chunks(&[whole]), Encoding::Zstd, 9)]);
     assert_eq!(one.encoded_bytes, 39);
@@ -95,29 +95,29 @@ fn a_whole_chunk_takes_39_bytes() {
 #[test]
 fn nothing_of_a_directory_is_in_the_clear() {
     let (directory, _) = sample();
-    let sealed = directory.seal().unwrap();
+    let encrypted = directory.seal().unwrap();
     for number in [1, 2, 3, 4, 50, 51] {
-        assert!(!sealed.windows(8).any(|part| part == [number; 8]), "id {number}");
+        assert!(!encrypted.windows(8).any(|part| part == [number; 8]), "id {number}");
     }
     assert!(directory.encode().0.windows(8).any(|part| part == [50; 8]));
 }
 
 /// If two packs have blocks of the same lengths, either directory fits the other's file.
 #[test]
-fn a_directory_does_not_open_the_blocks_of_another_pack() {
+fn a_directory_cannot_decrypt_the_blocks_of_another_pack() {
     let blocks = |number| chunk(number, CHUNK_BYTES as u32, PageMap::all_data(CHUNK_BYTES).bits(), None);
     let seal = |directory: &PackDirectory, content| {
         let (mut bytes, context) = (vec![9; 10], block_context(content, Encoding::Zstd));
-        let key = directory.key().seal();
+        let key = directory.key().cipher();
         key.seal(key.nonce(&context), &context, &mut bytes).unwrap();
         bytes
     };
     let (one, other) = ([blocks(1)], [blocks(2)]);
     let directory = |chunks| filled(&[(BlockContent::Chunks(chunks), Encoding::Zstd, 26)]).0;
     let stored = seal(&directory(&one), BlockContent::Chunks(&one));
-    assert!(directory(&other).open_block(0, &mut stored.clone()).is_err());
+    assert!(directory(&other).decrypt_block(0, &mut stored.clone()).is_err());
     let mut stored = stored;
-    assert_eq!(directory(&one).open_block(0, &mut stored), Ok(()));
+    assert_eq!(directory(&one).decrypt_block(0, &mut stored), Ok(()));
     assert_eq!(stored, [9; 10]);
 }
 

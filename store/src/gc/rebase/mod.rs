@@ -9,26 +9,28 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::{PackId, ServiceName, SnapshotId};
 
-use super::decision::{Fate, Goal};
+use super::decision::{Decision, Goal};
 use super::draft::{Draft, Plan, Planned};
-use super::holds::Wishes;
+use super::holds::KeepRules;
 use super::key_rotation::forget_unused_keys;
 use super::named_pins::NamedPins;
 use super::policy::RebasePolicy;
 use super::retention::Retention;
-use super::rewrite::Effort;
+use super::rewrite::BaseOptions;
 use crate::error::{Fault, ReadError};
 use crate::limits;
 use crate::read::loaded::{visible, with_base};
 use crate::read::reader::SnapshotReader;
 use crate::read::restore::{self, RestoreError};
-use crate::read::selector::refuse_doubt;
+use crate::read::selector::refuse_if_lost;
 use crate::state::catalog::Catalog;
+use crate::state::catalog::bad_packs::quarantine_found;
 use crate::state::catalog::commit::Commit;
 use crate::state::catalog::gate::{Gate, Work};
 use crate::state::catalog::pins::Pin;
-use crate::state::catalog::publish::{Unpublished, instead_of, intend, rename_packs, write_manifests};
-use crate::state::catalog::quarantine::set_aside_found;
+use crate::state::catalog::publish::{
+    Unpublished, record_intents, rename_packs, replacement_intents, write_manifests,
+};
 use crate::state::catalog::replace::{freed, replace};
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::catalog::write_key::key_to_write;
@@ -79,15 +81,15 @@ pub(crate) fn prepare_rebase_with(
     progress: &dyn Progress,
 ) -> Result<PreparedRebase, RebaseError> {
     if options.promote.is_none() {
-        refuse_doubt(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
+        refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     }
     let choose_new = |state: &State| {
         let promoted = choose(state, service, options.promote)?;
         let is_new = promoted.manifest.base().is_some()
             || catalog.keys.changes_key(&promoted.manifest)
             || (options.is_followed && {
-                let fate = decide(catalog, state, &promoted, Goal::ItsGeneration, &options)?;
-                !fate.dropped.is_empty()
+                let decision = decide(catalog, state, &promoted, Goal::ItsGeneration, &options)?;
+                !decision.dropped.is_empty()
             });
         let goal = if is_new { Goal::NewGeneration } else { Goal::ItsGeneration };
         Ok((promoted, goal))
@@ -119,7 +121,7 @@ pub(crate) fn prepare(
         // If another process has dropped the snapshot, its files are missing but not damaged.
         _ if !catalog.state().snapshots.contains_key(&promoted.id) => busy(),
         RebaseError::Fault(fault) | RebaseError::Read(ReadError::Fault(fault)) => {
-            set_aside_found(catalog, &fault);
+            quarantine_found(catalog, &fault);
             fault.into()
         }
         error => error,
@@ -139,22 +141,22 @@ fn draft(
     progress: &dyn Progress,
 ) -> Result<Option<Draft>, RebaseError> {
     let service = &promoted.manifest.service;
-    let fate = decide(catalog, state, promoted, goal, options)?;
+    let decision = decide(catalog, state, promoted, goal, options)?;
     let draft = match goal {
         Goal::NewGeneration => {
-            let effort = Effort { policy: &options.policy, pace: options.pace, progress };
+            let base = BaseOptions { policy: &options.policy, pace: options.pace, progress };
             let key = key_to_write(catalog, service)?;
-            Some(Draft::begin(catalog, state, promoted, key, fate.held(), &effort)?)
+            Some(Draft::begin(catalog, state, promoted, key, decision.held(), &base)?)
         }
         Goal::ItsGeneration => {
             check_restorable(catalog, promoted.id, progress, options.pace)?;
             let base = with_base(&catalog.lost, state, promoted)?.0;
-            let is_needed = !fate.rewritten.is_empty();
+            let is_needed = !decision.rewritten.is_empty();
             is_needed.then(|| Draft::onto(catalog, &base)).transpose()?
         }
     };
     let extend = |mut draft: Draft| {
-        draft.extend(catalog, state, &fate.rewritten, progress)?;
+        draft.extend(catalog, state, &decision.rewritten, progress)?;
         draft.sync()?;
         Ok::<_, RebaseError>(draft)
     };
@@ -171,11 +173,11 @@ fn decide(
     promoted: &Snapshot,
     goal: Goal,
     options: &RebaseOptions,
-) -> Result<Fate, RebaseError> {
+) -> Result<Decision, RebaseError> {
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = state.lineage(&promoted.manifest.service);
-    let wishes = Wishes { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
-    Ok(Fate::decide(state, promoted, goal, wishes))
+    let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    Ok(Decision::decide(state, promoted, goal, rules))
 }
 
 impl PreparedRebase {
@@ -184,16 +186,16 @@ impl PreparedRebase {
     }
 
     /// Returns the current state, the promoted snapshot, and the decision for each snapshot.
-    pub(crate) fn look(&self) -> Result<(State, Arc<Snapshot>, Fate), RebaseError> {
+    pub(crate) fn evaluate(&self) -> Result<(State, Arc<Snapshot>, Decision), RebaseError> {
         let state = self.catalog.state().clone();
         // If another process has rebased, the snapshot has a different id.
         let busy = || RebaseError::Busy { service: self.service.clone() };
         let promoted = state.snapshots.get(&self.promoted).cloned().ok_or_else(busy)?;
-        if !state.is_whole(&promoted) {
+        if !state.is_complete(&promoted) {
             return Err(ReadError::NotFound { selector: promoted.id.to_string() }.into());
         }
-        let fate = decide(&self.catalog, &state, &promoted, self.goal, &self.options)?;
-        Ok((state, promoted, fate))
+        let decision = decide(&self.catalog, &state, &promoted, self.goal, &self.options)?;
+        Ok((state, promoted, decision))
     }
 
     /// Reports what [`commit`](Self::commit) would do if nothing is pushed in between.
@@ -201,9 +203,9 @@ impl PreparedRebase {
     /// # Errors
     /// As for [`commit`](Self::commit).
     pub fn preview(&self) -> Result<RebaseReport, RebaseError> {
-        let (state, promoted, fate) = self.look()?;
-        let planned = self.draft.as_ref().map(|draft| draft.planned(&fate.rewritten)).unwrap_or_default();
-        let (mut report, gone) = report(&state, &promoted, self.goal, &fate, &planned);
+        let (state, promoted, decision) = self.evaluate()?;
+        let planned = self.draft.as_ref().map(|draft| draft.planned(&decision.rewritten)).unwrap_or_default();
+        let (mut report, gone) = report(&state, &promoted, self.goal, &decision, &planned);
         let new: Vec<_> = planned.iter().map(|planned| planned.new.clone()).collect();
         let freed = freed(&state, &new, &gone);
         report.packs_freed = freed.len();
@@ -222,29 +224,29 @@ impl PreparedRebase {
     /// # Errors
     /// If a push in this process outlasts the timeout, another process has rebased the service, verified data has
     /// since been found damaged, or the disk is full or fails. Nothing is dropped in those cases.
-    pub fn commit(mut self, patience: Duration) -> Result<RebaseReport, RebaseError> {
+    pub fn commit(mut self, timeout: Duration) -> Result<RebaseReport, RebaseError> {
         let (catalog, started) = (self.catalog.clone(), Instant::now());
         let busy = || RebaseError::Busy { service: self.service.clone() };
-        let change = catalog.gates.wait(Work::Change, &self.service, patience);
+        let change = catalog.gates.wait(Work::Change, &self.service, timeout);
         let _change = change.ok_or_else(busy)?;
-        for look in 0..limits::REBASE_LOOKS_MAX {
+        for attempt in 0..limits::REBASE_LOOKS_MAX {
             // Do the slow work before taking the lock.
-            let (state, promoted, fate) = self.look()?;
-            self.describe(&state, &promoted, &fate)?;
+            let (state, promoted, decision) = self.evaluate()?;
+            self.describe(&state, &promoted, &decision)?;
             let mut commit = catalog.begin_commit()?;
-            let (state, promoted, fate) = self.look()?;
+            let (state, promoted, decision) = self.evaluate()?;
             if self.goal == Goal::NewGeneration && commit.others_pin(promoted.generation().as_bytes()) {
                 // A series of back-to-back pushes is eventually overtaken too.
-                let rest = patience.checked_sub(started.elapsed());
-                if let Some(rest) = rest.filter(|_| look < limits::REBASE_LOOKS_MAX / 2) {
+                let rest = timeout.checked_sub(started.elapsed());
+                if let Some(rest) = rest.filter(|_| attempt < limits::REBASE_LOOKS_MAX / 2) {
                     drop(commit);
                     wait_for_push(&catalog, &promoted, rest)?;
                     continue;
                 }
             }
-            if self.has_described(&fate) {
+            if self.has_described(&decision) {
                 let service = self.service.clone();
-                let report = self.replace(&mut commit, (&state, &promoted, &fate))?;
+                let report = self.replace(&mut commit, (&state, &promoted, &decision))?;
                 drop(commit);
                 forget_unused_keys(&catalog, &service);
                 return Ok(report);
@@ -255,41 +257,47 @@ impl PreparedRebase {
     }
 
     /// Rewrites the kept snapshots that have not been rewritten yet.
-    fn describe(&mut self, state: &State, promoted: &Arc<Snapshot>, fate: &Fate) -> Result<(), RebaseError> {
-        if self.draft.is_none() && !fate.rewritten.is_empty() {
+    fn describe(
+        &mut self,
+        state: &State,
+        promoted: &Arc<Snapshot>,
+        decision: &Decision,
+    ) -> Result<(), RebaseError> {
+        if self.draft.is_none() && !decision.rewritten.is_empty() {
             self.draft =
                 Some(Draft::onto(&self.catalog, &with_base(&self.catalog.lost, state, promoted)?.0)?);
         }
         if let Some(draft) = &mut self.draft {
-            draft.extend(&self.catalog, state, &fate.rewritten, &NoProgress)?;
+            draft.extend(&self.catalog, state, &decision.rewritten, &NoProgress)?;
             draft.sync()?;
         }
         Ok(())
     }
 
-    fn has_described(&self, fate: &Fate) -> bool {
+    fn has_described(&self, decision: &Decision) -> bool {
         let described = |snapshot: &Arc<Snapshot>| {
             self.draft.as_ref().is_some_and(|draft| draft.described.contains_key(&snapshot.id))
         };
-        fate.rewritten.iter().all(described)
+        decision.rewritten.iter().all(described)
     }
 
     fn replace(
         self,
         commit: &mut Commit<'_>,
-        (state, promoted, fate): (&State, &Arc<Snapshot>, &Fate),
+        (state, promoted, decision): (&State, &Arc<Snapshot>, &Decision),
     ) -> Result<RebaseReport, RebaseError> {
         let Self { catalog, draft, pin, goal, .. } = self;
-        let Plan { snapshots, packs } = draft.map(|draft| draft.finish(&fate.rewritten)).unwrap_or_default();
-        let (mut report, gone) = report(state, promoted, goal, fate, &snapshots);
+        let Plan { snapshots, packs } =
+            draft.map(|draft| draft.finish(&decision.rewritten)).unwrap_or_default();
+        let (mut report, gone) = report(state, promoted, goal, decision, &snapshots);
         report.bytes_rewritten = packs.iter().map(|pack| pack.reference.bytes).sum();
         let mut undo = Unpublished::new(&catalog);
-        intend(commit, instead_of(&report.kept))?;
+        record_intents(commit, replacement_intents(&report.kept))?;
         let refs = rename_packs(&catalog, packs, &mut undo)?;
         write_manifests(&catalog, snapshots.iter().map(|p| (p.new.id, p.new.encoded.as_slice())), &mut undo)?;
         undo.keep();
-        let new = with_levels_of_now(&catalog, snapshots);
-        let renamed = renamed(&report, fate);
+        let new = with_current_levels(&catalog, snapshots);
+        let renamed = renamed(&report, decision);
         // From here on, the commit lock protects the packs.
         drop(pin);
         let freed = replace(&catalog, commit, new, &refs, &gone, &renamed)?;
@@ -301,9 +309,9 @@ impl PreparedRebase {
 }
 
 /// Waits until no other process is pushing to a snapshot's generation, or until the timeout.
-fn wait_for_push(catalog: &Catalog, promoted: &Snapshot, patience: Duration) -> Result<(), RebaseError> {
+fn wait_for_push(catalog: &Catalog, promoted: &Snapshot, timeout: Duration) -> Result<(), RebaseError> {
     let started = Instant::now();
-    while started.elapsed() < patience {
+    while started.elapsed() < timeout {
         std::thread::sleep(limits::PUSH_POLL);
         if !catalog.begin_commit()?.others_pin(promoted.generation().as_bytes()) {
             break;
@@ -313,7 +321,7 @@ fn wait_for_push(catalog: &Catalog, promoted: &Snapshot, patience: Duration) -> 
 }
 
 /// Copies the current durable levels, which may have risen since the rewrite. The caller holds the commit lock.
-fn with_levels_of_now(catalog: &Catalog, planned: Vec<Planned>) -> Vec<Arc<Snapshot>> {
+fn with_current_levels(catalog: &Catalog, planned: Vec<Planned>) -> Vec<Arc<Snapshot>> {
     let state = catalog.state();
     let now = |planned: Planned| {
         let level = state.snapshots.get(&planned.old).and_then(|old| old.level);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use sustain_proto::SnapshotId;
 
-use crate::gc::decision::{Fate, Goal};
+use crate::gc::decision::{Decision, Goal};
 use crate::gc::draft::Planned;
 use crate::state::catalog::view::{Snapshot, State};
 
@@ -47,19 +47,19 @@ pub(crate) fn report(
     state: &State,
     promoted: &Snapshot,
     goal: Goal,
-    fate: &Fate,
+    decision: &Decision,
     planned: &[Planned],
 ) -> (RebaseReport, Vec<Arc<Snapshot>>) {
     let kept: Vec<_> = planned.iter().map(|planned| (planned.old, planned.new.id)).collect();
-    let mut gone = fate.dropped.clone();
+    let mut gone = decision.dropped.clone();
     gone.extend(kept.iter().filter_map(|(old, _)| state.snapshots.get(old).cloned()));
     let renamed: BTreeSet<SnapshotId> = kept.iter().map(|(old, _)| *old).collect();
     let becomes = kept.iter().find(|(old, _)| *old == promoted.id);
     let report = RebaseReport {
         base: becomes.map_or(promoted.generation(), |(_, new)| *new),
         generation_dropped: (goal == Goal::NewGeneration).then(|| promoted.generation()),
-        dropped: fate.dropped.iter().map(|s| s.id).filter(|id| !renamed.contains(id)).collect(),
-        held: fate.held_as(&kept),
+        dropped: decision.dropped.iter().map(|s| s.id).filter(|id| !renamed.contains(id)).collect(),
+        held: decision.held_as(&kept),
         kept,
         packs_freed: 0,
         bytes_freed: 0,
@@ -73,9 +73,9 @@ pub(crate) fn report(
 }
 
 /// Pairs of former ids and the ids that they now resolve to.
-pub(crate) fn renamed(report: &RebaseReport, fate: &Fate) -> Vec<(SnapshotId, SnapshotId)> {
+pub(crate) fn renamed(report: &RebaseReport, decision: &Decision) -> Vec<(SnapshotId, SnapshotId)> {
     let now = |id: SnapshotId| report.kept.iter().find(|(old, _)| *old == id).map_or(id, |(_, new)| *new);
-    let doubles = fate.doubles.iter().map(|(double, first)| (*double, now(*first)));
-    let dropped = doubles.filter(|(double, _)| report.dropped.contains(double));
+    let duplicates = decision.duplicates.iter().map(|(duplicate, first)| (*duplicate, now(*first)));
+    let dropped = duplicates.filter(|(duplicate, _)| report.dropped.contains(duplicate));
     report.kept.iter().copied().chain(dropped).collect()
 }

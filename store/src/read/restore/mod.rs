@@ -15,12 +15,12 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, SnapshotId};
 
 use super::chunk_reader::{ChunkReader, Chunks};
-use super::loaded::Whole;
+use super::loaded::LoadedSnapshot;
 use super::reader::SnapshotReader;
 use crate::error::{ErrorKind, Fault, ReadError, error_chain, io_kind};
 use crate::limits;
 use crate::state::catalog::Catalog;
-use crate::state::catalog::quarantine::set_aside_found;
+use crate::state::catalog::bad_packs::quarantine_found;
 use crate::state::packs::block_cache::BlockCache;
 use crate::state::packs::chunk_index::Place;
 use crate::sys::parallel::{Pace, for_each_batch};
@@ -96,7 +96,7 @@ const BATCHES_SCALE: usize = 1 << 20;
 
 /// The settings of a restore.
 #[derive(Clone, Copy)]
-struct Manner<'a> {
+struct Settings<'a> {
     pace: Pace,
     progress: &'a dyn Progress,
     cache: &'a BlockCache,
@@ -136,7 +136,7 @@ pub(crate) fn restore(
         }
     };
     if let Err(RestoreError::Fault(fault) | RestoreError::Read(ReadError::Fault(fault))) = &outcome {
-        set_aside_found(catalog, fault);
+        quarantine_found(catalog, fault);
     }
     outcome
 }
@@ -168,8 +168,8 @@ impl SnapshotReader {
         progress: &dyn Progress,
         wait: &dyn Fn() -> bool,
     ) -> Result<RestoreReport, RestoreError> {
-        let manner = Manner { pace: Pace::Full, progress, cache: &self.catalog.pack_store.blocks, wait };
-        let outcome = run_restore(self, Some(target), manner).and_then(|report| {
+        let settings = Settings { pace: Pace::Full, progress, cache: &self.catalog.pack_store.blocks, wait };
+        let outcome = run_restore(self, Some(target), settings).and_then(|report| {
             target.finish().map_err(|source| RestoreError::Finish { source })?;
             Ok(report)
         });
@@ -183,9 +183,9 @@ impl SnapshotReader {
 fn run_restore(
     reader: &SnapshotReader,
     target: Option<&dyn RestoreTarget>,
-    Manner { pace, progress, cache, wait }: Manner<'_>,
+    Settings { pace, progress, cache, wait }: Settings<'_>,
 ) -> Result<RestoreReport, RestoreError> {
-    let snapshot = &reader.whole.snapshot;
+    let snapshot = &reader.loaded.snapshot;
     let regions = &snapshot.manifest.regions;
     let mut files = match target {
         Some(target) => {
@@ -194,12 +194,12 @@ fn run_restore(
         None => None,
     };
     let wanted = |region: usize| files.as_ref().is_none_or(|files| files[region].is_some());
-    let jobs = jobs(&reader.whole, regions, wanted);
+    let jobs = jobs(&reader.loaded, regions, wanted);
     // Overwriting a device cannot be undone, so the first pass only verifies its chunks.
     let devices: Vec<Option<File>> =
         files.iter_mut().flatten().map(|file| file.take_if(|file| device::is_device(file))).collect();
     let passes = |job: &Job| if matches!(devices.get(job.region as usize), Some(Some(_))) { 2 } else { 1 };
-    let bytes = |job: &Job| u64::from(reader.whole.catalogue.plain_bytes(job.place));
+    let bytes = |job: &Job| u64::from(reader.loaded.chunk_index.plain_bytes(job.place));
     progress.total(jobs.iter().map(|job| passes(job) * bytes(job)).sum());
     let restore = Restore { reader, files, jobs, written: AtomicU64::new(0), progress, cache };
     restore.run(pace, wait)?;
@@ -233,12 +233,12 @@ fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<Fil
     prepare().map_err(|source| RestoreError::Target { region: region.name.clone(), source })
 }
 
-fn jobs(whole: &Whole, regions: &[Region], wanted: impl Fn(usize) -> bool) -> Vec<Job> {
+fn jobs(loaded: &LoadedSnapshot, regions: &[Region], wanted: impl Fn(usize) -> bool) -> Vec<Job> {
     let mut jobs = Vec::new();
     for (number, region) in regions.iter().enumerate().filter(|(number, _)| wanted(*number)) {
-        let chunks = whole.located.chunks_from(&region.name, 0);
+        let chunks = loaded.located.chunks_from(&region.name, 0);
         jobs.extend(chunks.map(|(position, chunk)| {
-            let place = whole.catalogue.place(chunk);
+            let place = loaded.chunk_index.place(chunk);
             Job { place, region: number as u32, position }
         }));
     }
@@ -262,8 +262,8 @@ fn batches(jobs: &[Job]) -> Vec<&[Job]> {
 impl Restore<'_> {
     /// The second pass for a region whose target is a block device.
     fn overwrite(&self, region: usize, device: &File, pace: Pace) -> std::io::Result<()> {
-        let regions = &self.reader.whole.snapshot.manifest.regions;
-        let jobs = jobs(&self.reader.whole, regions, |number| number == region);
+        let regions = &self.reader.loaded.snapshot.manifest.regions;
+        let jobs = jobs(&self.reader.loaded, regions, |number| number == region);
         device::zero_gaps(device, regions[region].bytes, jobs.iter().map(|job| job.position), self.progress)?;
         let files = (0..region).map(|_| None).chain([Some(device.try_clone()?)]).collect();
         let pass = Restore { files: Some(files), jobs, written: AtomicU64::new(0), ..*self };
@@ -308,12 +308,12 @@ impl Restore<'_> {
     }
 
     fn awaited_by(&self, jobs: &[Job]) -> BTreeSet<u32> {
-        let catalogue = &self.reader.whole.catalogue;
-        if catalogue.foreign().next().is_none() {
+        let chunk_index = &self.reader.loaded.chunk_index;
+        if chunk_index.foreign().next().is_none() {
             return BTreeSet::new();
         }
-        let blocks = catalogue.blocks_needed(jobs.iter().map(|job| catalogue.block_of(job.place)));
-        blocks.into_iter().map(|block| block.pack).filter(|pack| catalogue.is_foreign(*pack)).collect()
+        let blocks = chunk_index.blocks_needed(jobs.iter().map(|job| chunk_index.block_of(job.place)));
+        blocks.into_iter().map(|block| block.pack).filter(|pack| chunk_index.is_foreign(*pack)).collect()
     }
 
     /// The awaited packs that have arrived.
@@ -326,9 +326,9 @@ impl Restore<'_> {
 
     /// The error that names a pack which a batch still needs.
     fn elsewhere(&self, batch: &Batch<'_>, arrived: &BTreeSet<u32>) -> ReadError {
-        let catalogue = &self.reader.whole.catalogue;
+        let chunk_index = &self.reader.loaded.chunk_index;
         let pack = batch.awaited.difference(arrived).next().copied().unwrap_or_default();
-        ReadError::Elsewhere { pack: catalogue.pack(pack), chunk: catalogue.id_at(batch.jobs[0].place) }
+        ReadError::Elsewhere { pack: chunk_index.pack(pack), chunk: chunk_index.id_at(batch.jobs[0].place) }
     }
 
     fn work(&self, reader: &mut ChunkReader, batch: &[Job]) -> Result<(), RestoreError> {
@@ -351,7 +351,7 @@ impl Restore<'_> {
     }
 
     fn target_error(&self, job: &Job, source: std::io::Error) -> RestoreError {
-        let region = self.reader.whole.snapshot.manifest.regions[job.region as usize].name.clone();
+        let region = self.reader.loaded.snapshot.manifest.regions[job.region as usize].name.clone();
         RestoreError::Target { region, source }
     }
 }
@@ -362,8 +362,8 @@ pub(crate) fn check(
     progress: &dyn Progress,
     pace: Pace,
 ) -> Result<(), RestoreError> {
-    let manner = Manner { pace, progress, cache: &BlockCache::default(), wait: &|| false };
-    run_restore(reader, None, manner).map(drop)
+    let settings = Settings { pace, progress, cache: &BlockCache::default(), wait: &|| false };
+    run_restore(reader, None, settings).map(drop)
 }
 #[cfg(test)]
 mod tests {

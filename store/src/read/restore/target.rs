@@ -53,7 +53,7 @@ pub trait RestoreTarget: Sync {
 /// A block device with a region's name, or a link to one, is written in place. Other special files are refused.
 #[derive(Debug)]
 pub struct DirectoryTarget {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Whether the restore fails rather than replace an existing file.
     keeps: bool,
     open: Mutex<Open>,
@@ -82,8 +82,8 @@ impl std::panic::RefUnwindSafe for DirectoryTarget {}
 impl DirectoryTarget {
     /// Restores into this directory, creating it if necessary.
     #[must_use]
-    pub fn new(folder: impl Into<PathBuf>) -> Self {
-        Self { folder: folder.into(), keeps: false, open: Mutex::default() }
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into(), keeps: false, open: Mutex::default() }
     }
 
     /// Never replaces a file; the restore fails with [`io::ErrorKind::AlreadyExists`] instead. A file that already
@@ -101,19 +101,19 @@ impl DirectoryTarget {
 
 /// A region's hidden name. Region names cannot start with a dot, so it cannot collide with one, and the process id
 /// separates concurrent restores into one directory.
-fn hidden(folder: &Path, name: &RegionName) -> PathBuf {
-    folder.join(format!(".{name}.{}.part", std::process::id()))
+fn hidden(dir: &Path, name: &RegionName) -> PathBuf {
+    dir.join(format!(".{name}.{}.part", std::process::id()))
 }
 
 /// Removes a region's abandoned hidden files.
-fn remove_stale(folder: &Path, name: &RegionName) -> io::Result<()> {
+fn remove_stale(dir: &Path, name: &RegionName) -> io::Result<()> {
     let prefix = format!(".{name}.");
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?.file_name();
         let process = entry.to_str().and_then(|entry| entry.strip_prefix(&prefix)?.strip_suffix(".part"));
         let gone = |id: u32| !Path::new(&format!("/proc/{id}")).exists();
         if process.is_some_and(|id| id.parse().is_ok_and(gone)) {
-            let path = folder.join(&entry);
+            let path = dir.join(&entry);
             // The process may be in another container, so check the lock too. A writer holds it until the process
             // exits for any reason.
             let free = File::open(&path)
@@ -132,17 +132,17 @@ fn own_name(file: &File) -> String {
 }
 
 /// Creates an anonymous file, if the file system supports that.
-fn unnamed(folder: &Path) -> Option<File> {
+fn unnamed(dir: &Path) -> Option<File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::open(folder, flags, Mode::from_raw_mode(0o666)).ok()?);
+    let file = File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(0o666)).ok()?);
     // Without `/proc`, the file could not be linked later.
     Path::new(&own_name(&file)).exists().then_some(file)
 }
 
 impl RestoreTarget for DirectoryTarget {
     fn open(&self, region: &Region) -> io::Result<Option<File>> {
-        fs::create_dir_all(&self.folder)?;
-        let place = self.folder.join(region.name.as_str());
+        fs::create_dir_all(&self.dir)?;
+        let place = self.dir.join(region.name.as_str());
         if place.is_dir() {
             let reason = format!("{} is a directory", place.display());
             return Err(io::Error::new(io::ErrorKind::IsADirectory, reason));
@@ -160,11 +160,11 @@ impl RestoreTarget for DirectoryTarget {
         if self.keeps && place.symlink_metadata().is_ok_and(|found| found.len() != region.bytes) {
             return Err(taken(&place));
         }
-        remove_stale(&self.folder, &region.name)?;
-        let part = match unnamed(&self.folder) {
+        remove_stale(&self.dir, &region.name)?;
+        let part = match unnamed(&self.dir) {
             Some(file) => Part { file, path: None },
             None => {
-                let path = hidden(&self.folder, &region.name);
+                let path = hidden(&self.dir, &region.name);
                 let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
                 Part { file, path: Some(path) }
             }
@@ -179,8 +179,8 @@ impl RestoreTarget for DirectoryTarget {
 
     fn finish(&self) -> io::Result<()> {
         let Open { mut parts, mut write_back } = self.take();
-        let kept = if self.keeps { keep_same(&self.folder, &mut parts) } else { Ok(()) };
-        let result = kept.and_then(|()| write_back.end()).and_then(|()| publish(&self.folder, &mut parts));
+        let kept = if self.keeps { keep_same(&self.dir, &mut parts) } else { Ok(()) };
+        let result = kept.and_then(|()| write_back.end()).and_then(|()| publish(&self.dir, &mut parts));
         if result.is_err() {
             remove(&parts);
         }
@@ -204,10 +204,10 @@ fn taken(place: &Path) -> io::Error {
 }
 
 /// Discards the new files that are identical to existing ones.
-fn keep_same(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<()> {
+fn keep_same(dir: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<()> {
     let mut same = BTreeSet::new();
     for (name, part) in &*open {
-        let place = folder.join(name.as_str());
+        let place = dir.join(name.as_str());
         match place.symlink_metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -242,14 +242,14 @@ fn is_same(one: &File, other: &File) -> io::Result<bool> {
     Ok(true)
 }
 
-fn publish(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<()> {
+fn publish(dir: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<()> {
     for part in open.values() {
         part.file.sync_all()?;
     }
     for (name, part) in &mut *open {
         if part.path.is_none() {
             // Link to a hidden name first, because a link cannot replace a file.
-            let path = hidden(folder, name);
+            let path = hidden(dir, name);
             let _ = fs::remove_file(&path);
             linkat(CWD, own_name(&part.file), CWD, &path, AtFlags::SYMLINK_FOLLOW)?;
             part.path = Some(path);
@@ -257,10 +257,10 @@ fn publish(folder: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<(
     }
     for (name, part) in &mut *open {
         if let Some(path) = part.path.take() {
-            fs::rename(path, folder.join(name.as_str()))?;
+            fs::rename(path, dir.join(name.as_str()))?;
         }
     }
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 fn remove(open: &BTreeMap<RegionName, Part>) {

@@ -82,7 +82,7 @@ mod tests {
 
     /// Syncing a socket always fails.
     #[test]
-    fn a_sync_that_failed_is_told_at_the_end() {
+    fn a_failed_sync_is_reported_at_the_end() {
         let (one, _other) = std::os::unix::net::UnixStream::pair().unwrap();
         let mut write_back = WriteBack::default();
         write_back.add(File::from(std::os::fd::OwnedFd::from(one)));

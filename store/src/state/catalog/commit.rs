@@ -8,21 +8,21 @@ use parking_lot::MutexGuard;
 use sustain_proto::PackId;
 
 use super::Catalog;
-use super::processes::{Others, OthersPins, Pinned};
+use super::processes::{OtherPins, OtherProcesses, Pinned};
 use super::view::Snapshot;
 use crate::error::{ErrorKind, Fault};
-use crate::state::journal::Database;
+use crate::state::journal::Journal;
 use crate::state::journal::contents::Changes;
 use crate::sys::disk::DiskLock;
-use crate::sys::lock::lock_folder;
+use crate::sys::lock::lock_dir;
 
 /// A guard for the commit lock. While it lives, the visible state includes every process's commits.
 #[derive(Debug)]
 pub(crate) struct Commit<'a> {
     pub(crate) catalog: &'a Catalog,
-    others_pins: Option<OthersPins>,
+    others_pins: Option<OtherPins>,
     // The locks are released in this order.
-    pub(crate) database: MutexGuard<'a, Database>,
+    pub(crate) journal: MutexGuard<'a, Journal>,
     _lock: Box<dyn DiskLock>,
     _committing: MutexGuard<'a, ()>,
 }
@@ -32,26 +32,26 @@ impl<'a> Commit<'a> {
     pub(super) fn begin(
         catalog: &'a Catalog,
         committing: MutexGuard<'a, ()>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, Fault> {
-        let lock = lock_folder(catalog.disk.as_ref(), catalog.layout.root(), patience)?;
-        match catalog.pins.show() {
+        let lock = lock_dir(catalog.disk.as_ref(), catalog.layout.root(), timeout)?;
+        match catalog.pins.publish() {
             // Operations that need no space can proceed. Earlier decisions are checked again under this lock.
             Err(fault) if fault.kind() == ErrorKind::NoSpace => {}
             other => other?,
         }
-        let mut database = catalog.database.lock();
-        catalog.take_news(&mut database)?;
-        Ok(Self { catalog, others_pins: None, database, _lock: lock, _committing: committing })
+        let mut journal = catalog.journal.lock();
+        catalog.apply_updates(&mut journal)?;
+        Ok(Self { catalog, others_pins: None, journal, _lock: lock, _committing: committing })
     }
 
     /// Makes changes durable and then visible. `new` holds the snapshots that they add.
     pub(crate) fn apply(&mut self, changes: &Changes, new: Vec<Arc<Snapshot>>) -> Result<(), Fault> {
-        if changes.is_nothing() {
+        if changes.is_empty() {
             return Ok(());
         }
         self.catalog.keys.require_keys(new.iter().map(|snapshot| &snapshot.manifest))?;
-        self.database.apply(changes)?;
+        self.journal.apply(changes)?;
         self.others_pins = None;
         let new = new.into_iter().map(|snapshot| (snapshot.id, snapshot)).collect();
         let mut state = self.catalog.state.write();
@@ -62,7 +62,7 @@ impl<'a> Commit<'a> {
     /// Removes the file of a dropped pack, and returns whether it did. A pinned pack is removed later by its last
     /// reader. A pack that a snapshot lists is never removed, even if it is damaged.
     pub(crate) fn remove_pack(&mut self, pack: PackId) -> std::io::Result<bool> {
-        let is_listed = self.catalog.seen().lists(&pack);
+        let is_listed = self.catalog.cached_state().lists(&pack);
         if is_listed || self.catalog.pins.has(&pack) || self.others_pin(pack.as_bytes()) {
             return Ok(false);
         }
@@ -73,11 +73,11 @@ impl<'a> Commit<'a> {
     /// Whether another process holds this pin.
     pub(crate) fn others_pin(&mut self, pinned: &Pinned) -> bool {
         let catalog = self.catalog;
-        let look = || match Others::look(catalog.disk.as_ref(), &catalog.layout) {
+        let look = || match OtherProcesses::probe(catalog.disk.as_ref(), &catalog.layout) {
             Ok(others) => others.pins(catalog.disk.as_ref(), &catalog.layout),
             Err(error) => {
                 tracing::warn!(%error, "cannot inspect other processes; no packs will be removed");
-                OthersPins::Everything
+                OtherPins::Everything
             }
         };
         self.others_pins.get_or_insert_with(look).has(pinned)
@@ -85,15 +85,15 @@ impl<'a> Commit<'a> {
 
     /// Whether no other process has the store open.
     pub(crate) fn is_alone(&self) -> bool {
-        let others = Others::look(self.catalog.disk.as_ref(), &self.catalog.layout);
+        let others = OtherProcesses::probe(self.catalog.disk.as_ref(), &self.catalog.layout);
         others.is_ok_and(|others| others.living.is_empty())
     }
 }
 
 impl Drop for Commit<'_> {
     fn drop(&mut self) {
-        for pack in self.catalog.pins.take_left() {
-            if !self.catalog.seen().packs.contains_key(&pack) {
+        for pack in self.catalog.pins.take_deferred() {
+            if !self.catalog.cached_state().packs.contains_key(&pack) {
                 // After a failure, the next open removes the file.
                 let _ = self.remove_pack(pack);
             }

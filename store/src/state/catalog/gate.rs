@@ -39,11 +39,11 @@ impl Gates {
         self: &Arc<Self>,
         work: Work,
         service: &ServiceName,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Gate> {
         let key = (work, service.clone());
         let mut taken = self.taken();
-        self.freed.wait_while_for(&mut taken, |taken| taken.contains(&key), patience);
+        self.freed.wait_while_for(&mut taken, |taken| taken.contains(&key), timeout);
         let free = taken.insert(key.clone());
         drop(taken);
         free.then(|| Gate { gates: self.clone(), key })

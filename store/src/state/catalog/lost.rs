@@ -44,10 +44,10 @@ impl Lost {
             let mut deltas = state.snapshots.values().filter(|s| s.manifest.base() == Some(id)).peekable();
             deltas.peek().is_none() || deltas.any(|delta| delta.manifest.service == *service)
         };
-        let folder = self.layout.manifests();
+        let dir = self.layout.manifests();
         let is_lost = |bad: &&BadFile| {
             let id = Layout::manifest_of(&bad.path);
-            bad.path.parent() == Some(&folder)
+            bad.path.parent() == Some(&dir)
                 && id.is_some_and(|id| !state.snapshots.contains_key(&id) && may_be(id))
         };
         self.bad_files.iter().filter(is_lost).collect()

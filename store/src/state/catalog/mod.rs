@@ -3,6 +3,7 @@
 //! Several processes may have a store open. Each keeps the visible state in memory and follows the journal to see the
 //! others' commits. Only the holder of the commit lock changes anything visible.
 
+pub(crate) mod bad_packs;
 pub(crate) mod commit;
 pub(crate) mod expected;
 pub(crate) mod gate;
@@ -11,7 +12,6 @@ pub(crate) mod manifest_file;
 pub(crate) mod pins;
 pub(crate) mod processes;
 pub(crate) mod publish;
-pub(crate) mod quarantine;
 pub(crate) mod replace;
 pub(crate) mod view;
 pub(crate) mod write_key;
@@ -24,7 +24,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use sustain_proto::{Lineage, ServiceName, SnapshotId};
 
 use super::journal::contents::{Changes, Contents};
-use super::journal::{Database, News};
+use super::journal::{Journal, Updates};
 use super::keys::Keys;
 use super::packs::PackStore;
 use crate::error::{BadFile, Fault};
@@ -56,7 +56,7 @@ pub(crate) struct Catalog {
     pub(crate) keys: Arc<Keys>,
     pub(crate) pack_store: PackStore,
     committing: Mutex<()>,
-    database: Mutex<Database>,
+    journal: Mutex<Journal>,
     state: RwLock<State>,
     pub(crate) expected: Expected,
     // Deregisters the process when the last handle is dropped.
@@ -68,7 +68,7 @@ pub(crate) struct Catalog {
 impl Catalog {
     pub(crate) fn new(
         pack_store: PackStore,
-        database: Database,
+        journal: Journal,
         state: State,
         registration: Registration,
         bad_files: Vec<BadFile>,
@@ -80,7 +80,7 @@ impl Catalog {
             lost: Lost::new(pack_store.layout.clone(), bad_files),
             pack_store,
             committing: Mutex::default(),
-            database: Mutex::new(database),
+            journal: Mutex::new(journal),
             state: RwLock::new(state),
             expected: Expected::default(),
             pins: Pins::new(registration),
@@ -97,23 +97,23 @@ impl Catalog {
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
         // An error is ignored here; the next commit reports it.
         self.try_refresh();
-        self.seen()
+        self.cached_state()
     }
 
     /// Returns the visible state as of the last refresh.
-    pub(crate) fn seen(&self) -> RwLockReadGuard<'_, State> {
+    pub(crate) fn cached_state(&self) -> RwLockReadGuard<'_, State> {
         self.state.read()
     }
 
     /// Catches up with other processes' commits.
     pub(crate) fn refresh(&self) -> Result<(), Fault> {
-        self.take_news(&mut self.database.lock())
+        self.apply_updates(&mut self.journal.lock())
     }
 
     /// Refreshes unless the journal is locked, as during a commit, which has already refreshed. Returns whether it
     /// succeeded.
     pub(crate) fn try_refresh(&self) -> bool {
-        self.database.try_lock().is_some_and(|mut database| self.take_news(&mut database).is_ok())
+        self.journal.try_lock().is_some_and(|mut journal| self.apply_updates(&mut journal).is_ok())
     }
 
     /// Takes the commit lock.
@@ -124,33 +124,33 @@ impl Catalog {
 
     /// Takes the commit lock, unless this process is committing or another process holds it for longer than the
     /// timeout.
-    pub(crate) fn try_commit(&self, patience: Duration) -> Option<Commit<'_>> {
+    pub(crate) fn try_commit(&self, timeout: Duration) -> Option<Commit<'_>> {
         let committing = self.committing.try_lock()?;
-        Commit::begin(self, committing, patience).ok()
+        Commit::begin(self, committing, timeout).ok()
     }
 
     /// Applies other processes' commits to the visible state.
-    fn take_news(&self, database: &mut Database) -> Result<(), Fault> {
+    fn apply_updates(&self, journal: &mut Journal) -> Result<(), Fault> {
         let mut tries = 0;
         loop {
-            if matches!(database.follow()?, News::None) {
+            if matches!(journal.follow()?, Updates::None) {
                 return Ok(());
             }
-            match self.read_new_manifests(database.contents()) {
+            match self.read_new_manifests(journal.contents()) {
                 Ok(new) => {
                     new.values().for_each(|snapshot| self.keys.learn(&snapshot.manifest.service));
                     let mut state = self.state.write();
-                    if let News::Changes(all) = database.news() {
+                    if let Updates::Changes(all) = journal.updates() {
                         all.iter().for_each(|changes| self.change(&mut state, changes, &new));
                         // A lost manifest that has reappeared is not part of any change.
-                        let levels = &database.contents().snapshots;
+                        let levels = &journal.contents().snapshots;
                         let all = new.keys().filter_map(|id| Some((*id, *levels.get(id)?)));
                         all.for_each(|(id, level)| state.show(id, level, &new));
                     } else {
-                        state.become_like(database.contents(), &new);
+                        state.reset_to(journal.contents(), &new);
                     }
                     drop(state);
-                    database.settled();
+                    journal.clear_updates();
                     return Ok(());
                 }
                 // The manifest may just have been dropped, which the next attempt will see.
@@ -162,12 +162,12 @@ impl Catalog {
 
     fn read_new_manifests(&self, contents: &Contents) -> Result<BTreeMap<SnapshotId, Arc<Snapshot>>, Fault> {
         let new: Vec<(SnapshotId, Option<u32>)> = {
-            let state = self.seen();
+            let state = self.cached_state();
             let is_new = |(id, _): &(&SnapshotId, &Option<u32>)| !state.snapshots.contains_key(*id);
             contents.snapshots.iter().filter(is_new).map(|(id, level)| (*id, *level)).collect()
         };
-        let read = |(id, level)| match read_snapshot(self, &self.layout, id, level) {
-            Ok(snapshot) => Some(Ok((id, Arc::new(snapshot)))),
+        let read = |(id, level)| match read_manifest(self.disk.as_ref(), &self.layout.manifest(&id), id) {
+            Ok((manifest, encoded)) => Some(Ok((id, Arc::new(Snapshot { id, manifest, encoded, level })))),
             // The manifest was already lost when the store was opened, and has not reappeared.
             Err(_) if self.lost.bad_files.iter().any(|bad| bad.path == self.layout.manifest(&id)) => None,
             Err(fault) => Some(Err(fault)),
@@ -179,14 +179,4 @@ impl Catalog {
         state.change(changes, new);
         changes.remove.packs.keys().for_each(|pack| self.pack_store.directories.forget(pack));
     }
-}
-
-fn read_snapshot(
-    catalog: &Catalog,
-    layout: &Layout,
-    id: SnapshotId,
-    level: Option<u32>,
-) -> Result<Snapshot, Fault> {
-    let (manifest, encoded) = read_manifest(catalog.disk.as_ref(), &layout.manifest(&id), id)?;
-    Ok(Snapshot { id, manifest, encoded, level })
 }

@@ -30,7 +30,7 @@ struct Table {
     free: BTreeSet<usize>,
     places: usize,
     /// Packs that were unpinned during a commit, which removes them if they are dropped.
-    left: BTreeSet<PackId>,
+    deferred: BTreeSet<PackId>,
 }
 
 /// This process's pins.
@@ -69,7 +69,7 @@ impl Pins {
     /// Releases pins, and returns the items that are no longer pinned.
     fn subtract(&self, pinned: &[Pinned]) -> Vec<Pinned> {
         let mut table = self.table();
-        let (mut cleared, mut let_go) = (BTreeMap::new(), Vec::new());
+        let (mut cleared, mut unpinned) = (BTreeMap::new(), Vec::new());
         for id in pinned {
             let Some(held) = table.held.get_mut(id) else { continue };
             held.pins -= 1;
@@ -78,11 +78,11 @@ impl Pins {
                 table.held.remove(id);
                 table.free.insert(place);
                 cleared.insert(place, [0; PIN_BYTES]);
-                let_go.push(*id);
+                unpinned.push(*id);
             }
         }
         self.write(&cleared);
-        let_go
+        unpinned
     }
 
     /// Writes slots to the process file, with one call per run of adjacent slots. The caller holds the table's lock.
@@ -105,13 +105,13 @@ impl Pins {
     }
 
     /// Whether other processes can see this process's pins.
-    pub(crate) fn are_seen(&self) -> bool {
+    pub(crate) fn are_published(&self) -> bool {
         self.registration.is_entered()
     }
 
     /// Publishes the pins if that was not possible earlier. The caller holds the commit lock.
-    pub(crate) fn show(&self) -> Result<(), Fault> {
-        if self.are_seen() {
+    pub(crate) fn publish(&self) -> Result<(), Fault> {
+        if self.are_published() {
             return Ok(());
         }
         let table = self.table();
@@ -124,13 +124,13 @@ impl Pins {
         self.table().held.contains_key(pack.as_bytes())
     }
 
-    fn leave(&self, packs: impl Iterator<Item = PackId>) {
-        self.table().left.extend(packs);
+    fn defer_removal(&self, packs: impl Iterator<Item = PackId>) {
+        self.table().deferred.extend(packs);
     }
 
     /// Takes the packs that were unpinned during a commit.
-    pub(crate) fn take_left(&self) -> BTreeSet<PackId> {
-        std::mem::take(&mut self.table().left)
+    pub(crate) fn take_deferred(&self) -> BTreeSet<PackId> {
+        std::mem::take(&mut self.table().deferred)
     }
 }
 
@@ -143,8 +143,8 @@ pub(crate) struct Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let let_go = self.catalog.pins.subtract(&self.pinned);
-        self.catalog.tidy_packs(let_go.into_iter().map(PackId::from_bytes).collect());
+        let unpinned = self.catalog.pins.subtract(&self.pinned);
+        self.catalog.remove_dropped_packs(unpinned.into_iter().map(PackId::from_bytes).collect());
     }
 }
 
@@ -155,7 +155,7 @@ impl Catalog {
         self: &Arc<Self>,
         choose: impl Fn(&State) -> Result<(T, Vec<Pinned>), E>,
     ) -> Result<(T, Pin), E> {
-        if !self.pins.are_seen() {
+        if !self.pins.are_published() {
             // Taking the commit lock publishes the pins.
             drop(self.try_commit(crate::limits::TIDYING_PATIENCE));
         }
@@ -170,7 +170,7 @@ impl Catalog {
             self.pins.add(&pinned);
             let pin = Pin { catalog: self.clone(), pinned };
             self.refresh()?;
-            if self.seen().epoch == epoch {
+            if self.cached_state().epoch == epoch {
                 return Ok((chosen, pin));
             }
             // A commit intervened, which is rare. Choose again.
@@ -178,20 +178,20 @@ impl Catalog {
     }
 
     /// Removes those of these packs that were dropped while pinned and are no longer needed.
-    fn tidy_packs(&self, mut packs: Vec<PackId>) {
+    fn remove_dropped_packs(&self, mut packs: Vec<PackId>) {
         if !self.try_refresh() {
-            self.pins.leave(packs.into_iter());
+            self.pins.defer_removal(packs.into_iter());
             return;
         }
         {
-            let state = self.seen();
+            let state = self.cached_state();
             packs.retain(|pack| !state.packs.contains_key(pack));
         }
         packs.retain(|pack| self.disk.stamp(&self.layout.pack(pack)).is_ok());
         if packs.is_empty() {
             return;
         }
-        self.pins.leave(packs.into_iter());
+        self.pins.defer_removal(packs.into_iter());
         // Ending the commit removes them. If it cannot start, another commit or the next open does.
         drop(self.try_commit(crate::limits::TIDYING_PATIENCE));
     }

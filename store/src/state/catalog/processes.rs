@@ -88,8 +88,8 @@ impl Registration {
         let entry = with_reserve(disk, layout, || Entry::make(disk, layout))?;
         // The commit lock prevents a concurrent set.
         let _ = self.entry.set(entry);
-        let folder = layout.temporaries();
-        match disk.create_folder(&folder).during("create", &folder) {
+        let dir = layout.temporaries();
+        match disk.create_folder(&dir).during("create", &dir) {
             // Creating a temporary file retries this.
             Err(fault) if fault.kind() == ErrorKind::NoSpace => Ok(()),
             other => other,
@@ -105,29 +105,29 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         // The next open removes whatever remains.
-        let folder = self.layout.temporaries();
-        for file in self.disk.list(&folder).unwrap_or_default() {
-            let _ = self.disk.remove(&folder.join(file.name));
+        let dir = self.layout.temporaries();
+        for file in self.disk.list(&dir).unwrap_or_default() {
+            let _ = self.disk.remove(&dir.join(file.name));
         }
-        let _ = self.disk.remove_folder(&folder);
+        let _ = self.disk.remove_folder(&dir);
         let _ = self.disk.remove(&self.layout.process_file(self.layout.process()));
     }
 }
 
 /// The other processes.
 #[derive(Debug, Default)]
-pub(crate) struct Others {
+pub(crate) struct OtherProcesses {
     pub(crate) living: Vec<String>,
     pub(crate) dead: Vec<String>,
 }
 
-impl Others {
+impl OtherProcesses {
     /// Determines which processes are alive. The caller holds the commit lock, so no other process is probing or
     /// registering.
-    pub(crate) fn look(disk: &dyn Disk, layout: &Layout) -> Result<Self, Fault> {
-        let folder = layout.processes();
+    pub(crate) fn probe(disk: &dyn Disk, layout: &Layout) -> Result<Self, Fault> {
+        let dir = layout.processes();
         let mut others = Self::default();
-        for entry in disk.list(&folder).during("list", &folder)? {
+        for entry in disk.list(&dir).during("list", &dir)? {
             if entry.folder || entry.name == layout.process() {
                 continue;
             }
@@ -153,7 +153,7 @@ impl Others {
 
     /// Reads the live processes' pins. The caller holds the commit lock and has already committed the drop of what it
     /// wants to remove, so a process that pins later sees the drop.
-    pub(crate) fn pins(&self, disk: &dyn Disk, layout: &Layout) -> OthersPins {
+    pub(crate) fn pins(&self, disk: &dyn Disk, layout: &Layout) -> OtherPins {
         let mut pins = BTreeSet::new();
         for name in &self.living {
             match read_pins(disk, layout, name) {
@@ -161,23 +161,23 @@ impl Others {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
                     tracing::warn!(process = name, %error, "cannot read a process's pins; no packs will be removed");
-                    return OthersPins::Everything;
+                    return OtherPins::Everything;
                 }
             }
         }
-        OthersPins::These(pins)
+        OtherPins::These(pins)
     }
 }
 
 /// The pins of other processes.
 #[derive(Debug)]
-pub(crate) enum OthersPins {
+pub(crate) enum OtherPins {
     These(BTreeSet<Pinned>),
     /// The pins are unknown, so everything counts as pinned.
     Everything,
 }
 
-impl OthersPins {
+impl OtherPins {
     pub(crate) fn has(&self, pinned: &Pinned) -> bool {
         match self {
             Self::These(pins) => pins.contains(pinned),

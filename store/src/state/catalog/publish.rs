@@ -53,9 +53,9 @@ pub(crate) fn rename_packs(
     packs: Vec<FinishedPack>,
     undo: &mut Unpublished,
 ) -> Result<Vec<PackRef>, Fault> {
-    let folders: BTreeSet<PathBuf> =
-        packs.iter().map(|pack| catalog.layout.pack_folder(&pack.reference.id)).collect();
-    catalog.pack_store.make_pack_folders(&folders)?;
+    let dirs: BTreeSet<PathBuf> =
+        packs.iter().map(|pack| catalog.layout.pack_dir(&pack.reference.id)).collect();
+    catalog.pack_store.create_pack_dirs(&dirs)?;
     let mut refs = Vec::with_capacity(packs.len());
     for pack in packs {
         let path = catalog.layout.pack(&pack.reference.id);
@@ -67,7 +67,7 @@ pub(crate) fn rename_packs(
         refs.push(pack.reference);
         catalog.pack_store.directories.put(pack.reference.id, Arc::new(pack.directory));
     }
-    catalog.pack_store.sync_pack_folders(folders)?;
+    catalog.pack_store.sync_pack_dirs(dirs)?;
     Ok(refs)
 }
 
@@ -85,13 +85,13 @@ pub(crate) fn write_manifests<'a>(
             undo.paths.push(path);
         }
     }
-    let folder = catalog.layout.manifests();
-    catalog.disk.sync_folder(&folder).during("sync", &folder)
+    let dir = catalog.layout.manifests();
+    catalog.disk.sync_folder(&dir).during("sync", &dir)
 }
 
 /// Records the intent to write manifests, each with the snapshots that it replaces. After a crash before the commit,
 /// recovery discards the new manifest if all those snapshots still exist.
-pub(crate) fn intend(
+pub(crate) fn record_intents(
     commit: &mut Commit<'_>,
     intents: impl Iterator<Item = (SnapshotId, Vec<SnapshotId>)>,
 ) -> Result<(), Fault> {
@@ -104,7 +104,7 @@ pub(crate) fn intend(
 
 /// Builds the intents for rewritten snapshots from pairs of former and new ids. They take effect all together or not
 /// at all.
-pub(crate) fn instead_of(
+pub(crate) fn replacement_intents(
     kept: &[(SnapshotId, SnapshotId)],
 ) -> impl Iterator<Item = (SnapshotId, Vec<SnapshotId>)> {
     let replaced: Vec<SnapshotId> = kept.iter().map(|(old, _)| *old).collect();
@@ -127,6 +127,6 @@ pub(crate) fn add_snapshots(
     }
     add.packs.extend(new_packs.iter().map(|pack| (pack.id, pack.bytes)));
     commit.apply(&Changes { remove, add }, snapshots)?;
-    commit.settle_aside();
+    commit.clean_quarantine();
     Ok(())
 }

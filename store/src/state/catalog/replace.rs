@@ -44,17 +44,22 @@ pub(crate) fn replace(
         changes.remove.intents.insert(snapshot.id, Vec::new());
         changes.remove.gone.insert(snapshot.id, ());
     }
-    lead(&catalog.state(), renamed, &mut changes);
+    redirect_aliases(&catalog.state(), renamed, &mut changes);
     let mut freed = freed(&catalog.state(), &new, old);
     if old.first().is_some_and(|snapshot| {
-        !catalog.lost.of_service(&catalog.seen(), &snapshot.manifest.service).is_empty()
+        !catalog.lost.of_service(&catalog.cached_state(), &snapshot.manifest.service).is_empty()
     }) {
         // A lost manifest may list them.
         changes.add.received.extend(freed.drain(..).map(|pack| (pack.id, IN_DOUBT)));
     }
     let expected = catalog.expected.packs();
-    let turn =
-        catalog.seen().received.values().filter(|turn| **turn < IN_DOUBT).max().map_or(1, |last| last + 1);
+    let turn = catalog
+        .cached_state()
+        .received
+        .values()
+        .filter(|turn| **turn < IN_DOUBT)
+        .max()
+        .map_or(1, |last| last + 1);
     // Expected packs are treated as received for snapshots that are still to be imported.
     let (later, freed): (Vec<PackRef>, Vec<PackRef>) =
         freed.into_iter().partition(|pack| expected.contains(&pack.id));
@@ -62,7 +67,7 @@ pub(crate) fn replace(
     changes.add.packs.extend(new_packs.iter().map(|pack| (pack.id, pack.bytes)));
     changes.remove.packs.extend(freed.iter().map(|pack| (pack.id, pack.bytes)));
     commit.apply(&changes, new)?;
-    commit.settle_aside();
+    commit.clean_quarantine();
     let bytes_later = later.iter().map(|pack| pack.bytes).sum();
     Ok(Freed { packs_later: later.len(), bytes_later, ..remove_files(catalog, commit, old, &freed) })
 }
@@ -78,7 +83,7 @@ pub(crate) fn freed(state: &State, new: &[Arc<Snapshot>], old: &[Arc<Snapshot>])
 }
 
 /// Points former ids directly at their replacements, however many rebases there were, and limits their number.
-fn lead(state: &State, renamed: &[(SnapshotId, SnapshotId)], changes: &mut Changes) {
+fn redirect_aliases(state: &State, renamed: &[(SnapshotId, SnapshotId)], changes: &mut Changes) {
     for (old, new) in renamed.iter().filter(|(old, new)| old != new) {
         let named = state.snapshots.get(old).map_or(&[][..], |snapshot| snapshot.came_from());
         let by_row = state.aliases.iter().filter(|(_, to)| *to == old).map(|(id, _)| *id);

@@ -84,8 +84,8 @@ impl State {
         self.epoch += 1;
     }
 
-    /// The state that the journal records.
-    pub(crate) fn become_like(&mut self, all: &Contents, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
+    /// Replaces the state with the journal's contents.
+    pub(crate) fn reset_to(&mut self, all: &Contents, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
         self.snapshots.retain(|id, _| all.snapshots.contains_key(id));
         all.snapshots.iter().for_each(|(id, level)| self.show(*id, *level, new));
         self.packs.clone_from(&all.packs);
@@ -129,7 +129,7 @@ impl State {
     /// A service's complete snapshots, oldest first.
     pub(crate) fn of_service(&self, service: &ServiceName) -> Vec<Arc<Snapshot>> {
         let mut found = self.all_of_service(service);
-        found.retain(|snapshot| self.is_whole(snapshot));
+        found.retain(|snapshot| self.is_complete(snapshot));
         found
     }
 
@@ -146,7 +146,7 @@ impl State {
     }
 
     /// Whether a snapshot is complete: its base and all packs of both are present.
-    pub(crate) fn is_whole(&self, snapshot: &Snapshot) -> bool {
+    pub(crate) fn is_complete(&self, snapshot: &Snapshot) -> bool {
         let here = |snapshot: &Snapshot| {
             snapshot.manifest.packs.iter().all(|pack| self.packs.get(&pack.id) == Some(&pack.bytes))
         };

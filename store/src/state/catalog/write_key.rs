@@ -52,7 +52,7 @@ pub(crate) fn refuse_other_key(
     secrets: &Secrets,
 ) -> Result<(), Fault> {
     let ids: BTreeSet<KeyId> = secrets.iter().map(Secret::id).collect();
-    let state = catalog.seen();
+    let state = catalog.cached_state();
     let mut used = state.snapshots.values().filter(|s| s.manifest.service == *service);
     match used.find(|snapshot| !ids.contains(&snapshot.manifest.key)) {
         None => Ok(()),
@@ -66,7 +66,7 @@ pub(crate) fn refuse_other_key(
 
 /// Fails if existing data is encrypted under a lost secret, which generating a new one would hide.
 fn refuse_lost_key(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
-    let state = catalog.seen();
+    let state = catalog.cached_state();
     if let Some(snapshot) = state.snapshots.values().find(|s| s.manifest.service == *service) {
         return Err(Fault::KeyMissing { key: snapshot.manifest.key });
     }

@@ -55,12 +55,12 @@ pub(crate) fn without<K: Ord, V, W>(map: &mut BTreeMap<K, V>, keys: &BTreeMap<K,
 
 impl Changes {
     /// Whether the changes allow files to be removed.
-    pub(crate) fn drop_something(&self) -> bool {
+    pub(crate) fn frees_files(&self) -> bool {
         !(self.remove.snapshots.is_empty() && self.remove.packs.is_empty())
     }
 
     /// Whether nothing changes.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::Journal;
+use super::JournalFile;
 use super::contents::{Changes, Contents};
 use crate::error::{DiskContext, Fault, is_no_file};
 use crate::format::frames::{self, HEADER_BYTES, Salt};
@@ -26,7 +26,7 @@ pub(crate) fn try_read(bytes: &[u8]) {
 pub(super) enum Loaded {
     Missing,
     Damaged(String),
-    Whole(Journal, Contents),
+    Intact(JournalFile, Contents),
 }
 
 /// Opens a journal and reads all of it. An I/O error is not treated as damage, because rebuilding the journal would
@@ -52,7 +52,7 @@ pub(super) fn load(disk: &dyn Disk, path: &Path) -> Result<Loaded, Fault> {
         other => other?,
     };
     Ok(match scan(&all) {
-        Ok((salt, contents, ends)) => Loaded::Whole(Journal::new(file, path, salt, ends)?, contents),
+        Ok((salt, contents, ends)) => Loaded::Intact(JournalFile::new(file, path, salt, ends)?, contents),
         Err(reason) => Loaded::Damaged(reason),
     })
 }

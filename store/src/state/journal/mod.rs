@@ -20,14 +20,13 @@ use crate::sys::layout::Layout;
 use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::TemporaryFile;
 use contents::{Changes, Contents};
-use load::load;
-use load::{Loaded, read};
+use load::{Loaded, load, read};
 
 /// The condition in which the journal was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum Condition {
     /// It is intact.
-    Whole,
+    Intact,
     /// It does not exist.
     Fresh,
     /// It is damaged, for this reason.
@@ -36,7 +35,7 @@ pub(crate) enum Trust {
 
 /// Other processes' commits since the last check.
 #[derive(Debug, Default)]
-pub(crate) enum News {
+pub(crate) enum Updates {
     /// Nothing.
     #[default]
     None,
@@ -48,7 +47,7 @@ pub(crate) enum News {
 
 /// An open journal file.
 #[derive(Debug)]
-struct Journal {
+struct JournalFile {
     file: Box<dyn DiskFile>,
     /// The same file opened for writing, after the first write.
     writer: Option<Box<dyn DiskFile>>,
@@ -57,10 +56,10 @@ struct Journal {
     /// The offset of the next frame.
     end: u64,
     /// The size at which the journal is compacted.
-    renew_at: u64,
+    compact_at: u64,
 }
 
-impl Journal {
+impl JournalFile {
     /// `first` and `end` are the offsets at which the first and the last frame end.
     fn new(
         file: Box<dyn DiskFile>,
@@ -69,8 +68,8 @@ impl Journal {
         (first, end): (u64, u64),
     ) -> Result<Self, Fault> {
         let number = file.number().during("stat", path)?;
-        let renew_at = first * limits::DATABASE_GROWTH + limits::DATABASE_BYTES_MIN;
-        Ok(Self { file, writer: None, number, salt, end, renew_at })
+        let compact_at = first * limits::DATABASE_GROWTH + limits::DATABASE_BYTES_MIN;
+        Ok(Self { file, writer: None, number, salt, end, compact_at })
     }
 }
 
@@ -86,35 +85,35 @@ struct Failed {
 /// After a failed write the file's contents are unknown, and a later sync does not reveal what an earlier one lost.
 /// The file is therefore rewritten from the acknowledged contents before anything more is appended.
 #[derive(Debug)]
-pub(crate) struct Database {
+pub(crate) struct Journal {
     disk: Arc<dyn Disk>,
     layout: Layout,
     path: PathBuf,
-    journal: Option<Journal>,
+    current: Option<JournalFile>,
     /// The acknowledged contents.
     contents: Contents,
     /// Set if the file must be rewritten before the next append.
-    renew: bool,
+    needs_rewrite: bool,
     failed: Option<Failed>,
     /// Updates that have been read but not yet applied to the visible state.
-    news: News,
+    updates: Updates,
 }
 
-impl Database {
+impl Journal {
     /// Reads the journal. If it is missing or damaged, the first change creates a new one.
-    pub(crate) fn open(disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(Self, Trust), Fault> {
-        let path = layout.database();
-        let (found, trust) = match load(disk.as_ref(), &path)? {
-            Loaded::Whole(journal, contents) => (Some((journal, contents)), Trust::Whole),
-            Loaded::Missing => (None, Trust::Fresh),
-            Loaded::Damaged(reason) => (None, Trust::Rebuilt(reason)),
+    pub(crate) fn open(disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(Self, Condition), Fault> {
+        let path = layout.journal();
+        let (found, condition) = match load(disk.as_ref(), &path)? {
+            Loaded::Intact(current, contents) => (Some((current, contents)), Condition::Intact),
+            Loaded::Missing => (None, Condition::Fresh),
+            Loaded::Damaged(reason) => (None, Condition::Rebuilt(reason)),
         };
-        let renew = found.is_none();
-        let (journal, contents) = found.unzip();
+        let needs_rewrite = found.is_none();
+        let (current, contents) = found.unzip();
         let (disk, layout) = (disk.clone(), layout.clone());
         let contents = contents.unwrap_or_default();
-        let news = News::None;
-        Ok((Self { disk, layout, path, journal, contents, renew, failed: None, news }, trust))
+        let updates = Updates::None;
+        Ok((Self { disk, layout, path, current, contents, needs_rewrite, failed: None, updates }, condition))
     }
 
     /// The acknowledged contents, as of the last read.
@@ -123,25 +122,25 @@ impl Database {
     }
 
     /// Reads what other processes have appended. The updates remain until [`clear_updates`](Self::clear_updates).
-    pub(crate) fn follow(&mut self) -> Result<&News, Fault> {
+    pub(crate) fn follow(&mut self) -> Result<&Updates, Fault> {
         // A read comes up short if another process is truncating a torn frame at that moment.
         for _ in 0..limits::FOLLOW_TRIES {
             match self.try_follow() {
                 Err(Fault::Disk { source, .. }) if source.kind() == io::ErrorKind::UnexpectedEof => {}
-                other => return other.map(|()| &self.news),
+                other => return other.map(|()| &self.updates),
             }
         }
-        self.try_follow().map(|()| &self.news)
+        self.try_follow().map(|()| &self.updates)
     }
 
     /// The updates that [`follow`](Self::follow) has found.
-    pub(crate) fn news(&self) -> &News {
-        &self.news
+    pub(crate) fn updates(&self) -> &Updates {
+        &self.updates
     }
 
     /// Marks the updates as applied.
-    pub(crate) fn settled(&mut self) {
-        self.news = News::None;
+    pub(crate) fn clear_updates(&mut self) {
+        self.updates = Updates::None;
     }
 
     fn try_follow(&mut self) -> Result<(), Fault> {
@@ -149,61 +148,61 @@ impl Database {
             Ok(stamp) => stamp,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // The next change rewrites the journal from this process's contents.
-                (self.journal, self.renew) = (None, true);
+                (self.current, self.needs_rewrite) = (None, true);
                 return Ok(());
             }
             Err(error) => return Err(error).during("stat", &self.path),
         };
-        match &self.journal {
-            Some(journal) if journal.number == stamp.number => self.read_on(stamp.bytes),
-            _ => self.read_anew(),
+        match &self.current {
+            Some(current) if current.number == stamp.number => self.read_appended(stamp.bytes),
+            _ => self.reload(),
         }
     }
 
-    fn read_on(&mut self, bytes: u64) -> Result<(), Fault> {
-        let Some(journal) = &mut self.journal else { return Ok(()) };
-        if bytes < journal.end {
+    fn read_appended(&mut self, bytes: u64) -> Result<(), Fault> {
+        let Some(current) = &mut self.current else { return Ok(()) };
+        if bytes < current.end {
             // The file is damaged, and will be rewritten from this process's contents.
-            self.renew = true;
+            self.needs_rewrite = true;
             return Ok(());
         }
-        let tail = read(journal.file.as_ref(), &self.path, journal.end..bytes)?;
+        let tail = read(current.file.as_ref(), &self.path, current.end..bytes)?;
         let (mut at, mut found) = (0, Vec::new());
         while let Some((changes, length)) =
-            frames::read_frame::<Changes>(journal.salt, journal.end + at as u64, &tail[at..])
+            frames::read_frame::<Changes>(current.salt, current.end + at as u64, &tail[at..])
         {
             found.push(changes);
             at += length;
         }
-        let end = journal.end + at as u64;
-        let own = |failed: &Failed| failed.number == journal.number && failed.to == end;
+        let end = current.end + at as u64;
+        let own = |failed: &Failed| failed.number == current.number && failed.to == end;
         if found.is_empty() || self.failed.as_ref().is_some_and(own) {
             return Ok(());
         }
-        journal.end = end;
+        current.end = end;
         // Other processes have appended after the failed frame, so it counts.
         self.failed = None;
         found.iter().for_each(|changes| self.contents.change(changes));
         let snapshots = &self.contents.snapshots;
         self.contents.gone.retain(|id, ()| !snapshots.contains_key(id));
-        match &mut self.news {
-            News::Changes(known) => known.append(&mut found),
-            News::None => self.news = News::Changes(found),
-            News::All => {}
+        match &mut self.updates {
+            Updates::Changes(known) => known.append(&mut found),
+            Updates::None => self.updates = Updates::Changes(found),
+            Updates::All => {}
         }
         Ok(())
     }
 
-    fn read_anew(&mut self) -> Result<(), Fault> {
+    fn reload(&mut self) -> Result<(), Fault> {
         match load(self.disk.as_ref(), &self.path)? {
-            Loaded::Whole(journal, contents) => {
-                (self.journal, self.contents, self.failed) = (Some(journal), contents, None);
-                self.news = News::All;
+            Loaded::Intact(current, contents) => {
+                (self.current, self.contents, self.failed) = (Some(current), contents, None);
+                self.updates = Updates::All;
             }
-            Loaded::Missing => (self.journal, self.renew) = (None, true),
+            Loaded::Missing => (self.current, self.needs_rewrite) = (None, true),
             Loaded::Damaged(reason) => {
                 tracing::warn!(path = %self.path.display(), reason, "the journal is damaged and will be rewritten");
-                (self.journal, self.renew) = (None, true);
+                (self.current, self.needs_rewrite) = (None, true);
             }
         }
         Ok(())
@@ -213,20 +212,20 @@ impl Database {
     pub(crate) fn apply(&mut self, changes: &Changes) -> Result<(), Fault> {
         let (disk, layout) = (self.disk.clone(), self.layout.clone());
         let mut write = || {
-            if self.renew {
-                self.write_anew().map_err(|(fault, _)| fault)?;
+            if self.needs_rewrite {
+                self.rewrite().map_err(|(fault, _)| fault)?;
             }
             let outcome = self.append(changes);
-            self.renew |= outcome.is_err();
+            self.needs_rewrite |= outcome.is_err();
             outcome
         };
         // A change that frees space may use the reserve.
         let outcome =
-            if changes.drop_something() { with_reserve(disk.as_ref(), &layout, write) } else { write() };
+            if changes.frees_files() { with_reserve(disk.as_ref(), &layout, write) } else { write() };
         let fault = match outcome {
             Ok(()) => {
                 self.contents.change(changes);
-                self.tidy();
+                self.compact();
                 return Ok(());
             }
             Err(fault) => fault,
@@ -235,7 +234,7 @@ impl Database {
         let new = changes.add.snapshots.keys().filter(|id| !self.contents.snapshots.contains_key(id));
         self.contents.gone.extend(new.map(|id| (*id, ())));
         // Other processes must not see the change either. If the rewrite fails too, the next change retries it.
-        if let Err((again, _)) = self.write_anew() {
+        if let Err((again, _)) = self.rewrite() {
             tracing::debug!(%again, "cannot rewrite the journal");
         }
         Err(fault)
@@ -245,13 +244,13 @@ impl Database {
     ///
     /// These describe existing files, so a failure drops nothing, and a rewritten journal always includes them. On a
     /// full disk they are kept in memory until a later change finds space.
-    pub(crate) fn note(&mut self, changes: &Changes) -> Result<(), Fault> {
-        let outcome = if self.renew {
+    pub(crate) fn record_recovery(&mut self, changes: &Changes) -> Result<(), Fault> {
+        let outcome = if self.needs_rewrite {
             self.contents.change(changes);
-            self.write_anew().map_err(|(fault, _)| fault)
+            self.rewrite().map_err(|(fault, _)| fault)
         } else {
             let outcome = self.append(changes);
-            self.renew = outcome.is_err();
+            self.needs_rewrite = outcome.is_err();
             self.contents.change(changes);
             outcome
         };
@@ -267,52 +266,52 @@ impl Database {
     fn append(&mut self, changes: &Changes) -> Result<(), Fault> {
         let path = &self.path;
         let missing = || Fault::damaged(path, "the file is missing");
-        let journal = self.journal.as_mut().ok_or_else(missing)?;
-        let frame = frames::frame(journal.salt, journal.end, changes);
+        let current = self.current.as_mut().ok_or_else(missing)?;
+        let frame = frames::frame(current.salt, current.end, changes);
         let frame = frame.ok_or_else(|| Fault::damaged(path, "a change is too large for a journal frame"))?;
-        let to = journal.end + frame.len() as u64;
+        let to = current.end + frame.len() as u64;
         let mut write = || {
-            let writer = match &mut journal.writer {
+            let writer = match &mut current.writer {
                 Some(writer) => writer,
-                None => journal.writer.insert(self.disk.open(path, true)?),
+                None => current.writer.insert(self.disk.open(path, true)?),
             };
             // A process may have died in the middle of a write.
-            if writer.bytes()? > journal.end {
-                writer.set_bytes(journal.end)?;
+            if writer.bytes()? > current.end {
+                writer.set_bytes(current.end)?;
             }
-            writer.write_at(journal.end, &frame)?;
+            writer.write_at(current.end, &frame)?;
             writer.sync()
         };
         match write() {
             Ok(()) => {
-                journal.end = to;
+                current.end = to;
                 Ok(())
             }
             Err(error) => {
-                self.failed = Some(Failed { number: journal.number, to });
+                self.failed = Some(Failed { number: current.number, to });
                 Err(error).during("write", path)
             }
         }
     }
 
     /// Compacts the journal if it has grown too large.
-    fn tidy(&mut self) {
-        if self.journal.as_ref().is_none_or(|journal| journal.end < journal.renew_at) {
+    fn compact(&mut self) {
+        if self.current.as_ref().is_none_or(|current| current.end < current.compact_at) {
             return;
         }
-        if let Err((error, replaced)) = self.write_anew() {
+        if let Err((error, replaced)) = self.rewrite() {
             tracing::warn!(%error, "cannot compact the journal");
-            match &mut self.journal {
+            match &mut self.current {
                 // The old file is still valid.
-                Some(journal) if !replaced => journal.renew_at = journal.end * 2,
-                _ => self.renew = true,
+                Some(current) if !replaced => current.compact_at = current.end * 2,
+                _ => self.needs_rewrite = true,
             }
         }
     }
 
     /// Replaces the file with one that holds the acknowledged contents. On error, the flag says whether the new file
     /// is in place, though possibly not durably.
-    fn write_anew(&mut self) -> Result<(), (Fault, bool)> {
+    fn rewrite(&mut self) -> Result<(), (Fault, bool)> {
         let prepare = || {
             let mut salt = [0; 16];
             getrandom::fill(&mut salt).map_err(|error| Fault::Random { reason: error.to_string() })?;
@@ -326,14 +325,14 @@ impl Database {
         };
         let (salt, file, end) = prepare().map_err(|fault| (fault, false))?;
         file.rename(&self.path).map_err(|fault| (fault, false))?;
-        self.journal = None;
+        self.current = None;
         let mut finish = || {
-            if let Some(folder) = self.path.parent() {
-                self.disk.sync_folder(folder).during("sync", folder)?;
+            if let Some(dir) = self.path.parent() {
+                self.disk.sync_folder(dir).during("sync", dir)?;
             }
             let file = self.disk.open(&self.path, false).during("open", &self.path)?;
-            self.journal = Some(Journal::new(file, &self.path, salt, (end, end))?);
-            (self.renew, self.failed) = (false, None);
+            self.current = Some(JournalFile::new(file, &self.path, salt, (end, end))?);
+            (self.needs_rewrite, self.failed) = (false, None);
             Ok(())
         };
         finish().map_err(|fault| (fault, true))
@@ -342,7 +341,7 @@ impl Database {
     /// Reads the file again for verification. The caller holds the commit lock.
     pub(crate) fn load(&self) -> Result<Contents, String> {
         match load(self.disk.as_ref(), &self.path) {
-            Ok(Loaded::Whole(_, contents)) => Ok(contents),
+            Ok(Loaded::Intact(_, contents)) => Ok(contents),
             Ok(Loaded::Missing) => Err("the file is missing".to_owned()),
             Ok(Loaded::Damaged(reason)) => Err(reason),
             Err(fault) => Err(crate::error::error_chain(&fault)),

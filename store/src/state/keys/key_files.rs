@@ -10,18 +10,18 @@ use crate::error::{DiskContext, Fault};
 use crate::format::secret::Secrets;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
-use crate::sys::parallel::all_at_once;
+use crate::sys::parallel::concurrently;
 
 /// A service with its secrets, or with the reason why its file is unreadable.
 type KeyFile = (ServiceName, Result<Secrets, Fault>);
 
 /// Reads all key files. A damaged file affects only its own service.
 pub(crate) fn read_all(disk: &dyn Disk, layout: &Layout) -> Result<Vec<KeyFile>, Fault> {
-    let folder = layout.keys();
-    let entries = match disk.list(&folder) {
+    let dir = layout.keys();
+    let entries = match disk.list(&dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Fault::listing(&folder, error)),
+        Err(error) => return Err(Fault::listing(&dir, error)),
     };
     let mut files = Vec::new();
     for entry in entries.into_iter().filter(|entry| !entry.folder) {
@@ -55,9 +55,9 @@ pub(crate) fn write(
     service: &ServiceName,
     secrets: &Secrets,
 ) -> Result<(), Fault> {
-    let folder = layout.keys();
-    disk.create_folder(&folder).during("create", &folder)?;
+    let dir = layout.keys();
+    disk.create_folder(&dir).during("create", &dir)?;
     write_text(disk, layout, &layout.service_key(service), &secrets.format())?;
-    let folders = [folder.as_path(), layout.root()];
-    all_at_once(&folders, |folder| disk.sync_folder(folder).during("sync", folder))
+    let dirs = [dir.as_path(), layout.root()];
+    concurrently(&dirs, |dir| disk.sync_folder(dir).during("sync", dir))
 }

@@ -21,7 +21,7 @@ use source::{ClusterKeys, write_note};
 /// The keys of an open store. `ring` is a leaf lock: no other lock is taken while it is held.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
-    ring: RwLock<Ring>,
+    ring: RwLock<KeyRing>,
     /// The location of the key files, if the store has its own secrets.
     files: Option<(Arc<dyn Disk>, Layout)>,
     /// Whether the key note on disk is up to date. Locked before `ring`.
@@ -30,7 +30,7 @@ pub(crate) struct Keys {
 
 /// The keys in memory, by service and by id.
 #[derive(Debug, Default)]
-pub(crate) struct Ring {
+pub(crate) struct KeyRing {
     /// The secrets that derive the keys of services without their own, and the older keys of those with their own.
     roots: Option<Secrets>,
     /// The keys of services with their own secrets, newest last. Empty if this node lacks them.
@@ -44,7 +44,7 @@ pub(crate) struct Ring {
     owners: BTreeMap<KeyId, ServiceName>,
 }
 
-impl Ring {
+impl KeyRing {
     /// Builds a ring from a cluster's secrets.
     pub(crate) fn given(keys: ClusterKeys) -> Self {
         let mut ring = Self { roots: keys.secrets, ..Self::default() };
@@ -154,7 +154,7 @@ impl Ring {
 }
 
 impl Keys {
-    pub(crate) fn new(ring: Ring, files: Option<(Arc<dyn Disk>, Layout)>, is_noted: bool) -> Self {
+    pub(crate) fn new(ring: KeyRing, files: Option<(Arc<dyn Disk>, Layout)>, is_noted: bool) -> Self {
         Self { ring: RwLock::new(ring), files, is_noted: Mutex::new(is_noted) }
     }
 
@@ -166,7 +166,7 @@ impl Keys {
     /// Records the id of the cluster's secret in the key note, unless the note is up to date.
     pub(crate) fn note_given_key(&self, disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(), Fault> {
         let mut is_noted = self.is_noted.lock();
-        if let (Some(id), false) = (self.with(Ring::newest_root), *is_noted) {
+        if let (Some(id), false) = (self.with(KeyRing::newest_root), *is_noted) {
             write_note(disk, layout, id)?;
             *is_noted = true;
         }
@@ -222,11 +222,11 @@ impl Keys {
         }
     }
 
-    pub(crate) fn with<T>(&self, look: impl FnOnce(&Ring) -> T) -> T {
+    pub(crate) fn with<T>(&self, look: impl FnOnce(&KeyRing) -> T) -> T {
         look(&self.ring.read())
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Ring) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut KeyRing) -> T) -> T {
         change(&mut self.ring.write())
     }
 }

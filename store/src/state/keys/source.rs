@@ -10,7 +10,7 @@ use std::{fmt, io};
 
 use sustain_proto::{KeyId, ServiceName};
 
-use super::{Ring, key_files};
+use super::{KeyRing, key_files};
 use crate::error::{DiskContext, Fault, OpenError};
 use crate::format::secret::{Secret, Secrets, check};
 use crate::limits;
@@ -61,7 +61,7 @@ pub(crate) fn read_keys(
     disk: &dyn Disk,
     layout: &Layout,
     source: KeySource,
-) -> Result<(Ring, KeyNote), OpenError> {
+) -> Result<(KeyRing, KeyNote), OpenError> {
     let path = || layout.root().to_owned();
     let noted = match read_note(disk, layout) {
         // Supplied keys can be checked against the manifests instead, and the note is rewritten later.
@@ -74,10 +74,10 @@ pub(crate) fn read_keys(
         noted => noted?,
     };
     let given = match source {
-        KeySource::None => return Ok((Ring::default(), KeyNote { own: false, on_disk: noted.is_some() })),
+        KeySource::None => return Ok((KeyRing::default(), KeyNote { own: false, on_disk: noted.is_some() })),
         KeySource::Own if noted.is_some() => return Err(OpenError::ClusterKey { path: path() }),
         KeySource::Own => {
-            let mut ring = Ring::default();
+            let mut ring = KeyRing::default();
             for (service, secrets) in key_files::read_all(disk, layout)? {
                 ring.set_read(&service, secrets);
             }
@@ -97,11 +97,11 @@ pub(crate) fn read_keys(
         }
         on_disk = noted == Some(secrets.newest().id());
     }
-    Ok((Ring::given(given), KeyNote { own: false, on_disk }))
+    Ok((KeyRing::given(given), KeyNote { own: false, on_disk }))
 }
 
 /// Checks the keys against the manifests, for a store whose key note does not identify its secret.
-pub(crate) fn compare_keys(layout: &Layout, state: &State, ring: &Ring) -> Result<(), OpenError> {
+pub(crate) fn compare_keys(layout: &Layout, state: &State, ring: &KeyRing) -> Result<(), OpenError> {
     if ring.newest_root().is_none() {
         return Ok(());
     }

@@ -35,7 +35,7 @@ pub(crate) struct BlockPlace {
 /// Locates the chunks and indexes of a set of packs. If a chunk is in several packs, the first self-contained copy is
 /// used, or else the first copy.
 #[derive(Debug, Default)]
-pub(crate) struct Catalogue {
+pub(crate) struct ChunkIndex {
     packs: Vec<(PackRef, Arc<PackDirectory>)>,
     /// For each pack and block, the blocks that it shares pages with. Computed on first use.
     owners: Vec<OnceLock<Owners>>,
@@ -49,7 +49,7 @@ pub(crate) struct Catalogue {
     indexes: HashMap<IndexRoot, BlockPlace>,
 }
 
-impl Catalogue {
+impl ChunkIndex {
     /// Adds packs, all of which must be readable.
     pub(crate) fn add(&mut self, pack_store: &PackStore, packs: &[PackRef]) -> Result<(), Fault> {
         let new = packs.iter().filter(|pack| !self.known.contains_key(&pack.id));
@@ -92,7 +92,9 @@ impl Catalogue {
     fn contradicts(&self, directory: &PackDirectory) -> bool {
         (0..).zip(directory.chunk_ids()).any(|(number, id)| {
             // A self-contained chunk has all its pages and is always preferred.
-            let known = self.chunk(&id).filter(|place| !self.is_alone(*place) && !directory.is_alone(number));
+            let known = self
+                .chunk(&id)
+                .filter(|place| !self.is_self_contained(*place) && !directory.is_self_contained(number));
             known.is_some_and(|place| self.entry(place).pages != directory.chunk(number).pages)
         })
     }
@@ -139,8 +141,8 @@ impl Catalogue {
         self.owners.push(OnceLock::new());
         let mut table = std::mem::take(&mut self.chunks);
         for (new, id) in (first..).zip(directory.chunk_ids()) {
-            let is_alone = |number| self.is_alone(self.place(ChunkNumber(number)));
-            let replaces = |old| is_alone(new) && !is_alone(old);
+            let is_self_contained = |number| self.is_self_contained(self.place(ChunkNumber(number)));
+            let replaces = |old| is_self_contained(new) && !is_self_contained(old);
             table.insert(&id, new, |number| self.id(ChunkNumber(number)), replaces);
         }
         self.chunks = table;
@@ -221,13 +223,13 @@ impl Catalogue {
     }
 
     /// Whether a chunk's block is self-contained, as all blocks of a base are.
-    pub(crate) fn is_alone(&self, place: Place) -> bool {
-        self.packs[place.pack as usize].1.is_alone(place.chunk)
+    pub(crate) fn is_self_contained(&self, place: Place) -> bool {
+        self.packs[place.pack as usize].1.is_self_contained(place.chunk)
     }
 
     /// Whether a block can be read without other blocks.
-    pub(crate) fn is_block_alone(&self, block: BlockPlace) -> bool {
-        self.packs[block.pack as usize].1.is_block_alone(block.block)
+    pub(crate) fn is_block_self_contained(&self, block: BlockPlace) -> bool {
+        self.packs[block.pack as usize].1.is_block_self_contained(block.block)
     }
 
     /// The chunks that a block depends on: those it refers to and those it shares pages with.

@@ -28,7 +28,7 @@ impl PackFile {
     pub(crate) fn open(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Result<Self, Fault> {
         let path = layout.pack(id);
         // Finally try the regular path again, because the pack may have been received again in between.
-        for path in [path.clone(), layout.aside_pack(id)] {
+        for path in [path.clone(), layout.quarantined_pack(id)] {
             match disk.open(&path, false) {
                 Ok(file) => return Ok(Self { path, file }),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -82,7 +82,7 @@ impl PackFile {
     }
 
     /// Reads and decrypts a block. The result is still in the block's encoding.
-    pub(crate) fn open_block(
+    pub(crate) fn decrypt_block(
         &self,
         directory: &PackDirectory,
         block: u32,
@@ -91,7 +91,7 @@ impl PackFile {
         let Block { offset, stored_bytes, .. } = directory.blocks()[block as usize];
         stored.resize(stored_bytes as usize, 0);
         self.read_at(u64::from(offset), stored)?;
-        let opened = directory.open_block(block, stored);
+        let opened = directory.decrypt_block(block, stored);
         opened.map_err(|reason| Fault::damaged(&self.path, format!("cannot decrypt a block: {reason}")))
     }
 
@@ -105,7 +105,7 @@ impl PackFile {
         let damaged = |reason| Fault::damaged(&self.path, reason);
         let Block { plain_bytes, encoding, .. } = directory.blocks()[block as usize];
         let (mut stored, mut plain) = (Vec::new(), Vec::new());
-        self.open_block(directory, block, &mut stored)?;
+        self.decrypt_block(directory, block, &mut stored)?;
         let mut decoder = Decoder::new().map_err(no_memory)?;
         let decoded = decoder.decode(encoding, &stored, &[], plain_bytes as usize, &mut plain);
         decoded.map_err(damaged)?;
@@ -121,9 +121,9 @@ impl PackFile {
 pub(crate) fn read_directory(path: &Path, file: &dyn DiskFile, keys: &Keys) -> Result<PackDirectory, Fault> {
     let trailer = read_ends(path, file)?;
     let key = keys.find(trailer.key)?;
-    let mut sealed = vec![0; trailer.directory_bytes];
-    file.read_at(trailer.offset, &mut sealed).map_err(|error| Fault::reading(path, error))?;
-    PackDirectory::open(key, &trailer, sealed).map_err(|reason| Fault::damaged(path, reason))
+    let mut encrypted = vec![0; trailer.directory_bytes];
+    file.read_at(trailer.offset, &mut encrypted).map_err(|error| Fault::reading(path, error))?;
+    PackDirectory::open(key, &trailer, encrypted).map_err(|reason| Fault::damaged(path, reason))
 }
 
 /// Validates a pack's header and trailer, which needs no key.
@@ -146,16 +146,16 @@ pub(crate) fn read_ends(path: &Path, file: &dyn DiskFile) -> Result<Trailer, Fau
 pub(crate) fn list_packs(disk: &dyn Disk, layout: &Layout) -> Result<BTreeMap<PackId, u64>, Fault> {
     let mut packs = BTreeMap::new();
     let root = layout.packs();
-    for folder in disk.list(&root).during("list", &root)? {
-        if !folder.folder {
+    for dir in disk.list(&root).during("list", &root)? {
+        if !dir.folder {
             continue;
         }
-        let path = root.join(&folder.name);
+        let path = root.join(&dir.name);
         for entry in disk.list(&path).during("list", &path)? {
             let Some(id) = Layout::parse_pack(&entry.name) else {
                 continue;
             };
-            if layout.pack_folder(&id) == path && !entry.folder {
+            if layout.pack_dir(&id) == path && !entry.folder {
                 packs.insert(id, entry.bytes);
             }
         }

@@ -27,13 +27,13 @@ fn number_in(slot: u32) -> u32 {
 
 impl IdTable {
     /// Whether `more` entries fit without a resize.
-    fn has_room(&self, more: usize) -> bool {
+    fn has_space(&self, more: usize) -> bool {
         (self.used + more) * 7 <= self.slots.len() * 6
     }
 
     /// Reserves space for `more` entries.
     pub(crate) fn reserve(&mut self, more: usize, id_of: impl Fn(u32) -> ChunkId) {
-        if self.has_room(more) {
+        if self.has_space(more) {
             return;
         }
         let slots = ((self.used + more) * 5 / 4).max(SLOTS_MIN);
@@ -109,7 +109,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map(ids in prop::collection::vec(0_u16..300, 0..400), reserved in 0_usize..200) {
+        fn the_table_behaves_like_a_map(ids in prop::collection::vec(0_u16..300, 0..400), reserved in 0_usize..200) {
             let (mut table, mut map) = (IdTable::default(), HashMap::new());
             let id_of = |number: u32| id(ids[number as usize]);
             table.reserve(reserved, id_of);

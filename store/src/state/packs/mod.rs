@@ -1,11 +1,11 @@
 //! Pack files: reading, writing, caching, locating chunks in them, and quarantining damaged ones.
 
-pub(crate) mod aside;
 pub(crate) mod block_cache;
 pub(crate) mod chunk_index;
 pub(crate) mod directory_cache;
 pub(crate) mod file;
 pub(crate) mod id_table;
+pub(crate) mod quarantine;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::format::directory::PackDirectory;
 use crate::format::service_key::ServiceKey;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
-use crate::sys::parallel::all_at_once;
+use crate::sys::parallel::concurrently;
 use block_cache::BlockCache;
 use directory_cache::DirectoryCache;
 use file::PackFile;
@@ -37,13 +37,13 @@ pub(crate) struct PackStore {
     pub(crate) directories: DirectoryCache,
     pub(crate) blocks: BlockCache,
     /// The subdirectories of `packs/` that are known to be durable.
-    pack_folders: Mutex<BTreeSet<PathBuf>>,
+    pack_dirs: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl PackStore {
     pub(crate) fn new(disk: Arc<dyn Disk>, layout: Layout, keys: Arc<Keys>, zstd_level: i32) -> Self {
         let (directories, blocks) = (DirectoryCache::default(), BlockCache::default());
-        Self { disk, layout, keys, zstd_level, directories, blocks, pack_folders: Mutex::default() }
+        Self { disk, layout, keys, zstd_level, directories, blocks, pack_dirs: Mutex::default() }
     }
 
     /// Opens a pack, or its quarantined remains.
@@ -71,19 +71,19 @@ impl PackStore {
     }
 
     /// Creates any missing pack subdirectories. They are durable only after a sync.
-    pub(crate) fn make_pack_folders(&self, folders: &BTreeSet<PathBuf>) -> Result<(), Fault> {
-        let known = self.pack_folders.lock();
-        let mut new = folders.difference(&known);
-        new.try_for_each(|folder| self.disk.create_folder(folder).during("create", folder))
+    pub(crate) fn create_pack_dirs(&self, dirs: &BTreeSet<PathBuf>) -> Result<(), Fault> {
+        let known = self.pack_dirs.lock();
+        let mut new = dirs.difference(&known);
+        new.try_for_each(|dir| self.disk.create_folder(dir).during("create", dir))
     }
 
     /// Makes pack subdirectories and their entries durable.
-    pub(crate) fn sync_pack_folders(&self, folders: BTreeSet<PathBuf>) -> Result<(), Fault> {
-        let mut known = self.pack_folders.lock();
-        let is_new = !folders.is_subset(&known);
-        let all: Vec<PathBuf> = folders.iter().cloned().chain(is_new.then(|| self.layout.packs())).collect();
-        all_at_once(&all, |folder| self.disk.sync_folder(folder).during("sync", folder))?;
-        known.extend(folders);
+    pub(crate) fn sync_pack_dirs(&self, dirs: BTreeSet<PathBuf>) -> Result<(), Fault> {
+        let mut known = self.pack_dirs.lock();
+        let is_new = !dirs.is_subset(&known);
+        let all: Vec<PathBuf> = dirs.iter().cloned().chain(is_new.then(|| self.layout.packs())).collect();
+        concurrently(&all, |dir| self.disk.sync_folder(dir).during("sync", dir))?;
+        known.extend(dirs);
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::format::directory::PackDirectory;
 use crate::format::pack_ends;
 use crate::format::service_key::ServiceKey;
 use crate::limits;
-use crate::sys::background_sync::Syncing;
+use crate::sys::background_sync::BackgroundSync;
 use crate::sys::disk::Disk;
 use crate::sys::temporary::{TemporaryFile, new_name};
 
@@ -22,7 +22,7 @@ pub(crate) struct FinishedPack {
     pub(crate) reference: PackRef,
     pub(crate) directory: PackDirectory,
     // Declared before `file`, so that a running sync ends before the file is removed.
-    syncing: Syncing,
+    syncing: BackgroundSync,
     pub(crate) file: TemporaryFile,
 }
 
@@ -42,7 +42,7 @@ impl FinishedPack {
 #[derive(Debug)]
 pub(crate) struct PackSink {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     key: ServiceKey,
     current: Option<PackWriter>,
     finished: Vec<FinishedPack>,
@@ -51,8 +51,8 @@ pub(crate) struct PackSink {
 
 impl PackSink {
     /// Creates a sink that writes temporary files into `dir`. The blocks must be encrypted under `key`.
-    pub(crate) fn new(disk: Arc<dyn Disk>, folder: PathBuf, key: ServiceKey) -> Self {
-        Self { disk, folder, key, current: None, finished: Vec::new(), records: 0 }
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, key: ServiceKey) -> Self {
+        Self { disk, dir, key, current: None, finished: Vec::new(), records: 0 }
     }
 
     /// The encryption key.
@@ -65,7 +65,7 @@ impl PackSink {
         let writer = match &mut self.current {
             Some(writer) => writer,
             None => {
-                let path = self.folder.join(new_name("pack")?);
+                let path = self.dir.join(new_name("pack")?);
                 self.current.insert(PackWriter::create(&self.disk, path, self.key.clone())?)
             }
         };
@@ -135,7 +135,7 @@ impl PackWriter {
     }
 
     fn is_full(&self) -> bool {
-        self.bytes() + self.directory.sealed_bytes() >= PACK_BYTES_TARGET
+        self.bytes() + self.directory.encrypted_bytes() >= PACK_BYTES_TARGET
             || self.directory.records() + limits::BLOCK_CHUNKS_MAX > PACK_RECORDS_MAX
     }
 
@@ -170,7 +170,7 @@ impl PackWriter {
         let id = PackId::from_bytes(*self.hasher.finalize().as_bytes());
         let reference = PackRef { id, bytes: self.flushed };
         self.directory.shrink();
-        let syncing = Syncing::new(self.file.share());
+        let syncing = BackgroundSync::new(self.file.share());
         Ok(FinishedPack { reference, directory: self.directory, syncing, file: self.file })
     }
 }

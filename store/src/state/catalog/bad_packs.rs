@@ -10,7 +10,7 @@ use super::commit::Commit;
 use super::view::State;
 use crate::error::{Fault, error_chain};
 use crate::state::journal::contents::Changes;
-use crate::state::packs::aside;
+use crate::state::packs::quarantine;
 use crate::sys::layout::Layout;
 
 /// A pack that snapshots list but that is missing or damaged.
@@ -31,28 +31,28 @@ pub struct BadPack {
 /// Implements [`Store::set_aside_if_damaged`](crate::Store::set_aside_if_damaged).
 pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool, Fault> {
     let is_lacking = |state: &State| !state.packs.contains_key(&id) && state.lists(&id);
-    if aside::damage(&catalog.pack_store, &id)?.is_none() {
+    if quarantine::damage(&catalog.pack_store, &id)?.is_none() {
         return Ok(is_lacking(&catalog.state()));
     }
     let mut commit = catalog.begin_commit()?;
     // A good copy may have replaced it before the lock was taken.
-    let Some(reason) = aside::damage(&catalog.pack_store, &id)? else {
-        return Ok(is_lacking(&catalog.seen()));
+    let Some(reason) = quarantine::damage(&catalog.pack_store, &id)? else {
+        return Ok(is_lacking(&catalog.cached_state()));
     };
-    aside::move_aside(&catalog.pack_store, &id, &reason)?;
-    let known = catalog.seen().packs.get(&id).copied();
+    quarantine::add(&catalog.pack_store, &id, &reason)?;
+    let known = catalog.cached_state().packs.get(&id).copied();
     if let Some(bytes) = known {
         let mut changes = Changes::default();
         changes.remove.packs.insert(id, bytes);
         commit.apply(&changes, Vec::new())?;
         tracing::warn!(pack = %id, reason, "quarantined a damaged pack");
     }
-    commit.settle_aside();
-    Ok(known.is_some() || is_lacking(&catalog.seen()))
+    commit.clean_quarantine();
+    Ok(known.is_some() || is_lacking(&catalog.cached_state()))
 }
 
 /// Quarantines the pack that a failed read found damaged, so that no push relies on it.
-pub(crate) fn set_aside_found(catalog: &Catalog, fault: &Fault) {
+pub(crate) fn quarantine_found(catalog: &Catalog, fault: &Fault) {
     let Fault::Damaged { path, .. } = fault else { return };
     let Some(id) = Layout::pack_of(path) else { return };
     if let Err(error) = set_aside_if_damaged(catalog, id) {
@@ -68,7 +68,7 @@ pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
     for snapshot in state.snapshots.values() {
         for pack in snapshot.manifest.packs.iter().filter(|pack| !state.packs.contains_key(&pack.id)) {
             let found = bad.entry(pack.id).or_insert_with(|| {
-                let reason = aside::reason(disk, layout, &pack.id);
+                let reason = quarantine::reason(disk, layout, &pack.id);
                 BadPack {
                     id: pack.id,
                     set_aside: reason.is_some(),
@@ -95,16 +95,16 @@ pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
 
 impl Commit<'_> {
     /// Removes quarantined packs that have been replaced or that no snapshot lists any more.
-    pub(crate) fn settle_aside(&self) {
+    pub(crate) fn clean_quarantine(&self) {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
-        let Ok(aside) = aside::list(disk, layout) else { return };
+        let Ok(aside) = quarantine::list(disk, layout) else { return };
         if aside.is_empty() {
             return;
         }
-        let state = self.catalog.seen();
+        let state = self.catalog.cached_state();
         let listed = state.listed_packs();
         for id in aside.iter().filter(|id| !listed.contains(id) || state.packs.contains_key(id)) {
-            aside::remove(disk, layout, id);
+            quarantine::remove(disk, layout, id);
         }
     }
 }

@@ -2,7 +2,7 @@
 //! its intact blocks remain readable.
 //!
 //! ```text
-//! packs/ab/ID.pack ──its hash is not its name──▶ aside/ID.pack, aside/ID.reason
+//! packs/ab/ID.pack ─────── hash mismatch ──────▶ aside/ID.pack, aside/ID.reason
 //!        ▲                                              │
 //!        └── received or pushed again ── removes ───────┴── no snapshot lists it ── removes
 //! ```
@@ -35,22 +35,22 @@ pub(crate) fn damage(pack_store: &PackStore, id: &PackId) -> Result<Option<Strin
 }
 
 /// Moves a pack file into quarantine, if it exists, and records the reason.
-pub(crate) fn move_aside(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
-    let (folder, path) = (pack_store.layout.aside(), pack_store.layout.pack(id));
+pub(crate) fn add(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
+    let (dir, path) = (pack_store.layout.quarantine(), pack_store.layout.pack(id));
     // The pack is missing or already quarantined.
     if pack_store.disk.open(&path, false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(());
     }
-    pack_store.disk.create_folder(&folder).during("create", &folder)?;
+    pack_store.disk.create_folder(&dir).during("create", &dir)?;
     pack_store.disk.sync_folder(pack_store.layout.root()).during("sync", pack_store.layout.root())?;
-    let aside = pack_store.layout.aside_pack(id);
+    let aside = pack_store.layout.quarantined_pack(id);
     pack_store.disk.rename(&path, &aside).during("rename to", &aside)?;
     // A full disk must not prevent the quarantine, so the reason is optional.
     if let Err(error) = write_reason(pack_store, id, reason) {
         tracing::debug!(%error, "cannot record why a pack was quarantined");
     }
-    pack_store.disk.sync_folder(&folder).during("sync", &folder)?;
-    let from = pack_store.layout.pack_folder(id);
+    pack_store.disk.sync_folder(&dir).during("sync", &dir)?;
+    let from = pack_store.layout.pack_dir(id);
     pack_store.disk.sync_folder(&from).during("sync", &from)
 }
 
@@ -58,18 +58,18 @@ fn write_reason(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(),
     let most = reason.len().min(limits::ASIDE_REASON_BYTES_MAX);
     let end = (0..=most).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or(0);
     TemporaryFile::write(&pack_store.disk, &pack_store.layout, "reason", &reason.as_bytes()[..end])?
-        .rename(&pack_store.layout.aside_reason(id))
+        .rename(&pack_store.layout.quarantine_reason(id))
 }
 
 /// Returns why a pack was quarantined, or `None` if it is not in quarantine.
 pub(crate) fn reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
-    disk.open(&layout.aside_pack(id), false).ok()?;
+    disk.open(&layout.quarantined_pack(id), false).ok()?;
     Some(read_reason(disk, layout, id).unwrap_or_else(|| "it is damaged".to_owned()))
 }
 
 /// Reads the reason file.
 fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
-    let file = disk.open(&layout.aside_reason(id), false).ok()?;
+    let file = disk.open(&layout.quarantine_reason(id), false).ok()?;
     let bytes = file.bytes().ok().filter(|bytes| *bytes <= limits::ASIDE_REASON_BYTES_MAX as u64)?;
     let mut text = vec![0; bytes as usize];
     file.read_at(0, &mut text).ok()?;
@@ -78,11 +78,11 @@ fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> 
 
 /// Lists the quarantined packs, and removes reason files that a power cut left without their pack.
 pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<PackId>, Fault> {
-    let folder = layout.aside();
-    let entries = match disk.list(&folder) {
+    let dir = layout.quarantine();
+    let entries = match disk.list(&dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        Err(error) => return Err(Fault::listing(&folder, error)),
+        Err(error) => return Err(Fault::listing(&dir, error)),
     };
     let names = || entries.iter().filter(|entry| !entry.folder).map(|entry| entry.name.as_str());
     let packs: BTreeSet<PackId> = names().filter_map(Layout::parse_pack).collect();
@@ -94,7 +94,7 @@ pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<PackId>,
 
 /// Removes a quarantined pack. After a failure, the next open removes it.
 pub(crate) fn remove(disk: &dyn Disk, layout: &Layout, id: &PackId) {
-    for path in [layout.aside_reason(id), layout.aside_pack(id)] {
+    for path in [layout.quarantine_reason(id), layout.quarantined_pack(id)] {
         match disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::debug!(path = %path.display(), %error, "cannot remove a quarantined file yet");
