@@ -1,4 +1,4 @@
-//! Pushing only what changed, and reading single chunks: the same states as by the long way.
+//! Incremental pushes and single-chunk reads must give the same contents as full pushes and restores.
 
 use std::fs::File;
 use std::io;
@@ -14,7 +14,7 @@ use crate::common::*;
 const CHUNK: usize = 65_536;
 const BYTES: usize = 20 * CHUNK + 777;
 
-/// A source that counts what is read of it.
+/// A source that counts the bytes read from it.
 struct Counted<'a>(&'a [u8], AtomicU64);
 
 impl RegionSource for Counted<'_> {
@@ -46,10 +46,10 @@ fn apply(content: &mut [u8], range: &Range<usize>, seed: u64) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Each snapshot is pushed in two parts, the second overriding the first where they meet, as a VM's memory
-    /// is that runs on while it is read. It must restore to what pushing the whole restores to.
+    /// Each snapshot is pushed in two passes, the second overriding the first, as for the memory of a running VM. It
+    /// must restore to the same contents as a full push.
     #[test]
-    fn pushing_changes_gives_the_state_that_pushing_everything_gives(
+    fn incremental_and_full_pushes_restore_identically(
         rounds in proptest::collection::vec((proptest::collection::vec(write(), 0..4), write()), 1..5),
     ) {
         let (by_changes, by_whole) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -81,7 +81,7 @@ proptest! {
 }
 
 #[test]
-fn only_what_changed_is_read() {
+fn only_changed_chunks_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mut content = noise(1, BYTES);
@@ -98,7 +98,7 @@ fn only_what_changed_is_read() {
 }
 
 #[test]
-fn changes_of_what_is_not_there_are_refused_and_the_push_goes_on() {
+fn changes_to_a_missing_region_are_refused_and_the_push_continues() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let content = noise(1, BYTES);
@@ -108,13 +108,13 @@ fn changes_of_what_is_not_there_are_refused_and_the_push_goes_on() {
     let error = first.ingest_changes(&region("ram"), &source, &[]).unwrap_err();
     assert!(matches!(error, PushError::NothingToContinue { .. }), "{error}");
     assert_eq!(error.kind(), ErrorKind::Refused);
-    // Whole first, then what changed meanwhile: as the first snapshot of a running VM is taken.
+    // A full pass followed by the changes, as for the first snapshot of a running VM.
     first.ingest(&region("ram"), &source).unwrap();
     first.ingest_changes(&region("ram"), &source, &[0..1, 0..1]).unwrap();
     assert!(matches!(first.ingest(&region("ram"), &source), Err(PushError::DuplicateRegion { .. })));
     let id = first.commit().unwrap().snapshot;
     assert_eq!(restore(&store, id), whole(&content));
-    // The parent has the region, but in another size.
+    // The parent has the region, but with a different size.
     let mut second = begin(&store, "mail").unwrap();
     let shorter = Counted(&content[..BYTES - 1], AtomicU64::new(0));
     let error = second.ingest_changes(&region("ram"), &shorter, &[0..1, 0..1]).unwrap_err();
@@ -153,7 +153,7 @@ fn chunks_are_read_in_any_order_and_outlive_a_rebase() {
 }
 
 #[test]
-fn a_region_that_nobody_wants_is_not_restored() {
+fn an_unwanted_region_is_not_restored() {
     struct OnlyRam(Memory);
     impl RestoreTarget for OnlyRam {
         fn open(&self, region: &Region) -> io::Result<Option<File>> {

@@ -1,11 +1,11 @@
-//! Helpers: regions in memory, targets in memory, pushes in one call.
+//! Shared helpers: in-memory sources and targets, and one-call pushes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use sustain_proto::{NodeId, PackId, Region, RegionName, ServiceName, SnapshotId};
 use sustain_store::{
     NoProgress, Push, PushError, PushLineage, PushReport, PushRequest, RegionSource, RestoreError,
@@ -31,21 +31,21 @@ impl RegionSource for Bytes<'_> {
     }
 }
 
-/// Restores into unnamed files, to be read back.
+/// Restores into anonymous files that can be read back.
 #[derive(Default)]
 pub(crate) struct Memory(Mutex<BTreeMap<String, File>>);
 
 impl RestoreTarget for Memory {
     fn open(&self, region: &Region) -> io::Result<Option<File>> {
         let file = File::from(rustix::fs::memfd_create("region", rustix::fs::MemfdFlags::CLOEXEC)?);
-        self.0.lock().unwrap().insert(region.name.to_string(), file.try_clone()?);
+        self.0.lock().insert(region.name.to_string(), file.try_clone()?);
         Ok(Some(file))
     }
 }
 
 impl Memory {
     pub(crate) fn read(self) -> Regions {
-        let files = self.0.into_inner().unwrap();
+        let files = self.0.into_inner();
         let read = |(name, mut file): (String, File)| {
             let mut bytes = Vec::new();
             file.seek(SeekFrom::Start(0)).unwrap();
@@ -102,14 +102,14 @@ pub(crate) fn verify_good(store: &Store) {
     assert_eq!(report.bad, [], "of {} packs", report.packs);
 }
 
-/// Bytes that don't compress, the same for the same seed.
+/// Incompressible bytes, determined by the seed. The `store-v1` fixture depends on them.
 pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
     noise
 }
 
-/// Bytes that compress about like memory: short runs of noise between zeros.
+/// Bytes that compress about as well as memory: short runs of noise between constant runs.
 pub(crate) fn memory_like(seed: u64, bytes: usize) -> Vec<u8> {
     let mut content = noise(seed, bytes);
     for (number, run) in content.chunks_mut(48).enumerate() {
@@ -124,7 +124,7 @@ pub(crate) fn regions(list: &[(&str, Vec<u8>)]) -> Regions {
     list.iter().map(|(name, bytes)| (name.to_string(), bytes.clone())).collect()
 }
 
-/// All files below a folder.
+/// All files under a directory.
 pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -135,13 +135,13 @@ pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Where the file of a pack is, unless it was set aside.
+/// The path of a pack that is not quarantined.
 pub(crate) fn pack_file(dir: &Path, pack: PackId) -> PathBuf {
     let id = pack.to_string();
     dir.join("packs").join(&id[..2]).join(format!("{id}.pack"))
 }
 
-/// Damages a file: a bit of this byte is another one.
+/// Flips one bit of the byte at this offset.
 pub(crate) fn flip(path: &Path, at: usize) {
     let mut bytes = std::fs::read(path).unwrap();
     bytes[at] ^= 0x20;

@@ -1,13 +1,14 @@
-//! Flipped, cut and zeroed bytes anywhere: an honest error or the right bytes, never wrong ones, no panic.
+//! Flipped, truncated or zeroed bytes in any file cause an error or the right data, never wrong data or a panic.
 
 use std::fs;
 use std::path::Path;
 
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, NoProgress, Store, StoreOptions};
 
 use crate::common::*;
-use crate::simulated_disk::Random;
 
 fn build(dir: &Path) -> Vec<(SnapshotId, Regions)> {
     let store = create(dir);
@@ -36,20 +37,20 @@ enum Damage {
     Grow,
 }
 
-fn damage(bytes: &mut Vec<u8>, damage: Damage, random: &mut Random) {
-    let at = random.below(bytes.len().max(1) as u64) as usize;
+fn damage(bytes: &mut Vec<u8>, damage: Damage, random: &mut StdRng) {
+    let at = random.random_range(0..bytes.len().max(1));
     match damage {
-        Damage::Flip => bytes[at] ^= 1 << random.below(8),
+        Damage::Flip => bytes[at] ^= 1 << random.random_range(0..8),
         Damage::Cut => bytes.truncate(at),
         Damage::Zero => {
-            let end = bytes.len().min(at + 1 + random.below(5_000) as usize);
+            let end = bytes.len().min(at + 1 + random.random_range(0..5_000));
             bytes[at..end].fill(0);
         }
         Damage::Grow => bytes.extend_from_slice(&noise(at as u64, 100)),
     }
 }
 
-/// Every snapshot restores right, or says why not; verify names the file if something is wrong.
+/// Checks that every snapshot either restores correctly or fails, and that verification names the damaged file.
 fn check(dir: &Path, path: &Path, history: &[(SnapshotId, Regions)], context: &str) {
     let store = match Store::open(dir, StoreOptions::default()) {
         Ok(store) => store,
@@ -74,10 +75,10 @@ fn check(dir: &Path, path: &Path, history: &[(SnapshotId, Regions)], context: &s
         }
     }
     let report = store.verify(&NoProgress).unwrap();
-    // What the reserve holds means nothing.
+    // The reserve's contents do not matter.
     let is_index = path.ends_with("journal") || path.ends_with("reserve");
-    assert!(!(failed && is_index), "{context}: the database can be made anew");
-    // By its name: a pack may have been set aside.
+    assert!(!(failed && is_index), "{context}: the journal must be rebuilt without loss");
+    // Compare file names, because a pack may have been quarantined.
     let named = report.bad.iter().any(|bad| bad.path.file_name() == path.file_name());
     assert!(is_index || named, "{context}: {report:?}");
     assert!(report.bad.iter().all(|bad| !is_index || bad.path != path), "{context}: {report:?}");
@@ -91,11 +92,11 @@ fn damage_anywhere_is_found_and_never_restored() {
     for path in files(original.path()) {
         let relative = path.strip_prefix(original.path()).unwrap();
         let good = fs::read(&path).unwrap();
-        // The database has its own places to break: its header, and pages of every kind.
+        // The journal has more distinct parts to damage, so it gets more rounds.
         let rounds = if relative.ends_with("journal") { 40 } else { 5 };
         for round in 0..rounds {
             for kind in [Damage::Flip, Damage::Cut, Damage::Zero, Damage::Grow] {
-                let mut random = Random::new(round * 4 + kind as u64 + 1);
+                let mut random = StdRng::seed_from_u64(round * 4 + kind as u64 + 1);
                 let mut bytes = good.clone();
                 damage(&mut bytes, kind, &mut random);
                 if bytes == good {
@@ -114,7 +115,7 @@ fn damage_anywhere_is_found_and_never_restored() {
 }
 
 #[test]
-fn the_first_pages_of_the_database_may_hold_anything() {
+fn damage_at_the_start_of_the_journal_is_survived() {
     let original = tempfile::tempdir().unwrap();
     let history = build(original.path());
     let index = original.path().join("journal");
@@ -187,7 +188,7 @@ fn a_damaged_pack_received_again_heals() {
     verify_good(&store);
 }
 
-/// A state of one service: so many steps on.
+/// A service's state after this many steps.
 fn state(step: usize) -> Regions {
     let mut ram = noise(1, 5 * 65_536 + 77);
     ram[step * 40_000..][..30_000].copy_from_slice(&noise(step as u64 + 10, 30_000));
@@ -195,7 +196,7 @@ fn state(step: usize) -> Regions {
 }
 
 #[test]
-fn a_lost_or_older_database_loses_nothing() {
+fn a_lost_or_older_journal_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let first = push(&store, "mail", &state(0)).snapshot;
@@ -224,7 +225,7 @@ fn a_lost_or_older_database_loses_nothing() {
     }
 }
 
-/// Writes a manifest under the name that its hash gives it.
+/// Writes a manifest under the name of its hash.
 fn add_manifest(dir: &Path, encoded: &[u8]) -> std::path::PathBuf {
     let path = dir.join("manifests").join(format!("{}.manifest", SnapshotId::of_manifest(encoded)));
     fs::write(&path, encoded).unwrap();
@@ -232,16 +233,16 @@ fn add_manifest(dir: &Path, encoded: &[u8]) -> std::path::PathBuf {
 }
 
 #[test]
-fn a_manifest_of_a_newer_version_is_named_and_what_it_may_need_is_kept() {
+fn a_manifest_of_a_newer_version_is_reported_and_its_possible_packs_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let history = build(dir.path());
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
     let mut newer = store.manifest(history[1].0).unwrap().1;
     drop(store);
-    // After the magic number of four bytes.
+    // The version follows the four-byte magic number.
     newer[4] = 9;
     let path = add_manifest(dir.path(), &newer);
-    // A pack that none of the known manifests lists may be listed by that one.
+    // A pack that no known manifest lists may be listed by the unreadable one.
     let pack = files(&dir.path().join("packs")).remove(0);
     let unlisted = dir.path().join("packs/ab").join(format!("{}.pack", "ab".repeat(32)));
     fs::create_dir_all(unlisted.parent().unwrap()).unwrap();

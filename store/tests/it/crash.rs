@@ -1,7 +1,7 @@
-//! A failing call, or a power cut, at every single call of a script: what was acknowledged is there bit for bit, all
-//! else is gone without trace, and the store works on.
+//! Injects a failure or a power cut at every disk call of a script. Acknowledged data must survive bit for bit,
+//! everything else must leave no trace, and the store must keep working.
 //!
-//! A part of it runs with every `cargo test`; `SUSTAIN_CRASH_SEEDS=8` tries every call with so many seeds each.
+//! A sample of the calls is tested by default. `SUSTAIN_CRASH_SEEDS=8` tests every call with eight seeds.
 
 use crate::simulated_disk::{Fault, Simulated};
 use crate::world::{Step, World};
@@ -9,8 +9,8 @@ use crate::world::{Step, World};
 const ENOSPC: i32 = 28;
 const EIO: i32 = 5;
 
-/// Pushes of three services, whole and in parts; rebases of the newest and of an older snapshot, with a push in
-/// between; a restore from a part of the packs; imports, and the retirement that follows them; a pack that goes bad.
+/// Full and incremental pushes of three services; rebases of the newest and of an older snapshot, one with a
+/// concurrent push; a restore from some of the packs; imports and the retirement after them; and a damaged pack.
 fn script() -> Vec<Step> {
     vec![
         Step::Push(0, 0, 1),
@@ -27,7 +27,7 @@ fn script() -> Vec<Step> {
         Step::Mark(0, 0, 2),
         Step::Reopen,
         Step::Receive(1, 1),
-        Step::Mend(1),
+        Step::Repair(1),
         Step::Import(1),
         Step::Retire,
         Step::Restore(2, 0),
@@ -37,20 +37,20 @@ fn script() -> Vec<Step> {
     ]
 }
 
-/// One run of the script with one fault. What is chosen by chance is chosen by the seed.
+/// One run of the script with one fault. The seed determines all random choices.
 #[derive(Debug, Clone, Copy)]
 struct Run {
     fault: Fault,
     nth: u64,
     seed: u64,
-    /// Crash again at each call of the recovery.
+    /// Whether to crash again at each call of the recovery.
     recover: bool,
-    /// Two processes do the steps in turn.
+    /// Whether two processes take turns performing the steps.
     two: bool,
 }
 
 impl Run {
-    /// Whether the script was long enough for the fault to strike.
+    /// Returns whether the script was long enough to trigger the fault.
     fn go(self, script: &[Step]) -> bool {
         let Self { fault, nth, seed, recover, two } = self;
         let disk = Simulated::default();
@@ -67,10 +67,10 @@ impl Run {
                 break;
             }
             let Err(error) = outcome else { continue };
-            assert!(disk.struck(), "{context}: fails without a reason: {error}");
+            assert!(disk.struck(), "{context}: failed without an injected fault: {error}");
             let may_fail =
                 !struck_before || matches!(fault, Fault::Dead(_)) || fault == Fault::Full && !failed;
-            assert!(may_fail, "{context}: fails though the fault is over: {error}");
+            assert!(may_fail, "{context}: failed after the fault ended: {error}");
             failed = true;
             world.check_open(&context);
             if fault == Fault::Full {
@@ -79,7 +79,7 @@ impl Run {
         }
         let struck = disk.struck();
         disk.disarm();
-        // With the seed's help: the power goes, or the store is closed in peace.
+        // The seed decides between a power cut and a clean close.
         if fault == Fault::PowerCut || seed % 2 == 1 {
             disk.cut();
             world.close();
@@ -90,12 +90,12 @@ impl Run {
         }
         let context = format!("{self:?}");
         world.check_reopened(&context);
-        world.works_on(&context);
+        world.check_still_works(&context);
         struck
     }
 
-    /// Cuts the power at the first call of an opening, at the second of the next one, and so on, until one gets
-    /// through.
+    /// Cuts the power at the first call of an open, at the second call of the next open, and so on until one
+    /// completes.
     fn recover(self, disk: &Simulated) {
         for call in 1.. {
             disk.arm(call, Fault::PowerCut, 0);
@@ -111,12 +111,12 @@ impl Run {
     }
 }
 
-/// How many seeds are tried at each call, where all is tried.
+/// The number of seeds per call, if every call is to be tested.
 fn seeds() -> Option<u64> {
     std::env::var("SUSTAIN_CRASH_SEEDS").ok().and_then(|text| text.parse().ok())
 }
 
-/// Runs the script with a fault at many of its calls: at every so manieth with one seed, or at each with all seeds.
+/// Runs the script with a fault at every `stride`th call with one seed, or at every call with all seeds.
 fn sweep(fault: Fault, stride: u64, recover: bool) {
     sweep_with(fault, stride, (recover, false));
 }
@@ -134,7 +134,7 @@ fn sweep_with(fault: Fault, stride: u64, (recover, two): (bool, bool)) {
             }
         }
     }
-    assert!(last > 200, "the script has {last} calls: it does not do what it should");
+    assert!(last > 200, "the script made only {last} calls");
 }
 
 #[test]
@@ -168,12 +168,12 @@ fn a_call_that_fails_once_fails_one_operation_and_no_other() {
 }
 
 #[test]
-fn a_call_that_finds_no_room_once_fails_one_operation_and_no_other() {
+fn a_single_enospc_fails_one_operation_and_no_other() {
     sweep(Fault::Fail(ENOSPC), 29, false);
 }
 
 #[test]
-fn a_disk_that_fails_from_some_call_on_keeps_what_it_had() {
+fn a_permanently_failing_disk_keeps_its_data() {
     sweep(Fault::Dead(EIO), 31, false);
 }
 
@@ -183,30 +183,31 @@ fn a_read_that_fails_once_fails_one_operation_and_no_other() {
 }
 
 #[test]
-fn a_read_that_comes_short_loses_nothing_acknowledged() {
+fn a_short_read_loses_nothing_acknowledged() {
     sweep(Fault::ShortRead, 41, false);
 }
 
-/// The folder above was synced by whoever made the store's folder only. If that failed, the next opening found the
-/// folder, and a power cut took all that was stored since.
+/// Regression test: the parent directory was synced only by the open that created the store. If that sync failed, the
+/// next open found the directory, and a power cut lost everything stored since.
 #[test]
-fn a_new_stores_name_is_synced_by_the_opening_after_one_that_could_not() {
+fn the_next_open_retries_a_failed_sync_of_a_new_stores_directory() {
     let run = Run { fault: Fault::Fail(EIO), nth: 2, seed: 3, recover: false, two: false };
     assert!(run.go(&script()));
 }
 
-/// Its folders' names were not synced before other files were in it, and of these one was left after a power cut.
+/// Regression test: the subdirectories were not synced before other files were created, and a power cut left only one
+/// of those files.
 #[test]
-fn a_new_store_is_one_after_a_power_cut_whatever_is_left_of_it() {
+fn a_new_store_is_recognised_after_any_power_cut() {
     for nth in 1..60 {
         for seed in 0..8 {
             let run = Run { fault: Fault::PowerCut, nth, seed, recover: false, two: false };
-            assert!(run.go(&script()[..1]) || nth > 20, "the script has so many calls");
+            assert!(run.go(&script()[..1]) || nth > 20, "the script must reach the faulty call");
         }
     }
 }
 
-/// A manifest that came short once at an opening lost packs: what was retired then was taken for the last to list them.
+/// Regression test: after one short read of a manifest during open, the next retirement removed its packs.
 #[test]
 fn a_manifest_that_could_not_be_read_once_keeps_its_packs() {
     let script = script();
@@ -220,15 +221,15 @@ fn a_manifest_that_could_not_be_read_once_keeps_its_packs() {
     let retired = 1 + script.iter().position(|step| matches!(step, Step::Retire)).unwrap();
     for nth in reads(&script[..reopened - 1]) + 1..=reads(&script[..reopened]) {
         let run = Run { fault: Fault::ShortRead, nth, seed: nth, recover: false, two: false };
-        assert!(run.go(&script[..retired]), "the script has so many reads");
+        assert!(run.go(&script[..retired]), "the script must reach the faulty read");
     }
 }
 
-/// The database was opened again after a write that had failed, and held what nobody had been told: a rebase that had
-/// "failed" was in it, so that the base of everything that was pushed next was removed at the next opening, and what
-/// the next rebase dropped came back. And what a failed sync had lost, a later one was taken to have saved.
+/// Regression test: after a failed write, the journal was reopened and contained an unacknowledged rebase. The next
+/// open then removed the base of all later pushes, and snapshots dropped by the next rebase came back. A later sync
+/// was also assumed to have saved what a failed sync had lost.
 #[test]
-fn what_follows_a_commit_that_failed_does_not_depend_on_whether_it_did() {
+fn later_commits_do_not_depend_on_the_outcome_of_a_failed_one() {
     let script = [
         Step::Push(0, 0, 1),
         Step::Push(0, 50, 2),
@@ -237,7 +238,7 @@ fn what_follows_a_commit_that_failed_does_not_depend_on_whether_it_did() {
         Step::Push(0, 20, 3),
         Step::Rebase(0, 0),
     ];
-    // The seed says whether the power is cut afterwards.
+    // The seed decides whether the power is cut afterwards.
     let mut runs =
         (1..).map(|nth| Run { fault: Fault::Fail(EIO), nth, seed: nth / 2, recover: false, two: false });
     let calls = runs.by_ref().take_while(|run| run.go(&script)).count();

@@ -1,4 +1,4 @@
-//! Random steps with crashes and faults in between, against the model.
+//! Random steps with crashes and faults in between, checked against the model.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -12,14 +12,14 @@ const EIO: i32 = 5;
 #[derive(Debug, Clone)]
 enum Action {
     Do(Step),
-    /// The power is cut at the call so many from here; what survives is chosen by the seed.
+    /// Cut the power after this many calls. The seed decides what survives.
     Cut(u64, u64),
-    /// The call so many from here fails; what it did is chosen by the seed.
+    /// Fail the call that is this many calls ahead. The seed decides its partial effect.
     Fail(u64, Fault, u64),
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    // What is pushed here, and all: what is imported has numbers of its own.
+    // Only the first two services are pushed locally; the imported one has its own sequence numbers.
     let pushed = 0..2_usize;
     let service = 0..3_usize;
     let back = 0..3_usize;
@@ -35,7 +35,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::OpenPartial),
         2 => (0..2_usize).prop_map(Step::Import),
         1 => Just(Step::Retire),
-        1 => service.prop_map(Step::Mend),
+        1 => service.prop_map(Step::Repair),
         2 => Just(Step::Reopen),
     ]
 }
@@ -49,7 +49,7 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// A cut or a fault waits for its call over the steps that follow, so that shrinking keeps it at its place.
+/// A fault stays armed across the following steps, so that shrinking keeps it in place.
 fn run(actions: &[Action]) {
     let disk = Simulated::default();
     let mut world = World::new(disk.clone());
@@ -69,12 +69,12 @@ fn run(actions: &[Action]) {
                     disk.restart(seed);
                     world.check_reopened(&context);
                 } else if let Err(error) = outcome {
-                    assert!(disk.struck(), "{context}: fails without a reason: {error}");
+                    assert!(disk.struck(), "{context}: failed without an injected fault: {error}");
                     world.check_open(&context);
-                    // Space is made.
+                    // Free the disk space.
                     disk.disarm();
                 } else if matches!(step, Step::Reopen) {
-                    // What had failed before may have turned up.
+                    // A snapshot whose commit failed may have appeared.
                     disk.disarm();
                     world.check_reopened(&context);
                 }
@@ -84,13 +84,13 @@ fn run(actions: &[Action]) {
     disk.disarm();
     world.check_open("at the end");
     world.check_reopened("at the end");
-    world.works_on("at the end");
+    world.check_still_works("at the end");
 }
 
-/// An import failed on a full disk, and what it had written was removed; an opening did not sync that, and with a
-/// power cut it was back.
+/// Regression test: an import failed on a full disk and removed its files. The next open did not sync the removal,
+/// and a power cut brought them back.
 #[test]
-fn what_a_failed_import_has_removed_stays_removed() {
+fn files_removed_by_a_failed_import_stay_removed() {
     for nth in 1..60 {
         for seed in 0..4 {
             run(&[
@@ -105,9 +105,9 @@ fn what_a_failed_import_has_removed_stays_removed() {
     }
 }
 
-/// The model once took it for one that stays: but a newer one was durable, and stayed.
+/// Regression test for the model, which expected a durable snapshot to stay although a newer one was durable.
 #[test]
-fn a_rebase_lets_go_of_a_durable_snapshot_if_a_newer_one_is_durable() {
+fn a_rebase_drops_a_durable_snapshot_if_a_newer_one_is_durable() {
     let push = || Action::Do(Step::Push(0, 0, 0));
     let actions = [push(), push(), push(), Action::Do(Step::Mark(0, 2, 1)), push()];
     run(&actions
@@ -116,7 +116,7 @@ fn a_rebase_lets_go_of_a_durable_snapshot_if_a_newer_one_is_durable() {
         .collect::<Vec<_>>());
 }
 
-/// How many cases are tried: the same few each time, or as many as is asked for, others each time.
+/// Runs a few fixed cases by default, or `SUSTAIN_CRASH_CASES` random ones.
 fn config() -> ProptestConfig {
     match std::env::var("SUSTAIN_CRASH_CASES").ok().and_then(|text| text.parse().ok()) {
         Some(cases) => ProptestConfig { cases, ..ProptestConfig::default() },
@@ -127,7 +127,7 @@ fn config() -> ProptestConfig {
 proptest! {
     #![proptest_config(config())]
     #[test]
-    fn the_store_keeps_what_the_model_keeps_whatever_crashes(
+    fn the_store_matches_the_model_across_crashes(
         actions in proptest::collection::vec(action(), 1..30),
     ) {
         run(&actions);

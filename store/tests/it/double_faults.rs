@@ -1,5 +1,5 @@
-//! Two faults at once: the journal is lost, and something else with it. What may come back is kept until somebody says
-//! that it will not.
+//! Double faults: the journal is lost together with something else. Data that may come back is kept until the user
+//! declares it lost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use sustain_store::{
 };
 
 use crate::common::*;
-use crate::keeping::state;
+use crate::retention::state;
 use crate::simulated_disk::{Fault, Simulated};
 
 const EIO: i32 = 5;
@@ -24,7 +24,7 @@ fn manifest(dir: &Path, id: SnapshotId) -> PathBuf {
     dir.join("manifests").join(format!("{id}.manifest"))
 }
 
-/// Collects a service by the narrowest rule, and what no snapshot lists.
+/// Collects unlisted packs, and then a service with the strictest retention.
 fn collect(store: &Store, name: &str) {
     store.remove_unlisted(false).unwrap();
     let options = RebaseOptions { retention: Retention::NOTHING, ..RebaseOptions::default() };
@@ -32,7 +32,7 @@ fn collect(store: &Store, name: &str) {
     prepared.commit(std::time::Duration::ZERO).unwrap();
 }
 
-/// A collection of another service took the packs of the base, which nothing listed any more.
+/// Regression test: collecting another service removed the base's packs, which nothing listed any more.
 #[test]
 fn a_base_that_is_lost_with_the_journal_keeps_its_packs_until_it_is_put_back() {
     for is_damaged in [false, true] {
@@ -56,7 +56,7 @@ fn a_base_that_is_lost_with_the_journal_keeps_its_packs_until_it_is_put_back() {
             assert!(store.opened().bad.iter().any(|bad| bad.path == base), "{:?}", store.opened());
             assert!(store.remove_unlisted(false).unwrap().uncertain);
             if !is_damaged {
-                // It is known whose it was.
+                // The lost base's service is known from its delta.
                 collect(&store, "web");
             }
             assert!(try_restore(&store, ids[1]).is_err());
@@ -71,9 +71,9 @@ fn a_base_that_is_lost_with_the_journal_keeps_its_packs_until_it_is_put_back() {
     }
 }
 
-/// There was no such snapshot, it was said, and verifying a delta blamed that one's good manifest.
+/// Regression test: the base was reported as not found, and verifying a delta blamed the delta's intact manifest.
 #[test]
-fn a_lost_base_is_damage_to_its_manifest_for_itself_and_its_deltas() {
+fn a_lost_base_is_reported_as_damage_for_itself_and_its_deltas() {
     for (is_damaged, is_journal_lost) in [(false, false), (false, true), (true, false), (true, true)] {
         let dir = tempfile::tempdir().unwrap();
         let store = create(dir.path());
@@ -108,7 +108,7 @@ fn a_lost_base_is_damage_to_its_manifest_for_itself_and_its_deltas() {
     }
 }
 
-/// Takes a manifest out of a store, to be put back later.
+/// Removes a manifest, and returns a function that restores it.
 fn take(dir: &Path, id: SnapshotId) -> impl FnOnce() + use<> {
     let path = manifest(dir, id);
     let good = fs::read(&path).unwrap();
@@ -120,7 +120,7 @@ fn packs_on_disk(dir: &Path) -> usize {
     files(&dir.join("packs")).len()
 }
 
-/// Whatever was run next, `log` even, took the store for a new one, and all its packs for leftovers.
+/// Regression test: the next command, even `log`, treated the store as new and removed all its packs as leftovers.
 #[test]
 fn packs_without_journal_and_manifests_stay_until_these_are_put_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -145,9 +145,9 @@ fn packs_without_journal_and_manifests_stay_until_these_are_put_back() {
     verify_good(&store);
 }
 
-/// When the one that was known to be missing was back, nothing was, and what only the other one listed went.
+/// Regression test: once the manifest known to be missing was back, the packs of the other one were removed.
 #[test]
-fn of_several_manifests_lost_with_the_journal_each_finds_its_packs_when_it_is_put_back() {
+fn several_manifests_lost_with_the_journal_all_keep_their_packs() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mail = [1, 2].map(|number| push(&store, "mail", &state(number)).snapshot);
@@ -169,7 +169,7 @@ fn of_several_manifests_lost_with_the_journal_each_finds_its_packs_when_it_is_pu
     verify_good(&store);
 }
 
-/// It was taken for what an import had left that was cut short, and removed: the one before it was the newest then.
+/// Regression test: the delta was removed as the leftover of an interrupted import, making its parent the newest.
 #[test]
 fn a_delta_that_is_put_back_before_its_base_waits_for_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -192,7 +192,7 @@ fn a_delta_that_is_put_back_before_its_base_waits_for_it() {
     verify_good(&store);
 }
 
-/// The next push took its number, and it was removed as one whose push had failed when it was put back.
+/// Regression test: the next push reused its sequence number, so the restored manifest was removed as a failed push.
 #[test]
 fn a_damaged_manifest_that_is_put_back_after_the_next_push_counts_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -213,13 +213,14 @@ fn a_damaged_manifest_that_is_put_back_after_the_next_push_counts_again() {
     for (id, number) in ids.into_iter().chain([next]).zip(1..) {
         assert_eq!(restore(&store, id), state(number));
     }
-    assert_eq!(store.resolve("mail@latest").unwrap(), next, "what was pushed last is the newest");
+    assert_eq!(store.resolve("mail@latest").unwrap(), next, "the last push must be the newest");
     verify_good(&store);
 }
 
-/// What a process had not read when it began was looked for at each commit of another one, which failed each time.
+/// Regression test: a process tried to read the lost manifest after every commit of another one, and failed each
+/// time.
 #[test]
-fn a_lost_manifest_holds_up_nobody_who_has_opened_the_store_without_it() {
+fn a_lost_manifest_does_not_block_processes_that_opened_without_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let ids = [1, 2].map(|number| push(&store, "mail", &state(number)).snapshot);
@@ -236,12 +237,12 @@ fn a_lost_manifest_holds_up_nobody_who_has_opened_the_store_without_it() {
     }
     fs::write(&path, good).unwrap();
     push(&one, "web", &state(7));
-    assert_eq!(restore(&other, ids[1]), state(2), "it has come back");
+    assert_eq!(restore(&other, ids[1]), state(2), "the restored manifest must be visible");
 }
 
-/// A call failed while the database was made anew, and the next one that was made listed everything as dropped.
+/// Regression test: after a call failed during a journal rebuild, the next journal listed everything as dropped.
 #[test]
-fn a_disk_that_fails_while_the_database_is_made_anew_costs_nothing() {
+fn a_disk_failure_during_a_journal_rebuild_loses_nothing() {
     for error in [EIO, ENOSPC] {
         let mut calls = 1;
         loop {
@@ -270,9 +271,9 @@ fn a_disk_that_fails_while_the_database_is_made_anew_costs_nothing() {
     }
 }
 
-/// Nobody can say that what is lost stays lost but who has lost it.
+/// Only the user can declare that a lost manifest will not come back.
 #[test]
-fn what_is_lost_for_good_is_let_go_of_on_purpose() {
+fn lost_snapshots_are_dropped_only_on_request() {
     for is_damaged in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let store = create(dir.path());
@@ -289,20 +290,24 @@ fn what_is_lost_for_good_is_let_go_of_on_purpose() {
         }
         let store = open(dir.path());
         assert_eq!(store.resolve("mail@latest").unwrap_err().kind(), ErrorKind::Corrupt);
-        assert_eq!(restore(&store, store.resolve("web@latest").unwrap()), state(1), "it is not web's");
+        assert_eq!(
+            restore(&store, store.resolve("web@latest").unwrap()),
+            state(1),
+            "the lost manifest does not belong to web"
+        );
         assert_eq!(store.forget_lost(true).unwrap(), ids.into());
         assert_eq!(store.forget_lost(false).unwrap(), ids.into());
         drop(store);
         let store = open(dir.path());
         assert_eq!(store.opened().bad, []);
-        // Without the journal nobody knows what else is lost: so packs go when they are collected, and not before.
+        // Without the journal, other losses are unknown, so packs are removed only by an explicit collection.
         store.remove_unlisted(false).unwrap();
         assert_eq!(packs_on_disk(dir.path()), 1);
         push(&store, "mail", &state(3));
         assert_eq!(store.snapshots(Some(&service("mail"))).unwrap().len(), 1);
         verify_good(&store);
         drop(store);
-        // Once it is forgotten, it is known no more than any other file.
+        // Once forgotten, the manifest is treated like any other unknown file.
         fs::write(&base, &good).unwrap();
         drop(open(dir.path()));
     }
@@ -314,7 +319,7 @@ fn what_is_lost_for_good_is_let_go_of_on_purpose() {
     fs::remove_file(manifest(dir.path(), id)).unwrap();
     let store = open(dir.path());
     fs::write(manifest(dir.path(), id), good).unwrap();
-    assert!(store.forget_lost(false).unwrap().is_empty(), "it is back");
+    assert!(store.forget_lost(false).unwrap().is_empty(), "the manifest has been restored");
     drop(store);
     assert_eq!(restore(&open(dir.path()), id), state(1));
 }

@@ -1,4 +1,4 @@
-//! What is pushed, pinned or listed lasts, whatever is collected and read in between.
+//! Pushed, pinned and listed data survives any collections and reads in between.
 
 use std::path::Path;
 
@@ -12,8 +12,8 @@ fn reopen(dir: &Path) -> Store {
     Store::open(dir, StoreOptions::default()).unwrap()
 }
 
-/// Three states: the second changes a few bytes of the first chunk and fills all others, the third changes the first
-/// chunk altogether. So the second's pack is alive but for one chunk, which refers to one that nobody has any more.
+/// Three states. The second changes a few bytes of the first chunk and fills all others, and the third replaces the
+/// first chunk. The second's pack is then live except for one chunk, whose reference no snapshot needs.
 fn states() -> [Regions; 3] {
     let mut ram = vec![0; 40 * CHUNK_BYTES];
     ram[..CHUNK_BYTES].copy_from_slice(&noise(1, CHUNK_BYTES));
@@ -25,9 +25,10 @@ fn states() -> [Regions; 3] {
     [first, second, regions(&[("ram", ram)])]
 }
 
-/// The pack stayed with the new base, and a later push took its dead chunk for stored: exit 0, and unreadable.
+/// Regression test: the new base kept the pack, and a later push reused its dead chunk. The push succeeded but was
+/// unreadable.
 #[test]
-fn a_chunk_whose_reference_went_is_not_taken_for_stored() {
+fn a_chunk_whose_reference_was_dropped_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let [first, second, third] = states();
@@ -41,9 +42,9 @@ fn a_chunk_whose_reference_went_is_not_taken_for_stored() {
     verify_good(&store);
 }
 
-/// The same chunk was looked for in the kept pack by a snapshot that a pin or a retention had kept.
+/// Regression test: a pinned or retained snapshot relied on the same dead chunk in the kept pack.
 #[test]
-fn what_a_rebase_keeps_does_not_count_on_a_chunk_whose_reference_went() {
+fn kept_snapshots_do_not_rely_on_a_chunk_whose_reference_was_dropped() {
     for is_pinned in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let store = create(dir.path());
@@ -66,7 +67,7 @@ fn what_a_rebase_keeps_does_not_count_on_a_chunk_whose_reference_went() {
     }
 }
 
-/// A pack of the wrong size counted as not here, and whoever had read something took it for one that was dropped.
+/// Regression test: a pack of the wrong size counted as absent, and the last reader removed it as if it were dropped.
 #[test]
 fn reading_removes_no_pack_that_a_snapshot_lists() {
     let dir = tempfile::tempdir().unwrap();
@@ -81,14 +82,14 @@ fn reading_removes_no_pack_that_a_snapshot_lists() {
     assert!(try_restore(&store, report.snapshot).is_err());
     drop(store);
     let name = pack.file_name().unwrap();
-    assert!(pack.exists() || dir.path().join("aside").join(name).exists(), "it is still there");
+    assert!(pack.exists() || dir.path().join("aside").join(name).exists(), "the pack must still exist");
     std::fs::write(&pack, whole).unwrap();
     assert_eq!(restore(&reopen(dir.path()), report.snapshot), content);
 }
 
-/// A flipped bit in its file made a pin that of a snapshot that is not here, and the pinned one went.
+/// Regression test: a flipped bit redirected a pin to an absent snapshot, and the pinned one was dropped.
 #[test]
-fn a_pin_with_a_flipped_bit_stops_what_it_may_forbid() {
+fn a_pin_with_a_flipped_bit_blocks_rebases() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let first = push(&store, "mail", &regions(&[("ram", noise(1, 5_000))]));
@@ -102,15 +103,15 @@ fn a_pin_with_a_flipped_bit_stops_what_it_may_forbid() {
         std::fs::write(&path, bad).unwrap();
         assert!(store.rebase(&service("mail"), None).is_err(), "byte {byte}");
     }
-    assert_eq!(store.verify(&NoProgress).unwrap().bad.len(), 1, "it is named");
+    assert_eq!(store.verify(&NoProgress).unwrap().bad.len(), 1, "verification must report the pin");
     std::fs::write(&path, good).unwrap();
     store.rebase(&service("mail"), None).unwrap();
     assert!(store.pins().unwrap()[0].snapshot.is_some());
 }
 
-/// What was pushed after damage had a number that was taken: the damaged one stayed the newest.
+/// Regression test: a push after damage reused a sequence number, so the damaged snapshot stayed the newest.
 #[test]
-fn what_is_pushed_after_damage_is_the_newest() {
+fn a_push_after_damage_is_the_newest() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     push(&store, "mail", &regions(&[("ram", noise(1, 5_000))]));
@@ -122,16 +123,17 @@ fn what_is_pushed_after_damage_is_the_newest() {
     assert_eq!(pushed.seq, lost.seq + 1);
     assert_eq!(store.resolve("mail@latest").unwrap(), pushed.snapshot);
     assert_eq!(restore(&store, pushed.snapshot), content);
-    // A rebase lets go of what is damaged, and what was set aside of it.
+    // A rebase drops the damaged snapshot and its quarantined pack.
     assert!(store.verify(&NoProgress).is_ok_and(|report| !report.is_good()));
     let base = store.rebase(&service("mail"), None).unwrap().base;
     assert_eq!(restore(&store, base), content);
     verify_good(&store);
 }
 
-/// A restore met damage, and the next push referred to what could not be read: exit 0, and nothing to restore.
+/// Regression test: after a restore found damage, the next push referred to the unreadable data. It succeeded but
+/// could not be restored.
 #[test]
-fn what_a_restore_finds_damaged_is_not_relied_on() {
+fn damage_found_by_a_restore_is_not_relied_on() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let content = regions(&[("ram", noise(1, 3 * CHUNK_BYTES))]);

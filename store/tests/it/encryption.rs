@@ -1,4 +1,4 @@
-//! What is on disk says nothing to who lacks the key, who can keep, check and hand it on all the same.
+//! The files reveal nothing without the key, yet a node without it can store, verify and forward them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use crate::common::*;
 use crate::replication::{copy_pack, replicate};
 
 const CHUNK: usize = sustain_proto::limits::CHUNK_BYTES;
-/// Bytes of a base's block.
+/// The plaintext size of a base's block.
 const BLOCK: usize = sustain_store::limits::BASE_BLOCK_CHUNKS * CHUNK;
 const TRAILER: usize = 36;
 
@@ -34,7 +34,7 @@ fn bytes_of(store: &Store, id: PackId) -> Vec<u8> {
     bytes
 }
 
-/// Two snapshots with text that compression leaves as it is here and there, noise, and pages that stay.
+/// Two snapshots with text that compression partly preserves, random data, and unchanged pages.
 fn states() -> Vec<Regions> {
     let mut ram = noise(1, 20 * CHUNK);
     let mut text = b"the quick brown fox jumps over the lazy dog; ".repeat(3_000);
@@ -78,7 +78,7 @@ fn no_plain_byte_and_no_chunk_id_is_in_any_file() {
 }
 
 #[test]
-fn a_node_without_the_key_stores_checks_serves_and_mends_what_it_can_not_read() {
+fn a_node_without_the_key_stores_verifies_serves_and_repairs_packs() {
     let (a, b, c) =
         (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, holder, to) = (open(&a), keyless(&b), open(&c));
@@ -122,18 +122,18 @@ fn a_node_without_the_key_stores_checks_serves_and_mends_what_it_can_not_read() 
     assert!(holder.verify(&NoProgress).unwrap().is_good());
     replicate(&holder, &to, base);
     assert_eq!(restore(&to, base), states[1]);
-    // The key is brought in later.
+    // The key is supplied later.
     drop(holder);
     assert_eq!(restore(&open(&b), base), states[1]);
 }
 
 #[test]
-fn the_same_content_is_sealed_alike_everywhere_and_nothing_is_alike_under_another_key() {
+fn encryption_is_deterministic_per_key_and_unrelated_across_keys() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let secrets = [[3; 32], [3; 32], [4; 32]];
     let stores: Vec<Store> =
         dirs.iter().zip(secrets).map(|(dir, key)| open_with(dir.path(), KeySource::Given(key))).collect();
-    // One chunk, so that no thread is before another.
+    // Use a single chunk, so that thread scheduling cannot affect the pack.
     let state = regions(&[("ram", noise(1, CHUNK))]);
     let reports: Vec<_> = stores.iter().map(|store| push(store, "mail", &state)).collect();
     assert_eq!(reports[0].packs, reports[1].packs);
@@ -149,11 +149,11 @@ fn the_same_content_is_sealed_alike_everywhere_and_nothing_is_alike_under_anothe
     assert_ne!(manifests[0].content, manifests[1].content);
     assert_ne!(manifests[0].indexes, manifests[1].indexes);
     assert_ne!(manifests[0].key, manifests[1].key);
-    // Another service has another key.
+    // Each service has its own key.
     assert_ne!(push(&stores[0], "web", &state).packs, reports[0].packs);
 }
 
-/// Gives a store a pack of these bytes in place of another, and the snapshot with a manifest that lists it.
+/// Imports a snapshot with one of its packs replaced by these bytes, and a manifest that lists the replacement.
 fn import_forged(
     from: &Store,
     to: &Store,
@@ -178,7 +178,7 @@ fn import_forged(
     Ok(id)
 }
 
-/// Who has no key can't forge, but exchange: every hash is then right.
+/// An attacker without the key cannot forge blocks, but can swap them and recompute every hash.
 #[test]
 fn blocks_and_directories_that_were_exchanged_are_found() {
     let (a, b, c) =
@@ -188,7 +188,7 @@ fn blocks_and_directories_that_were_exchanged_are_found() {
     let id = push(&from, "mail", &whole).snapshot;
     let pack = from.packs_needed(id).unwrap()[0];
     let good = bytes_of(&from, pack.id);
-    // Noise stays as it is, and each block has a tag.
+    // Random data is stored uncompressed, and each block has a tag.
     let block = |number: usize| 8 + number * (BLOCK + 16)..8 + (number + 1) * (BLOCK + 16);
     let mut swapped = good.clone();
     swapped[block(1)].copy_from_slice(&good[block(2)]);
@@ -197,13 +197,13 @@ fn blocks_and_directories_that_were_exchanged_are_found() {
     let refused = try_restore(&to, forged).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Corrupt, "{refused:?}");
     let report = to.verify(&NoProgress).unwrap();
-    assert!(report.bad.iter().any(|bad| bad.reason.contains("seal is broken")), "{report:?}");
-    // Nobody can tell without the key.
+    assert!(report.bad.iter().any(|bad| bad.reason.contains("authentication failed")), "{report:?}");
+    // Without the key, the swap is undetectable.
     let forged = import_forged(&from, &holder, id, pack, &swapped).unwrap();
     assert!(holder.verify(&NoProgress).unwrap().is_good());
     assert_eq!(try_restore(&holder, forged).unwrap_err().kind(), ErrorKind::Key);
 
-    // Another pack of as many blocks of the same lengths: its directory fits this one's file.
+    // The directory of another pack with blocks of the same lengths fits this pack's file.
     let other = push(&from, "web", &regions(&[("ram", noise(2, 3 * BLOCK))])).snapshot;
     let other_pack = from.packs_needed(other).unwrap()[0];
     assert_eq!(other_pack.bytes, pack.bytes);
@@ -212,7 +212,7 @@ fn blocks_and_directories_that_were_exchanged_are_found() {
     let mixed = [&good[..directory_at], &ends[directory_at..]].concat();
     let refused = import_forged(&from, &to, other, other_pack, &mixed).unwrap_err();
     assert!(matches!(refused, ImportError::Fault(Fault::Damaged { .. })), "{refused:?}");
-    // Moved in its own pack: the directory is sealed for where it is.
+    // The directory's offset is authenticated, so it cannot be moved within its own pack.
     let mut moved = good[..directory_at].to_vec();
     moved.extend_from_slice(&[0; 16]);
     moved.extend_from_slice(&good[directory_at..]);
@@ -224,7 +224,7 @@ fn blocks_and_directories_that_were_exchanged_are_found() {
     assert!(matches!(refused, ImportError::PackDamaged { .. }), "{refused:?}");
 }
 
-/// With the pack's hash and name set right, as who has the file can do.
+/// The pack's hash and name are recomputed, as anyone with the file can do.
 #[test]
 fn a_flipped_bit_anywhere_in_a_renamed_pack_is_found() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -247,7 +247,7 @@ fn a_flipped_bit_anywhere_in_a_renamed_pack_is_found() {
 }
 
 #[test]
-fn nothing_that_is_printed_for_debugging_shows_a_secret() {
+fn debug_output_shows_no_secret() {
     let dir = tempfile::tempdir().unwrap();
     let secret: [u8; 32] = std::array::from_fn(|at| 0xa1 ^ (at as u8 * 7));
     let options = StoreOptions { key: KeySource::Given(secret), create: true, ..StoreOptions::default() };
@@ -261,7 +261,7 @@ fn nothing_that_is_printed_for_debugging_shows_a_secret() {
     for shown in [&hex[..8], &hex[56..], &format!("{:?}", &secret[..4])[1..12]] {
         assert!(!printed.contains(shown), "{shown}: {printed}");
     }
-    // It is in none of the files either: the cluster keeps it.
+    // No file contains the secret either, because the cluster manages it.
     for path in files(dir.path()) {
         let bytes = fs::read(&path).unwrap();
         assert!(!contains(&bytes, &secret[..8]) && !contains(&bytes, &hex.as_bytes()[..16]), "{path:?}");

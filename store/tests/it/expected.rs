@@ -1,4 +1,4 @@
-//! What a node counts on while its snapshots come, and what it lets go of and discards.
+//! Expected snapshots and packs during replication, pruning, and discarding received data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,11 +24,11 @@ fn bytes_of(store: &Store, pack: PackId) -> Vec<u8> {
     bytes
 }
 
-/// With as many packs of which no snapshot was whole yet, the oldest ones were dropped and had to come again: of
-/// several large services that came at once none ever became whole.
+/// Regression test: with this many packs waiting for their snapshots, the oldest were evicted and fetched again. When
+/// several large services arrived at once, none ever completed.
 #[test]
-fn packs_that_are_counted_on_are_not_dropped_for_being_too_many() {
-    // Without real syncs it takes a moment.
+fn expected_packs_are_not_evicted() {
+    // The simulated disk avoids real syncs, which keeps this fast.
     let [from, to] = [(); 2].map(|()| world::open(&Simulated::default()).unwrap());
     let content = regions(&[("ram", noise(1, 2_000))]);
     let id = push(&from, "mail", &content).snapshot;
@@ -37,7 +37,7 @@ fn packs_that_are_counted_on_are_not_dropped_for_being_too_many() {
     to.expect(&service("mail"), BTreeSet::new(), needed.clone());
     let mut receivers = Vec::new();
     for number in 0..limits::RECEIVED_PACKS_MAX as u64 + 10 {
-        // Another pack with the same directory.
+        // A different pack with the same directory.
         let mut bytes = bytes_of(&from, *needed.first().unwrap());
         bytes[600..608].copy_from_slice(&number.to_le_bytes());
         let (pack, list) = listed(PackId::of(&bytes), &bytes);
@@ -56,7 +56,7 @@ fn packs_that_are_counted_on_are_not_dropped_for_being_too_many() {
 }
 
 #[test]
-fn snapshots_that_are_counted_on_are_not_retired_and_packs_that_are_stay() {
+fn retiring_keeps_expected_snapshots_and_packs() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (open(&a), open(&b));
     let mut content = regions(&[("ram", noise(1, 200_000))]);
@@ -74,7 +74,7 @@ fn snapshots_that_are_counted_on_are_not_retired_and_packs_that_are_stay() {
     let kept = packs(&to, newest);
     to.expect(&service("mail"), BTreeSet::new(), kept.clone());
     assert_eq!(to.retire_superseded(base).unwrap().dropped.len(), 2);
-    assert!(kept.iter().all(|pack| to.has_pack(pack)), "something is still to come that lists them");
+    assert!(kept.iter().all(|pack| to.has_pack(pack)), "expected packs must be kept");
     to.discard_received(&kept).unwrap();
     let listed = packs(&to, base);
     assert!(kept.iter().all(|pack| to.has_pack(pack) == listed.contains(pack)));
@@ -82,7 +82,7 @@ fn snapshots_that_are_counted_on_are_not_retired_and_packs_that_are_stay() {
 }
 
 #[test]
-fn what_others_have_is_let_go_and_what_they_may_not_have_stays() {
+fn only_snapshots_that_other_nodes_hold_are_pruned() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir);
     let own = NodeId::from_bytes([7; 32]);
@@ -92,15 +92,15 @@ fn what_others_have_is_let_go_and_what_they_may_not_have_stays() {
     let delta = push(&store, "mail", &content).snapshot;
     let both: BTreeSet<SnapshotId> = [base, delta].into();
     let gone = |node| store.let_go(&service("mail"), &both, node).unwrap().dropped;
-    assert_eq!(gone(own), BTreeSet::new(), "nobody else was said to have them");
+    assert_eq!(gone(own), BTreeSet::new(), "the snapshots are not durable");
     store.mark_durable(base, 1).unwrap();
     assert_eq!(gone(own), BTreeSet::new(), "the base is needed");
-    store.pin(delta, &crate::keeping::pin_name("mine")).unwrap();
+    store.pin(delta, &crate::retention::pin_name("mine")).unwrap();
     store.mark_durable(delta, 1).unwrap();
     assert_eq!(gone(own), BTreeSet::new(), "it is pinned");
     let other = store.let_go(&service("mail"), &both, NodeId::from_bytes([8; 32])).unwrap();
     assert_eq!(other.dropped, BTreeSet::new());
-    store.unpin(&crate::keeping::pin_name("mine")).unwrap();
+    store.unpin(&crate::retention::pin_name("mine")).unwrap();
     let pushing = begin(&store, "mail").unwrap();
     let busy = store.let_go(&service("mail"), &both, own);
     assert!(matches!(busy, Err(RebaseError::Busy { .. })));
@@ -113,7 +113,7 @@ fn what_others_have_is_let_go_and_what_they_may_not_have_stays() {
 }
 
 #[test]
-fn what_is_coming_can_be_read_and_discarded() {
+fn a_partly_received_pack_can_be_read_and_discarded() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (open(&a), open(&b));
     let id = push(&from, "mail", &regions(&[("ram", noise(1, 400_000))])).snapshot;
@@ -125,7 +125,7 @@ fn what_is_coming_can_be_read_and_discarded() {
     let mut buffer = vec![0; 65_536];
     assert!(receiver.read_at(65_536, &mut buffer).unwrap());
     assert!(buffer == bytes[65_536..2 * 65_536]);
-    assert!(!receiver.read_at(65_535, &mut buffer).unwrap(), "the group before has not come");
+    assert!(!receiver.read_at(65_535, &mut buffer).unwrap(), "the previous group has not been received");
     assert!(!receiver.read_at(u64::MAX, &mut buffer).unwrap());
     receiver.discard();
     assert!(files(&b.path().join("incoming")).is_empty());
@@ -142,13 +142,14 @@ fn one_fragment_is_discarded_and_others_of_its_pack_stay() {
     let (from, to) = (create(a.path()), create(b.path()));
     let report = push(&from, "mail", &regions(&[("ram", noise(1, 400_000))]));
     let cut_as = Cut { needed: 2, total: 4, extent_bytes: 128 << 10 };
-    let whole = cut(&from, "mail", report.packs[0].id, cut_as);
+    let encoded = cut(&from, "mail", report.packs[0].id, cut_as);
     let fragments = to.fragments().unwrap();
-    let put = |index: u8| fragments.put(&whole.sheet, index, &whole.fragments[usize::from(index)]).unwrap();
+    let put =
+        |index: u8| fragments.put(&encoded.sheet, index, &encoded.fragments[usize::from(index)]).unwrap();
     fragments.sync(&[put(0), put(2)]).unwrap();
-    // One that is not synced yet, too.
+    // Include a fragment that is not synced yet.
     let third = put(3);
-    let going = [(whole.pack.id, 2), (whole.pack.id, 3), (whole.pack.id, 1)].into();
+    let going = [(encoded.pack.id, 2), (encoded.pack.id, 3), (encoded.pack.id, 1)].into();
     assert_eq!(fragments.discard(&service("mail"), &going).unwrap().fragments, 2);
     assert!(fragments.sync(&[third]).is_err());
     let left = |to: &Store| {

@@ -1,7 +1,8 @@
-//! The stored formats: the examples of docs/format.md are what is written, and a store of version 1 stays readable.
+//! The stored formats: the examples in docs/reference/format.md match what is written, and a version 1 store stays
+//! readable.
 //!
-//! `SUSTAIN_WRITE_FIXTURE=1` (`make fixture`) writes the examples anew. The store of version 1 is frozen: it is written
-//! if it is missing, and never changed.
+//! `SUSTAIN_WRITE_FIXTURE=1` (`make fixture`) regenerates the examples. The version 1 store is frozen: it is written
+//! only if it is missing.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -34,7 +35,7 @@ fn push_at(store: &Store, name: &str, content: &Regions, time_ms: u64) -> sustai
     push.commit().unwrap()
 }
 
-/// Bytes with what they are, sixteen a line.
+/// Appends a labelled hex dump with sixteen bytes per line.
 fn dump(text: &mut String, what: &str, bytes: &[u8]) {
     for (number, line) in bytes.chunks(16).enumerate() {
         let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -47,11 +48,11 @@ fn trimmed(text: &str) -> String {
     text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
 }
 
-/// Bytes of the example's manifest before the last number.
+/// The size of the example manifest before its last number.
 const MANIFEST_BYTES_BEFORE: usize =
     6 + 5 + 8 + 1 + 32 + 1 + 1 + 1 + 6 + 3 + 1 + 6 + 1 + 32 + 32 + 1 + 1 + 32;
 
-/// The parts of a manifest, which are its bytes put together.
+/// An annotated dump of all bytes of a manifest.
 fn manifest_example(encoded: &[u8], manifest: &Manifest) -> String {
     let mut text = String::new();
     let mut rest = encoded;
@@ -98,18 +99,18 @@ fn pack_example(pack: &[u8]) -> String {
     dump(&mut text, "nonce of the directory", &trailer[16..28]);
     dump(&mut text, "check", &trailer[28..32]);
     dump(&mut text, "`KCPS`", &trailer[32..]);
-    let (directory, blocks) = fuzzing::opened(pack).expect("the pack is read");
+    let (directory, blocks) = fuzzing::opened(pack).expect("the pack must be readable");
     text.push('\n');
     dump(&mut text, "the directory, opened", &directory[4..]);
     for block in blocks {
         text.push('\n');
-        // Behind what fuzzing puts before it.
+        // Skip the header that the fuzzing input adds.
         dump(&mut text, "a block, opened", &block[10..]);
     }
     text
 }
 
-/// What the example's pack is cut into, and the segment that has its last fragment.
+/// An annotated dump of a segment that holds the last fragment of the example pack.
 fn segment_example(store: &Store, pack: PackId) -> String {
     let cut = Cut { needed: 2, total: 3, extent_bytes: 4_096 };
     let mut fragment = Vec::new();
@@ -160,14 +161,15 @@ fn segment_example(store: &Store, pack: PackId) -> String {
 
 fn place_of(document: &str, name: &str) -> std::ops::Range<usize> {
     let begin = format!("<!-- example: {name} -->\n```\n");
-    let start = document.find(&begin).expect("the document has the example's place") + begin.len();
-    let end = start + document[start..].find("```\n<!-- end -->").expect("the example ends");
+    let start = document.find(&begin).expect("the document must have a marker for the example") + begin.len();
+    let end =
+        start + document[start..].find("```\n<!-- end -->").expect("the example must have an end marker");
     start..end
 }
 
-/// A document that nobody compares with the code is soon about another format.
+/// Keeps the document from drifting away from the code.
 #[test]
-fn the_examples_of_the_document_are_what_is_written() {
+fn the_documented_examples_match_the_written_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let store = given(dir.path());
     let content = regions(&[("ram", b"hello".to_vec())]);
@@ -176,7 +178,7 @@ fn the_examples_of_the_document_are_what_is_written() {
     let reader = store.read_pack(report.packs[0].id).unwrap();
     let mut pack = vec![0; reader.len() as usize];
     reader.read_at(0, &mut pack).unwrap();
-    let path = root().join("docs/format.md");
+    let path = root().join("docs/reference/format.md");
     let mut document = fs::read_to_string(&path).unwrap();
     let secret = format!("The secret is made of 32 bytes of {}, as that of `mail`.\n", fuzzing::SECRET[0]);
     for (name, example) in [
@@ -200,14 +202,14 @@ fn the_examples_of_the_document_are_what_is_written() {
     }
 }
 
-/// The states of the store of version 1, oldest first.
+/// The states in the version 1 store, oldest first.
 fn states() -> Vec<Regions> {
     let mut content = regions(&[("device", b"registers".to_vec()), ("ram", vec![0; 5 * 65_536 + 17])]);
     for (at, byte) in content.get_mut("ram").unwrap().iter_mut().enumerate().take(200_000) {
         *byte = (at / 4_096 * 31) as u8;
     }
     let mut states = vec![content.clone()];
-    // A changed page, a page of noise, one that was there before, a chunk that is zero now, a region that grows.
+    // Cover a changed page, a random page, a repeated page, a chunk that becomes zero, and a region that grows.
     content.get_mut("ram").unwrap()[70_000..70_010].fill(0xee);
     states.push(content.clone());
     content.get_mut("ram").unwrap()[4_096..8_192].copy_from_slice(&noise(3, 4_096));
@@ -226,7 +228,7 @@ fn build(dir: &Path) {
     }
     store.pin(store.resolve("mail@-2").unwrap(), &PinName::new("kept").unwrap()).unwrap();
     drop(store);
-    // No part of the format: it is made anew.
+    // The journal is not part of the frozen format; it is rebuilt.
     fs::remove_file(dir.join("journal")).unwrap();
 }
 
@@ -238,8 +240,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What is stored once is to be read for ever. If this fails, a new version of a format is called for, and a reader of
-/// this one beside it.
+/// Stored data must remain readable forever. If this fails, the change needs a new format version and a reader for
+/// version 1.
 #[test]
 fn a_store_of_version_1_is_read() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store-v1");
@@ -261,14 +263,14 @@ fn a_store_of_version_1_is_read() {
     let pins = store.pins().unwrap();
     assert_eq!((pins.len(), pins[0].snapshot), (1, Some(listed[1].id)));
     verify_good(&store);
-    // It is a store like any other.
+    // The store also accepts new pushes and rebases.
     let last = states.last().unwrap();
     let mut next = last.clone();
     next.get_mut("ram").unwrap()[3] ^= 1;
     let pushed = push_at(&store, "mail", &next, 1_767_225_600_009);
     assert_eq!(restore(&store, pushed.snapshot), next);
     let base = store.rebase(&service("mail"), None).unwrap().base;
-    let kept = store.pins().unwrap()[0].snapshot.expect("what is pinned stays");
+    let kept = store.pins().unwrap()[0].snapshot.expect("the pinned snapshot must be kept");
     assert_eq!(&restore(&store, kept), &states[1]);
     assert_eq!(restore(&store, base), next);
 }

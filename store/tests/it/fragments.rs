@@ -1,4 +1,4 @@
-//! Fragments: cut from packs, kept, received in any order, built into packs and into other fragments.
+//! Fragments: encoding, storing, receiving in any order, and building packs and other fragments.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,15 +12,15 @@ use crate::common::*;
 pub(crate) const CUT: Cut = Cut { needed: 3, total: 7, extent_bytes: 32 << 10 };
 pub(crate) const GROUP: usize = 64 << 10;
 
-/// A pack with its sheet and all its fragments.
-pub(crate) struct Whole {
+/// A pack with its fragment manifest and all its fragments.
+pub(crate) struct EncodedPack {
     pub(crate) pack: PackRef,
     pub(crate) bytes: Vec<u8>,
     pub(crate) sheet: StoredSheet,
     pub(crate) fragments: Vec<Vec<u8>>,
 }
 
-pub(crate) fn cut(store: &Store, name: &str, pack: PackId, cut: Cut) -> Whole {
+pub(crate) fn cut(store: &Store, name: &str, pack: PackId, cut: Cut) -> EncodedPack {
     let mut fragments = vec![Vec::new(); usize::from(cut.total)];
     let all: Vec<u8> = (0..cut.total).collect();
     let mut sink = |index: u8, bytes: &[u8]| {
@@ -31,7 +31,7 @@ pub(crate) fn cut(store: &Store, name: &str, pack: PackId, cut: Cut) -> Whole {
     let reader = store.read_pack(pack).unwrap();
     let mut bytes = vec![0; reader.len() as usize];
     reader.read_at(0, &mut bytes).unwrap();
-    Whole { pack: sheet.pack, bytes, sheet: StoredSheet::unsigned(sheet).unwrap(), fragments }
+    EncodedPack { pack: sheet.pack, bytes, sheet: StoredSheet::unsigned(sheet).unwrap(), fragments }
 }
 
 pub(crate) fn list(bytes: &[u8]) -> GroupList {
@@ -51,34 +51,34 @@ pub(crate) fn read(fragments: &Fragments, id: &FragmentId) -> Result<Vec<u8>, Fr
     Ok(bytes)
 }
 
-/// A store with a pack of some groups, and what it is cut into.
-pub(crate) fn source(dir: &Path, bytes: usize) -> (Store, SnapshotId, Whole) {
+/// Creates a store with one pack of several groups, and encodes that pack.
+pub(crate) fn source(dir: &Path, bytes: usize) -> (Store, SnapshotId, EncodedPack) {
     let store = create(dir);
     let report = push(&store, "mail", &regions(&[("ram", noise(1, bytes))]));
-    let whole = cut(&store, "mail", report.packs[0].id, CUT);
-    (store, report.snapshot, whole)
+    let encoded = cut(&store, "mail", report.packs[0].id, CUT);
+    (store, report.snapshot, encoded)
 }
 
 #[test]
-fn a_pack_is_cut_built_again_and_imported() {
+fn a_pack_is_encoded_rebuilt_and_imported() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (from, snapshot, whole) = source(a.path(), 900_000);
-    assert_eq!(whole.fragments.iter().map(Vec::len).collect::<BTreeSet<_>>().len(), 1);
-    for (id, bytes) in whole.sheet.sheet.fragments.iter().zip(&whole.fragments) {
+    let (from, snapshot, encoded) = source(a.path(), 900_000);
+    assert_eq!(encoded.fragments.iter().map(Vec::len).collect::<BTreeSet<_>>().len(), 1);
+    for (id, bytes) in encoded.sheet.sheet.fragments.iter().zip(&encoded.fragments) {
         assert_eq!(*id, FragmentId::of(bytes));
-        assert_eq!(bytes.len() as u64, CUT.fragment_bytes(whole.pack.bytes));
+        assert_eq!(bytes.len() as u64, CUT.fragment_bytes(encoded.pack.bytes));
     }
     let to = create(b.path());
     let fragments = to.fragments().unwrap();
-    let held = fragments.put(&whole.sheet, 5, &whole.fragments[5]).unwrap();
+    let held = fragments.put(&encoded.sheet, 5, &encoded.fragments[5]).unwrap();
     fragments.sync(&[held]).unwrap();
-    // One fragment is held, two come in any order.
-    let builder = fragments.build_pack(&whole.sheet.sheet).unwrap();
+    // One fragment is held, and two arrive in any order.
+    let builder = fragments.build_pack(&encoded.sheet.sheet).unwrap();
     for index in [6, 1] {
-        let here = builder.add(index, list(&whole.fragments[usize::from(index)])).unwrap();
+        let here = builder.add(index, list(&encoded.fragments[usize::from(index)])).unwrap();
         assert!(here.iter().all(|here| !here));
     }
-    let (one, other) = (&whole.fragments[6], &whole.fragments[1]);
+    let (one, other) = (&encoded.fragments[6], &encoded.fragments[1]);
     for ((group, bytes), (back, late)) in groups(one).zip(groups(other).rev()) {
         assert_eq!(builder.write(6, group, bytes).unwrap(), Received::New);
         assert_eq!(builder.write(6, group, bytes).unwrap(), Received::Known);
@@ -86,34 +86,34 @@ fn a_pack_is_cut_built_again_and_imported() {
         assert!(!builder.is_whole().unwrap());
         assert_eq!(builder.write(1, back, late).unwrap(), Received::New);
     }
-    assert_eq!(builder.decoded(), whole.pack.bytes);
-    assert_eq!(builder.finish().unwrap(), whole.pack);
+    assert_eq!(builder.decoded(), encoded.pack.bytes);
+    assert_eq!(builder.finish().unwrap(), encoded.pack);
     assert_eq!(files(b.path()).iter().filter(|path| path.ends_with("incoming")).count(), 0);
     let manifests = from.manifests_for(snapshot).unwrap();
     assert_eq!(to.packs_lacking(&manifests).unwrap(), []);
-    let reader = to.read_pack(whole.pack.id).unwrap();
+    let reader = to.read_pack(encoded.pack.id).unwrap();
     let mut bytes = vec![0; reader.len() as usize];
     reader.read_at(0, &mut bytes).unwrap();
-    assert!(bytes == whole.bytes);
+    assert!(bytes == encoded.bytes);
 }
 
 #[test]
-fn what_is_held_is_there_after_opening_again() {
+fn held_fragments_survive_a_reopen() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (_, _, whole) = source(a.path(), 400_000);
+    let (_, _, encoded) = source(a.path(), 400_000);
     let signed =
-        StoredSheet { bytes: b"a sheet, its maker, and his signature".to_vec(), ..whole.sheet.clone() };
+        StoredSheet { bytes: b"a sheet, its maker, and his signature".to_vec(), ..encoded.sheet.clone() };
     let mut store = create(b.path());
     for _ in 0..3 {
         let fragments = store.fragments().unwrap();
-        let appended = fragments.put(&signed, 3, &whole.fragments[3]).unwrap();
-        assert_eq!(appended.fragment(), whole.sheet.sheet.fragments[3]);
+        let appended = fragments.put(&signed, 3, &encoded.fragments[3]).unwrap();
+        assert_eq!(appended.fragment(), encoded.sheet.sheet.fragments[3]);
         fragments.sync(&[appended]).unwrap();
         let held = fragments.held(&service("mail"));
         assert_eq!(held.len(), 1);
-        assert_eq!((held[0].pack, held[0].cut, held[0].index), (whole.pack, CUT, Some(3)));
-        assert!(read(&fragments, &held[0].fragment).unwrap() == whole.fragments[3]);
-        assert_eq!(fragments.sheet(&service("mail"), &whole.pack.id).unwrap(), Some(signed.bytes.clone()));
+        assert_eq!((held[0].pack, held[0].cut, held[0].index), (encoded.pack, CUT, Some(3)));
+        assert!(read(&fragments, &held[0].fragment).unwrap() == encoded.fragments[3]);
+        assert_eq!(fragments.sheet(&service("mail"), &encoded.pack.id).unwrap(), Some(signed.bytes.clone()));
         let usage = fragments.usage()[&service("mail")];
         assert_eq!((usage.fragments, usage.aside), (1, 0));
         assert!(usage.bytes > held[0].bytes && usage.bytes < held[0].bytes + 1_000);
@@ -124,12 +124,12 @@ fn what_is_held_is_there_after_opening_again() {
 }
 
 #[test]
-fn what_was_not_synced_does_not_count() {
+fn unsynced_fragments_do_not_count() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (_, _, whole) = source(a.path(), 100_000);
+    let (_, _, encoded) = source(a.path(), 100_000);
     let store = create(b.path());
     let fragments = store.fragments().unwrap();
-    let appended = fragments.put(&whole.sheet, 0, &whole.fragments[0]).unwrap();
+    let appended = fragments.put(&encoded.sheet, 0, &encoded.fragments[0]).unwrap();
     assert_eq!(fragments.held(&service("mail")), []);
     assert_eq!(fragments.open(&appended.fragment()).unwrap_err().kind(), ErrorKind::NotFound);
     fragments.sync(&[]).unwrap();
@@ -140,12 +140,12 @@ fn what_was_not_synced_does_not_count() {
 #[test]
 fn many_threads_put_and_sync_at_once() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (_, _, whole) = source(a.path(), 300_000);
+    let (_, _, encoded) = source(a.path(), 300_000);
     let store = create(b.path());
     let fragments = store.fragments().unwrap();
     std::thread::scope(|scope| {
-        for (index, bytes) in (0..).zip(&whole.fragments) {
-            let (fragments, sheet) = (&fragments, &whole.sheet);
+        for (index, bytes) in (0..).zip(&encoded.fragments) {
+            let (fragments, sheet) = (&fragments, &encoded.sheet);
             scope.spawn(move || {
                 for _ in 0..3 {
                     let appended = fragments.put(sheet, index, bytes).unwrap();
@@ -158,19 +158,19 @@ fn many_threads_put_and_sync_at_once() {
     });
     drop((fragments, store));
     let held = create(b.path()).fragments().unwrap().held(&service("mail"));
-    assert_eq!(held.len(), whole.fragments.len(), "each once");
+    assert_eq!(held.len(), encoded.fragments.len(), "each fragment must be stored once");
 }
 
 #[test]
-fn a_reception_goes_on_where_it_stopped() {
+fn an_interrupted_transfer_resumes() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (_, _, whole) = source(a.path(), 1_500_000);
-    let bytes = &whole.fragments[4];
+    let (_, _, encoded) = source(a.path(), 1_500_000);
+    let bytes = &encoded.fragments[4];
     let store = create(b.path());
     {
         let fragments = store.fragments().unwrap();
-        let receiver = fragments.receive(whole.sheet.clone(), 4, list(bytes)).unwrap();
-        let again = fragments.receive(whole.sheet.clone(), 4, list(bytes)).unwrap_err();
+        let receiver = fragments.receive(encoded.sheet.clone(), 4, list(bytes)).unwrap();
+        let again = fragments.receive(encoded.sheet.clone(), 4, list(bytes)).unwrap_err();
         assert_eq!(again.kind(), ErrorKind::Busy);
         for (group, bytes) in groups(bytes).rev().step_by(2) {
             assert_eq!(receiver.write(group, bytes).unwrap(), Received::New);
@@ -181,7 +181,7 @@ fn a_reception_goes_on_where_it_stopped() {
     drop(store);
     let store = create(b.path());
     let fragments = store.fragments().unwrap();
-    let receiver = fragments.receive(whole.sheet.clone(), 4, list(bytes)).unwrap();
+    let receiver = fragments.receive(encoded.sheet.clone(), 4, list(bytes)).unwrap();
     let here = receiver.here();
     assert!(here.iter().filter(|here| **here).count() >= here.len() / 2);
     for (group, bytes) in groups(bytes).filter(|(group, _)| !here[*group]) {
@@ -194,15 +194,15 @@ fn a_reception_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn another_fragment_is_built_of_others() {
+fn a_fragment_is_built_from_others() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (_, _, whole) = source(a.path(), 700_000);
+    let (_, _, encoded) = source(a.path(), 700_000);
     let store = create(b.path());
     let fragments = store.fragments().unwrap();
-    let builder = fragments.build_fragment(whole.sheet.clone(), 6).unwrap();
+    let builder = fragments.build_fragment(encoded.sheet.clone(), 6).unwrap();
     for index in [0_u8, 4, 5] {
         assert!(!builder.is_whole().unwrap());
-        let bytes = &whole.fragments[usize::from(index)];
+        let bytes = &encoded.fragments[usize::from(index)];
         builder.add(index, list(bytes)).unwrap();
         for (group, bytes) in groups(bytes) {
             builder.write(index, group, bytes).unwrap();
@@ -210,15 +210,15 @@ fn another_fragment_is_built_of_others() {
     }
     let appended = builder.finish().unwrap();
     fragments.sync(std::slice::from_ref(&appended)).unwrap();
-    assert!(read(&fragments, &appended.fragment()).unwrap() == whole.fragments[6]);
+    assert!(read(&fragments, &appended.fragment()).unwrap() == encoded.fragments[6]);
 }
 
 #[test]
-fn fragments_are_made_when_they_are_asked_for() {
+fn fragments_are_encoded_on_demand() {
     let a = tempfile::tempdir().unwrap();
-    let (store, _, whole) = source(a.path(), 300_000);
-    for (index, expected) in (0..).zip(&whole.fragments) {
-        let reader = store.open_cut(whole.pack.id, CUT, index).unwrap();
+    let (store, _, encoded) = source(a.path(), 300_000);
+    for (index, expected) in (0..).zip(&encoded.fragments) {
+        let reader = store.open_cut(encoded.pack.id, CUT, index).unwrap();
         assert_eq!(reader.bytes(), expected.len() as u64);
         assert_eq!(reader.groups().unwrap(), list(expected));
         for (start, bytes) in [(0, 10), (10_000, 30_000), (expected.len() - 7, 7), (5, 0)] {
@@ -228,54 +228,54 @@ fn fragments_are_made_when_they_are_asked_for() {
         }
         assert!(reader.read_at(expected.len() as u64 - 1, &mut [0; 2]).is_err());
     }
-    assert!(matches!(store.open_cut(whole.pack.id, CUT, 7), Err(FragmentError::NoIndex { .. })));
+    assert!(matches!(store.open_cut(encoded.pack.id, CUT, 7), Err(FragmentError::NoIndex { .. })));
     let mut made = Vec::new();
     let mut sink = |index: u8, bytes: &[u8]| {
         made.extend_from_slice(bytes);
         assert_eq!(index, 5);
         Ok(())
     };
-    store.make_fragments(&whole.sheet.sheet, &[5], Pace::Behind, &mut sink).unwrap();
-    assert!(made == whole.fragments[5]);
-    let mut wrong: Sheet = whole.sheet.sheet.clone();
+    store.make_fragments(&encoded.sheet.sheet, &[5], Pace::Behind, &mut sink).unwrap();
+    assert!(made == encoded.fragments[5]);
+    let mut wrong: Sheet = encoded.sheet.sheet.clone();
     wrong.fragments[5] = FragmentId::of(b"other");
     let error = store.make_fragments(&wrong, &[5], Pace::Full, &mut |_, _| Ok(())).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
-    assert!(store.has_pack(&whole.pack.id), "it is the sheet that is wrong");
+    assert!(store.has_pack(&encoded.pack.id), "the pack is intact and must not be quarantined");
 }
 
-/// A sheet of what a damaged pack was cut into would have named fragments that make no pack.
+/// The fragment manifest of a damaged pack would list fragments that do not decode to any valid pack.
 #[test]
-fn a_damaged_pack_is_not_cut() {
+fn a_damaged_pack_is_not_encoded() {
     let a = tempfile::tempdir().unwrap();
-    let (store, _, whole) = source(a.path(), 300_000);
-    flip(&pack_file(a.path(), whole.pack.id), 100_000);
-    let cut = store.cut_pack(&service("mail"), whole.pack.id, CUT, &[], Pace::Full, &mut |_, _| Ok(()));
+    let (store, _, encoded) = source(a.path(), 300_000);
+    flip(&pack_file(a.path(), encoded.pack.id), 100_000);
+    let cut = store.cut_pack(&service("mail"), encoded.pack.id, CUT, &[], Pace::Full, &mut |_, _| Ok(()));
     assert_eq!(cut.unwrap_err().kind(), ErrorKind::Corrupt);
-    assert!(!store.has_pack(&whole.pack.id), "it is set aside");
+    assert!(!store.has_pack(&encoded.pack.id), "the pack must be quarantined");
 }
 
 #[test]
-fn what_is_not_what_its_sheet_names_is_refused() {
+fn data_that_does_not_match_its_fragment_manifest_is_refused() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (_, _, whole) = source(a.path(), 300_000);
+    let (_, _, encoded) = source(a.path(), 300_000);
     let store = create(b.path());
     let fragments = store.fragments().unwrap();
     let wrong =
         |outcome: Result<_, FragmentError>| assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Corrupt);
-    wrong(fragments.put(&whole.sheet, 1, &whole.fragments[2]).map(drop));
-    wrong(fragments.receive(whole.sheet.clone(), 1, list(&whole.fragments[2])).map(drop));
-    wrong(fragments.build_pack(&whole.sheet.sheet).unwrap().add(1, list(&whole.fragments[2])).map(drop));
-    assert!(matches!(fragments.put(&whole.sheet, 7, b""), Err(FragmentError::NoIndex { .. })));
-    let mut large = whole.sheet.clone();
+    wrong(fragments.put(&encoded.sheet, 1, &encoded.fragments[2]).map(drop));
+    wrong(fragments.receive(encoded.sheet.clone(), 1, list(&encoded.fragments[2])).map(drop));
+    wrong(fragments.build_pack(&encoded.sheet.sheet).unwrap().add(1, list(&encoded.fragments[2])).map(drop));
+    assert!(matches!(fragments.put(&encoded.sheet, 7, b""), Err(FragmentError::NoIndex { .. })));
+    let mut large = encoded.sheet.clone();
     large.bytes = vec![0; 1 << 20];
     assert!(matches!(fragments.put(&large, 1, b""), Err(FragmentError::SheetTooLarge { .. })));
-    // A sheet whose fragments make another pack than it says.
-    let mut other = whole.sheet.sheet.clone();
+    // A fragment manifest whose fragments decode to a different pack than it claims.
+    let mut other = encoded.sheet.sheet.clone();
     other.pack.id = PackId::of(b"another pack");
     let builder = fragments.build_pack(&other).unwrap();
     for index in [0_u8, 1, 2] {
-        let bytes = &whole.fragments[usize::from(index)];
+        let bytes = &encoded.fragments[usize::from(index)];
         builder.add(index, list(bytes)).unwrap();
         groups(bytes).for_each(|(group, bytes)| _ = builder.write(index, group, bytes).unwrap());
     }
@@ -299,17 +299,17 @@ proptest! {
         let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let from = create(a.path());
         let pack = push(&from, "mail", &regions(&[("ram", noise(seed, bytes))])).packs[0].id;
-        let whole = cut(&from, "mail", pack, Cut { needed, total, extent_bytes });
+        let encoded = cut(&from, "mail", pack, Cut { needed, total, extent_bytes });
         let store = create(b.path());
         let fragments = store.fragments().unwrap();
-        let builder = fragments.build_pack(&whole.sheet.sheet).unwrap();
+        let builder = fragments.build_pack(&encoded.sheet.sheet).unwrap();
         for index in &order[..usize::from(needed)] {
-            let bytes = &whole.fragments[usize::from(*index)];
+            let bytes = &encoded.fragments[usize::from(*index)];
             builder.add(*index, list(bytes)).unwrap();
             for (group, bytes) in groups(bytes) {
                 builder.write(*index, group, bytes).unwrap();
             }
         }
-        prop_assert_eq!(builder.finish().unwrap(), whole.pack);
+        prop_assert_eq!(builder.finish().unwrap(), encoded.pack);
     }
 }

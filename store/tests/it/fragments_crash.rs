@@ -1,6 +1,6 @@
-//! A failing call, or a power cut, at every single call of a script that keeps, receives and drops fragments: what was
-//! acknowledged is there bit for bit, nothing wrong is given out, and all works on. `SUSTAIN_CRASH_SEEDS` is as in
-//! `crash`.
+//! Injects a failure or a power cut at every disk call of a script that stores, receives and drops fragments.
+//! Acknowledged data must survive bit for bit, no wrong data may be returned, and the store must keep working.
+//! `SUSTAIN_CRASH_SEEDS` works as in `crash`.
 
 use sustain_store::{ErrorKind, FragmentError};
 
@@ -21,11 +21,11 @@ struct Run {
 }
 
 impl Run {
-    /// Whether the script was long enough for the fault to strike.
+    /// Returns whether the script was long enough to trigger the fault.
     fn go(self) -> bool {
         let Self { fault, nth, seed, recover } = self;
         let disk = Simulated::default();
-        // The store itself is another test's.
+        // Create the store without faults; `crash` covers that part.
         drop(open(&disk).unwrap());
         disk.arm(nth, fault, seed);
         let mut world = World::new(disk.clone());
@@ -36,10 +36,10 @@ impl Run {
                 break;
             }
             let Err(error) = outcome else { continue };
-            assert!(disk.struck(), "{self:?} {step:?}: fails without a reason: {error}");
+            assert!(disk.struck(), "{self:?} {step:?}: failed without an injected fault: {error}");
             let is_over = struck_before && !matches!(fault, Fault::Dead(_) | Fault::Full);
             let lacks = matches!(error, FragmentError::NotFound { .. } | FragmentError::Incomplete { .. });
-            assert!(!is_over || lacks, "{self:?} {step:?}: fails though the fault is over: {error}");
+            assert!(!is_over || lacks, "{self:?} {step:?}: failed after the fault ended: {error}");
             if fault == Fault::Full {
                 assert_eq!(error.kind(), ErrorKind::NoSpace, "{self:?} {step:?}: {error}");
                 disk.disarm();
@@ -60,11 +60,11 @@ impl Run {
             self.recover(&disk);
         }
         let context = format!("{self:?}");
-        // What was appended without an answer, and then dropped, may be found again, and goes with the next sweep.
+        // An unacknowledged record that was later dropped may reappear, until the next sweep removes it.
         world.open().unwrap_or_else(|error| panic!("{context}: {error}")).sweep().unwrap();
         world.forget_unlisted();
         world.check(&context);
-        // It works on, and that lasts.
+        // The store keeps working, and the results are durable.
         for step in [Step::Keep(2), Step::Keep(3), Step::Put(2, &[2]), Step::Receive(3, 0), Step::Build(2, 0)]
         {
             world.step(step).unwrap_or_else(|error| panic!("{context}: {step:?}: {error}"));
@@ -77,7 +77,7 @@ impl Run {
         struck
     }
 
-    /// Cuts the power at the first call of an opening, at the second of the next one, and so on.
+    /// Cuts the power at the first call of an open, at the second call of the next open, and so on.
     fn recover(self, disk: &Simulated) {
         for call in 1.. {
             disk.arm(call, Fault::PowerCut, 0);
@@ -106,7 +106,7 @@ fn sweep(fault: Fault, stride: u64, recover: bool) {
             }
         }
     }
-    assert!(last > 100, "the script has {last} calls: it does not do what it should");
+    assert!(last > 100, "the script made only {last} calls");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_call_that_fails_once_loses_no_fragment_that_was_acknowledged() {
 }
 
 #[test]
-fn a_call_that_finds_no_room_once_loses_no_fragment_that_was_acknowledged() {
+fn a_single_enospc_loses_no_acknowledged_fragment() {
     sweep(Fault::Fail(ENOSPC), 3, false);
 }
 
@@ -140,18 +140,18 @@ fn a_read_that_fails_once_loses_no_fragment_that_was_acknowledged() {
 }
 
 #[test]
-fn a_read_that_comes_short_loses_no_fragment_that_was_acknowledged() {
+fn a_short_read_loses_no_acknowledged_fragment() {
     sweep(Fault::ShortRead, 1, false);
 }
 
 #[test]
-fn a_disk_that_fails_from_some_call_on_keeps_the_fragments_it_had() {
+fn a_permanently_failing_disk_keeps_its_fragments() {
     sweep(Fault::Dead(EIO), 3, false);
 }
 
-/// The keeper of the fragments is killed at any call: who keeps them next finds all that was acknowledged.
+/// The owning process is killed at any call, and the next owner must find all acknowledged fragments.
 #[test]
-fn a_keeper_that_is_killed_at_any_call_loses_no_fragment_that_was_acknowledged() {
+fn an_owner_killed_at_any_call_loses_no_acknowledged_fragment() {
     for nth in 1.. {
         let disk = Simulated::default();
         drop(open(&disk).unwrap());
@@ -178,23 +178,23 @@ fn a_keeper_that_is_killed_at_any_call_loses_no_fragment_that_was_acknowledged()
     }
 }
 
-/// One caller's sync has failed, and the next one's found nothing left to do: what the other had appended counted as
-/// held, and was lost with the next power cut.
+/// Regression test: one caller's sync failed and the next caller's found nothing to do, so its fragment counted as
+/// held and was lost in the next power cut.
 #[test]
-fn a_sync_that_failed_for_one_caller_is_told_to_the_other() {
+fn a_failed_sync_is_reported_to_every_affected_caller() {
     let disk = Simulated::default();
     let store = open(&disk).unwrap();
     let fragments = store.fragments().unwrap();
-    let whole = &OFFER.packs[0];
-    let one = fragments.put(&whole.sheet, 0, &whole.fragments[0]).unwrap();
-    let other = fragments.put(&whole.sheet, 1, &whole.fragments[1]).unwrap();
+    let encoded = &OFFER.packs[0];
+    let one = fragments.put(&encoded.sheet, 0, &encoded.fragments[0]).unwrap();
+    let other = fragments.put(&encoded.sheet, 1, &encoded.fragments[1]).unwrap();
     disk.arm(1, Fault::Fail(EIO), 0);
     assert!(fragments.sync(&[one]).is_err());
     assert!(disk.struck());
     assert!(matches!(fragments.sync(&[other]), Err(FragmentError::NotDurable { .. })));
     assert_eq!(fragments.held(&service("mail")), []);
     let again =
-        [0, 1].map(|index| fragments.put(&whole.sheet, index, &whole.fragments[index as usize]).unwrap());
+        [0, 1].map(|index| fragments.put(&encoded.sheet, index, &encoded.fragments[index as usize]).unwrap());
     fragments.sync(&again).unwrap();
     drop((fragments, store));
     disk.cut();

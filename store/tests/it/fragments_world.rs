@@ -1,5 +1,5 @@
-//! What comes of snapshots that are elsewhere, a script that keeps, receives and drops fragments of it, and what must
-//! hold after each step.
+//! A model for the fragment crash tests: remote snapshots, a script that stores, receives and drops their fragments,
+//! and the invariants after each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -8,15 +8,15 @@ use sustain_proto::{Cut, FragmentId, SnapshotId};
 use sustain_store::{Appended, FragmentError, Fragments, Store};
 
 use crate::common::*;
-use crate::fragments::{Whole, cut, groups, list, read};
+use crate::fragments::{EncodedPack, cut, groups, list, read};
 use crate::simulated_disk::Simulated;
 use crate::world::open;
 
-/// What comes from elsewhere: two bases with a delta each, all packs cut.
+/// The remote data: two bases with one delta each, and the fragments of all their packs.
 pub(crate) struct Offer {
-    /// Id, manifest, and which of the packs it lists.
+    /// Each snapshot's id, its manifest, and the packs that it lists.
     snapshots: Vec<(SnapshotId, Vec<u8>, Vec<usize>)>,
-    pub(crate) packs: Vec<Whole>,
+    pub(crate) packs: Vec<EncodedPack>,
     expected: BTreeMap<FragmentId, Vec<u8>>,
 }
 
@@ -43,10 +43,10 @@ pub(crate) static OFFER: LazyLock<Offer> = LazyLock::new(|| {
             offer.snapshots.push((id, encoded, listed));
         }
     }
-    for whole in &offer.packs {
+    for coded in &offer.packs {
         offer
             .expected
-            .extend(whole.sheet.sheet.fragments.iter().copied().zip(whole.fragments.iter().cloned()));
+            .extend(coded.sheet.sheet.fragments.iter().copied().zip(coded.fragments.iter().cloned()));
     }
     offer
 });
@@ -55,15 +55,15 @@ pub(crate) static OFFER: LazyLock<Offer> = LazyLock::new(|| {
 pub(crate) enum Step {
     /// Keep the manifest of a snapshot.
     Keep(usize),
-    /// Put fragments of its packs, all with one sync.
+    /// Put fragments of its packs with a single sync.
     Put(usize, &'static [u8]),
-    /// Receive one of each of its packs, group by group, the last ones first.
+    /// Receive one fragment of each of its packs, with the groups in reverse order.
     Receive(usize, u8),
-    /// Receive some of it, and stop.
+    /// Receive part of a fragment and stop.
     Begin(usize, u8),
-    /// Build a fragment of each of its packs of those that are held.
+    /// Build a fragment of each of its packs from the held fragments.
     Build(usize, u8),
-    /// Build its packs of fragments that are held.
+    /// Build its packs from the held fragments.
     Rebuild(usize),
     /// Release snapshots.
     Release(&'static [usize]),
@@ -90,15 +90,15 @@ pub(crate) const SCRIPT: [Step; 17] = [
     Step::Build(2, 0),
 ];
 
-fn packs(snapshot: usize) -> impl Iterator<Item = &'static Whole> {
+fn packs(snapshot: usize) -> impl Iterator<Item = &'static EncodedPack> {
     OFFER.snapshots[snapshot].2.iter().map(|pack| &OFFER.packs[*pack])
 }
 
 fn receive(fragments: &Fragments, snapshot: usize, index: u8) -> Result<Vec<Appended>, FragmentError> {
     let mut appended = Vec::new();
-    for whole in packs(snapshot) {
-        let bytes = &whole.fragments[usize::from(index)];
-        let receiver = fragments.receive(whole.sheet.clone(), index, list(bytes))?;
+    for coded in packs(snapshot) {
+        let bytes = &coded.fragments[usize::from(index)];
+        let receiver = fragments.receive(coded.sheet.clone(), index, list(bytes))?;
         for (group, bytes) in groups(bytes).rev() {
             receiver.write(group, bytes)?;
         }
@@ -109,8 +109,8 @@ fn receive(fragments: &Fragments, snapshot: usize, index: u8) -> Result<Vec<Appe
 
 fn build(fragments: &Fragments, snapshot: usize, index: u8) -> Result<Vec<Appended>, FragmentError> {
     let mut appended = Vec::new();
-    for whole in packs(snapshot) {
-        match fragments.build_fragment(whole.sheet.clone(), index)?.finish() {
+    for coded in packs(snapshot) {
+        match fragments.build_fragment(coded.sheet.clone(), index)?.finish() {
             // Earlier steps have failed.
             Err(FragmentError::Incomplete { .. }) => {}
             other => appended.push(other?),
@@ -119,12 +119,12 @@ fn build(fragments: &Fragments, snapshot: usize, index: u8) -> Result<Vec<Append
     Ok(appended)
 }
 
-/// The store, and what it was told to keep.
+/// The store and the model of what it must keep.
 pub(crate) struct World {
     pub(crate) disk: Simulated,
     pub(crate) open: Option<(Store, Fragments)>,
     kept: BTreeSet<usize>,
-    /// Kept, or released, without an answer.
+    /// Snapshots that were kept or released without acknowledgement.
     doubtful: BTreeSet<usize>,
     held: BTreeSet<FragmentId>,
     /// Packs that were dropped.
@@ -161,17 +161,17 @@ impl World {
                 Vec::new()
             }
             Step::Put(snapshot, indices) => {
-                let put = |(whole, index): (&Whole, &u8)| {
-                    fragments.put(&whole.sheet, *index, &whole.fragments[usize::from(*index)])
+                let put = |(coded, index): (&EncodedPack, &u8)| {
+                    fragments.put(&coded.sheet, *index, &coded.fragments[usize::from(*index)])
                 };
-                let all = packs(snapshot).flat_map(|whole| indices.iter().map(move |index| (whole, index)));
+                let all = packs(snapshot).flat_map(|coded| indices.iter().map(move |index| (coded, index)));
                 all.map(put).collect::<Result<_, _>>()?
             }
             Step::Receive(snapshot, index) => receive(&fragments, snapshot, index)?,
             Step::Begin(snapshot, index) => {
-                for whole in packs(snapshot) {
-                    let bytes = &whole.fragments[usize::from(index)];
-                    let receiver = fragments.receive(whole.sheet.clone(), index, list(bytes))?;
+                for coded in packs(snapshot) {
+                    let bytes = &coded.fragments[usize::from(index)];
+                    let receiver = fragments.receive(coded.sheet.clone(), index, list(bytes))?;
                     for (group, bytes) in groups(bytes).skip(1) {
                         receiver.write(group, bytes)?;
                     }
@@ -180,10 +180,10 @@ impl World {
             }
             Step::Build(snapshot, index) => build(&fragments, snapshot, index)?,
             Step::Rebuild(snapshot) => {
-                for whole in packs(snapshot) {
-                    match fragments.build_pack(&whole.sheet.sheet)?.finish() {
+                for coded in packs(snapshot) {
+                    match fragments.build_pack(&coded.sheet.sheet)?.finish() {
                         Err(FragmentError::Incomplete { .. }) => {}
-                        other => assert_eq!(other?, whole.pack),
+                        other => assert_eq!(other?, coded.pack),
                     }
                 }
                 Vec::new()
@@ -226,17 +226,17 @@ impl World {
         Ok(())
     }
 
-    /// A sweep drops what no kept manifest lists, also one that could not be kept.
+    /// Models a sweep, which drops what no kept manifest lists, including a manifest that could not be stored.
     pub(crate) fn forget_unlisted(&mut self) {
         let kept = &self.kept;
         let is_listed = |id: &FragmentId| {
             let mut packs = kept.iter().flat_map(|snapshot| packs(*snapshot));
-            packs.any(|whole| whole.sheet.sheet.fragments.contains(id))
+            packs.any(|coded| coded.sheet.sheet.fragments.contains(id))
         };
         self.held.retain(is_listed);
     }
 
-    /// What must hold whenever it is open.
+    /// Checks the invariants of an open store.
     pub(crate) fn check(&mut self, context: &str) {
         let fragments = self.open().unwrap_or_else(|error| panic!("{context}: {error}"));
         let name = service("mail");
@@ -245,7 +245,7 @@ impl World {
         assert!(lost.is_empty(), "{context}: {lost:?} are lost");
         for id in &held {
             let bytes = read(&fragments, id).unwrap_or_else(|error| panic!("{context}: {error}"));
-            assert!(bytes == OFFER.expected[id], "{context}: {} is another one", id.short());
+            assert!(bytes == OFFER.expected[id], "{context}: {} has wrong contents", id.short());
         }
         for pack in &self.dropped {
             let names = &OFFER.packs[*pack].sheet.sheet.fragments;
@@ -261,8 +261,8 @@ impl World {
         }
         for held in fragments.held(&name) {
             let sheet = fragments.sheet(&name, &held.pack.id).unwrap();
-            let whole = OFFER.packs.iter().find(|whole| whole.pack == held.pack).unwrap();
-            assert_eq!(sheet.as_ref(), Some(&whole.sheet.bytes), "{context}");
+            let coded = OFFER.packs.iter().find(|coded| coded.pack == held.pack).unwrap();
+            assert_eq!(sheet.as_ref(), Some(&coded.sheet.bytes), "{context}");
         }
         assert_eq!(fragments.usage().get(&name).map_or(0, |usage| usage.aside), 0, "{context}");
     }

@@ -1,4 +1,4 @@
-//! A disk on which nothing fits any more: what is there can be read and let go of, and what needs room says so.
+//! On a full disk, existing data can be read and dropped, and operations that need space report that.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use sustain_store::disk::Disk;
 use sustain_store::{ErrorKind, KeySource, NoProgress, RebaseOptions, Retention, Store, StoreOptions};
 
 use crate::common::*;
-use crate::keeping::state;
+use crate::retention::state;
 use crate::simulated_disk::{Fault, Simulated};
 use crate::world::open;
 
@@ -22,9 +22,9 @@ fn full() -> (Simulated, Vec<sustain_proto::SnapshotId>) {
     (disk, ids)
 }
 
-/// No command could open the store: a process could not be registered.
+/// Regression test: no command could open the store, because the process could not register.
 #[test]
-fn what_a_full_disk_holds_can_be_read_and_the_next_push_works_when_there_is_room() {
+fn a_full_disk_is_readable_and_accepts_pushes_once_there_is_space() {
     let (disk, ids) = full();
     let store = open(&disk).unwrap();
     for (id, number) in ids.iter().zip(0..) {
@@ -36,12 +36,10 @@ fn what_a_full_disk_holds_can_be_read_and_the_next_push_works_when_there_is_room
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
     store.unpin(&PinName::new("keep").unwrap()).unwrap();
     disk.disarm();
-    // In the process that has opened the store, and in the next one.
+    // Pushes work again, in this process and in the next.
     let pushed = push(&store, "mail", &state(9));
     assert_eq!(restore(&store, pushed.snapshot), state(9));
-    assert!(
-        disk.list_all().iter().any(|path| path.parent().is_some_and(|folder| folder.ends_with("processes")))
-    );
+    assert!(disk.list_all().iter().any(|path| path.parent().is_some_and(|dir| dir.ends_with("processes"))));
     drop(store);
     let store = open(&disk).unwrap();
     assert_eq!(store.pins().unwrap(), []);
@@ -49,9 +47,9 @@ fn what_a_full_disk_holds_can_be_read_and_the_next_push_works_when_there_is_room
     verify_good(&store);
 }
 
-/// What is removed leaves room, whoever uses it.
+/// A process registers as soon as there is space, whichever process freed it.
 #[test]
-fn a_process_that_could_not_register_is_seen_as_soon_as_there_is_room() {
+fn an_unregistered_process_registers_as_soon_as_there_is_space() {
     let (disk, ids) = full();
     let store = open(&disk).unwrap();
     disk.disarm();
@@ -70,9 +68,9 @@ fn a_process_that_could_not_register_is_seen_as_soon_as_there_is_room() {
     verify_good(&store);
 }
 
-/// Others can't know what is read here. It ends in an error that says so, and never in wrong bytes.
+/// Other processes cannot see this reader's pins. The read must fail rather than return wrong data.
 #[test]
-fn what_others_remove_under_a_reader_that_could_not_register_is_no_damage() {
+fn removing_packs_under_an_unregistered_reader_does_not_damage_the_store() {
     let (disk, ids) = full();
     let store = open(&disk).unwrap();
     let reader = store.open_snapshot(ids[1]).unwrap();
@@ -90,9 +88,9 @@ fn what_others_remove_under_a_reader_that_could_not_register_is_no_damage() {
     verify_good(&store);
 }
 
-/// Its reserve was made when the store was: what drops snapshots has room to say so.
+/// A node must register, so that a second node cannot open the same store.
 #[test]
-fn a_node_does_not_run_on_a_disk_on_which_it_can_not_be_seen() {
+fn a_node_that_cannot_register_does_not_start() {
     let (disk, _) = full();
     let node = |process| {
         let disk = std::sync::Arc::new(disk.process(process));
@@ -107,9 +105,9 @@ fn a_node_does_not_run_on_a_disk_on_which_it_can_not_be_seen() {
     drop(one);
 }
 
-/// A store whose last user died on a full disk has something to put right, and no room to note it.
+/// Recovery on a full disk has changes to record and no space for them.
 #[test]
-fn what_opening_puts_right_on_a_full_disk_is_noted_when_there_is_room() {
+fn recovery_on_a_full_disk_is_recorded_once_there_is_space() {
     let disk = Simulated::default();
     let store = open(&disk).unwrap();
     let ids: Vec<_> = (0..3).map(|number| push(&store, "mail", &state(number)).snapshot).collect();

@@ -1,7 +1,7 @@
-//! What a chunk costs in memory by being stored: in an open store, in a snapshot that is read, in a push that begins.
+//! Measures the memory per stored chunk in an open store, a snapshot reader and a new push.
 //!
-//! Each is measured in a process of its own, because memory that was used before would be used again. By default with
-//! few chunks, so that the test is quick; `make bench-million` sets a million.
+//! Each is measured in its own process, because freed memory would be reused. The default chunk count keeps the test
+//! fast; `make bench-million` uses a million.
 
 use std::fs;
 use std::io;
@@ -17,16 +17,16 @@ const STORE: &str = "SUSTAIN_STORE_INDEX_TEST";
 const HOLD: &str = "SUSTAIN_STORE_INDEX_TEST_HOLD";
 const CHUNK: u64 = 65_536;
 
-/// Most resident bytes a chunk of what a reader or a push holds, the directories that stay in memory included.
+/// The maximum resident bytes per chunk for a reader or a push, including cached pack directories.
 const BYTES_A_CHUNK_MAX: f64 = 64.0;
-/// Memory that does not depend on the number of chunks: code, buffers, the database's cache.
+/// The memory that does not depend on the number of chunks: code, buffers and the journal.
 const FIXED_BYTES: f64 = (16 << 20) as f64;
 
 fn chunks() -> u64 {
     std::env::var("SUSTAIN_STORE_INDEX_TEST_CHUNKS").ok().and_then(|text| text.parse().ok()).unwrap_or(65_536)
 }
 
-/// A region of chunks that are all different and nearly all zeros.
+/// A region of distinct chunks that are almost all zeros.
 struct Counters(u64);
 
 impl RegionSource for Counters {
@@ -36,13 +36,13 @@ impl RegionSource for Counters {
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         buf.fill(0);
-        // Every reading begins on the grid.
+        // Every read starts at a chunk boundary.
         buf[..8].copy_from_slice(&(offset / CHUNK + 1).to_le_bytes());
         Ok(())
     }
 }
 
-/// Of this process, in bytes: what is resident, and the most that ever was.
+/// This process's current and peak resident memory, in bytes.
 fn memory() -> [f64; 2] {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     ["VmRSS:", "VmHWM:"].map(|name| {
@@ -51,7 +51,7 @@ fn memory() -> [f64; 2] {
     })
 }
 
-/// Opens the store, holds what it is told to hold, and prints what that took.
+/// Opens the store, creates a reader or a push, and prints the time and memory used.
 fn child(dir: &Path, what: &str) {
     let [before, _] = memory();
     let started = Instant::now();
@@ -104,8 +104,8 @@ fn a_chunk_costs_little_memory_by_being_stored() {
             .unwrap();
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{text}");
-        // The child's own assertions hold only if it ran them.
+        // Check that the child actually ran its assertions.
         let line = text.lines().find(|line| line.contains("bytes a chunk held"));
-        eprintln!("{}", line.unwrap_or_else(|| panic!("the child reports its numbers: {text}")));
+        eprintln!("{}", line.unwrap_or_else(|| panic!("the child must report its measurements: {text}")));
     }
 }

@@ -1,4 +1,4 @@
-//! Files of keys that are damaged, exchanged or put back: one service's trouble is no other's, and nothing is sealed
+//! Damaged, swapped and restored key files. One service's key does not affect another's, and nothing is encrypted
 //! under a wrong key.
 
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::Path;
 use sustain_store::{ErrorKind, NoProgress, Store, StoreOptions};
 
 use crate::common::*;
-use crate::keeping::state;
+use crate::retention::state;
 
 fn open(dir: &Path) -> Store {
     Store::open(dir, StoreOptions::default()).unwrap()
@@ -17,7 +17,7 @@ fn bad_paths(store: &Store) -> Vec<std::path::PathBuf> {
     store.verify(&NoProgress).unwrap().bad.into_iter().map(|bad| bad.path).collect()
 }
 
-/// No command could open the store.
+/// Regression test: no command could open the store.
 #[test]
 fn a_damaged_key_stops_its_own_service_only_until_it_is_put_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -48,15 +48,15 @@ fn a_damaged_key_stops_its_own_service_only_until_it_is_put_back() {
             assert!(kind == ErrorKind::Corrupt && said.contains("keys/mail"), "{said}");
         }
         assert_eq!(bad_paths(&store), [path.as_path()]);
-        assert_eq!(fs::read(&path).unwrap(), damage, "it is not written over");
+        assert_eq!(fs::read(&path).unwrap(), damage, "the damaged file must not be overwritten");
         fs::write(&path, &good).unwrap();
-        assert_eq!(restore(&store, mail), state(1), "it is read as soon as it is here again");
+        assert_eq!(restore(&store, mail), state(1), "the restored key must be usable at once");
     }
 }
 
-/// Both were read by their ids, and a rebase took the other's key for a new one.
+/// Regression test: both keys were found by id, and a rebase mistook the other service's key for a new one.
 #[test]
-fn exchanged_keys_are_refused_by_what_would_seal_under_them() {
+fn swapped_key_files_are_refused_for_encryption() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     for name in ["a", "b"] {
@@ -86,7 +86,7 @@ fn exchanged_keys_are_refused_by_what_would_seal_under_them() {
     verify_good(&store);
 }
 
-/// A folder with nothing but the key that somebody had put back was no store, and none could be made there.
+/// Regression test: a directory with only a restored key was not a store, and no store could be created in it.
 #[test]
 fn a_key_that_is_put_back_first_is_the_new_stores_key() {
     let [before, after] = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

@@ -1,4 +1,4 @@
-//! A service's key changes: its next rebase seals everything anew, and the old key opens nothing any more.
+//! Key rotation: the next rebase re-encrypts everything, and the old key no longer decrypts anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,7 +12,7 @@ use sustain_store::{
 };
 
 use crate::common::*;
-use crate::keeping::{pin_name, state};
+use crate::retention::{pin_name, state};
 use crate::simulated_disk::{Fault, Simulated};
 
 fn open(dir: &Path) -> Store {
@@ -50,7 +50,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn each_service_has_a_key_and_no_other_opens_what_it_sealed() {
+fn only_a_services_own_key_decrypts_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let ids = ["mail", "web"].map(|name| push(&store, name, &state(1)).snapshot);
@@ -66,7 +66,7 @@ fn each_service_has_a_key_and_no_other_opens_what_it_sealed() {
     let report = store.verify(&NoProgress).unwrap();
     assert_eq!(report.bad.iter().map(|bad| &bad.path).collect::<Vec<_>>(), [&dir.path().join("keys/mail")]);
     drop(store);
-    // A lost key is not made up for by a new one.
+    // A lost key is not replaced by a new one.
     fs::remove_file(dir.path().join("keys/mail")).unwrap();
     let store = open(dir.path());
     assert_eq!(try_push(&store, "mail", &state(2)).unwrap_err().kind(), ErrorKind::Key);
@@ -77,7 +77,7 @@ fn each_service_has_a_key_and_no_other_opens_what_it_sealed() {
 }
 
 #[test]
-fn a_rebase_after_the_change_seals_everything_anew() {
+fn a_rebase_after_a_key_change_re_encrypts_everything() {
     let (dir, before, after) =
         (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = open(dir.path());
@@ -87,8 +87,8 @@ fn a_rebase_after_the_change_seals_everything_anew() {
     let old = secrets(dir.path(), "mail");
     copy(dir.path(), before.path());
     let new = store.change_key(&mail).unwrap();
-    assert_eq!(store.change_key(&mail).unwrap(), new, "it waits for its rebase already");
-    // Until then all goes on as before.
+    assert_eq!(store.change_key(&mail).unwrap(), new, "the key change is already waiting for its rebase");
+    // Until the rebase, the old key stays in use.
     ids.push(push(&store, "mail", &state(6)).snapshot);
     assert_eq!(named(&store, "mail"), [old.newest().id()].into());
     let growth = store.growth(&mail, &RebaseOptions::default()).unwrap();
@@ -115,7 +115,7 @@ fn a_rebase_after_the_change_seals_everything_anew() {
     check(&store);
     assert_eq!(secrets(dir.path(), "mail").iter().map(sustain_store::Secret::id).collect::<Vec<_>>(), [new]);
     assert_eq!(store.keys(&mail).keys.len(), 1);
-    // Who has the old secret opens nothing of now; who has the new one, nothing of before.
+    // The old secret decrypts none of the new data, and the new secret none of the old.
     drop(store);
     copy(dir.path(), after.path());
     fs::copy(before.path().join("keys/mail"), after.path().join("keys/mail")).unwrap();
@@ -138,9 +138,9 @@ fn a_rebase_after_the_change_seals_everything_anew() {
     assert_eq!(store.snapshots(None).unwrap().len(), 1);
 }
 
-/// Promoting a base changed nothing but dropping its ancestors.
+/// Regression test: promoting a base only dropped its ancestors, without re-encrypting it.
 #[test]
-fn a_base_alone_is_sealed_anew_too_and_by_a_collection() {
+fn a_lone_base_is_re_encrypted_by_a_rebase_or_a_collection() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let id = push(&store, "mail", &state(1)).snapshot;
@@ -154,16 +154,16 @@ fn a_base_alone_is_sealed_anew_too_and_by_a_collection() {
     gc.commit(Duration::ZERO).unwrap();
     assert_eq!(named(&store, "mail"), [second].into());
     assert_eq!(restore(&store, store.resolve(&id.to_string()).unwrap()), state(1));
-    // It is due once.
+    // The rebase is due only once.
     let gc = store.prepare_gc(&service("mail"), keeping(9), &NoProgress).unwrap();
     assert_eq!(gc.preview().unwrap().new_generation, None);
     assert_eq!(secrets(dir.path(), "mail").iter().count(), 1);
     verify_good(&store);
 }
 
-/// The base is written with its chunks' new names, and what is pushed while it is prepared has their old ones.
+/// The base is written with the new chunk ids, while pushes during the preparation still use the old ones.
 #[test]
-fn what_is_pushed_while_a_rebase_is_prepared_is_sealed_anew_with_it() {
+fn pushes_during_a_rebase_are_re_encrypted_with_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     (1..=3).for_each(|step| drop(push(&store, "mail", &state(step))));
@@ -179,7 +179,7 @@ fn what_is_pushed_while_a_rebase_is_prepared_is_sealed_anew_with_it() {
 }
 
 #[test]
-fn a_rebase_that_fails_or_is_given_up_changes_nothing() {
+fn a_failed_or_abandoned_rebase_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let ids: Vec<_> = (1..=3).map(|step| push(&store, "mail", &state(step)).snapshot).collect();
@@ -197,14 +197,14 @@ fn open_on(disk: &Simulated) -> Result<Store, sustain_store::OpenError> {
     Store::open(Path::new("/store"), options)
 }
 
-/// A small state: the disk is in memory, and each call is one to fail at.
+/// A small state, because the disk is in memory and every call is a fault point.
 fn small(step: u64) -> Regions {
     let mut ram = noise(1, 70_000);
     ram[..300].copy_from_slice(&noise(step + 10, 300));
     regions(&[("ram", ram)])
 }
 
-/// Pushes, a change of the key with its rebase, and pushes between. Says what was acknowledged.
+/// Pushes snapshots around a key change and its rebase, and records the acknowledged ones in `kept`.
 fn change(disk: &Simulated, kept: &mut BTreeMap<u64, Regions>) -> Result<(), Box<dyn std::error::Error>> {
     let mail = service("mail");
     let put = |store: &Store, step: u64, kept: &mut BTreeMap<u64, Regions>| {
@@ -218,13 +218,13 @@ fn change(disk: &Simulated, kept: &mut BTreeMap<u64, Regions>) -> Result<(), Box
     store.change_key(&mail)?;
     put(&store, 3, kept)?;
     let prepared = store.prepare_rebase_with(&mail, keeping(2), &NoProgress)?;
-    // What goes with it may be gone from here on.
+    // The snapshots that the rebase drops may be gone from here on.
     *kept = kept.split_off(&2);
     prepared.commit(Duration::ZERO)?;
     put(&store, 4, kept)
 }
 
-/// Whether the fault struck.
+/// Runs the script with one fault, and returns whether the fault was triggered.
 fn crash(fault: Fault, nth: u64) -> bool {
     let context = format!("{fault:?} at call {nth}");
     let disk = Simulated::default();
@@ -252,7 +252,7 @@ fn crash(fault: Fault, nth: u64) -> bool {
         }
         assert_eq!(store.verify(&NoProgress).unwrap().bad, [], "{context}");
         if round == 0 {
-            // And it goes on: whatever is half done is done.
+            // The store keeps working, and completes any interrupted key change.
             try_push(&store, "mail", &small(9)).unwrap();
             let new = store.change_key(&service("mail")).unwrap();
             store.rebase(&service("mail"), None).unwrap();
@@ -265,7 +265,7 @@ fn crash(fault: Fault, nth: u64) -> bool {
     struck
 }
 
-/// At some calls with every `cargo test`, and at each where `SUSTAIN_CRASH_SEEDS` is set.
+/// Tests a sample of the calls by default, and every call if `SUSTAIN_CRASH_SEEDS` is set.
 #[test]
 fn a_crash_at_any_call_of_a_change_loses_nothing_acknowledged() {
     let all = std::env::var_os("SUSTAIN_CRASH_SEEDS").is_some();

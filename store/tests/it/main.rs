@@ -1,17 +1,16 @@
-//! Tests of the store through its public interface, in one program so that they link once.
+//! Tests of the store's public interface, in one binary so that they link only once.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stderr)]
 
 mod changes;
-mod changing_key;
 mod common;
 mod corruption;
 mod crash;
 mod crashing_property;
 mod double_faults;
+mod durability;
+mod encryption;
 mod expected;
-mod following;
-mod following_keys;
 mod format;
 mod fragments;
 mod fragments_crash;
@@ -20,27 +19,28 @@ mod fragments_dropped;
 mod fragments_world;
 mod full_disk;
 mod index_memory;
-mod keeping;
 mod key_faults;
-mod lasting;
+mod key_rotation;
 mod memory;
-mod parted;
 mod partial;
+mod partition;
 mod power_cut;
 mod processes;
-mod processes_ending;
+mod processes_exiting;
 mod processes_killed;
 mod property;
+mod push_cache;
 mod rebase;
 mod receive_groups;
-mod recent;
+mod replica_keys;
+mod replicas;
 mod replication;
+mod retention;
 mod round_trip;
 mod scrubbing;
-mod sealed;
 mod several_packs;
 mod simulated_disk;
 mod space;
-mod strays;
+mod stray_files;
 mod threads;
 mod world;

@@ -1,4 +1,4 @@
-//! Memory stays bounded however large the region: measured in a process of its own.
+//! Memory use is bounded regardless of region size. It is measured in a separate process.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,7 +15,7 @@ const REGION_BYTES: u64 = 8 << 30;
 const PART: usize = 1 << 20;
 const RSS_KIB_MAX: u64 = 256 << 10;
 
-/// Data that the 8 GiB hold, MiB.
+/// The amount of data in the 8 GiB region, in MiB.
 fn data_mib() -> u64 {
     std::env::var("SUSTAIN_STORE_MEMORY_TEST_MIB").ok().and_then(|text| text.parse().ok()).unwrap_or(2_048)
 }
@@ -32,7 +32,7 @@ fn child(dir: &Path) {
     file.set_len(REGION_BYTES).unwrap();
     let stride = REGION_BYTES / data_mib();
     for number in 0..data_mib() {
-        // One part of eight does not compress.
+        // One part in eight is incompressible.
         let part = if number % 8 == 0 { noise(number, PART) } else { memory_like(number, PART) };
         file.write_all_at(&part, number * stride).unwrap();
     }
@@ -84,7 +84,10 @@ fn eight_gibibytes_fit_in_little_memory() {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
-    // The child's own assertions hold only if it ran them.
-    let line = text.lines().find(|line| line.contains("first push")).expect("the child reports its numbers");
+    // Check that the child actually ran its assertions.
+    let line = text
+        .lines()
+        .find(|line| line.contains("first push"))
+        .expect("the child must report its measurements");
     eprintln!("{line}");
 }

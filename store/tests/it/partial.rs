@@ -1,4 +1,4 @@
-//! A snapshot of which a part is here: what can be restored from it, and what never gets in.
+//! Partly present snapshots: what can be restored from them, and which data is rejected.
 
 use std::cell::Cell;
 
@@ -14,12 +14,12 @@ use crate::replication::{copy_pack, open};
 const CHUNK: usize = sustain_proto::limits::CHUNK_BYTES;
 const DISK_BYTES: usize = 40 << 20;
 
-/// Chunks of the disk that the delta has, and of which the base has most.
+/// The disk chunks that the delta changes slightly.
 const CHANGED: [u64; 3] = [3, 300, 600];
 
-/// A store with a base and a delta of a service with memory and a disk, whose disk fills packs of its own.
-fn full(folder: &tempfile::TempDir) -> (Store, SnapshotId, Regions) {
-    let store = open(folder);
+/// Creates a base and a delta of a service with memory and a disk. The disk is large enough to fill its own packs.
+fn full(dir: &tempfile::TempDir) -> (Store, SnapshotId, Regions) {
+    let store = open(dir);
     let mut content = regions(&[("ram", memory_like(1, 3 << 20)), ("disk0", noise(2, DISK_BYTES))]);
     push(&store, "mail", &content);
     content.get_mut("ram").unwrap()[70_000..90_000].fill(5);
@@ -47,7 +47,7 @@ pub(crate) fn directories(store: &Store, id: SnapshotId) -> Vec<ForeignDirectory
     store.packs_needed(id).unwrap().into_iter().map(|pack| directory(store, pack)).collect()
 }
 
-/// Receives what is said to be lacking, until the snapshot opens.
+/// Receives the packs reported as lacking until the snapshot opens.
 fn open_partial(from: &Store, to: &Store, id: SnapshotId) -> SnapshotReader {
     let (manifests, directories) = (from.manifests_for(id).unwrap(), directories(from, id));
     loop {
@@ -58,7 +58,7 @@ fn open_partial(from: &Store, to: &Store, id: SnapshotId) -> SnapshotReader {
     }
 }
 
-/// What is asked of others for a chunk that is not here.
+/// The pack and chunk that must be fetched to read an absent position.
 fn elsewhere(reader: &SnapshotReader, position: u64) -> (PackRef, ChunkId) {
     let mut buffer = vec![0; CHUNK];
     match reader.read_chunk(&region("disk0"), position, &mut buffer) {
@@ -67,7 +67,7 @@ fn elsewhere(reader: &SnapshotReader, position: u64) -> (PackRef, ChunkId) {
     }
 }
 
-/// Positions of the disk that are not here.
+/// The absent positions of the disk.
 fn positions_elsewhere(reader: &SnapshotReader) -> Vec<u64> {
     let mut buffer = vec![0; CHUNK];
     let name = region("disk0");
@@ -78,7 +78,7 @@ fn positions_elsewhere(reader: &SnapshotReader) -> Vec<u64> {
 }
 
 #[test]
-fn memory_is_restored_before_the_disk_is_here_and_the_disk_comes_by_chunks_or_packs() {
+fn memory_is_restored_first_and_the_disk_arrives_by_chunks_or_packs() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, content) = full(&a);
     let to = open(&b);
@@ -99,7 +99,7 @@ fn memory_is_restored_before_the_disk_is_here_and_the_disk_comes_by_chunks_or_pa
     assert_eq!(reader.restore(&Memory::default(), &NoProgress).unwrap_err().kind(), ErrorKind::NotFound);
     assert!(
         matches!(to.manifest(id), Err(ReadError::NotFound { .. })),
-        "it is not whole, so it is not listed"
+        "an incomplete snapshot must not be listed"
     );
 
     let absent = positions_elsewhere(&reader);
@@ -120,20 +120,23 @@ fn memory_is_restored_before_the_disk_is_here_and_the_disk_comes_by_chunks_or_pa
     assert_eq!(restore(&to, id), content);
 }
 
-/// A delta's chunks come with the memory's; what they refer to is with the disk's, elsewhere.
+/// A delta's chunks arrive with the memory's packs, while their references are in the disk's remote packs.
 #[test]
-fn a_changed_chunk_is_put_together_from_what_others_have_of_the_base() {
+fn a_changed_chunk_is_assembled_from_remote_chunks_of_the_base() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, content) = full(&a);
     let to = open(&b);
     let reader = open_partial(&from, &to, id);
     let mut buffer = vec![0; CHUNK];
     for position in CHANGED {
-        assert!(reader.chunk_of(&region("disk0"), position).is_none(), "it can't be had by itself");
+        assert!(
+            reader.chunk_of(&region("disk0"), position).is_none(),
+            "the chunk cannot be fetched on its own"
+        );
         let mut asked = Vec::new();
         while let Err(error) = reader.read_chunk(&region("disk0"), position, &mut buffer) {
             let ReadError::Elsewhere { pack, chunk } = error else { panic!("{error:?}") };
-            assert!(!asked.contains(&chunk), "it was supplied");
+            assert!(!asked.contains(&chunk), "a supplied chunk was requested again");
             asked.push(chunk);
             let run = directory(&from, pack).run(&chunk, 1).unwrap();
             let stored = bytes_of(&from, pack, run.offset(), run.bytes());
@@ -146,7 +149,7 @@ fn a_changed_chunk_is_put_together_from_what_others_have_of_the_base() {
     }
 }
 
-/// Has a snapshot written into `to` while its packs come, one each time that it waits. How often it waited, too.
+/// Restores a snapshot while copying one pack to `to` per wait. Also returns the number of waits.
 fn restore_as_it_comes(
     (from, to): (&Store, &Store),
     reader: &SnapshotReader,
@@ -164,7 +167,7 @@ fn restore_as_it_comes(
 }
 
 #[test]
-fn a_snapshot_is_written_while_its_packs_come() {
+fn a_snapshot_is_restored_while_its_packs_arrive() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, content) = full(&a);
     let to = open(&b);
@@ -176,15 +179,19 @@ fn a_snapshot_is_written_while_its_packs_come() {
         }
     };
     let left = reader.packs_elsewhere();
-    assert!(left.len() >= 2, "only the indexes' packs had to be here: {left:?}");
+    assert!(left.len() >= 2, "only the packs with indexes must be present: {left:?}");
     let (waited, failed) = restore_as_it_comes((&from, &to), &reader, &left[1..]);
-    assert_eq!((waited, failed.unwrap_err().kind()), (left.len(), ErrorKind::NotFound), "one never came");
+    assert_eq!(
+        (waited, failed.unwrap_err().kind()),
+        (left.len(), ErrorKind::NotFound),
+        "one pack never arrived"
+    );
     let (waited, written) = restore_as_it_comes((&from, &to), &reader, &left[..1]);
     assert!(waited == 1 && written.unwrap() == content);
 }
 
 #[test]
-fn wrong_bytes_and_wrong_directories_never_get_in() {
+fn wrong_bytes_and_wrong_directories_are_refused() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, _) = full(&a);
     let to = open(&b);
@@ -200,27 +207,27 @@ fn wrong_bytes_and_wrong_directories_never_get_in() {
         let mut wrong = stored.clone();
         wrong[at] ^= 1;
         match to.open_records(&run, &wrong) {
-            // The chunk itself is sound, and the one that is not ends what came along.
+            // The wanted chunk is intact, and the damaged block ends the run.
             Ok(chunks) => assert!(chunks.len() < whole.len() && whole.starts_with(&chunks), "at {at}"),
             Err(ForeignError::Wrong { .. }) => refusals += 1,
             Err(error) => panic!("{error:?}"),
         }
     }
     assert!(refusals > 0);
-    // The bytes of another chunk's block, as a directory would have it that exchanges two.
+    // The bytes of another chunk's block, as if a directory had swapped the two.
     let other = good.run(&elsewhere(&reader, positions_elsewhere(&reader)[9]).1, 1).unwrap();
     assert_ne!(other.offset(), run.offset());
     let stored = bytes_of(&from, pack, other.offset(), run.bytes());
     assert!(matches!(to.open_records(&run, &stored), Err(ForeignError::Wrong { .. })));
 
-    // A directory of another pack, though with a proper end, does not fit this one's size.
+    // A valid trailer is rejected if it does not match the pack's size.
     let tail = bytes_of(&from, pack, pack.bytes - 30_000, 30_000);
     let lie = PackRef { id: pack.id, bytes: pack.bytes - 1 };
     assert!(matches!(to.open_directory(lie, &tail), Err(ForeignError::Wrong { .. })));
     for position in (0..tail.len()).step_by(997) {
         let mut tail = tail.clone();
         tail[position] ^= 1;
-        // Either it is refused, or the bit was before the directory.
+        // The directory is accepted only if the flipped bit lies before it.
         if let Ok(directory) = to.open_directory(pack, &tail) {
             assert_eq!(directory.run(&chunk, 1).unwrap().offset(), run.offset());
         }
@@ -242,11 +249,14 @@ fn a_snapshot_is_not_opened_by_directories_that_leave_something_out() {
         to.open_partial(&manifests, &without, Later::Regions(&lazy)),
         Err(ImportError::PackMissing { id }) if id == left[0].id
     ));
-    // A true pack of as many bytes that holds something else: its directory is proper and false.
+    // A real pack of the same size with other contents has a valid but wrong directory.
     let other = open(&c);
     push(&other, "mail", &regions(&[("ram", memory_like(1, 3 << 20)), ("disk0", noise(9, DISK_BYTES))]));
     let packs = other.packs_needed(other.snapshots(None).unwrap()[0].id).unwrap();
-    let twin = packs.into_iter().find(|pack| pack.bytes == left[0].bytes).expect("packs of noise are alike");
+    let twin = packs
+        .into_iter()
+        .find(|pack| pack.bytes == left[0].bytes)
+        .expect("packs of random data must have equal sizes");
     let tail = bytes_of(&other, twin, twin.bytes - 30_000, 30_000);
     let mut false_ones = without;
     false_ones.push(to.open_directory(left[0], &tail).unwrap());

@@ -1,4 +1,4 @@
-//! Two lines of one service in one store: what each of them stores, the other may have stored in another way.
+//! Two branches of one service in one store, which may have stored the same chunks differently.
 
 use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 use sustain_store::{PushLineage, PushRequest, Store};
@@ -10,7 +10,8 @@ const CHUNK: usize = 65_536;
 const PAGE: usize = 4_096;
 const CHUNKS: usize = 6;
 
-/// Changes a page or two of each chunk, to one of a few contents: two lines come to the same chunks by different steps.
+/// Sets one or two pages of each chunk to one of a few values, so that two branches reach the same chunks by
+/// different steps.
 fn step(ram: &mut [u8], seed: u64) {
     for (chunk, random) in noise(seed, 3 * CHUNKS).chunks(3).enumerate() {
         for at in [random[0] % 4, random[1] % 4] {
@@ -21,7 +22,7 @@ fn step(ram: &mut [u8], seed: u64) {
     }
 }
 
-/// One of two servers after a cut.
+/// One of the two primaries in a network partition.
 struct Side {
     store: Store,
     term: Term,
@@ -46,13 +47,13 @@ impl Side {
     }
 }
 
-/// After a merge in a cluster, snapshots listed packs of both servers. A chunk that was in both was read from that pack
-/// in which it did not have the pages which others share with it: nobody could restore them.
+/// Regression test: after a merge, snapshots listed packs of both primaries. A chunk present in both was read from
+/// the pack that lacked its shared pages, so the snapshots could not be restored.
 #[test]
-fn what_a_server_saves_after_a_cut_can_be_read_whatever_the_other_one_has_stored() {
+fn snapshots_after_a_partition_are_readable_whatever_the_other_primary_stored() {
     for seed in 0..3 {
-        let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-        let [north, south, third] = [0, 1, 2].map(|at| open(&folders[at]));
+        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+        let [north, south, third] = [0, 1, 2].map(|at| open(&dirs[at]));
         let ram = noise(seed + 1, CHUNKS * CHUNK);
         let base = push(&north, "mail", &regions(&[("ram", ram.clone())]));
         for other in [&south, &third] {
@@ -72,7 +73,7 @@ fn what_a_server_saves_after_a_cut_can_be_read_whatever_the_other_one_has_stored
             if number < 15 {
                 north.save(now, origin);
                 south.save(now + 500, origin);
-                // The third is on the southern side.
+                // The third store is on the southern side.
                 replicate(&south.store, &third, south.last.0);
                 continue;
             }
@@ -80,8 +81,8 @@ fn what_a_server_saves_after_a_cut_can_be_read_whatever_the_other_one_has_stored
                 replicate(&north.store, &south.store, north.last.0);
             }
             if number % 5 == 0 {
-                // Nothing is known of the pushes before.
-                south.store = open(&folders[1]);
+                // Reopen the store to clear the state cached by earlier pushes.
+                south.store = open(&dirs[1]);
             }
             south.save(now, origin);
             replicate(&south.store, &third, south.last.0);

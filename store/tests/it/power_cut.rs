@@ -1,27 +1,26 @@
-//! What a power cut leaves of bytes and names that were not synced.
+//! Models what a power cut leaves of unsynced bytes and names.
 //!
-//! Modelled is what ext4, XFS and btrfs may do between them, and some more:
+//! The model covers everything that ext4, XFS or btrfs may do, and somewhat more:
 //!
-//! - Bytes survive once their file was synced. Of the writes since then any may survive, whatever their order: whole,
-//!   or torn. A torn write leaves its first sectors, or any of its sectors of 512 or 4096 bytes (the ends without the
-//!   middle, too), or only the length that it gave the file, with zeros for bytes (delayed allocation).
-//! - Names survive once their folder was synced. Of the names that were given, changed and removed since then any may
-//!   survive, whatever their order. A file's sync says nothing about its name, and a name that survives says nothing
-//!   about the bytes of the file: those are zeros, torn or missing if they were not synced. A rename happens or does
-//!   not; at worst both names are there. What lies in a folder whose name is lost is lost.
-//! - A sync that fails loses what it was to write: what reads the file sees the bytes, a later sync says that all is
-//!   well, and yet they may never reach the disk (Linux marks the pages clean).
+//! - Bytes survive once their file has been synced. Any subset of later writes may survive, complete or torn. A torn
+//!   write leaves its first sectors, any subset of its 512- or 4096-byte sectors (including the ends without the
+//!   middle), or only the file's new length with zeros as contents (delayed allocation).
+//! - Names survive once their directory has been synced. Any subset of later creations, renames and removals may
+//!   survive. Syncing a file does not make its name durable, and a surviving name does not imply surviving bytes:
+//!   unsynced bytes may be zero, torn or missing. A rename either happens or does not; at worst both names remain.
+//!   If a directory's name is lost, so are its contents.
+//! - A failed sync loses its data. Reads still see the bytes and a later sync succeeds, but they may never reach the
+//!   disk, because Linux marks the pages clean.
 //!
-//! Not modelled: sectors that are torn themselves, bytes that change on their own, and disks that answer a sync before
-//! they did it.
+//! Not modelled: torn sectors, spontaneous corruption, and disks that acknowledge a sync before completing it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// A file, whatever names it has.
+/// A file, independent of its names.
 pub(crate) type Inode = usize;
 
-/// Small, fast, and good enough for choosing what a power cut forgets.
+/// A small xorshift generator that decides what a power cut loses. Regression tests depend on its exact sequence.
 #[derive(Debug, Clone)]
 pub(crate) struct Random(u64);
 
@@ -34,7 +33,7 @@ impl Default for Random {
 impl Random {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = Self((seed ^ 0x5851_f42d_4c95_7f2d).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        // Seeds that are near each other begin alike.
+        // Discard the first outputs, which are similar for similar seeds.
         (0..4).for_each(|_| _ = random.below(2));
         random
     }
@@ -51,14 +50,14 @@ impl Random {
     }
 }
 
-/// How much of what was not synced a cut leaves. Extremes are the most telling, so they are likely.
+/// How much unsynced data survives a power cut. The extremes find the most bugs, so they are likely.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Survival {
     Nothing,
     Everything,
-    /// What was asked for up to this moment, as with a journal; the last write may be torn.
+    /// Everything up to this moment, as with a journaling file system. The last write may be torn.
     UpTo(u64),
-    /// Each for itself.
+    /// Each change is decided independently.
     Any,
 }
 
@@ -74,7 +73,7 @@ impl Survival {
         }
     }
 
-    /// Whether something that was asked for at this moment survives, and whether it may be torn.
+    /// Whether a change made at this moment survives, and whether it may be torn.
     fn of(self, moment: u64, random: &mut Random) -> (bool, bool) {
         match self {
             Self::Nothing => (false, false),
@@ -105,7 +104,7 @@ impl Write {
         }
     }
 
-    /// What a torn write leaves.
+    /// The parts of a torn write that survive.
     fn tear(&self, random: &mut Random) -> Vec<Self> {
         let Self::Bytes(offset, data) = self else { return vec![self.clone()] };
         let sector = if random.chance(2) { 512 } else { 4_096 };
@@ -115,7 +114,7 @@ impl Write {
                 let count = random.below(sectors.len() as u64 + 1) as usize;
                 sectors.into_iter().take(count).collect()
             }
-            // No less than a file that is longer already has: that is in the order of writes.
+            // Only the new length survives. This never shortens a file that is already longer.
             1 => vec![Self::Bytes(*offset + data.len() as u64, Vec::new())],
             2 => {
                 let sectors = self.sectors(sector);
@@ -131,7 +130,7 @@ impl Write {
         }
     }
 
-    /// The write, sector by sector.
+    /// Splits the write into sectors.
     fn sectors(&self, sector: u64) -> Vec<Self> {
         let Self::Bytes(offset, data) = self else { return vec![self.clone()] };
         let (mut at, end, mut sectors) = (*offset, *offset + data.len() as u64, Vec::new());
@@ -145,12 +144,12 @@ impl Write {
     }
 }
 
-/// The bytes of a file: as they are read, and as far as they are safe.
+/// A file's contents, both as reads see them and as far as they are durable.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Content {
     pub(crate) now: Vec<u8>,
     safe: Vec<u8>,
-    /// Writes since the last sync, each with the moment of it.
+    /// The writes since the last sync, each with its moment.
     pending: Vec<(u64, Write)>,
 }
 
@@ -164,19 +163,19 @@ impl Content {
         self.pending.drain(..).for_each(|(_, write)| write.apply(&mut self.safe));
     }
 
-    /// A sync that fails.
+    /// Simulates a failed sync.
     pub(crate) fn sync_in_vain(&mut self, random: &mut Random) {
         let survival = Survival::choose(random, self.moments());
         self.forget(survival, random);
     }
 
-    /// The power is cut, and comes back.
+    /// Simulates a power cut and the restart.
     pub(crate) fn cut(&mut self, survival: Survival, random: &mut Random) {
         self.forget(survival, random);
         self.now.clone_from(&self.safe);
     }
 
-    /// Bytes go bad, whether they are in memory or on the disk.
+    /// Corrupts the bytes both in memory and on disk.
     pub(crate) fn damage(&mut self, damage: impl Fn(&mut Vec<u8>)) {
         damage(&mut self.now);
         damage(&mut self.safe);
@@ -200,16 +199,16 @@ impl Content {
     }
 }
 
-/// What a name stands for: a file, or a folder.
+/// The target of a name: a file, or `None` for a directory.
 pub(crate) type Entry = Option<Inode>;
 
-/// The names of all files and folders: as they are found, and as far as they are safe.
+/// The names of all files and directories, both as lookups see them and as far as they are durable.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     pub(crate) now: BTreeMap<PathBuf, Entry>,
     safe: BTreeMap<PathBuf, Entry>,
-    /// What was changed since its folder was synced: when, which name, and what it stands for, if for anything. The
-    /// two changes of a rename are of one moment.
+    /// The changes since their directory was last synced: the moment, the name and its new target, if any. Both
+    /// changes of a rename have the same moment.
     pending: Vec<(u64, PathBuf, Option<Entry>)>,
 }
 
@@ -240,7 +239,7 @@ impl Names {
         moments.clone().min().unwrap_or(0)..moments.max().map_or(0, |last| last + 1)
     }
 
-    /// The power is cut, and comes back.
+    /// Simulates a power cut and the restart.
     pub(crate) fn cut(&mut self, survival: Survival, random: &mut Random) {
         let pending = std::mem::take(&mut self.pending);
         let mut decided: Option<(u64, bool)> = None;
@@ -250,13 +249,13 @@ impl Names {
                 _ => survival.of(moment, random).0,
             };
             decided = Some((moment, survives));
-            // Now and then a rename leaves the old name, too; the new one is noted first.
+            // Occasionally a rename also leaves the old name. The new name is recorded first.
             let stays = entry.is_none() && matches!(survival, Survival::Any) && random.chance(8);
             if survives && !stays {
                 set(&mut self.safe, &path, entry);
             }
         }
-        // A folder comes before what is in it.
+        // A directory sorts before its contents.
         let mut found: BTreeMap<PathBuf, Entry> = BTreeMap::new();
         for (path, entry) in &self.safe {
             let parent = path.parent().unwrap_or(Path::new("/"));

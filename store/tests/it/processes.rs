@@ -1,4 +1,4 @@
-//! Several processes on one store. Each `Store::open` is one: nothing but files is between them.
+//! Several processes on one store. Each `Store::open` acts as a process, because handles share nothing but files.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,14 +12,14 @@ use crate::common::*;
 
 const CHUNK: usize = 65_536;
 
-/// A state of four chunks that don't compress, of which one is this state's.
+/// A state of four incompressible chunks, one of which depends on `number`.
 fn state(number: u64) -> Regions {
     let mut ram = noise(1, 4 * CHUNK);
     ram[CHUNK..2 * CHUNK].copy_from_slice(&noise(number + 10, CHUNK));
     regions(&[("ram", ram)])
 }
 
-/// Two processes, with these states pushed by the first.
+/// Two processes, the first of which has pushed these states.
 fn pair(dir: &Path, states: std::ops::Range<u64>) -> [Store; 2] {
     let one = create(dir);
     for number in states {
@@ -41,7 +41,7 @@ fn packs_on_disk(dir: &Path) -> usize {
 }
 
 #[test]
-fn what_one_changes_the_other_sees() {
+fn processes_see_each_others_changes() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..1);
     assert_eq!(newest(&other), state(0));
@@ -62,9 +62,9 @@ fn what_one_changes_the_other_sees() {
 }
 
 #[test]
-fn pushes_at_once_follow_each_other() {
+fn concurrent_pushes_are_serialised() {
     let dir = tempfile::tempdir().unwrap();
-    // Also the first ones, which make the store's key.
+    // This includes the first pushes, which create the store's key.
     let one = create(dir.path());
     let other = create(dir.path());
     for round in 0..3 {
@@ -113,7 +113,7 @@ fn a_push_whose_generation_ends_is_overtaken_and_nothing_is_left_of_it() {
     let mut overtaken = begin(&one, "mail").unwrap();
     overtaken.ingest(&region("ram"), &Bytes(&state(5)["ram"])).unwrap();
     let prepared = other.prepare_rebase(&service("mail"), None, &NoProgress).unwrap();
-    // As one that was stopped would hold it up for ever.
+    // Do not wait: a stopped push would block the rebase forever.
     prepared.commit(Duration::ZERO).unwrap();
     assert!(matches!(overtaken.commit().unwrap_err(), PushError::Overtaken { .. }));
     assert_eq!((seqs(&one), newest(&one)), (vec![2], state(1)));
@@ -125,7 +125,7 @@ fn a_push_whose_generation_ends_is_overtaken_and_nothing_is_left_of_it() {
 }
 
 #[test]
-fn a_rebase_waits_for_another_ones_push_and_takes_it_in() {
+fn a_rebase_waits_for_a_push_of_another_process_and_includes_it() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..2);
     let mut going_on = begin(&one, "mail").unwrap();
@@ -141,9 +141,9 @@ fn a_rebase_waits_for_another_ones_push_and_takes_it_in() {
     verify_good(&other);
 }
 
-/// Each look of the rebase found another push, until there were no looks left.
+/// Regression test: each commit attempt of the rebase found another push, until it ran out of attempts.
 #[test]
-fn pushes_that_follow_each_other_do_not_hold_up_a_rebase() {
+fn back_to_back_pushes_do_not_starve_a_rebase() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..2);
     let done = AtomicBool::new(false);
@@ -162,7 +162,7 @@ fn pushes_that_follow_each_other_do_not_hold_up_a_rebase() {
 }
 
 #[test]
-fn of_two_rebases_at_once_the_later_one_drops_nothing() {
+fn the_later_of_two_concurrent_rebases_drops_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..2);
     let prepare = |store: &Store| store.prepare_rebase(&service("mail"), None, &NoProgress).unwrap();
@@ -191,7 +191,7 @@ fn a_rebase_keeps_what_another_process_pins_or_pushes_meanwhile() {
 }
 
 #[test]
-fn what_one_process_reads_another_does_not_remove_before_it_is_done() {
+fn packs_are_not_removed_while_another_process_reads_them() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..2);
     let reader = one.open_snapshot(one.resolve("mail@-1").unwrap()).unwrap();
@@ -206,15 +206,15 @@ fn what_one_process_reads_another_does_not_remove_before_it_is_done() {
         reader.read_chunk(&region("ram"), position as u64, &mut chunk).unwrap();
         assert!(chunk == state(0)["ram"][position * CHUNK..(position + 1) * CHUNK]);
     }
-    // One that opens the store now leaves it alone, too.
+    // A process that opens the store now also keeps the pack.
     let third = Store::open(dir.path(), StoreOptions::default()).unwrap();
     reader.read_chunk(&region("ram"), 1, &mut chunk).unwrap();
     drop(reader);
-    assert_eq!(packs_on_disk(dir.path()), 1, "who was the last to need a pack removes it");
+    assert_eq!(packs_on_disk(dir.path()), 1, "the last reader must remove the pack");
     verify_good(&third);
 }
 
-/// The rebase of another process, just when a run has decided what it reads.
+/// Runs another process's rebase just after a verification run has planned its reads.
 struct RebasedMeanwhile<'a>(&'a Store);
 
 impl Progress for RebasedMeanwhile<'_> {
@@ -228,18 +228,18 @@ impl Progress for RebasedMeanwhile<'_> {
 }
 
 #[test]
-fn what_a_verification_began_with_stays_until_it_was_read() {
+fn packs_are_kept_until_verification_has_read_them() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..3);
     let before = packs_on_disk(dir.path()) as u64;
     let report = one.verify(&RebasedMeanwhile(&other)).unwrap();
     assert_eq!((report.bad, report.packs), (vec![], before));
     assert_eq!((seqs(&one), newest(&one)), (vec![3], state(2)));
-    assert!((packs_on_disk(dir.path()) as u64) < before, "a run's end lets go of what was dropped");
+    assert!((packs_on_disk(dir.path()) as u64) < before, "dropped packs must be removed when the run ends");
 }
 
 #[test]
-fn an_opening_spares_what_others_are_writing_and_have_received() {
+fn opening_keeps_files_that_other_processes_are_writing_or_have_received() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let key = sustain_store::KeySource::Given([4; 32]);
@@ -259,7 +259,7 @@ fn an_opening_spares_what_others_are_writing_and_have_received() {
     receiver.write(&bytes).unwrap();
     let other = open(dir.path());
     receiver.finish().unwrap();
-    assert_eq!(other.remove_unlisted(false).unwrap().packs, 0, "a snapshot may be still to come");
+    assert_eq!(other.remove_unlisted(false).unwrap().packs, 0, "the pack's snapshot may still arrive");
     other.import(&offering.manifests_for(offered.snapshot).unwrap()).unwrap();
     going_on.commit().unwrap();
     assert_eq!(restore(&one, offered.snapshot), state(1));
@@ -284,7 +284,7 @@ fn a_journal_that_is_lost_while_the_store_is_open_loses_nothing() {
 }
 
 #[test]
-fn a_journal_that_one_has_tidied_is_read_on_by_others() {
+fn other_processes_follow_a_compacted_journal() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..1);
     let id = one.resolve("mail@latest").unwrap();
@@ -304,10 +304,10 @@ fn a_journal_that_one_has_tidied_is_read_on_by_others() {
 }
 
 #[test]
-fn who_only_looks_does_not_wait_for_a_commit() {
+fn readers_do_not_wait_for_a_commit() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = pair(dir.path(), 0..2);
-    // As a process holds it that was stopped in the middle of a commit.
+    // Hold the lock like a process that was stopped during a commit.
     let _commit = RealDisk.lock(dir.path()).unwrap();
     for store in [&one, &other] {
         assert_eq!((seqs(store), newest(store)), (vec![1, 2], state(1)));
@@ -315,7 +315,7 @@ fn who_only_looks_does_not_wait_for_a_commit() {
 }
 
 #[test]
-fn a_process_that_ends_leaves_no_name() {
+fn an_exiting_process_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let stores = pair(dir.path(), 0..1);
     assert_eq!(files(&dir.path().join("processes")).len(), 2);

@@ -1,4 +1,4 @@
-//! Processes that end while another one looks at them.
+//! Processes that exit while another process is probing them.
 
 use std::io;
 use std::path::Path;
@@ -9,18 +9,18 @@ use sustain_store::{Store, StoreOptions};
 
 use crate::common::*;
 
-/// A disk on which each process ends just when its file was opened to see whether it is locked: it removes its file,
-/// and lets go of the lock.
+/// A disk on which a process exits just after its file was opened to probe the lock. It removes the file and releases
+/// the lock.
 #[derive(Debug)]
-struct EndsWhenLookedAt;
+struct ExitsWhenProbed;
 
-impl Disk for EndsWhenLookedAt {
+impl Disk for ExitsWhenProbed {
     fn create_folder(&self, path: &Path) -> io::Result<()> {
         RealDisk.create_folder(path)
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>> {
-        RealDisk.list(folder)
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
+        RealDisk.list(dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
@@ -64,17 +64,16 @@ impl Disk for EndsWhenLookedAt {
     }
 }
 
-/// It was taken for one that had been killed, and that there was no file of it to remove ended the command with an
-/// error.
+/// Regression test: the process was considered dead, and the command failed because its file could not be removed.
 #[test]
-fn who_ends_while_another_opens_the_store_holds_nobody_up() {
+fn a_process_that_exits_during_an_open_does_not_fail_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let content = regions(&[("ram", noise(1, 100_000))]);
     let id = push(&store, "mail", &content).snapshot;
     drop(store);
     std::fs::write(dir.path().join("processes/ending"), [0; 64]).unwrap();
-    let options = StoreOptions { disk: Arc::new(EndsWhenLookedAt), ..StoreOptions::default() };
+    let options = StoreOptions { disk: Arc::new(ExitsWhenProbed), ..StoreOptions::default() };
     let store = Store::open(dir.path(), options).unwrap();
     assert_eq!(restore(&store, id), content);
     verify_good(&store);

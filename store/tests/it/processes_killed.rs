@@ -1,5 +1,5 @@
-//! One of several processes is killed at any of its calls: what it had been told is there, the others work on, and
-//! whoever opens the store next finds nothing of it.
+//! One of several processes is killed at any disk call. Its acknowledged data survives, the others keep working, and
+//! the next open removes its leftovers.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,13 +18,13 @@ fn newest(store: &Store) -> Regions {
     restore(store, store.resolve("mail@latest").unwrap())
 }
 
-/// Files of the store in a folder.
-fn inside(disk: &Simulated, folder: &str) -> usize {
-    let folder = Path::new("/store").join(folder);
-    disk.list_all().iter().filter(|path| path.starts_with(&folder)).count()
+/// The number of files in a directory of the store.
+fn inside(disk: &Simulated, dir: &str) -> usize {
+    let dir = Path::new("/store").join(dir);
+    disk.list_all().iter().filter(|path| path.starts_with(&dir)).count()
 }
 
-/// What the process does that is killed: whether it was told that its push is stored.
+/// The work of the process that is killed. Returns whether its push was acknowledged.
 fn work(disk: &Simulated) -> bool {
     let Ok(store) = open(disk) else { return false };
     let first = store.snapshots(None).unwrap_or_default().first().map(|info| info.id);
@@ -36,7 +36,7 @@ fn work(disk: &Simulated) -> bool {
     pushed
 }
 
-/// Whether the work was long enough for the kill.
+/// Returns whether the work was long enough to trigger the kill.
 fn run(nth: u64) -> bool {
     let disk = Simulated::default();
     let living = open(&disk).unwrap();
@@ -50,7 +50,7 @@ fn run(nth: u64) -> bool {
     disk.disarm();
     doomed.kill();
     let found = newest(&living);
-    assert!(found == state(3) || (!told && found == state(2)), "{nth}: told {told}");
+    assert!(found == state(3) || (!told && found == state(2)), "{nth}: acknowledged: {told}");
     push(&living, "mail", &state(4));
     let next = open(&disk.process(2)).unwrap();
     assert_eq!((&next.opened().bad, &next.opened().rebuilt), (&Vec::new(), &None), "{nth}");
@@ -63,7 +63,7 @@ fn run(nth: u64) -> bool {
     let needed = |info: &SnapshotInfo| living.packs_needed(info.id).unwrap();
     let listed: BTreeSet<_> =
         living.snapshots(None).unwrap().iter().flat_map(needed).map(|pack| pack.id).collect();
-    assert_eq!(inside(&disk, "packs"), listed.len(), "{nth}: packs are left");
+    assert_eq!(inside(&disk, "packs"), listed.len(), "{nth}: unlisted packs remain");
     push(&living, "mail", &state(5));
     disk.cut();
     drop((living, next));
@@ -75,7 +75,7 @@ fn run(nth: u64) -> bool {
 }
 
 #[test]
-fn a_process_killed_at_any_call_holds_nothing_up_and_loses_nothing() {
+fn a_process_killed_at_any_call_blocks_nothing_and_loses_nothing() {
     let mut last = 0;
     for nth in 1.. {
         if !run(nth) {

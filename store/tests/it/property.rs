@@ -1,4 +1,4 @@
-//! Random operations against a model in memory.
+//! Random operations, checked against an in-memory model.
 
 use proptest::prelude::*;
 use sustain_store::{Store, StoreOptions};
@@ -7,16 +7,16 @@ use crate::common::*;
 
 #[derive(Debug, Clone)]
 enum Operation {
-    /// Overwrite bytes of a region: which, where (of 1000), how many, with what (0: zeros).
+    /// Overwrite bytes: the region, the offset in thousandths, the length, and a seed (0 for zeros).
     Write(usize, usize, usize, u64),
     Resize(usize, usize),
     RemoveRegion(usize),
     Push,
-    /// Rebase, promoting the snapshot so many before the newest.
+    /// Rebase, promoting the snapshot that is this far before the newest.
     Rebase(usize),
     Reopen,
-    /// Lose the database, then open.
-    LoseDatabase,
+    /// Delete the journal, and then reopen.
+    LoseJournal,
 }
 
 fn operations() -> impl Strategy<Value = Vec<Operation>> {
@@ -29,7 +29,7 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
         8 => Just(Operation::Push),
         2 => (0..4_usize).prop_map(Operation::Rebase),
         1 => Just(Operation::Reopen),
-        1 => Just(Operation::LoseDatabase),
+        1 => Just(Operation::LoseJournal),
     ];
     proptest::collection::vec(operation, 1..40)
 }
@@ -60,7 +60,7 @@ fn change(current: &mut Regions, operation: &Operation) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
-    fn the_store_holds_what_the_model_holds(operations in operations()) {
+    fn the_store_matches_the_model(operations in operations()) {
         let dir = tempfile::tempdir().unwrap();
         let mut store = create(dir.path());
         let mut current = Regions::new();
@@ -80,9 +80,9 @@ proptest! {
                     prop_assert_eq!(report.dropped.len(), promote);
                     model.drain(..promote);
                 }
-                Operation::Reopen | Operation::LoseDatabase => {
+                Operation::Reopen | Operation::LoseJournal => {
                     drop(store);
-                    if matches!(operation, Operation::LoseDatabase) {
+                    if matches!(operation, Operation::LoseJournal) {
                         std::fs::remove_file(dir.path().join("journal")).unwrap();
                     }
                     store = Store::open(dir.path(), StoreOptions::default()).unwrap();

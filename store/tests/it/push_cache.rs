@@ -1,4 +1,4 @@
-//! What a store keeps between pushes: it makes them cheap, and nothing else.
+//! The state cached between pushes makes them cheaper and has no other effect.
 
 use std::fs;
 
@@ -15,25 +15,28 @@ fn step(content: &mut Regions, step: usize) {
     }
 }
 
-/// A store that stays open and one that is opened anew for each push end up with the same packs.
+/// A store that stays open and one that is reopened for each push end up with the same packs.
 #[test]
-fn what_is_kept_between_pushes_changes_nothing_of_what_is_stored() {
+fn the_push_cache_does_not_change_the_stored_data() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let open = create(a.path());
     let mut content = regions(&[("ram", memory_like(1, 1 << 20))]);
     for number in 0..12 {
         let kept = push(&open, "mail", &content);
-        let anew = push(&create(b.path()), "mail", &content);
-        let lists = [kept.packs.len(), anew.packs.len()];
-        assert_eq!((lists[0], kept.chunks_new, kept.bytes_new), (lists[1], anew.chunks_new, anew.bytes_new));
-        assert_eq!(restore(&create(b.path()), anew.snapshot), content, "push {number}");
+        let reopened = push(&create(b.path()), "mail", &content);
+        let lists = [kept.packs.len(), reopened.packs.len()];
+        assert_eq!(
+            (lists[0], kept.chunks_new, kept.bytes_new),
+            (lists[1], reopened.chunks_new, reopened.bytes_new)
+        );
+        assert_eq!(restore(&create(b.path()), reopened.snapshot), content, "push {number}");
         assert_eq!(restore(&open, kept.snapshot), content, "push {number}");
         step(&mut content, number);
     }
 }
 
-/// To tell which pages have changed, a push read the chunks that the one before had stored, and all the blocks with
-/// which they share pages: of a snapshot each second that was three quarters of the work.
+/// Regression test: to find the changed pages, a push read the previous push's chunks and all blocks they share pages
+/// with. At one snapshot per second, that was three quarters of the work.
 #[test]
 fn a_push_reads_nothing_of_the_deltas_before_it() {
     let disk = Simulated::default();
@@ -49,14 +52,14 @@ fn a_push_reads_nothing_of_the_deltas_before_it() {
         push(&store, "mail", &content);
         disk.reads() - before
     };
-    // Page after page of a chunk that the base has, and pages of chunks that nobody has.
+    // Compare successive pages of a chunk in the base with pages of entirely new chunks.
     let (changed, new): (Vec<_>, Vec<_>) = (0..12).map(|n| (reads(n), reads(256 + 16 * n))).unzip();
     assert_eq!(changed[4..], new[4..], "{changed:?}, {new:?}");
 }
 
-/// A chunk that only a lost pack holds must be stored again, though the push before knew where it is.
+/// A chunk that only a lost pack holds must be stored again, although the previous push cached its location.
 #[test]
-fn what_was_kept_is_not_used_when_a_pack_is_gone() {
+fn the_push_cache_is_not_used_after_a_pack_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mut content = regions(&[("ram", memory_like(1, 1 << 20))]);
@@ -76,9 +79,9 @@ fn what_was_kept_is_not_used_when_a_pack_is_gone() {
     assert_eq!(restore(&store, again.snapshot), content);
 }
 
-/// Parts of an index that speak of what lay outside a smaller region must not show when it grows again.
+/// Index parts that mention positions beyond a shrunken region must not take effect when it grows again.
 #[test]
-fn a_region_that_shrank_and_grew_again_has_nothing_of_what_was_cut_off() {
+fn a_region_that_shrinks_and_grows_does_not_regain_truncated_data() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let full = memory_like(1, 1 << 20);

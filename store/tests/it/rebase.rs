@@ -1,4 +1,4 @@
-//! Rebasing drops what nobody needs and keeps everything else bit for bit.
+//! A rebase drops unneeded data and keeps everything else bit for bit.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +13,7 @@ use sustain_store::{
 use crate::common::*;
 use crate::replication::replicate;
 
-/// Ten states, each a change of the one before, with a region that grows and one that comes and goes.
+/// Ten consecutive states, with one region that grows and one that appears and disappears.
 fn states() -> Vec<Regions> {
     let mut ram = memory_like(1, 30 * 65_536);
     (0..10_usize)
@@ -62,7 +62,7 @@ fn ten_snapshots_with_a_rebase_between_any_two() {
                 assert_eq!(report.generation_dropped, Some(before[0]));
                 assert!(report.bytes_freed > 0);
                 kept = vec![(report.base, state)];
-                // The former id still leads there; a dropped one leads nowhere.
+                // The former id still resolves, and a dropped id does not.
                 assert_eq!(store.resolve(&before[step].to_string()).unwrap(), report.base);
                 let gone = store.resolve(&before[0].to_string()).unwrap_err();
                 assert_eq!(gone.kind(), ErrorKind::NotFound);
@@ -76,7 +76,7 @@ fn ten_snapshots_with_a_rebase_between_any_two() {
         let on_disk = files(&dir.path().join("packs")).len();
         let listed: std::collections::BTreeSet<_> =
             kept.iter().flat_map(|(id, _)| store.packs_needed(*id).unwrap()).map(|pack| pack.id).collect();
-        assert_eq!(on_disk, listed.len(), "no pack is left over");
+        assert_eq!(on_disk, listed.len(), "no pack may be left over");
     }
 }
 
@@ -111,7 +111,7 @@ fn promoting_an_older_one_keeps_the_newer_ones() {
         let mut expected = expected;
         expected.push((push(&store, "mail", &states[7]).snapshot, &states[7]));
         store.mark_durable(expected.last().unwrap().0, 1).unwrap();
-        // A second rebase of the rebased; aliases make two steps.
+        // After a second rebase, the original ids resolve through two rewrites.
         let report = store.rebase(&service("mail"), Some(expected[1].0)).unwrap();
         assert_eq!(report.dropped, [expected[0].0]);
         expected.remove(0);
@@ -133,7 +133,7 @@ fn promoting_an_older_one_keeps_the_newer_ones() {
 fn dead_packs_are_rewritten_and_live_ones_kept() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
-    // Two packs of noise in the base; then all of the first one's chunks change but a few.
+    // The base has two packs of random data, and then almost all chunks of the first one change.
     let mut content = regions(&[("ram", noise(1, 24 << 20))]);
     let first = push(&store, "mail", &content);
     assert_eq!(first.packs.len(), 2);
@@ -145,8 +145,8 @@ fn dead_packs_are_rewritten_and_live_ones_kept() {
     let report = store.rebase(&service("mail"), None).unwrap();
     let packs = store.packs_needed(report.base).unwrap();
     assert!(packs.contains(&first.packs[1]) && !packs.contains(&first.packs[0]));
-    // What had referred to the old base's chunks is written whole: 240 of them, and what was left of the first pack, of
-    // which it is up to the threads that wrote it how much that is.
+    // The 240 chunks that referred to the old base are rewritten in full, along with the rest of the first pack,
+    // whose size depends on thread scheduling.
     assert!(!second.packs.iter().any(|pack| packs.contains(pack)) && second.bytes_new < 100 << 10);
     assert!((240 << 16..18 << 20).contains(&report.bytes_rewritten), "{}", report.bytes_rewritten);
     assert!(!store.has_pack(&first.packs[0].id));
@@ -168,16 +168,16 @@ fn nothing_to_rebase_and_others_snapshots_are_refused() {
     assert_eq!(prepared.commit(Duration::ZERO).unwrap_err().kind(), ErrorKind::Busy);
 }
 
-/// A rebase reads all of the promoted snapshot, and no snapshot could be taken while it did.
+/// Regression test: a rebase reads the entire promoted snapshot, and blocked pushes while it did.
 #[test]
-fn pushes_go_on_while_a_rebase_is_prepared_and_are_kept_by_it() {
+fn pushes_continue_during_a_rebase_and_are_kept() {
     let states = states();
     let dir = tempfile::tempdir().unwrap();
     let mut store = create(dir.path());
     let ids: Vec<_> = states[..4].iter().map(|state| push(&store, "mail", state).snapshot).collect();
     let prepared = store.prepare_rebase(&service("mail"), Some(ids[2]), &NoProgress).unwrap();
     let more: Vec<_> = states[4..7].iter().map(|state| push(&store, "mail", state).snapshot).collect();
-    // Both have become durable since the first one of them was described anew.
+    // Both become durable after the first of them was rewritten.
     store.mark_durable(ids[3], 1).unwrap();
     store.mark_durable(more[0], 2).unwrap();
     let report = prepared.commit(Duration::ZERO).unwrap();
@@ -196,8 +196,8 @@ fn pushes_go_on_while_a_rebase_is_prepared_and_are_kept_by_it() {
 }
 
 #[test]
-fn a_rebase_that_is_given_up_leaves_everything_as_it_was() {
-    /// Stopped after so many questions.
+fn an_abandoned_rebase_changes_nothing() {
+    /// Cancels after this many checks.
     struct Stop(AtomicUsize);
     impl Progress for Stop {
         fn total(&self, _: u64) {}
@@ -218,21 +218,21 @@ fn a_rebase_that_is_given_up_leaves_everything_as_it_was() {
         match store.prepare_rebase(&mail, None, &Stop(AtomicUsize::new(asked))) {
             Err(RebaseError::Cancelled) => assert_eq!(files(dir.path()), before),
             prepared => {
-                // Dropped before it was committed: as when its VM is stopped.
+                // Drop it without a commit, as when its VM is stopped.
                 drop(prepared.unwrap());
                 break;
             }
         }
         asked += 1;
     }
-    // It asks once a chunk.
-    assert!(asked > 4, "it can hardly be stopped: {asked}");
+    // The rebase checks for cancellation once per chunk.
+    assert!(asked > 4, "too few cancellation checks: {asked}");
     assert_eq!(files(dir.path()), before);
     check(&store, &kept);
     assert_eq!(store.rebase(&mail, None).unwrap().dropped.len(), 4);
 }
 
-/// What was checked may rot before it is promoted: the old generation must not be dropped for it.
+/// A verified snapshot may be damaged before it is promoted, and the old generation must then be kept.
 #[test]
 fn a_snapshot_that_turns_out_damaged_after_its_check_is_not_promoted() {
     let states = states();
@@ -280,58 +280,59 @@ fn a_fork_is_not_an_ancestor_and_stays() {
 }
 
 #[test]
-fn a_follower_retires_what_a_received_base_supersedes() {
+fn a_replica_retires_the_generation_that_a_received_base_supersedes() {
     let states = states();
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let open = |dir: &tempfile::TempDir| {
         let key = sustain_store::KeySource::Given([3; 32]);
         Store::open(dir.path(), StoreOptions { key, create: true, ..StoreOptions::default() }).unwrap()
     };
-    let (server, mut follower) = (open(&a), open(&b));
+    let (primary, mut replica) = (open(&a), open(&b));
     let ids: Vec<_> = states[..5]
         .iter()
         .map(|state| {
-            let id = push(&server, "mail", state).snapshot;
-            replicate(&server, &follower, id);
+            let id = push(&primary, "mail", state).snapshot;
+            replicate(&primary, &replica, id);
             id
         })
         .collect();
-    let error = follower.retire_superseded(ids[3]).unwrap_err();
+    let error = replica.retire_superseded(ids[3]).unwrap_err();
     assert!(matches!(error, RebaseError::NoBase { .. }));
-    assert_eq!(follower.retire_superseded(ids[0]).unwrap().dropped, []);
-    let base = server.rebase(&service("mail"), Some(ids[3])).unwrap().base;
-    replicate(&server, &follower, base);
-    let newest = server.resolve("mail@latest").unwrap();
-    replicate(&server, &follower, newest);
-    // Nothing is lost before it is told to let go.
-    assert_eq!(follower.snapshots(None).unwrap().len(), 7);
-    assert_eq!(follower.resolve("mail@latest").unwrap(), newest);
-    let report = follower.retire_superseded(base).unwrap();
-    // The newest one is here by its new id, to which the old one leads.
+    assert_eq!(replica.retire_superseded(ids[0]).unwrap().dropped, []);
+    let base = primary.rebase(&service("mail"), Some(ids[3])).unwrap().base;
+    replicate(&primary, &replica, base);
+    let newest = primary.resolve("mail@latest").unwrap();
+    replicate(&primary, &replica, newest);
+    // Nothing is dropped before the replica retires the old generation.
+    assert_eq!(replica.snapshots(None).unwrap().len(), 7);
+    assert_eq!(replica.resolve("mail@latest").unwrap(), newest);
+    let report = replica.retire_superseded(base).unwrap();
+    // The newest snapshot is present under its new id, to which the former id resolves.
     assert_eq!(report.dropped.len(), 5);
-    assert_eq!(follower.resolve(&ids[4].to_string()).unwrap(), newest);
-    assert_eq!(restore(&follower, newest), states[4]);
-    assert_eq!(restore(&follower, base), states[3]);
-    assert_eq!(follower.resolve(&ids[3].to_string()).unwrap(), base);
-    let last = push(&server, "mail", &states[7]).snapshot;
-    replicate(&server, &follower, last);
-    let base = server.rebase(&service("mail"), None).unwrap().base;
-    replicate(&server, &follower, base);
-    follower.retire_superseded(base).unwrap();
-    drop(follower);
-    follower = open(&b);
-    assert_eq!(follower.snapshots(None).unwrap().len(), 1);
-    assert_eq!(restore(&follower, base), states[7]);
-    verify_good(&follower);
+    assert_eq!(replica.resolve(&ids[4].to_string()).unwrap(), newest);
+    assert_eq!(restore(&replica, newest), states[4]);
+    assert_eq!(restore(&replica, base), states[3]);
+    assert_eq!(replica.resolve(&ids[3].to_string()).unwrap(), base);
+    let last = push(&primary, "mail", &states[7]).snapshot;
+    replicate(&primary, &replica, last);
+    let base = primary.rebase(&service("mail"), None).unwrap().base;
+    replicate(&primary, &replica, base);
+    replica.retire_superseded(base).unwrap();
+    drop(replica);
+    replica = open(&b);
+    assert_eq!(replica.snapshots(None).unwrap().len(), 1);
+    assert_eq!(restore(&replica, base), states[7]);
+    verify_good(&replica);
     let packs: u64 =
         files(&b.path().join("packs")).iter().map(|path| fs::metadata(path).unwrap().len()).sum();
-    let needed: u64 = follower.packs_needed(base).unwrap().iter().map(|pack| pack.bytes).sum();
+    let needed: u64 = replica.packs_needed(base).unwrap().iter().map(|pack| pack.bytes).sum();
     assert_eq!(packs, needed);
 }
 
-/// Beside a node the old base stayed until others had the new one, and a rebase said that it freed next to nothing.
+/// Regression test: on a node, the old base stayed until replicas had the new one, and the rebase reported that it
+/// freed almost nothing.
 #[test]
-fn a_rebase_tells_what_goes_only_when_others_have_what_replaces_it() {
+fn a_rebase_reports_packs_whose_removal_waits_for_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let first = push(&store, "mail", &regions(&[("ram", noise(1, 300_000))]));

@@ -1,4 +1,4 @@
-//! Packs that come group by group, in any order, with interruptions, and not always true.
+//! Receiving packs group by group: in any order, with interruptions, and with wrong data.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::world;
 
 const GROUP: usize = GROUP_BYTES as usize;
 
-/// A pack's list, made from its bytes.
+/// Computes a pack's group list from its bytes.
 pub(crate) fn listed(id: PackId, bytes: &[u8]) -> (PackRef, GroupList) {
     let values =
         bytes.chunks(GROUP).enumerate().map(|(number, group)| group_value((number * GROUP) as u64, group));
@@ -29,7 +29,7 @@ fn bytes_of(store: &Store, id: PackId) -> Vec<u8> {
     bytes
 }
 
-/// Another store with a snapshot of 40 groups, and its largest pack.
+/// A remote store with a snapshot of 40 groups, and its largest pack.
 struct Source {
     _dir: tempfile::TempDir,
     store: Store,
@@ -56,7 +56,7 @@ impl Source {
         &self.bytes[number * GROUP..self.bytes.len().min((number + 1) * GROUP)]
     }
 
-    /// Imports the snapshot where the largest pack is, and checks it.
+    /// Imports the snapshot into a store that has the largest pack, and checks it.
     fn arrives(&self, to: &Store) {
         let manifests = self.store.manifests_for(self.id).unwrap();
         for id in to.packs_lacking(&manifests).unwrap() {
@@ -74,7 +74,7 @@ fn incoming(dir: &tempfile::TempDir) -> Vec<PathBuf> {
 }
 
 #[test]
-fn groups_come_in_any_order_from_several_threads() {
+fn groups_arrive_in_any_order_from_several_threads() {
     let (source, dir) = (Source::new(), tempfile::tempdir().unwrap());
     let to = open(&dir);
     assert_eq!(source.store.pack_groups(source.pack.id).unwrap().len(), source.list.count());
@@ -94,7 +94,7 @@ fn groups_come_in_any_order_from_several_threads() {
             });
         }
     });
-    assert_eq!(news.into_inner(), source.list.count(), "each counts once");
+    assert_eq!(news.into_inner(), source.list.count(), "each group must be new exactly once");
     assert!(receiver.is_whole());
     to.keep_received(&[receiver]).unwrap();
     source.arrives(&to);
@@ -102,7 +102,7 @@ fn groups_come_in_any_order_from_several_threads() {
 }
 
 #[test]
-fn what_came_is_there_after_the_end_of_the_process_but_for_what_was_damaged() {
+fn intact_groups_survive_a_restart() {
     let (source, dir) = (Source::new(), tempfile::tempdir().unwrap());
     let to = open(&dir);
     let receiver = to.receive_groups(source.pack, source.list.clone()).unwrap().unwrap();
@@ -128,9 +128,10 @@ fn what_came_is_there_after_the_end_of_the_process_but_for_what_was_damaged() {
     source.arrives(&to);
 }
 
-/// The first one read what was there, and the second took another file meanwhile, for which everything came again.
+/// Regression test: while the first caller verified the existing file, the second used another file and downloaded
+/// everything again.
 #[test]
-fn who_begins_at_the_same_time_gets_what_came_before_too() {
+fn concurrent_receivers_share_earlier_groups() {
     let (source, dir) = (Source::new(), tempfile::tempdir().unwrap());
     for round in 0..50 {
         let to = open(&dir);
@@ -145,10 +146,10 @@ fn who_begins_at_the_same_time_gets_what_came_before_too() {
     }
 }
 
-/// Between the moment in which a pack got its name and that in which it was noted, it was neither here nor coming: who
-/// wanted it then had all of it come again.
+/// Regression test: between its rename and its commit, a pack was neither stored nor incoming, so a new receiver
+/// downloaded all of it again.
 #[test]
-fn a_pack_that_is_being_named_is_found_by_who_begins_then() {
+fn a_new_receiver_finds_a_pack_that_is_being_committed() {
     let source = Source::new();
     for round in 0..20 {
         let dir = tempfile::tempdir().unwrap();
@@ -169,7 +170,7 @@ fn a_pack_that_is_being_named_is_found_by_who_begins_then() {
 }
 
 #[test]
-fn wrong_groups_are_not_written_and_what_is_not_whole_is_not_kept() {
+fn wrong_groups_and_incomplete_packs_are_refused() {
     let (source, dir) = (Source::new(), tempfile::tempdir().unwrap());
     let to = open(&dir);
     let receiver = to.receive_groups(source.pack, source.list.clone()).unwrap().unwrap();
@@ -180,7 +181,7 @@ fn wrong_groups_are_not_written_and_what_is_not_whole_is_not_kept() {
     assert_eq!(to.keep_received(&[receiver]).unwrap_err().kind(), ErrorKind::Corrupt);
     assert!(!to.has_pack(&source.pack.id));
     let large = PackRef { bytes: source.pack.bytes + 1, ..source.pack };
-    assert!(to.receive_groups(large, source.list).is_err(), "the list is not that of so many bytes");
+    assert!(to.receive_groups(large, source.list).is_err(), "the list does not match the size");
 }
 
 #[test]
@@ -189,8 +190,8 @@ fn two_processes_may_receive_the_same_pack() {
     let stores = [open(&dir), open(&dir)];
     let receive = |store: &Store| store.receive_groups(source.pack, source.list.clone()).unwrap().unwrap();
     let receivers = [receive(&stores[0]), receive(&stores[0]), receive(&stores[1])];
-    assert!(Arc::ptr_eq(&receivers[0], &receivers[1]), "in one process there is one");
-    assert_eq!(incoming(&dir).len(), 1, "the other process has a file of its own");
+    assert!(Arc::ptr_eq(&receivers[0], &receivers[1]), "one process must share one receiver");
+    assert_eq!(incoming(&dir).len(), 1, "the other process must use a temporary file");
     for (number, receiver) in receivers.into_iter().enumerate() {
         (0..source.list.count())
             .for_each(|n| assert_ne!(receiver.write(n, source.group(n)).unwrap(), Received::Wrong));
@@ -201,20 +202,20 @@ fn two_processes_may_receive_the_same_pack() {
 }
 
 #[test]
-fn what_nobody_receives_any_more_goes() {
+fn abandoned_transfers_are_removed() {
     let (source, dir) = (Source::new(), tempfile::tempdir().unwrap());
     let to = open(&dir);
     let begin = |to: &Store| to.receive_groups(source.pack, source.list.clone()).unwrap().unwrap();
     let receiver = begin(&to);
     receiver.write(3, source.group(3)).unwrap();
     to.remove_incoming();
-    assert_eq!(incoming(&dir).len(), 1, "it is being received");
+    assert_eq!(incoming(&dir).len(), 1, "an active transfer must be kept");
     drop(receiver);
     to.remove_unlisted(true).unwrap();
-    assert_eq!(incoming(&dir).len(), 1, "it was not meant");
+    assert_eq!(incoming(&dir).len(), 1, "a dry run must remove nothing");
     to.remove_unlisted(false).unwrap();
     assert_eq!(incoming(&dir), Vec::<PathBuf>::new());
-    // The pack comes another way, and this process ends without a word.
+    // The pack arrives by another route, and this process exits without cleaning up.
     let receiver = begin(&to);
     receiver.write(3, source.group(3)).unwrap();
     copy_pack(&source.store, &to, source.pack.id);
@@ -227,7 +228,7 @@ fn what_nobody_receives_any_more_goes() {
 }
 
 #[test]
-fn without_the_folder_packs_come_all_the_same() {
+fn packs_are_received_without_the_incoming_directory() {
     let (source, dir) = (Source::new(), tempfile::tempdir().unwrap());
     drop(open(&dir));
     std::fs::write(dir.path().join("incoming"), b"what?").unwrap();
@@ -241,10 +242,10 @@ fn without_the_folder_packs_come_all_the_same() {
     source.arrives(&to);
 }
 
-/// After a sync that had failed, the pack was synced again, which said that all is well, and named: a power cut then
-/// took it, though it had been acknowledged.
+/// Regression test: after a failed sync, a second sync succeeded and the pack was acknowledged, but a power cut lost
+/// it.
 #[test]
-fn what_a_failed_sync_has_lost_comes_again() {
+fn a_pack_is_received_again_after_a_failed_sync() {
     let source = Source::new();
     let mut failed = 0;
     for nth in 1..30 {
@@ -265,7 +266,7 @@ fn what_a_failed_sync_has_lost_comes_again() {
         if is_here {
             assert!(bytes_of(&to, source.pack.id) == source.bytes, "a failure at call {nth}");
         }
-        // Or what is there counts for nothing, and it comes.
+        // Otherwise the existing data is not trusted, and the pack is received again.
         let coming = to.receive_groups(source.pack, source.list.clone()).unwrap();
         assert_eq!(coming.is_none(), to.has_pack(&source.pack.id));
         if let Some(receiver) = coming {

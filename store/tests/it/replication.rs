@@ -1,4 +1,4 @@
-//! From one store to another: manifests, packs, import; and everything that may be wrong with them.
+//! Replication between two stores: manifests, packs, import, and invalid input for each.
 
 use sustain_proto::{Manifest, PackId, SnapshotId};
 use sustain_store::{DirectoryTarget, ErrorKind, ImportError, KeySource, NoProgress, Store, StoreOptions};
@@ -34,7 +34,7 @@ pub(crate) fn replicate(from: &Store, to: &Store, id: SnapshotId) -> usize {
     lacking.len()
 }
 
-/// A damaged pack counted as one that is here, so that it was never fetched again.
+/// Regression test: a damaged pack counted as present, so it was never fetched again.
 #[test]
 fn a_damaged_pack_is_forgotten_and_received_again_under_an_open_reader() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -47,19 +47,19 @@ fn a_damaged_pack_is_forgotten_and_received_again_under_an_open_reader() {
     let mut chunk = vec![0; 65_536];
     reader.read_chunk(&disk, 7, &mut chunk).unwrap();
     let pack = reader.chunk_of(&disk, 7).unwrap().0;
-    assert!(!to.set_aside_if_damaged(pack.id).unwrap(), "it is sound");
+    assert!(!to.set_aside_if_damaged(pack.id).unwrap(), "the pack is intact");
 
     let path = files(b.path()).into_iter().find(|path| path.to_string_lossy().contains(&pack.id.to_string()));
     let path = path.unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
     bytes.iter_mut().for_each(|byte| *byte ^= 1);
     std::fs::write(&path, &bytes).unwrap();
-    // Another chunk: what was read last is still in memory, and sound.
+    // Read another chunk, because the last one is still cached intact.
     assert_eq!(reader.read_chunk(&disk, 8, &mut chunk).unwrap_err().kind(), ErrorKind::Corrupt);
     assert!(to.set_aside_if_damaged(pack.id).unwrap());
-    assert!(to.set_aside_if_damaged(pack.id).unwrap(), "still lacking");
+    assert!(to.set_aside_if_damaged(pack.id).unwrap(), "the pack is still absent");
     assert!(to.restore(id, &DirectoryTarget::new(b.path().join("out")), &NoProgress).is_err());
-    assert_eq!(replicate(&from, &to, id), 1, "that pack and no other");
+    assert_eq!(replicate(&from, &to, id), 1, "only that pack must be fetched");
     reader.read_chunk(&disk, 7, &mut chunk).unwrap();
     assert!(chunk == content["disk0"][7 * 65_536..8 * 65_536]);
     assert_eq!(restore(&to, id), content);
@@ -67,7 +67,7 @@ fn a_damaged_pack_is_forgotten_and_received_again_under_an_open_reader() {
 }
 
 #[test]
-fn a_snapshot_arrives_whole_and_costs_what_changed() {
+fn a_snapshot_arrives_complete_and_transfers_only_its_changes() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (open(&a), open(&b));
     let mut content = regions(&[("ram", noise(1, 3 << 20)), ("device", noise(2, 999))]);
@@ -80,12 +80,12 @@ fn a_snapshot_arrives_whole_and_costs_what_changed() {
     content.get_mut("ram").unwrap()[170_000] ^= 1;
     let third = push(&from, "mail", &content);
     assert_eq!(replicate(&from, &to, third.snapshot), 1);
-    // Again: nothing to do, nothing wrong.
+    // Repeating the import does nothing.
     assert_eq!(replicate(&from, &to, third.snapshot), 0);
     assert_eq!(restore(&to, third.snapshot), content);
     assert_eq!(from.packs_needed(third.snapshot).unwrap(), to.packs_needed(third.snapshot).unwrap());
     verify_good(&to);
-    // The follower takes over.
+    // The replica takes over.
     let fourth = push(&to, "mail", &content);
     assert_eq!((fourth.seq, fourth.chunks_new), (4, 0));
 }
@@ -135,7 +135,7 @@ fn a_broken_transfer_leaves_nothing() {
 }
 
 #[test]
-fn bytes_that_hash_right_but_are_no_pack_are_refused() {
+fn invalid_packs_with_the_right_hash_are_refused() {
     let b = tempfile::tempdir().unwrap();
     let to = open(&b);
     for bytes in [Vec::new(), vec![0; 40], noise(1, 500), b"SUSP\x01\0\0\0".repeat(30)] {

@@ -1,4 +1,5 @@
-//! What a rebase or a collection keeps besides the newest: retention, pins, heads, durable snapshots.
+//! The snapshots that a rebase or a collection keeps besides the newest: retained, pinned and durable ones, and
+//! heads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub(crate) fn pin_name(name: &str) -> PinName {
     PinName::new(name).unwrap()
 }
 
-/// The state after so many steps: each changes a page here and there.
+/// The state after this many steps, each of which changes one page.
 pub(crate) fn state(step: usize) -> Regions {
     let mut ram = memory_like(1, 20 * 65_536);
     for step in 1..=step {
@@ -27,7 +28,7 @@ pub(crate) fn state(step: usize) -> Regions {
     regions(&[("ram", ram), ("device", noise(step as u64, 300))])
 }
 
-/// Pushes a state as if it had been taken at this time.
+/// Pushes a state with this timestamp.
 fn push_at(store: &Store, step: usize, time_ms: u64) -> SnapshotId {
     let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([7; 32]), nonce: 9 };
     let mut push = store.begin_push(PushRequest { service: service("mail"), lineage, time_ms }).unwrap();
@@ -45,11 +46,11 @@ fn gc(store: &Store, options: RebaseOptions) -> GcReport {
     let prepared = store.prepare_gc(&service("mail"), options, &NoProgress).unwrap();
     let preview = prepared.preview().unwrap();
     let report = prepared.commit(Duration::ZERO).unwrap();
-    assert_eq!(report, preview, "what it did is not what it said that it would do");
+    assert_eq!(report, preview, "the result must match the preview");
     report
 }
 
-/// Bytes of the manifests that a collection has written.
+/// The size of the manifests that a collection wrote.
 fn new_manifests(store: &Store, report: &GcReport) -> u64 {
     let list = store.snapshots(None).unwrap();
     let is_new = |id: &SnapshotId| !report.stays.iter().any(|stays| stays.id == *id);
@@ -63,18 +64,18 @@ fn seqs(store: &Store) -> Vec<u64> {
     store.snapshots(None).unwrap().iter().map(|info| info.seq).collect()
 }
 
-/// Of packs and manifests.
+/// The size of all packs and manifests.
 fn bytes_on_disk(store: &Store) -> u64 {
-    let folders = ["packs", "manifests"].map(|folder| store.path().join(folder));
-    let files = folders.iter().flat_map(|folder| files(folder));
+    let dirs = ["packs", "manifests"].map(|dir| store.path().join(dir));
+    let files = dirs.iter().flat_map(|dir| files(dir));
     files.map(|path| std::fs::metadata(path).unwrap().len()).sum()
 }
 
 #[test]
-fn what_retention_keeps_is_described_by_the_new_base_and_nothing_else_changes_of_it() {
+fn retained_snapshots_are_rewritten_and_otherwise_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = create(dir.path());
-    // One each half an hour.
+    // One snapshot every half hour.
     let ids: Vec<_> = (0..12).map(|step| push_at(&store, step, step as u64 * HOUR_MS / 2)).collect();
     let before = store.snapshots(None).unwrap();
     let retention = Retention { keep_last: 2, keep_hourly: 3, keep_daily: 1 };
@@ -99,12 +100,13 @@ fn what_retention_keeps_is_described_by_the_new_base_and_nothing_else_changes_of
         assert_eq!(store.resolve(&old.id.to_string()).unwrap(), info.id);
         assert_eq!(restore(&store, info.id), state(at));
     }
-    // A parent that is there is named as it is now.
+    // A kept parent is named by its new id.
     assert_eq!(after[2].parents, [after[1].id]);
     verify_good(&store);
 }
 
-/// Each rebase adds a step to the way from a former id; after a thousand the first one led nowhere.
+/// Regression test: each rebase added a link to the alias chain, and after a thousand the first id no longer
+/// resolved.
 #[test]
 fn a_former_id_leads_to_its_snapshot_after_any_number_of_rebases() {
     let dir = tempfile::tempdir().unwrap();
@@ -124,13 +126,13 @@ fn a_former_id_leads_to_its_snapshot_after_any_number_of_rebases() {
 }
 
 #[test]
-fn a_pinned_snapshot_survives_rebases_collections_and_the_loss_of_the_database() {
+fn a_pinned_snapshot_survives_rebases_collections_and_the_loss_of_the_journal() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = create(dir.path());
     let ids: Vec<_> = (1..=4).map(|step| push_at(&store, step, 0)).collect();
     let pinned = store.pin(ids[1], &pin_name("before-upgrade")).unwrap();
     assert_eq!((pinned.snapshot, pinned.seq), (Some(ids[1]), 2));
-    assert_eq!(store.pin(ids[1], &pin_name("before-upgrade")).unwrap(), pinned, "again changes nothing");
+    assert_eq!(store.pin(ids[1], &pin_name("before-upgrade")).unwrap(), pinned, "pinning must be idempotent");
     let error = store.pin(ids[2], &pin_name("before-upgrade")).unwrap_err();
     assert!(matches!(error, PinError::Exists { .. }));
     store.rebase(&service("mail"), None).unwrap();
@@ -147,15 +149,15 @@ fn a_pinned_snapshot_survives_rebases_collections_and_the_loss_of_the_database()
     store.unpin(&pin_name("before-upgrade")).unwrap();
     assert_eq!(store.unpin(&pin_name("before-upgrade")).unwrap_err().kind(), ErrorKind::NotFound);
     let report = gc(&store, options(Retention::NOTHING, 0));
-    assert_eq!((report.goes.len(), report.new_generation), (1, None), "nothing has to be written for it");
+    assert_eq!((report.goes.len(), report.new_generation), (1, None), "no new generation is needed");
     assert!(report.bytes_freed > 0 && report.bytes_rewritten == 0);
     assert_eq!(seqs(&store), [5]);
     verify_good(&store);
 }
 
-/// It was decided that a snapshot goes; then somebody pinned it.
+/// The snapshot is pinned after the rebase has decided to drop it.
 #[test]
-fn what_is_pinned_while_a_rebase_is_prepared_stays() {
+fn a_snapshot_pinned_during_a_rebase_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let ids: Vec<_> = (1..=3).map(|step| push_at(&store, step, 0)).collect();
@@ -167,7 +169,7 @@ fn what_is_pinned_while_a_rebase_is_prepared_stays() {
     assert_eq!(restore(&store, first), state(1));
 }
 
-/// With a pin that can't be read nobody knows what is to stay.
+/// An unreadable pin may protect any snapshot.
 #[test]
 fn a_damaged_pin_keeps_everything() {
     let dir = tempfile::tempdir().unwrap();
@@ -195,11 +197,11 @@ fn the_newest_durable_snapshot_outlives_a_rebase_to_one_that_is_not() {
     assert_eq!(report.dropped, [ids[0], ids[1], ids[3]]);
     let list = store.snapshots(None).unwrap();
     assert_eq!(list.iter().map(|info| (info.seq, info.level)).collect::<Vec<_>>(), [(3, Some(2)), (5, None)]);
-    // Once what came later is durable, it has no reason to stay.
+    // Once a later snapshot is durable, the older one can be dropped.
     store.mark_durable(report.base, 1).unwrap();
     push_at(&store, 6, 0);
     assert_eq!(gc(&store, options(Retention::NOTHING, 0)).goes.len(), 1);
-    // The base is the newest durable one: nothing is dropped for the newest.
+    // The base is the newest durable snapshot, so it is not dropped in favour of the newest.
     assert_eq!(seqs(&store), [5, 6]);
 }
 
@@ -207,9 +209,8 @@ fn term(counter: u64, node: u8) -> Term {
     Term { counter, node: NodeId::from_bytes([node; 32]), nonce: 1 }
 }
 
-/// Pushes snapshots, numbered from 1 on, each with its term, where that branched off, its parents and its number in its
-/// line.
-fn push_lines(
+/// Pushes snapshots numbered from 1, each given as its term, the term's origin, its parents and its sequence number.
+fn push_branches(
     store: &Store,
     all: &[(Term, Option<TermOrigin>, &[usize], u64)],
 ) -> BTreeMap<usize, SnapshotId> {
@@ -227,13 +228,13 @@ fn push_lines(
     ids
 }
 
-/// Its server had ended: what it did was in the merged snapshot alone, which nobody else had yet.
+/// The merged branch's primary is gone, so its changes exist only in the merge, which no other node has yet.
 #[test]
-fn what_was_merged_stays_until_the_merge_is_durable() {
+fn a_merged_snapshot_is_kept_until_the_merge_is_durable() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let origin = Some(TermOrigin { parent: term(1, 1), seq: 1 });
-    let ids = push_lines(
+    let ids = push_branches(
         &store,
         &[
             (term(1, 1), None, &[], 1),
@@ -249,19 +250,18 @@ fn what_was_merged_stays_until_the_merge_is_durable() {
             store.prepare_gc(&service("mail"), options(Retention::NOTHING, 9), &NoProgress).unwrap();
         stays(prepared.preview().unwrap())
     };
-    assert!(preview().contains(&ids[&2]), "it is the head of its line");
+    assert!(preview().contains(&ids[&2]), "the head of a branch must be kept");
     store.mark_durable(ids[&5], 1).unwrap();
-    assert!(!preview().contains(&ids[&2]), "a durable snapshot has all of it");
+    assert!(!preview().contains(&ids[&2]), "a durable snapshot contains all of it");
     assert!(preview().contains(&ids[&5]));
 }
 
-/// The merged state was taken for the one that the changes were counted from: all that had not changed would have
-/// been of the other server.
+/// Regression test: changes were counted from the second parent, so all unchanged data came from the other primary.
 #[test]
-fn a_merge_never_goes_on_from_its_second_parent() {
+fn a_merge_is_never_a_delta_of_its_second_parent() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
-    let ids = push_lines(&store, &[(term(1, 1), None, &[], 1)]);
+    let ids = push_branches(&store, &[(term(1, 1), None, &[], 1)]);
     let lost = SnapshotId::from_bytes([9; 32]);
     let push = |parents| {
         let lineage = PushLineage::Explicit { term: term(2, 2), origin: None, parents, seq: 8 };
@@ -277,11 +277,11 @@ fn a_merge_never_goes_on_from_its_second_parent() {
 }
 
 #[test]
-fn of_a_branch_that_lost_its_election_the_head_stays_and_what_led_to_it_goes() {
+fn a_branch_that_lost_its_election_keeps_its_head_but_not_its_history() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let origin = Some(TermOrigin { parent: term(1, 1), seq: 2 });
-    let ids = push_lines(
+    let ids = push_branches(
         &store,
         &[
             (term(1, 1), None, &[], 1),
@@ -293,7 +293,7 @@ fn of_a_branch_that_lost_its_election_the_head_stays_and_what_led_to_it_goes() {
             (term(3, 1), origin, &[6], 4),
         ],
     );
-    // Its last snapshot that was durable is not its head.
+    // The branch's last durable snapshot is not its head.
     store.mark_durable(ids[&4], 1).unwrap();
     let report = store.rebase(&service("mail"), None).unwrap();
     assert_eq!(report.dropped, [1, 2, 3, 6].map(|number| ids[&number]));
@@ -318,7 +318,7 @@ fn a_collection_without_a_rule_keeps_every_snapshot() {
     assert_eq!((report.packs_freed, report.bytes_freed, report.bytes_rewritten), (0, 0, 0));
 }
 
-/// While the base is kept itself, a collection lets go and writes nothing; then it begins a new generation.
+/// While the base itself is retained, a collection only drops snapshots. After that it starts a new generation.
 #[test]
 fn a_collection_rebases_only_when_nothing_keeps_the_base_or_it_is_due() {
     let dir = tempfile::tempdir().unwrap();
@@ -343,7 +343,7 @@ fn a_collection_rebases_only_when_nothing_keeps_the_base_or_it_is_due() {
     for (info, step) in store.snapshots(None).unwrap().iter().zip(10..) {
         assert_eq!(restore(&store, info.id), state(step));
     }
-    // Its base is the newest, and stays: only who is followed begins another generation.
+    // The base is the newest snapshot and stays, so only a replicated store starts a new generation.
     let followed = RebaseOptions { is_followed: true, ..options(Retention { keep_last: 2, ..keep }, 0) };
     assert_eq!(gc(&store, followed).new_generation, Some(NewGeneration::Followed));
     assert_eq!((gc(&store, followed).new_generation, seqs(&store)), (None, vec![12, 13]));
@@ -351,7 +351,7 @@ fn a_collection_rebases_only_when_nothing_keeps_the_base_or_it_is_due() {
 }
 
 #[test]
-fn a_collection_that_is_stopped_leaves_everything_as_it_was() {
+fn a_cancelled_collection_changes_nothing() {
     struct Stopped;
     impl Progress for Stopped {
         fn total(&self, _: u64) {}
@@ -369,7 +369,7 @@ fn a_collection_that_is_stopped_leaves_everything_as_it_was() {
     let options = options(Retention::NOTHING, 0);
     let error = store.prepare_gc(&service("mail"), options, &Stopped).unwrap_err();
     assert!(matches!(error, RebaseError::Cancelled));
-    // Dropped before it came true: a dry run.
+    // A dry run: the prepared collection is dropped without a commit.
     let prepared = store.prepare_gc(&service("mail"), options, &NoProgress).unwrap();
     assert_eq!(prepared.preview().unwrap().goes.len(), 3);
     drop(prepared);
@@ -378,12 +378,12 @@ fn a_collection_that_is_stopped_leaves_everything_as_it_was() {
 }
 
 #[test]
-fn packs_that_no_snapshot_lists_go() {
+fn unlisted_packs_are_removed() {
     let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (crate::replication::open(&one), crate::replication::open(&other));
     let ids: Vec<_> = (1..=2).map(|step| push_at(&from, step, 0)).collect();
     crate::replication::replicate(&from, &to, ids[0]);
-    // Of the second only its pack came.
+    // Only the pack of the second snapshot has arrived.
     let manifests = from.manifests_for(ids[1]).unwrap();
     let lacking = to.packs_lacking(&manifests).unwrap();
     crate::replication::copy_pack(&from, &to, lacking[0]);

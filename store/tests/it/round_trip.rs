@@ -1,4 +1,4 @@
-//! Files in, files out: identical, whatever their size, and cheap where nothing changed.
+//! Restored files equal the pushed files at any size, and unchanged data costs almost nothing.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -57,7 +57,7 @@ fn changed_pages_cost_no_more_than_their_chunks() {
     let second = push(&store, "mail", &content);
     assert_eq!((second.chunks_changed, second.chunks_new), (3, 3));
     assert!(second.bytes_new <= 3 * CHUNK as u64 + 1_000, "{}", second.bytes_new);
-    // What goes back to the base's contents, or to an earlier delta's, is not stored again.
+    // Contents that revert to the base or to an earlier delta are not stored again.
     let changed = content.clone();
     content.insert("ram".into(), noise(1, 100 * CHUNK));
     let third = push(&store, "mail", &content);
@@ -82,7 +82,7 @@ fn regions_grow_shrink_come_and_go() {
             content.insert("disk0".into(), noise(bytes as u64, 70_000));
         }
         history.push((push(&store, "mail", &content).snapshot, content));
-        // Grown by zeros: the last chunk's bytes differ only by their number.
+        // Grown by zeros, so the last chunk differs only in length.
         let mut content = regions(&[("ram", whole[..bytes].to_vec())]);
         content.get_mut("ram").unwrap().resize(bytes + CHUNK / 2, 0);
         history.push((push(&store, "mail", &content).snapshot, content));
@@ -196,9 +196,9 @@ fn a_cancelled_restore_leaves_no_file() {
     assert_eq!(files(&out), Vec::<std::path::PathBuf>::new());
 }
 
-/// Whatever had a region's name was replaced without a word.
+/// Regression test: any file with a region's name was silently replaced.
 #[test]
-fn a_restore_that_keeps_what_is_there_replaces_no_other_file_and_goes_on_after_an_earlier_one() {
+fn a_non_overwriting_restore_keeps_other_files_and_resumes_an_earlier_one() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(&dir.path().join("store"));
     let content = regions(&[("disk", noise(1, 100_000)), ("ram", noise(2, 200_000))]);
@@ -222,9 +222,9 @@ fn a_restore_that_keeps_what_is_there_replaces_no_other_file_and_goes_on_after_a
     }
     std::fs::remove_file(&ram).unwrap();
     std::os::unix::fs::symlink("/nonexistent", &ram).unwrap();
-    assert!(is_refused(), "a link is another file");
+    assert!(is_refused(), "a link counts as a different file");
     std::fs::remove_file(&ram).unwrap();
-    // As if an earlier one had been killed when the first file had its name.
+    // Simulate an earlier restore that was killed after naming its first file.
     restore().unwrap();
     std::fs::remove_file(&disk).unwrap();
     restore().unwrap();
@@ -255,7 +255,7 @@ fn a_store_reopens() {
 }
 
 #[test]
-fn a_folder_of_something_else_is_refused() {
+fn a_foreign_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("letter"), "dear").unwrap();
     let options = StoreOptions { create: true, ..StoreOptions::default() };
@@ -263,7 +263,7 @@ fn a_folder_of_something_else_is_refused() {
 }
 
 #[test]
-fn the_key_is_private_and_no_other_opens() {
+fn the_key_is_private_and_other_keys_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let own = create(&dir.path().join("own"));
     assert!(!dir.path().join("own/keys").exists());
@@ -278,18 +278,18 @@ fn the_key_is_private_and_no_other_opens() {
     push(&store, "mail", &regions(&[("ram", vec![1; 9])]));
     drop(store);
     let text = std::fs::read_to_string(path.join("key")).unwrap();
-    assert!(!text.contains("0101010101"), "the cluster's key stays with the cluster");
+    assert!(!text.contains("0101010101"), "the store must not contain the cluster's secret");
     assert_eq!(open(KeySource::Own).unwrap_err().kind(), ErrorKind::Key);
     assert_eq!(open(KeySource::Given([2; 32])).unwrap_err().kind(), ErrorKind::Key);
-    // Without the file, the manifests tell.
+    // Without the key note, the manifests identify the key.
     std::fs::remove_file(path.join("key")).unwrap();
     assert_eq!(open(KeySource::Given([2; 32])).unwrap_err().kind(), ErrorKind::Key);
     open(KeySource::Given([1; 32])).unwrap();
 }
 
-/// One flipped bit in a note that is made anew where it is missing, and a node never started again.
+/// Regression test: one flipped bit in the key note kept a node from starting, although a missing note is recreated.
 #[test]
-fn a_damaged_note_of_whose_key_a_store_has_is_made_anew_and_one_of_another_version_is_refused() {
+fn a_damaged_key_note_is_rewritten_and_another_version_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let open = |key| Store::open(dir.path(), StoreOptions { key, create: true, ..StoreOptions::default() });
     let store = open(KeySource::Given([1; 32])).unwrap();
@@ -300,7 +300,11 @@ fn a_damaged_note_of_whose_key_a_store_has_is_made_anew_and_one_of_another_versi
     let damaged = [String::new(), text.replacen("given", "giwen", 1), text[..text.len() - 2].to_owned()];
     for (service, damaged) in ["one", "two", "three"].into_iter().zip(damaged) {
         std::fs::write(&path, damaged).unwrap();
-        assert_eq!(open(KeySource::Given([2; 32])).unwrap_err().kind(), ErrorKind::Key, "the manifests tell");
+        assert_eq!(
+            open(KeySource::Given([2; 32])).unwrap_err().kind(),
+            ErrorKind::Key,
+            "the manifests identify the key"
+        );
         let store = open(KeySource::Given([1; 32])).unwrap();
         push(&store, service, &regions(&[("ram", vec![1; 9])]));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);

@@ -1,5 +1,4 @@
-//! Scrubbing: damaged packs are set aside, what can be read of them is read, and they come back; samples, rates, and
-//! runs that are stopped and go on.
+//! Scrubbing: quarantine, partial reads and repair of damaged packs, sampling, rate limits, and resumed runs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,7 +32,7 @@ fn receive(store: &Store, pack: PackRef, bytes: &[u8]) {
     receiver.finish().unwrap();
 }
 
-/// Which chunks of a region can be read; all that can must be right.
+/// Returns which chunks of a region are readable, and checks that those are correct.
 fn readable(store: &Store, id: SnapshotId, content: &[u8]) -> Vec<bool> {
     let reader = store.open_snapshot(id).unwrap();
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -54,9 +53,9 @@ fn readable(store: &Store, id: SnapshotId, content: &[u8]) -> Vec<bool> {
     content.chunks(CHUNK_BYTES).enumerate().map(&mut read).collect()
 }
 
-/// What was damaged in one place was lost as a whole, or counted as good.
+/// Regression test: a pack with local damage was either lost entirely or counted as intact.
 #[test]
-fn a_damaged_pack_is_set_aside_read_as_far_as_it_can_be_and_comes_back() {
+fn a_damaged_pack_is_quarantined_partly_readable_and_repairable() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mut content = regions(&[("ram", noise(1, 32 * CHUNK_BYTES))]);
@@ -76,17 +75,21 @@ fn a_damaged_pack_is_set_aside_read_as_far_as_it_can_be_and_comes_back() {
         let report =
             store.verify_with(&VerifyOptions { depth, ..VerifyOptions::default() }, &NoProgress).unwrap();
         assert_eq!(report.bad.iter().map(|bad| &bad.path).collect::<Vec<_>>(), [&path]);
-        assert!(report.set_aside.is_empty() && path.exists(), "it was asked to change nothing");
+        assert!(report.set_aside.is_empty() && path.exists(), "a read-only run must change nothing");
     }
     let report = store.verify_with(&scrub(Depth::Packs), &NoProgress).unwrap();
     let moved = dir.path().join("aside").join(path.file_name().unwrap());
-    assert_eq!(report.bad.iter().map(|bad| &bad.path).collect::<Vec<_>>(), [&moved], "where it is now");
+    assert_eq!(
+        report.bad.iter().map(|bad| &bad.path).collect::<Vec<_>>(),
+        [&moved],
+        "the report must give the current path"
+    );
     assert_eq!(report.set_aside, [pack.id]);
     let damaged: BTreeSet<_> = report.damaged.iter().map(|damaged| damaged.id).collect();
     assert_eq!(damaged, BTreeSet::from([base.snapshot, delta.snapshot]));
-    assert_eq!(aside(dir.path()).len(), 2, "the pack, and why");
+    assert_eq!(aside(dir.path()).len(), 2, "the pack and its reason file");
 
-    // It is neither offered nor counted on, and its place is told.
+    // The pack is neither served nor relied on, and its location is reported.
     let check = |store: &Store| {
         assert!(!store.has_pack(&pack.id) && store.read_pack(pack.id).is_err());
         let bad = store.bad_packs();
@@ -100,7 +103,7 @@ fn a_damaged_pack_is_set_aside_read_as_far_as_it_can_be_and_comes_back() {
         assert_eq!(restore(store, other.snapshot)["ram"], noise(9, 100_000));
         let report = store.verify_with(&scrub(Depth::Contents), &NoProgress).unwrap();
         assert_eq!(report.bad.iter().map(|bad| &bad.path).collect::<Vec<_>>(), [&moved]);
-        assert!(report.set_aside.is_empty(), "it is aside already");
+        assert!(report.set_aside.is_empty(), "the pack is already quarantined");
     };
     check(&store);
     drop(store);
@@ -128,7 +131,7 @@ fn a_push_stores_again_what_a_damaged_pack_held() {
     store.verify_with(&scrub(Depth::Packs), &NoProgress).unwrap();
     let second = push(&store, "mail", &content);
     assert_eq!(restore(&store, second.snapshot), content);
-    // What is stored is the same, so the first snapshot is whole again too.
+    // The new pack is identical, so the first snapshot is complete again too.
     assert_eq!(second.packs, first.packs);
     assert_eq!(restore(&store, first.snapshot), content);
     assert_eq!((store.bad_packs(), aside(dir.path())), (vec![], vec![]));
@@ -136,7 +139,7 @@ fn a_push_stores_again_what_a_damaged_pack_held() {
 }
 
 #[test]
-fn what_is_set_aside_goes_when_nothing_lists_it_any_more() {
+fn a_quarantined_pack_is_removed_once_nothing_lists_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mut content = regions(&[("ram", memory_like(1, 8 * CHUNK_BYTES))]);
@@ -147,11 +150,12 @@ fn what_is_set_aside_goes_when_nothing_lists_it_any_more() {
     flip(&pack_file(dir.path(), pack.unwrap().id), 50);
     store.verify_with(&scrub(Depth::Packs), &NoProgress).unwrap();
     assert_eq!(aside(dir.path()).len(), 2);
-    // A later one continues the one that is whole; when it is the base, what is damaged may still be kept.
+    // A later snapshot does not depend on the damaged pack. When it becomes the base, the damaged one may still be
+    // kept.
     content.get_mut("ram").unwrap()[7] ^= 1;
     let next = push(&store, "mail", &content);
     assert_eq!(restore(&store, next.snapshot), content);
-    assert_eq!(aside(dir.path()).len(), 2, "a snapshot needs it still");
+    assert_eq!(aside(dir.path()).len(), 2, "a snapshot still needs the pack");
     store.rebase(&service("mail"), Some(next.snapshot)).unwrap();
     let listed = store.bad_packs().len();
     assert_eq!(aside(dir.path()).len(), 2 * listed);
@@ -161,7 +165,7 @@ fn what_is_set_aside_goes_when_nothing_lists_it_any_more() {
     assert_eq!(restore(&store, store.resolve("mail@latest").unwrap()), content);
 }
 
-/// A disk that can't read a place of one pack, wherever its file is.
+/// A disk that cannot read one range of one pack, wherever its file is.
 #[derive(Debug)]
 struct BadSector {
     pack: String,
@@ -176,8 +180,8 @@ impl Disk for BadSector {
         RealDisk.create_folder(path)
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<DiskEntry>> {
-        RealDisk.list(folder)
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
+        RealDisk.list(dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
@@ -252,7 +256,7 @@ impl DiskFile for WithSector {
     }
 }
 
-/// A place that the disk can't read any more ended the whole run, and was found again by each.
+/// Regression test: an unreadable sector aborted the run, and every later run too.
 #[test]
 fn a_bad_sector_costs_its_block_and_neither_the_pack_nor_the_run() {
     let dir = tempfile::tempdir().unwrap();
@@ -274,7 +278,7 @@ fn a_bad_sector_costs_its_block_and_neither_the_pack_nor_the_run() {
     assert!((24..32).contains(&good), "{good} of 32 chunks can be read");
 }
 
-/// Stops after so many bytes.
+/// Cancels after this many bytes.
 struct Stop {
     left: AtomicU64,
 }
@@ -291,7 +295,7 @@ impl Progress for Stop {
     }
 }
 
-/// A store with a pack each of some services.
+/// Creates a store with `count` services of one pack each.
 fn many(dir: &Path, count: u64) -> Store {
     let store = create(dir);
     for number in 0..count {
@@ -301,7 +305,7 @@ fn many(dir: &Path, count: u64) -> Store {
 }
 
 #[test]
-fn a_run_that_is_stopped_goes_on_where_it_was() {
+fn a_cancelled_run_resumes() {
     for depth in [Depth::Packs, Depth::Contents] {
         let dir = tempfile::tempdir().unwrap();
         let store = many(dir.path(), 9);
@@ -315,14 +319,14 @@ fn a_run_that_is_stopped_goes_on_where_it_was() {
         assert!(report.packs_left_out > 0 && report.packs > 0, "{report:?}");
         assert_eq!((report.packs + report.packs_left_out, report.is_good()), (9, true));
         assert!(store.scrubbed().began_ms.is_none() && store.scrubbed().full_ms.is_some());
-        // There is nothing to go on with, and without being asked to nothing is left out.
+        // With nothing to resume, or without `resume`, no pack is skipped.
         assert_eq!(store.verify_with(&on, &NoProgress).unwrap().packs, 9);
         assert_eq!(store.verify_with(&scrub(depth), &NoProgress).unwrap().packs, 9);
     }
 }
 
 #[test]
-fn what_was_noted_may_be_anything() {
+fn a_damaged_scrub_log_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let store = many(dir.path(), 3);
     store.verify_with(&scrub(Depth::Packs), &NoProgress).unwrap();
@@ -339,7 +343,7 @@ fn what_was_noted_may_be_anything() {
 }
 
 #[test]
-fn repeated_samples_find_what_is_damaged_whatever_the_seeds() {
+fn repeated_samples_find_damage_with_any_seeds() {
     let dir = tempfile::tempdir().unwrap();
     let store = many(dir.path(), 10);
     let bad = store.packs_needed(store.resolve("s7@latest").unwrap()).unwrap()[0].id;
@@ -352,11 +356,11 @@ fn repeated_samples_find_what_is_damaged_whatever_the_seeds() {
         found.extend(report.set_aside);
     }
     assert_eq!(found, [bad]);
-    assert!(store.scrubbed().full_ms.is_none(), "samples are no full pass");
+    assert!(store.scrubbed().full_ms.is_none(), "samples must not count as a full pass");
 }
 
 #[test]
-fn a_scope_is_what_its_snapshots_need() {
+fn a_scope_covers_the_packs_of_its_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let store = many(dir.path(), 3);
     let id = |name: &str| store.resolve(&format!("{name}@latest")).unwrap();
@@ -379,14 +383,14 @@ fn a_scope_is_what_its_snapshots_need() {
 }
 
 #[test]
-fn a_rate_is_kept_and_a_stop_does_not_wait_for_it() {
+fn the_rate_limit_applies_and_does_not_delay_cancellation() {
     let dir = tempfile::tempdir().unwrap();
     let store = many(dir.path(), 4);
     let bytes: u64 = store.packs_bytes();
     let options = VerifyOptions { rate_bytes: Some(bytes * 2 / 3), ..scrub(Depth::Packs) };
     let started = Instant::now();
     assert_eq!(store.verify_with(&options, &NoProgress).unwrap().bytes, bytes);
-    // A second of the rate is free.
+    // The first second's worth of bytes is a free burst.
     assert!(started.elapsed() >= Duration::from_millis(499), "{:?}", started.elapsed());
     let options = VerifyOptions { rate_bytes: Some(1), ..scrub(Depth::Packs) };
     let stopped = store.verify_with(&options, &Stop { left: AtomicU64::new(1) }).unwrap_err();

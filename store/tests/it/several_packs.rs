@@ -1,5 +1,5 @@
-//! Pushes and rebases of several packs, each of which is synced while the next one is written: a sync that fails there
-//! fails the operation, and what was acknowledged survives a power cut.
+//! Pushes and rebases of several packs, each synced while the next is written. A failed background sync fails the
+//! operation, and acknowledged data survives a power cut.
 
 use sustain_store::{NoProgress, Store};
 
@@ -8,7 +8,7 @@ use crate::simulated_disk::{Fault, Simulated};
 
 const EIO: i32 = 5;
 
-/// Noise of somewhat more than two packs, so that three are written.
+/// Slightly more than two packs of random data, so that three packs are written.
 fn content(seed: u64) -> Regions {
     regions(&[("ram", noise(seed, 34 << 20))])
 }
@@ -28,7 +28,7 @@ fn reopened(disk: &Simulated, store: Store, seed: u64) -> Store {
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut() {
+fn acknowledged_snapshots_survive_a_power_cut() {
     let (first, second) = (content(1), content(2));
     for seed in 0..3 {
         let disk = Simulated::default();
@@ -38,7 +38,7 @@ fn what_was_acknowledged_survives_a_power_cut() {
         let store = reopened(&disk, store, seed);
         assert!(restore(&store, id) == first, "seed {seed}");
         push(&store, "mail", &second);
-        // All of it is written anew, since none of it stands alone.
+        // The rebase rewrites all chunks, because none is self-contained.
         let id = store.rebase(&service("mail"), None).unwrap().base;
         let store = reopened(&disk, store, seed);
         assert!(restore(&store, id) == second, "seed {seed}");
@@ -63,7 +63,7 @@ fn a_call_that_fails_fails_the_push_and_leaves_no_part_of_it() {
         assert!(outcome.is_err(), "call {nth}");
         disk.disarm();
         let store = reopened(&disk, store, nth);
-        // If it was the database's own commit that failed, all may be there.
+        // If the journal write itself failed, the entire snapshot may be present.
         for left in store.snapshots(None).unwrap() {
             assert!(restore(&store, left.id) == content, "call {nth}");
         }
@@ -71,5 +71,5 @@ fn a_call_that_fails_fails_the_push_and_leaves_no_part_of_it() {
         let id = push(&store, "mail", &small).snapshot;
         assert_eq!(restore(&store, id), small);
     }
-    assert!(calls > 40, "the push has {calls} calls: it does not do what it should");
+    assert!(calls > 40, "the push made only {calls} calls");
 }

@@ -1,5 +1,5 @@
-//! After a rebase or a collection a store takes no more than what is alive, the policy's share of it, one generation,
-//! and what pins and retention hold. Checked with the sizes of files.
+//! After a rebase or a collection, the files take no more space than the live data, the policy's share of dead data,
+//! one generation, and the pinned and retained snapshots.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::common::*;
 
 #[derive(Debug, Clone)]
 enum Operation {
-    /// Overwrite so many pages from this one on, and push.
+    /// Overwrite pages, given as the first page and the count, and push.
     Push(usize, usize, u64),
-    /// A rebase to the newest.
+    /// Rebase to the newest snapshot.
     Rebase,
-    /// A collection that keeps so many of the newest.
+    /// Collect, keeping this many of the newest snapshots.
     Collect(u32),
-    /// Pin the snapshot so many before the newest.
+    /// Pin the snapshot that is this far before the newest.
     Pin(usize),
-    /// Unpin one.
+    /// Remove one pin.
     Unpin,
 }
 
@@ -37,12 +37,12 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
 const PAGES: usize = 16 * 16;
 
 fn bytes_of(store: &Store) -> u64 {
-    let folders = ["packs", "manifests", "tmp", "pins"].map(|folder| store.path().join(folder));
-    let there = folders.iter().filter(|folder| folder.exists());
-    there.flat_map(|folder| files(folder)).map(|path| std::fs::metadata(path).unwrap().len()).sum()
+    let dirs = ["packs", "manifests", "tmp", "pins"].map(|dir| store.path().join(dir));
+    let there = dirs.iter().filter(|dir| dir.exists());
+    there.flat_map(|dir| files(dir)).map(|path| std::fs::metadata(path).unwrap().len()).sum()
 }
 
-/// What a store takes that never held anything but these states, the first as a base and one more as a delta.
+/// The size of a fresh store that holds only these states, the first as a base and the second as a delta.
 fn bytes_alone(states: &[&Regions]) -> u64 {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
@@ -50,29 +50,29 @@ fn bytes_alone(states: &[&Regions]) -> u64 {
     bytes_of(&store)
 }
 
-/// What a manifest and the ends of a few packs take.
+/// An allowance for a manifest and the headers and trailers of a few packs.
 const SMALL: u64 = 4_096;
 
-/// A snapshot, as the test knows it.
+/// The test's record of a snapshot.
 struct Known {
     seq: u64,
     state: Regions,
     pinned: Option<PinName>,
 }
 
-/// `generation` is what was written since a generation began, or nothing right after that.
+/// `generation` is the number of bytes written since the generation began, or zero right after a rebase.
 fn check(store: &Store, known: &[Known], policy: &RebasePolicy, generation: u64) {
     let list = store.snapshots(None).unwrap();
     let state_of = |seq: u64| &known.iter().find(|known| known.seq == seq).unwrap().state;
     let base = list.iter().find(|info| info.base.is_none()).unwrap();
     let live = bytes_alone(&[state_of(base.seq)]);
-    // Each of the others by itself: what they share is stored once and counted several times here.
+    // Measure each other snapshot separately. Shared data is counted several times, which only loosens the bound.
     let others = list.iter().filter(|info| info.id != base.id);
     let beside: u64 =
         others.map(|info| bytes_alone(&[state_of(base.seq), state_of(info.seq)]) - live + SMALL).sum();
     let bound = live * (100 + u64::from(policy.dead_percent)) / 100 + beside + SMALL + generation;
     let found = bytes_of(store);
-    assert!(found <= bound, "{found} bytes, {live} alive, {beside} for {} others", list.len() - 1);
+    assert!(found <= bound, "{found} bytes, {live} live, {beside} for {} others", list.len() - 1);
     for info in &list {
         assert_eq!(&restore(store, info.id), state_of(info.seq));
     }
@@ -86,7 +86,7 @@ fn newest(store: &Store, back: usize) -> Option<(SnapshotId, u64)> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
-    fn a_store_takes_no_more_than_it_may((operations, dead_percent) in (operations(), 10..200_u32)) {
+    fn a_store_stays_within_its_space_bound((operations, dead_percent) in (operations(), 10..200_u32)) {
         let dir = tempfile::tempdir().unwrap();
         let store = create(dir.path());
         let policy = RebasePolicy { dead_percent, ..RebasePolicy::default() };

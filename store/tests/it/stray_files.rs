@@ -1,5 +1,4 @@
-//! What does not belong into a store's folder, or is not what it should be there: named, passed over, put right where
-//! that is safe.
+//! Unexpected files in a store's directory are reported, ignored, or repaired where that is safe.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,15 +8,15 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 use sustain_store::{ErrorKind, NoProgress, Store, StoreOptions};
 
 use crate::common::*;
-use crate::keeping::state;
+use crate::retention::state;
 
 fn open(dir: &Path) -> Store {
     Store::open(dir, StoreOptions::default()).unwrap()
 }
 
-/// They could not be removed as files, and no command went on.
+/// Regression test: the directories could not be removed as files, and every command failed.
 #[test]
-fn folders_in_the_folders_of_temporary_files_are_swept_too() {
+fn nested_temporary_directories_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let id = push(&store, "mail", &state(1)).snapshot;
@@ -34,9 +33,9 @@ fn folders_in_the_folders_of_temporary_files_are_swept_too() {
     verify_good(&store);
 }
 
-/// Nothing could be opened, since what is set aside could not be listed.
+/// Regression test: the store could not be opened, because the quarantine directory could not be listed.
 #[test]
-fn a_file_in_place_of_a_folder_that_may_be_missing_is_named_and_passed_over() {
+fn a_file_in_place_of_an_optional_directory_is_reported_and_ignored() {
     for name in ["aside", "pins"] {
         let dir = tempfile::tempdir().unwrap();
         let store = create(dir.path());
@@ -52,7 +51,11 @@ fn a_file_in_place_of_a_folder_that_may_be_missing_is_named_and_passed_over() {
             bad.iter().any(|bad| bad.path == stray && bad.reason.contains("not a directory")),
             "{name}: {bad:?}"
         );
-        assert_eq!(store.rebase(&service("mail"), None).is_ok(), name == "aside", "pins may forbid it");
+        assert_eq!(
+            store.rebase(&service("mail"), None).is_ok(),
+            name == "aside",
+            "unreadable pins must block a rebase"
+        );
         assert!(stray.exists());
         drop(store);
         fs::remove_file(&stray).unwrap();
@@ -69,7 +72,7 @@ fn a_file_in_place_of_a_folder_that_may_be_missing_is_named_and_passed_over() {
     }
 }
 
-/// A restore called it a failing disk, and verifying ended there.
+/// Regression test: a restore reported a disk failure, and verification aborted.
 #[test]
 fn a_loop_of_links_in_place_of_a_file_is_damage_to_that_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -94,7 +97,7 @@ fn a_loop_of_links_in_place_of_a_file_is_damage_to_that_file() {
     assert_eq!(restore(&store, mail.snapshot), state(1));
     verify_good(&store);
     drop(store);
-    // The same of a key, a manifest and the journal.
+    // The same holds for a key file, a manifest and the journal.
     let manifest = dir.path().join("manifests").join(format!("{}.manifest", mail.snapshot));
     for path in [dir.path().join("keys/mail"), manifest] {
         let good = fs::read(&path).unwrap();
@@ -117,9 +120,9 @@ fn a_loop_of_links_in_place_of_a_file_is_damage_to_that_file() {
     assert!(error.kind() == ErrorKind::Corrupt && error.to_string().contains("journal"), "{error:?}");
 }
 
-/// Every command waited for ever for a pipe's other end, and ended at once at a socket.
+/// Regression test: every command blocked forever on a pipe, and failed at once on a socket.
 #[test]
-fn pipes_and_sockets_in_place_of_files_are_damage_to_those_and_nobody_waits() {
+fn pipes_and_sockets_in_place_of_files_are_damage_and_do_not_block() {
     for kind in [FileType::Fifo, FileType::Socket] {
         let make = |path: &Path| mknodat(CWD, path, kind, Mode::RWXU, 0).unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -144,7 +147,7 @@ fn pipes_and_sockets_in_place_of_files_are_damage_to_those_and_nobody_waits() {
             push(&store, "web", &state(1));
             assert!(try_restore(&store, mail.snapshot).is_err());
             let bad = store.verify(&NoProgress).unwrap().bad;
-            // Packs are set aside.
+            // Compare file names, because packs are quarantined.
             let is_named = bad.iter().any(|bad| bad.path.file_name() == path.file_name());
             assert!(is_named, "{kind:?} at {}: {bad:?}", path.display());
             drop(store);
@@ -160,9 +163,9 @@ fn pipes_and_sockets_in_place_of_files_are_damage_to_those_and_nobody_waits() {
     }
 }
 
-/// One that a power cut had emptied was taken for the room that a full disk needs.
+/// Regression test: a reserve that a power cut had emptied still counted as reserved space.
 #[test]
-fn a_short_reserve_is_made_whole_by_the_next_opening() {
+fn the_next_open_replaces_a_short_reserve() {
     let dir = tempfile::tempdir().unwrap();
     drop(create(dir.path()));
     let reserve = dir.path().join("reserve");
@@ -174,31 +177,36 @@ fn a_short_reserve_is_made_whole_by_the_next_opening() {
     }
     let good = fs::read(&reserve).unwrap();
     drop(open(dir.path()));
-    assert_eq!(fs::read(&reserve).unwrap(), good, "a whole one is left alone");
+    assert_eq!(fs::read(&reserve).unwrap(), good, "a complete reserve must be left unchanged");
     let other = dir.path().join("tmp/other");
     fs::remove_file(&reserve).unwrap();
     fs::write(&other, b"somebody's").unwrap();
     symlink(&other, &reserve).unwrap();
     drop(open(dir.path()));
-    assert_eq!(fs::symlink_metadata(&reserve).unwrap().len(), whole, "what it leads to is not written to");
+    assert_eq!(
+        fs::symlink_metadata(&reserve).unwrap().len(),
+        whole,
+        "the link must be replaced, not written through"
+    );
 }
 
-/// A caller asked other nodes for what nothing needs.
+/// Regression test: a caller asked other nodes for a pack that nothing needs.
 #[test]
 fn a_pack_that_no_snapshot_lists_is_not_lacking() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let dropped = push(&store, "mail", &state(1)).packs[0];
     push(&store, "mail", &regions(&[("ram", noise(5, 900_000)), ("device", noise(1, 9))]));
-    assert!(!store.set_aside_if_damaged(dropped.id).unwrap(), "it is here and good");
+    assert!(!store.set_aside_if_damaged(dropped.id).unwrap(), "the pack is present and intact");
     store.rebase(&service("mail"), None).unwrap();
     assert!(!store.has_pack(&dropped.id));
     assert!(!store.set_aside_if_damaged(dropped.id).unwrap());
 }
 
-/// What a push had to leave behind beside a damaged manifest counted as received from then on: nodes keep that.
+/// Regression test: a leftover pack that was kept because of a damaged manifest counted as received from then on, and
+/// nodes keep received packs.
 #[test]
-fn what_was_dropped_before_an_opening_with_bad_files_goes_when_they_are_good_again() {
+fn a_pack_in_doubt_is_removed_once_all_manifests_are_readable() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let id = push(&store, "mail", &state(1)).snapshot;
@@ -211,7 +219,7 @@ fn what_was_dropped_before_an_opening_with_bad_files_goes_when_they_are_good_aga
     fs::write(&manifest, b"none").unwrap();
     for _ in 0..2 {
         drop(open(dir.path()));
-        assert!(stray.exists(), "it may be what the manifest lists");
+        assert!(stray.exists(), "the damaged manifest may list the pack");
     }
     fs::write(&manifest, good).unwrap();
     let store = open(dir.path());

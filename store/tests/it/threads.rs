@@ -1,4 +1,4 @@
-//! Nothing stops the world: push, restore, rebase and verify side by side.
+//! Push, restore, rebase and verification run concurrently without a global lock.
 
 use sustain_store::{ErrorKind, NoProgress};
 
@@ -36,7 +36,7 @@ fn push_restore_rebase_and_verify_side_by_side() {
                 for info in store.snapshots(None).unwrap() {
                     match try_restore(&store, info.id) {
                         Ok(_) => {}
-                        // A rebase may take it away before the restore begins, never while it runs.
+                        // A rebase may drop the snapshot before the restore starts, but never while it runs.
                         Err(error) => assert_eq!(error.kind(), ErrorKind::NotFound, "{error}"),
                     }
                 }

@@ -1,4 +1,4 @@
-//! The calls of a simulated disk: names, files, locks.
+//! The simulated disk's implementation of directories, files and locks.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -162,7 +162,7 @@ impl SimulatedFile {
                 content.write(moment, write);
                 Ok(())
             }
-            // A disk that gets full, or fails, has taken a part; and it takes a part of what a dying process writes.
+            // A write that fails on a full or faulty disk, or in a dying process, is partly applied.
             (Err(error), Write::Bytes(offset, data)) if !off && !was_killed => {
                 let part = machine.random.below(data.len() as u64 + 1) as usize;
                 content.write(moment, Write::Bytes(offset, data[..part].to_vec()));

@@ -1,34 +1,36 @@
-//! A disk in memory that forgets what was not synced when its power is cut (see [`super::power_cut`]), and fails when
-//! told to.
+//! An in-memory disk that injects faults, and loses unsynced data in a power cut (see [`super::power_cut`]).
 
 mod calls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::power_cut::{Content, Names, Survival};
 
 pub(crate) use super::power_cut::Random;
-use super::power_cut::{Content, Names, Survival};
 
 const ENOSPC: i32 = 28;
 
-/// What happens at the Nth call.
+/// The fault to inject at the Nth call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The call fails. Of a write a beginning may have been written; see [`super::power_cut`] for a sync.
+    /// The call fails. A write may be partly applied; for a sync, see [`super::power_cut`].
     Fail(i32),
-    /// It and every changing call after it fails.
+    /// This call and every later modifying call fail.
     Dead(i32),
-    /// The disk is full: it and every call after it that needs room fails.
+    /// The disk is full: from this call on, every call that needs space fails.
     Full,
-    /// The call and all after it fail; then [`Simulated::restart`] shows what survived.
+    /// This call and all later ones fail, until [`Simulated::restart`] reveals what survived.
     PowerCut,
-    /// The process that makes the call dies, and its locks go. What others find is what it had done so far.
+    /// The calling process dies and its locks are released. Other processes see what it had done so far.
     Kill,
-    /// A call that reads fails.
+    /// A reading call fails.
     FailToRead(i32),
-    /// A call that reads comes short, as if the file ended there. The calls after it see all of it.
+    /// A reading call comes up short, as if the file ended there. Later calls see the entire file.
     ShortRead,
 }
 
@@ -38,12 +40,12 @@ impl Fault {
     }
 }
 
-/// What a changing call is, as far as faults care.
+/// The kind of a modifying call, as far as faults are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
-    /// Needs room.
+    /// Needs space.
     Grows,
-    /// Needs none.
+    /// Needs no space.
     Other,
 }
 
@@ -51,23 +53,23 @@ enum Call {
 struct Machine {
     files: Vec<Content>,
     names: Names,
-    /// Calls that change something, so far.
+    /// The number of modifying calls so far.
     calls: u64,
-    /// Calls that read something, so far.
+    /// The number of reading calls so far.
     reads: u64,
     fault: Option<(u64, Fault)>,
-    /// The fault has struck and goes on.
+    /// A triggered fault that persists.
     lasting: Option<Fault>,
     off: bool,
-    /// What is locked, and by which process.
+    /// The locked paths, each with its process.
     locked: BTreeMap<PathBuf, u32>,
-    /// Processes that were killed, all of whose calls fail.
+    /// The killed processes, all of whose calls fail.
     killed: BTreeSet<u32>,
     boot: u64,
     random: Random,
 }
 
-/// A handle of the disk, of one process. Files opened before a restart are dead.
+/// One process's handle to the disk. Files opened before a restart are invalid.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Simulated(Arc<Mutex<Machine>>, u32);
 
@@ -111,10 +113,10 @@ impl Machine {
 
 impl Simulated {
     fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
-    /// Counts a call that changes something, and fails it if it is the one.
+    /// Counts a modifying call, and fails it if the fault is due.
     fn call(&self, call: Call) -> (MutexGuard<'_, Machine>, io::Result<()>) {
         let mut machine = self.machine();
         if machine.off {
@@ -151,7 +153,7 @@ impl Simulated {
         }
     }
 
-    /// Counts a call that reads something, and fails it if it is the one.
+    /// Counts a reading call, and fails it if the fault is due.
     fn read(&self) -> io::Result<MutexGuard<'_, Machine>> {
         let mut machine = self.look()?;
         machine.reads += 1;
@@ -167,17 +169,17 @@ impl Simulated {
         }
     }
 
-    /// How many calls have read something.
+    /// The number of reading calls so far.
     pub(crate) fn reads(&self) -> u64 {
         self.machine().reads
     }
 
-    /// The same disk in another process.
+    /// A handle to the same disk for another process.
     pub(crate) fn process(&self, number: u32) -> Self {
         Self(self.0.clone(), number)
     }
 
-    /// This process is killed at this moment.
+    /// Kills this process now.
     pub(crate) fn kill(&self) {
         self.machine().kill(self.1);
     }
@@ -187,8 +189,8 @@ impl Simulated {
         self.machine().killed.contains(&self.1)
     }
 
-    /// From now on the Nth call fails: of those that change something, or that read something, as the fault is. The
-    /// seed chooses what a failed call has done all the same.
+    /// Arms a fault for the Nth call from now, counting modifying or reading calls depending on the fault. The seed
+    /// decides the partial effect of a failed call.
     pub(crate) fn arm(&self, nth: u64, fault: Fault, seed: u64) {
         let mut machine = self.machine();
         let so_far = if fault.is_of_reads() { machine.reads } else { machine.calls };
@@ -197,19 +199,19 @@ impl Simulated {
         machine.random = Random::new(seed);
     }
 
-    /// No fault any more: the disk was repaired, or space was made.
+    /// Ends the fault, as if the disk had been repaired or space had been freed.
     pub(crate) fn disarm(&self) {
         let mut machine = self.machine();
         machine.fault = None;
         machine.lasting = None;
     }
 
-    /// Whether the armed fault has struck.
+    /// Whether the armed fault has been triggered.
     pub(crate) fn struck(&self) -> bool {
         self.machine().fault.is_none()
     }
 
-    /// The power is cut this moment.
+    /// Cuts the power now.
     pub(crate) fn cut(&self) {
         self.machine().off = true;
     }
@@ -219,7 +221,7 @@ impl Simulated {
         self.machine().off
     }
 
-    /// The machine starts again after a power cut. What was synced is there; the rest by chance.
+    /// Restarts the machine after a power cut. Synced data survives, and the seed decides about the rest.
     pub(crate) fn restart(&self, seed: u64) {
         let mut random = Random::new(seed);
         let mut machine = self.machine();
@@ -238,14 +240,14 @@ impl Simulated {
         machine.boot += 1;
     }
 
-    /// All files' names, for looking at what is left.
+    /// The paths of all files, for checking leftovers.
     pub(crate) fn list_all(&self) -> Vec<PathBuf> {
         let machine = self.machine();
         let files = machine.names.now.iter().filter(|(_, entry)| entry.is_some());
         files.map(|(path, _)| path.clone()).collect()
     }
 
-    /// Bytes of a file go bad on the disk.
+    /// Corrupts a file on the disk.
     pub(crate) fn damage(&self, path: &Path, damage: impl Fn(&mut Vec<u8>)) {
         let mut machine = self.machine();
         let inode = machine.names.now.get(path).copied().flatten().unwrap();

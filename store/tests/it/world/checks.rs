@@ -1,4 +1,4 @@
-//! What must hold after each step, after failures and after crashes.
+//! The invariants after steps, failures and crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,26 +9,26 @@ use super::{ROOT, SERVICES, Step, World, pack_path};
 use crate::common::*;
 
 impl World {
-    /// What must hold while the store is open, whatever failed: what is seen is what was acknowledged.
+    /// Checks that an open store shows exactly what was acknowledged, whatever has failed.
     pub(crate) fn check_open(&self, context: &str) {
         let Some(store) = &self.store else { return };
-        for (name, line) in &self.lines {
+        for (name, model) in &self.models {
             let listed: Vec<u64> = self.list(name).iter().map(|info| info.seq).collect();
             if self.damaged.is_some() {
                 continue;
             }
-            let may_be = |seq: &u64| line.kept.contains_key(seq) || line.dropped.contains_key(seq);
-            let all = line.kept.keys().all(|seq| listed.contains(seq));
+            let may_be = |seq: &u64| model.kept.contains_key(seq) || model.dropped.contains_key(seq);
+            let all = model.kept.keys().all(|seq| listed.contains(seq));
             assert!(
                 all && listed.iter().all(may_be),
                 "{context}: {name} lists {listed:?}, not {:?}",
-                line.kept.keys()
+                model.kept.keys()
             );
-            if let Some(seq) = line.newest() {
+            if let Some(seq) = model.newest() {
                 let id = self.list(name).last().unwrap().id;
                 match try_restore(store, id) {
                     Ok(restored) => {
-                        assert!(restored == line.kept[&seq].1, "{context}: {name} {seq}: wrong bytes")
+                        assert!(restored == model.kept[&seq].1, "{context}: {name} {seq}: wrong bytes")
                     }
                     Err(error) => panic!("{context}: {name} {seq}: {error:?}"),
                 }
@@ -36,16 +36,16 @@ impl World {
         }
     }
 
-    /// Opens the store after whatever happened, and compares it with the model, which learns how doubts came out.
+    /// Reopens the store and compares it with the model, which then records how unacknowledged operations turned out.
     pub(crate) fn check_reopened(&mut self, context: &str) {
         self.close();
-        self.open().unwrap_or_else(|error| panic!("{context}: does not open: {error}"));
+        self.open().unwrap_or_else(|error| panic!("{context}: cannot open: {error}"));
         let mut store = self.store.clone().unwrap();
         if self.damaged.is_some() {
-            self.heal(&store).unwrap_or_else(|error| panic!("{context}: does not heal: {error}"));
+            self.heal(&store).unwrap_or_else(|error| panic!("{context}: cannot repair: {error}"));
             drop(store);
             self.close();
-            self.open().unwrap_or_else(|error| panic!("{context}: does not open healed: {error}"));
+            self.open().unwrap_or_else(|error| panic!("{context}: cannot open after the repair: {error}"));
             store = self.store.clone().unwrap();
         }
         let opened = store.opened();
@@ -64,57 +64,59 @@ impl World {
     fn settle(&mut self, store: &Store, name: &'static str, context: &str) {
         let list = self.list(name);
         let (attempts, marks_hold) = (self.attempts, !self.may_lose_marks);
-        let line = self.line(name);
+        let model = self.model(name);
         let context = format!("{context}: {name}: {:?}", store.opened());
         let mut found: BTreeMap<u64, (u64, Regions)> = BTreeMap::new();
         let (mut right, mut twice) = (BTreeSet::new(), BTreeMap::new());
         for info in &list {
             let content = restore(store, info.id);
-            let known = [line.kept.get(&info.seq), line.dropped.get(&info.seq)];
+            let known = [model.kept.get(&info.seq), model.dropped.get(&info.seq)];
             let known = known.into_iter().flatten().find(|(_, known)| *known == content);
-            let doubt = || line.doubtful.iter().find(|d| d.seq == info.seq && d.content == content);
+            let doubt = || model.unacknowledged.iter().find(|d| d.seq == info.seq && d.content == content);
             let attempt = known.map(|(attempt, _)| *attempt).or_else(|| doubt().map(|doubt| doubt.attempt));
-            let attempt = attempt.unwrap_or_else(|| panic!("{context}: {} came from nowhere", info.seq));
+            let attempt =
+                attempt.unwrap_or_else(|| panic!("{context}: snapshot {} is not in the model", info.seq));
             right.insert((info.seq, attempt));
-            // A snapshot and the base that was made of it may both be there; and two pushes that failed, of which
-            // either may be gone later.
+            // A snapshot and the base made from it may both exist. So may two failed pushes, either of which may be
+            // dropped later.
             if let Some(other) = found.insert(info.seq, (attempt, content)) {
                 twice.insert(info.seq, other);
             }
-            let wanted = line.marks.get(&info.seq).filter(|_| line.kept.contains_key(&info.seq));
-            let doubtful =
-                || line.marks_doubtful.iter().any(|mark| Some(mark.1) == info.level && mark.0 == info.seq);
-            let is_kept = line.kept.get(&info.seq).is_some_and(|(of, _)| *of == attempt);
+            let wanted = model.marks.get(&info.seq).filter(|_| model.kept.contains_key(&info.seq));
+            let unacknowledged = || {
+                model.unacknowledged_marks.iter().any(|mark| Some(mark.1) == info.level && mark.0 == info.seq)
+            };
+            let is_kept = model.kept.get(&info.seq).is_some_and(|(of, _)| *of == attempt);
             if let (Some(level), true, true) = (wanted, is_kept, marks_hold) {
                 assert!(
-                    // Of a snapshot and the base that was made of it, either may bear it.
+                    // Either the snapshot or the base made from it may carry the mark.
                     list.iter().any(|other| other.seq == info.seq && other.level == Some(*level))
-                        || doubtful(),
+                        || unacknowledged(),
                     "{context}: mark of {}: {:?}",
                     info.seq,
                     info.level
                 );
             }
         }
-        for (seq, (attempt, _)) in line.kept.iter().filter(|(seq, _)| !line.dropped.contains_key(seq)) {
+        for (seq, (attempt, _)) in model.kept.iter().filter(|(seq, _)| !model.dropped.contains_key(seq)) {
             assert!(
                 right.contains(&(*seq, *attempt)),
                 "{context}: {seq} (attempt {attempt} of {attempts}) is gone: {list:?}"
             );
         }
-        if let (Some(seq), Some(newest)) = (line.newest(), list.last()) {
+        if let (Some(seq), Some(newest)) = (model.newest(), list.last()) {
             let found = found[&newest.seq].0;
             assert!(
-                found >= line.kept[&seq].0,
+                found >= model.kept[&seq].0,
                 "{context}: the newest is {found}, not {:?}",
-                line.kept[&seq].0
+                model.kept[&seq].0
             );
         }
-        line.marks = list.iter().filter_map(|info| Some((info.seq, info.level?))).collect();
-        line.kept = found;
-        line.dropped = twice;
-        line.doubtful.clear();
-        line.marks_doubtful.clear();
+        model.marks = list.iter().filter_map(|info| Some((info.seq, info.level?))).collect();
+        model.kept = found;
+        model.dropped = twice;
+        model.unacknowledged.clear();
+        model.unacknowledged_marks.clear();
     }
 
     fn no_leftovers(&self, store: &Store, context: &str) {
@@ -129,18 +131,18 @@ impl World {
             .chain(["key", "journal", "reserve"].map(|name| Path::new(ROOT).join(name)))
             .collect();
         for path in self.disk.list_all() {
-            // This process is on the list of those that have the store open.
+            // This process's own file is expected.
             if path.starts_with(Path::new(ROOT).join("processes")) {
                 continue;
             }
             // Received packs wait for their manifest.
             let waits = self.received.iter().any(|id| pack_path(*id) == path && store.has_pack(id));
-            assert!(listed.contains(&path) || waits, "{context}: {} is left", path.display());
+            assert!(listed.contains(&path) || waits, "{context}: {} was left behind", path.display());
         }
     }
 
-    /// The store takes the next snapshot of each service, rebases, and still has everything.
-    pub(crate) fn works_on(&mut self, context: &str) {
+    /// Checks that the store can still push and rebase each service without losing anything.
+    pub(crate) fn check_still_works(&mut self, context: &str) {
         for service in 0..2 {
             for step in
                 [Step::Push(service, 10, 99), Step::Rebase(service, 0), Step::PushChanges(service, 90, 98)]

@@ -1,8 +1,8 @@
-//! A store on a simulated disk beside a model of what it was told to keep: steps that are done to both, and what must
-//! hold after each of them, after failures and after crashes.
+//! A store on a simulated disk, paired with a model of what it must keep. Each step is applied to both, and the
+//! invariants are checked after steps, failures and crashes.
 
 mod checks;
-mod line;
+mod model;
 mod offer;
 mod received;
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use sustain_proto::{PackId, SnapshotId};
 use sustain_store::{KeySource, NoProgress, OpenError, Push, SnapshotInfo, Store, StoreOptions};
 
-use self::line::{Doubt, Line};
+use self::model::{ServiceModel, Unacknowledged};
 use crate::common::*;
 use crate::simulated_disk::Simulated;
 
@@ -22,38 +22,38 @@ const CHUNK: usize = 65_536;
 const RAM_BYTES: usize = 5 * CHUNK + 77;
 pub(crate) const ROOT: &str = "/store";
 
-/// One thing that a user or a node does.
+/// An operation of a user or a node.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
-    /// Push all of a service's regions, after its memory was changed at a place (of 100) by a seed.
+    /// Change the service's memory at an offset in percent, using a seed, and push all regions.
     Push(usize, usize, u64),
-    /// Push only what changed since the last push, in two parts.
+    /// Push only the changes since the last push, in two parts.
     PushChanges(usize, usize, u64),
-    /// Begin a push and give it up.
+    /// Start a push and abandon it.
     Abandon(usize),
-    /// Note that the snapshot so many before the newest is durable, at this level.
+    /// Mark the snapshot that is this far before the newest as durable at this level.
     Mark(usize, usize, u32),
-    /// Rebase, promoting the snapshot so many before the newest.
+    /// Rebase, promoting the snapshot that is this far before the newest.
     Rebase(usize, usize),
-    /// The same, with a push between its two halves.
+    /// Rebase with a push between the preparation and the commit.
     RebaseAround(usize, usize, u64),
-    /// Restore the snapshot so many before the newest.
+    /// Restore the snapshot that is this far before the newest.
     Restore(usize, usize),
-    /// Receive the packs of the other store's state with this number that are not here, but not its last so many.
+    /// Receive the absent packs of the remote state with this number, except for the last few.
     Receive(usize, usize),
-    /// Open the other store's first state from half of its packs, as a restore does that can't wait for the rest.
+    /// Open the first remote state from some of its packs, as an early restore does.
     OpenPartial,
-    /// Receive and import the other store's state with this number.
+    /// Receive and import the remote state with this number.
     Import(usize),
     /// Drop what the newest imported base supersedes.
     Retire,
-    /// A pack of the newest snapshot goes bad, is found out, and comes again from elsewhere.
-    Mend(usize),
-    /// Close the store and open it.
+    /// Damage a pack of the newest snapshot, quarantine it, and receive it again.
+    Repair(usize),
+    /// Close and reopen the store.
     Reopen,
 }
 
-/// The services that are pushed here, and the one that comes from another store.
+/// The two services that are pushed locally, and the one that is imported.
 pub(crate) const SERVICES: [&str; 3] = ["mail", "news", "web"];
 const IMPORTED: &str = "web";
 
@@ -71,23 +71,23 @@ pub(crate) fn open(disk: &Simulated) -> Result<Store, OpenError> {
 pub(crate) struct World {
     pub(crate) disk: Simulated,
     store: Option<Store>,
-    /// The same store in another process, which does every other step.
+    /// The same store in a second process, which performs every other step.
     beside: Option<Store>,
-    /// Whether there is such a process.
+    /// Whether to use a second process.
     pub(crate) two: bool,
-    lines: BTreeMap<&'static str, Line>,
-    /// Packs of the other store that came, or may have.
+    models: BTreeMap<&'static str, ServiceModel>,
+    /// The remote packs that were or may have been received.
     received: BTreeSet<PackId>,
-    /// Of those, the ones that are known to be here though no manifest lists them.
+    /// The received packs that are known to be present although no manifest lists them.
     waiting: BTreeSet<PackId>,
-    /// A pack that was damaged on purpose, and what was in it.
+    /// A deliberately damaged pack and its original bytes.
     damaged: Option<(PackId, Vec<u8>)>,
     attempts: u64,
-    /// Whether the database may be found damaged, and made anew without the marks.
+    /// Whether the journal may be found damaged and rebuilt without its durable marks.
     pub(crate) may_lose_marks: bool,
 }
 
-/// A step did not come to its end; the reason is in the text.
+/// The error message of a failed step.
 pub(crate) type Failed = String;
 
 fn failed(error: impl std::error::Error) -> Failed {
@@ -96,18 +96,18 @@ fn failed(error: impl std::error::Error) -> Failed {
 
 impl World {
     pub(crate) fn new(disk: Simulated) -> Self {
-        let mut lines = BTreeMap::new();
+        let mut models = BTreeMap::new();
         for (number, name) in SERVICES.into_iter().enumerate() {
             let ram = noise(number as u64 + 50, RAM_BYTES);
             let current = regions(&[("ram", ram), ("device", noise(7, 100 + number)), ("empty", vec![0; 9])]);
-            lines.insert(name, Line { current, ..Line::default() });
+            models.insert(name, ServiceModel { current, ..ServiceModel::default() });
         }
         Self {
             disk,
             store: None,
             beside: None,
             two: false,
-            lines,
+            models,
             received: BTreeSet::new(),
             waiting: BTreeSet::new(),
             damaged: None,
@@ -116,8 +116,8 @@ impl World {
         }
     }
 
-    fn line(&mut self, name: &str) -> &mut Line {
-        self.lines.get_mut(name).unwrap()
+    fn model(&mut self, name: &str) -> &mut ServiceModel {
+        self.models.get_mut(name).unwrap()
     }
 
     fn list(&self, name: &str) -> Vec<SnapshotInfo> {
@@ -133,10 +133,10 @@ impl World {
         if self.store.is_none() {
             let store = open(&self.disk).map_err(failed)?;
             if let Some(reason) = &store.opened().rebuilt {
-                // One whose making was interrupted has nothing in it yet.
-                let empty = self.lines.values().all(|line| line.kept.is_empty());
-                assert!(empty || self.may_lose_marks, "the database is made anew: {reason}");
-                self.lines.values_mut().for_each(|line| line.marks.clear());
+                // A journal whose creation was interrupted has no contents to lose.
+                let empty = self.models.values().all(|model| model.kept.is_empty());
+                assert!(empty || self.may_lose_marks, "the journal was rebuilt: {reason}");
+                self.models.values_mut().for_each(|model| model.marks.clear());
             }
             self.store = Some(store);
         }
@@ -150,7 +150,7 @@ impl World {
         (self.store, self.beside) = (None, None);
     }
 
-    /// Does a step. One that has nothing to work on does nothing.
+    /// Performs a step. A step with nothing to work on does nothing.
     pub(crate) fn step(&mut self, step: &Step) -> Result<(), Failed> {
         self.open()?;
         if self.two {
@@ -163,7 +163,7 @@ impl World {
             Step::PushChanges(service, at, seed) => self.push(&store, SERVICES[service], at, seed, true),
             Step::Abandon(service) => {
                 let mut push = begin(&store, SERVICES[service]).map_err(failed)?;
-                let content = self.lines[SERVICES[service]].current["ram"].clone();
+                let content = self.models[SERVICES[service]].current["ram"].clone();
                 push.ingest(&region("ram"), &Bytes(&content)).map_err(failed)
             }
             Step::Mark(service, back, level) => self.mark(&store, SERVICES[service], back, level),
@@ -173,17 +173,17 @@ impl World {
             }
             Step::Restore(service, back) => {
                 let name = SERVICES[service];
-                let Some(seq) = self.lines[name].back(back) else { return Ok(()) };
+                let Some(seq) = self.models[name].back(back) else { return Ok(()) };
                 let id = self.id(name, seq).ok_or("an acknowledged snapshot is gone")?;
                 let restored = try_restore(&store, id).map_err(failed)?;
-                assert!(restored == self.lines[name].kept[&seq].1, "wrong bytes");
+                assert!(restored == self.models[name].kept[&seq].1, "wrong bytes");
                 Ok(())
             }
             Step::Receive(state, without) => self.receive(&store, state, without),
             Step::OpenPartial => self.open_partial(&store),
             Step::Import(state) => self.import(&store, state),
             Step::Retire => self.retire(&store),
-            Step::Mend(service) => self.mend(&store, SERVICES[service]),
+            Step::Repair(service) => self.damage_and_repair(&store, SERVICES[service]),
             Step::Reopen => {
                 drop(store);
                 self.store = None;
@@ -200,8 +200,8 @@ impl World {
         seed: u64,
         sparse: bool,
     ) -> Result<(), Failed> {
-        let before = self.lines[name].newest().map(|seq| self.lines[name].kept[&seq].1.clone());
-        let mut content = before.clone().unwrap_or_else(|| self.lines[name].current.clone());
+        let before = self.models[name].newest().map(|seq| self.models[name].kept[&seq].1.clone());
+        let mut content = before.clone().unwrap_or_else(|| self.models[name].current.clone());
         let ram = content.get_mut("ram").unwrap();
         let start = at * (ram.len() - 1) / 100;
         let end = ram.len().min(start + 30_000);
@@ -210,24 +210,24 @@ impl World {
         let push = begin(store, name).map_err(failed)?;
         self.attempts += 1;
         let attempt = self.attempts;
-        let seq = self.lines[name].newest().map_or(1, |newest| newest + 1);
-        self.line(name).current = content.clone();
-        self.line(name).doubtful.push(Doubt { attempt, seq, content: content.clone() });
+        let seq = self.models[name].newest().map_or(1, |newest| newest + 1);
+        self.model(name).current = content.clone();
+        self.model(name).unacknowledged.push(Unacknowledged { attempt, seq, content: content.clone() });
         let sparse = sparse && before.is_some();
         let pushed = if sparse { push_changes(push, &content, start..end) } else { push_all(push, &content) };
         assert_eq!(pushed?, seq, "{name}");
-        let line = self.line(name);
-        line.doubtful.retain(|doubt| doubt.attempt != attempt);
-        line.kept.insert(seq, (attempt, content));
+        let model = self.model(name);
+        model.unacknowledged.retain(|doubt| doubt.attempt != attempt);
+        model.kept.insert(seq, (attempt, content));
         Ok(())
     }
 
     fn mark(&mut self, store: &Store, name: &'static str, back: usize, level: u32) -> Result<(), Failed> {
-        let Some(seq) = self.lines[name].back(back) else { return Ok(()) };
+        let Some(seq) = self.models[name].back(back) else { return Ok(()) };
         let id = self.id(name, seq).ok_or("an acknowledged snapshot is gone")?;
-        self.line(name).marks_doubtful.push((seq, level));
+        self.model(name).unacknowledged_marks.push((seq, level));
         store.mark_durable(id, level).map_err(failed)?;
-        self.line(name).marks.insert(seq, level);
+        self.model(name).marks.insert(seq, level);
         Ok(())
     }
 
@@ -238,26 +238,27 @@ impl World {
         back: usize,
         between: Option<u64>,
     ) -> Result<(), Failed> {
-        let Some(seq) = self.lines[name].back(back) else { return Ok(()) };
+        let Some(seq) = self.models[name].back(back) else { return Ok(()) };
         let id = self.id(name, seq).ok_or("an acknowledged snapshot is gone")?;
         let prepared = store.prepare_rebase(&service(name), Some(id), &NoProgress).map_err(failed)?;
         if let Some(seed) = between {
             self.push(store, name, 40, seed, true)?;
         }
-        let line = self.line(name);
-        let kept = line.kept.split_off(&seq);
-        let mut going = std::mem::replace(&mut line.kept, kept);
+        let model = self.model(name);
+        let kept = model.kept.split_off(&seq);
+        let mut going = std::mem::replace(&mut model.kept, kept);
         match prepared.commit(Duration::from_secs(5)) {
             Ok(report) => {
                 let all = going.len();
-                let stay = line.keep_durable(seq, going);
+                let stay = model.keep_durable(seq, going);
                 assert!(report.dropped.len() + stay >= all, "{report:?}");
                 Ok(())
             }
             Err(error) => {
-                // Until the store is opened again it is as before, and then it is the one or the other.
-                line.dropped.extend(going.clone());
-                line.kept.append(&mut going);
+                // The store is unchanged until it is reopened. After that, the rebase may or may not have taken
+                // effect.
+                model.dropped.extend(going.clone());
+                model.kept.append(&mut going);
                 Err(failed(error))
             }
         }

@@ -1,54 +1,54 @@
-//! The model of one service: what was acknowledged, what may be there, and what is durable.
+//! The model of one service: the acknowledged, the possible and the durable snapshots.
 
 use std::collections::BTreeMap;
 
 use crate::common::Regions;
 
-/// A state that was to be stored: in which attempt, under which number, and with what in it.
+/// An unacknowledged snapshot: its attempt, sequence number and contents.
 #[derive(Debug, Clone)]
-pub(super) struct Doubt {
+pub(super) struct Unacknowledged {
     pub(super) attempt: u64,
     pub(super) seq: u64,
     pub(super) content: Regions,
 }
 
-/// What is known of one service.
+/// The model of one service.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Line {
-    /// Acknowledged: must be there, by number.
+pub(super) struct ServiceModel {
+    /// The acknowledged snapshots, which must exist, by sequence number.
     pub(super) kept: BTreeMap<u64, (u64, Regions)>,
-    /// Dropped by a rebase that failed: may be there.
+    /// Snapshots dropped by a failed rebase, which may still exist.
     pub(super) dropped: BTreeMap<u64, (u64, Regions)>,
-    /// Told to be durable.
+    /// The acknowledged durable marks.
     pub(super) marks: BTreeMap<u64, u32>,
-    /// Marks that failed.
-    pub(super) marks_doubtful: Vec<(u64, u32)>,
-    /// Pushed or imported, with an error: may be there once the store is opened again.
-    pub(super) doubtful: Vec<Doubt>,
-    /// What the next push is a change of.
+    /// Durable marks whose write failed.
+    pub(super) unacknowledged_marks: Vec<(u64, u32)>,
+    /// Failed pushes and imports, which may appear when the store is reopened.
+    pub(super) unacknowledged: Vec<Unacknowledged>,
+    /// The contents that the next push modifies.
     pub(super) current: Regions,
 }
 
-impl Line {
+impl ServiceModel {
     pub(super) fn newest(&self) -> Option<u64> {
         self.kept.keys().next_back().copied()
     }
 
-    /// The number of the snapshot so many before the newest.
+    /// The sequence number of the snapshot that is this far before the newest.
     pub(super) fn back(&self, back: usize) -> Option<u64> {
         self.kept.keys().rev().nth(back).copied()
     }
 
-    /// Whether a snapshot is durable; none if that is not known.
+    /// Whether a snapshot is durable; `None` if that is unknown.
     fn durable(&self, seq: u64) -> Option<bool> {
         match self.marks.contains_key(&seq) {
-            false if self.marks_doubtful.iter().any(|mark| mark.0 == seq) => None,
+            false if self.unacknowledged_marks.iter().any(|mark| mark.0 == seq) => None,
             known => Some(known),
         }
     }
 
-    /// Of those that went for the promoted one, the newest durable one stays unless that, or a newer one, is durable.
-    /// Returns how many may stay.
+    /// Keeps the newest durable snapshot among those that a rebase drops, unless the promoted one or a newer one is
+    /// durable. Returns how many may remain.
     pub(super) fn keep_durable(&mut self, promoted: u64, going: BTreeMap<u64, (u64, Regions)>) -> usize {
         let newer = self.kept.range(promoted..).map(|(seq, _)| self.durable(*seq));
         let newer: Vec<Option<bool>> = newer.chain([self.durable(promoted)]).collect();

@@ -1,4 +1,4 @@
-//! What another store has to offer, made once for all worlds.
+//! The data of a remote store, built once for all tests.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use crate::common::*;
 use crate::partial;
 use crate::simulated_disk::Simulated;
 
-/// What another store has to offer: states of a service, as a node sends them.
+/// The states of a service in a remote store, as a node would send them.
 pub(super) struct Offer {
     pub(super) states: Vec<Offered>,
     pub(super) packs: BTreeMap<PackId, Vec<u8>>,
@@ -21,13 +21,13 @@ pub(super) struct Offer {
 pub(super) struct Offered {
     pub(super) manifests: Vec<Vec<u8>>,
     pub(super) packs: Vec<PackId>,
-    /// What becomes visible by importing it: numbers and contents, and the oldest number that survives it.
+    /// The snapshots that importing this state makes visible, by sequence number.
     pub(super) content: BTreeMap<u64, Regions>,
     pub(super) base_seq: u64,
     pub(super) base: SnapshotId,
 }
 
-/// The other store's service: three snapshots, of which the second touches the disk alone; then a rebase and one more.
+/// Three snapshots, the second of which changes only the disk, followed by a rebase and one more snapshot.
 pub(super) static OFFER: LazyLock<Offer> = LazyLock::new(|| {
     let disk = Simulated::default();
     let store = open(&disk).unwrap();

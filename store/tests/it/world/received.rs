@@ -1,10 +1,10 @@
-//! Steps by which something comes from another store: packs, states, a partial opening; and packs that go bad.
+//! The steps that receive packs, import or partly open remote states, and repair damaged packs.
 
 use sustain_proto::PackId;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_store::{Later, Partial, Store};
 
-use super::line::Doubt;
+use super::model::Unacknowledged;
 use super::offer::{OFFER, bytes_of};
 use super::{CHUNK, Failed, IMPORTED, World, failed, pack_path};
 use crate::common::*;
@@ -40,7 +40,7 @@ impl World {
                     let mut chunk = vec![0; CHUNK];
                     match reader.read_chunk(&region("ram"), 0, &mut chunk) {
                         Ok(_) => {}
-                        // The pack came and went again: too many others did.
+                        // The pack may have been evicted by too many other received packs.
                         Err(error) => return Err(failed(error)),
                     }
                     assert!(chunk == state.content[&3]["ram"][..CHUNK]);
@@ -53,19 +53,20 @@ impl World {
     pub(super) fn import(&mut self, store: &Store, state: usize) -> Result<(), Failed> {
         self.receive(store, state, 0)?;
         let state = &OFFER.states[state];
-        // Once a manifest lists them, which may be though this fails, what drops it drops them.
+        // Even a failed import may make a manifest list them, and they are then dropped along with it.
         self.waiting.retain(|id| !state.packs.contains(id));
         self.attempts += 1;
         let attempt = self.attempts;
-        let line = self.line(IMPORTED);
-        let missing = || state.content.iter().filter(|(seq, _)| !line.kept.contains_key(seq));
-        let doubts: Vec<Doubt> =
-            missing().map(|(seq, content)| Doubt { attempt, seq: *seq, content: content.clone() }).collect();
-        line.doubtful.extend(doubts);
+        let model = self.model(IMPORTED);
+        let missing = || state.content.iter().filter(|(seq, _)| !model.kept.contains_key(seq));
+        let doubts: Vec<Unacknowledged> = missing()
+            .map(|(seq, content)| Unacknowledged { attempt, seq: *seq, content: content.clone() })
+            .collect();
+        model.unacknowledged.extend(doubts);
         store.import(&state.manifests).map_err(failed)?;
-        line.doubtful.retain(|doubt| doubt.attempt != attempt);
+        model.unacknowledged.retain(|doubt| doubt.attempt != attempt);
         for (seq, content) in &state.content {
-            line.kept.entry(*seq).or_insert((attempt, content.clone()));
+            model.kept.entry(*seq).or_insert((attempt, content.clone()));
         }
         Ok(())
     }
@@ -75,27 +76,27 @@ impl World {
         if !self.list(IMPORTED).iter().any(|info| info.id == state.base) {
             return Ok(());
         }
-        let line = self.line(IMPORTED);
-        let kept = line.kept.split_off(&state.base_seq);
-        let mut going = std::mem::replace(&mut line.kept, kept);
+        let model = self.model(IMPORTED);
+        let kept = model.kept.split_off(&state.base_seq);
+        let mut going = std::mem::replace(&mut model.kept, kept);
         match store.retire_superseded(state.base) {
             Ok(_) => {
-                // What is durable waits for something durable that supersedes it, and its base with it.
-                if !line.marks.is_empty() || !line.marks_doubtful.is_empty() {
-                    line.dropped.extend(going.clone());
+                // A durable snapshot and its base are kept until a durable snapshot supersedes it.
+                if !model.marks.is_empty() || !model.unacknowledged_marks.is_empty() {
+                    model.dropped.extend(going.clone());
                 }
-                line.keep_durable(state.base_seq, going);
+                model.keep_durable(state.base_seq, going);
                 Ok(())
             }
             Err(error) => {
-                line.dropped.extend(going.clone());
-                line.kept.append(&mut going);
+                model.dropped.extend(going.clone());
+                model.kept.append(&mut going);
                 Err(failed(error))
             }
         }
     }
 
-    pub(super) fn mend(&mut self, store: &Store, name: &'static str) -> Result<(), Failed> {
+    pub(super) fn damage_and_repair(&mut self, store: &Store, name: &'static str) -> Result<(), Failed> {
         let Some(newest) = self.list(name).pop() else { return Ok(()) };
         let pack = store.packs_needed(newest.id).map_err(failed)?.pop().unwrap();
         let bytes = bytes_of(store, pack.id).map_err(failed)?;
@@ -104,7 +105,7 @@ impl World {
         self.heal(store)
     }
 
-    /// Replaces the pack that was damaged on purpose.
+    /// Replaces the deliberately damaged pack.
     pub(super) fn heal(&mut self, store: &Store) -> Result<(), Failed> {
         if let Some((id, bytes)) = &self.damaged {
             if store.set_aside_if_damaged(*id).map_err(failed)? {
@@ -116,7 +117,7 @@ impl World {
     }
 }
 
-/// In one go, or group by group in two goes: both ways of receiving see all faults.
+/// Receives a pack either as a stream or group by group in two passes, so that both paths see all faults.
 fn receive(store: &Store, id: PackId, bytes: &[u8]) -> Result<(), Failed> {
     if id.as_bytes()[0] % 2 == 0 {
         return receive_groups(store, id, bytes);
