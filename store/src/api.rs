@@ -601,8 +601,7 @@ impl Store {
         sink: &mut FragmentSink<'_>,
     ) -> Result<Sheet, FragmentError> {
         fragments::encode::cut_pack(
-            &self.parts.catalog,
-            &self.parts.fragments.codes,
+            (&self.parts.catalog, &self.parts.fragments.codes),
             service,
             pack,
             cut,

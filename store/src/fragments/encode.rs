@@ -34,8 +34,7 @@ struct Window {
 
 /// Implements [`Store::cut_pack`](crate::Store::cut_pack).
 pub(crate) fn cut_pack(
-    catalog: &Catalog,
-    codes: &Codes,
+    (catalog, codes): (&Catalog, &Codes),
     service: &ServiceName,
     pack: PackId,
     cut: Cut,

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId};
 
 use super::error::FragmentError;
-use super::open::{bad_file, list};
+use super::open::bad_file;
 use super::sweep::FragmentsFreed;
 use super::table::{FragmentTable, KeptManifest};
 use super::{FragmentStore, Fragments};
 use crate::error::{BadFile, DiskContext, Fault};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::manifest_file::read_manifest;
+use crate::sys::disk::list_if_exists;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
@@ -182,7 +183,7 @@ pub(super) fn read(
     bad: &mut Vec<BadFile>,
 ) -> Result<(), Fault> {
     let dir = catalog.layout.kept_manifests(service);
-    let Some(entries) = list(catalog.disk.as_ref(), &dir)? else { return Ok(()) };
+    let Some(entries) = list_if_exists(catalog.disk.as_ref(), &dir)? else { return Ok(()) };
     if is_owner {
         catalog.disk.sync_folder(&dir).during("sync", &dir)?;
     }

@@ -18,7 +18,7 @@ use crate::error::{BadFile, DiskContext, Fault, error_chain};
 use crate::format::coding::Codes;
 use crate::limits;
 use crate::state::catalog::Catalog;
-use crate::sys::disk::{Disk, DiskEntry, DiskLock};
+use crate::sys::disk::{DiskLock, list_if_exists};
 use crate::sys::layout::Layout;
 
 /// Opens the fragments of a store on demand, so that all handles in a process share one state.
@@ -64,7 +64,7 @@ pub(crate) fn look_at_fragments(opener: &FragmentOpener) -> Result<Option<Fragme
     if let Some(inner) = known {
         return Ok(Some(Fragments(inner)));
     }
-    if list(catalog.disk.as_ref(), &catalog.layout.fragments())?.is_none() {
+    if list_if_exists(catalog.disk.as_ref(), &catalog.layout.fragments())?.is_none() {
         return Ok(None);
     }
     Ok(Some(Fragments(Arc::new(open(opener, None)?))))
@@ -79,20 +79,11 @@ pub(crate) fn bad_file(path: PathBuf, fault: &Fault) -> BadFile {
     BadFile { path, reason }
 }
 
-/// Lists a directory, or returns `None` if it does not exist.
-pub(crate) fn list(disk: &dyn Disk, dir: &std::path::Path) -> Result<Option<Vec<DiskEntry>>, Fault> {
-    match disk.list(dir) {
-        Ok(entries) => Ok(Some(entries)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Fault::listing(dir, error)),
-    }
-}
-
 fn open(opener: &FragmentOpener, lock: Option<Box<dyn DiskLock>>) -> Result<FragmentStore, FragmentError> {
     let catalog = &opener.catalog;
     let disk = catalog.disk.as_ref();
     let (mut tables, mut bad) = (BTreeMap::new(), Vec::new());
-    for entry in list(disk, &catalog.layout.fragments())?.unwrap_or_default() {
+    for entry in list_if_exists(disk, &catalog.layout.fragments())?.unwrap_or_default() {
         let Ok(service) = ServiceName::new(&entry.name) else { continue };
         if entry.folder {
             let table = open_table(catalog, &service, lock.is_some(), &mut bad)?;
@@ -126,7 +117,7 @@ fn open_table(
     let mut table = FragmentTable::default();
     manifests::read(catalog, service, is_owner, &mut table, bad)?;
     let dir = layout.fragments_of(service);
-    let entries = list(disk, &dir)?.unwrap_or_default();
+    let entries = list_if_exists(disk, &dir)?.unwrap_or_default();
     let mut numbers: Vec<u32> =
         entries.iter().filter(|entry| !entry.folder).filter_map(|e| Layout::parse_segment(&e.name)).collect();
     numbers.sort_unstable();
@@ -215,7 +206,7 @@ fn take(table: &mut FragmentTable, number: u32, record: &Found, doubles: &mut Ve
 /// Finds partly received fragments, and removes those that are no longer needed.
 fn find_parts(catalog: &Catalog, service: &ServiceName, table: &mut FragmentTable) -> Result<(), Fault> {
     let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
-    for entry in list(disk, &layout.fragment_parts(service))?.unwrap_or_default() {
+    for entry in list_if_exists(disk, &layout.fragment_parts(service))?.unwrap_or_default() {
         match Layout::parse_fragment_part(&entry.name) {
             Some(id) if !table.names.contains_key(&id) => {
                 table.parts.insert(id);

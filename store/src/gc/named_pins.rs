@@ -16,7 +16,7 @@ use crate::error::{DiskContext, ErrorKind, Fault, ReadError};
 use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
-use crate::sys::disk::Disk;
+use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
@@ -69,11 +69,7 @@ impl NamedPins {
 
 fn read_files(disk: &dyn Disk, layout: &Layout) -> Result<Vec<(PinName, PinFile)>, Fault> {
     let dir = layout.pins();
-    let entries = match disk.list(&dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Fault::listing(&dir, error)),
-    };
+    let entries = list_if_exists(disk, &dir)?.unwrap_or_default();
     let mut files = Vec::new();
     for entry in entries {
         // Ignore files that do not belong to the store.

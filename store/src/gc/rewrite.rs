@@ -15,10 +15,9 @@ use super::draft::Draft;
 use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
 use super::rekey::{ChunkIdMap, absent, change_key};
-use crate::error::{Fault, ReadError, no_memory};
+use crate::error::{Fault, ReadError};
 use crate::format::block::Encoder;
 use crate::format::index_diff::difference;
-use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::read::chunk_reader::{ChunkReader, Chunks};
 use crate::read::loaded::LoadedSnapshot;
@@ -110,7 +109,7 @@ pub(crate) fn write_base_packs(
     // If a kept pack already holds this index, listing that pack is enough.
     let stored = chunk_index.index(&root).map(|place| chunk_index.pack(place.pack));
     if !stored.is_some_and(|pack| listed.contains(&pack)) {
-        append_index(&mut sink, root, &encoded, pack_store.zstd_level)?;
+        append_index(pack_store, &mut sink, root, &encoded)?;
     }
     Ok(BasePacks { listed, packs: sink.finish()?, index })
 }
@@ -140,7 +139,7 @@ fn check_and_move(
         encoder.clear();
         Ok(())
     };
-    let make = || Ok::<_, RebaseError>((ChunkReader::new()?, encoder(from.pack_store, &key)?));
+    let make = || Ok::<_, RebaseError>((ChunkReader::new()?, from.pack_store.encoder(&key)?));
     let work = |(reader, encoder): &mut (ChunkReader, Encoder), batch: Range<u64>| {
         for job in &jobs[batch.start as usize..batch.end as usize] {
             check_cancelled(options.progress)?;
@@ -158,11 +157,6 @@ fn check_and_move(
     };
     for_each_batch(options.pace, jobs.len() as u64, limits::BATCH_JOBS as u64, make, work)?;
     Ok(())
-}
-
-fn encoder(pack_store: &PackStore, key: &ServiceKey) -> Result<Encoder, Fault> {
-    let encoder = Encoder::new(key, pack_store.zstd_level, limits::ZSTD_DELTA_LEVEL);
-    encoder.map_err(no_memory)
 }
 
 fn append(encoder: &mut Encoder, sink: &mut PackSink) -> Result<(), Fault> {
@@ -220,7 +214,7 @@ impl Draft {
     ) -> Result<(), RebaseError> {
         let key = self.names.key().clone();
         let mut sink = pack_store.sink(key);
-        let mut encoder = encoder(pack_store, sink.key())?;
+        let mut encoder = pack_store.encoder(sink.key())?;
         let base = Chunks::new(pack_store, &self.loaded.chunk_index);
         let from = Chunks::new(pack_store, &old.chunk_index);
         let (mut reader, mut references) = (ChunkReader::new()?, ChunkReader::new()?);
@@ -242,7 +236,7 @@ impl Draft {
             append(&mut encoder, &mut sink)?;
         }
         if !self.indexes.contains_key(&root) {
-            append_index(&mut sink, root, encoded, pack_store.zstd_level)?;
+            append_index(pack_store, &mut sink, root, encoded)?;
         }
         for pack in sink.finish()? {
             self.written.extend(pack.directory.chunk_ids().map(|chunk| (chunk, pack.reference)));

@@ -8,6 +8,8 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+use crate::error::Fault;
+
 /// An entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DiskEntry {
@@ -280,6 +282,15 @@ impl DiskFile for RealFile {
 
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+}
+
+/// Lists a directory, or returns `None` if it does not exist.
+pub(crate) fn list_if_exists(disk: &dyn Disk, dir: &Path) -> Result<Option<Vec<DiskEntry>>, Fault> {
+    match disk.list(dir) {
+        Ok(entries) => Ok(Some(entries)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Fault::listing(dir, error)),
     }
 }
 

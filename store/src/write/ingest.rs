@@ -14,7 +14,7 @@ use sustain_proto::{ChunkId, Region, RegionIndex, chunk_bytes_at, is_zero};
 use super::error::PushError;
 use super::page_marks::{MarkCache, PageMark, PageMarks};
 use super::source::RegionSource;
-use crate::error::{Fault, ReadError, no_memory};
+use crate::error::{Fault, ReadError};
 use crate::format::block::{Encoder, StoredChunk};
 use crate::format::pages::{PAGES_MAX, Page, SharedPage, page_at};
 use crate::format::service_key::ServiceKey;
@@ -81,8 +81,7 @@ pub(crate) fn ingest(
         if let Some(worker) = idle.lock().pop() {
             return Ok(worker);
         }
-        let encoder = Encoder::new(context.key, context.pack_store.zstd_level, limits::ZSTD_DELTA_LEVEL);
-        let encoder = encoder.map_err(no_memory)?;
+        let encoder = context.pack_store.encoder(context.key)?;
         Ok(Worker { plain: vec![0; CHUNK_BYTES], encoder, reader: ChunkReader::new()?, found: Vec::new() })
     };
     let work = |worker: &mut Worker, batch: Range<u64>| {

@@ -4,21 +4,19 @@ use std::collections::BTreeSet;
 
 use sustain_proto::{ChunkId, IndexRoot, PackId, PackRef, RegionIndex, SnapshotIndex};
 
-use crate::error::{Fault, no_memory};
-use crate::format::block::Encoder;
-use crate::limits;
+use crate::error::Fault;
+use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::ChunkIndex;
 use crate::state::packs::writer::PackSink;
 
 /// Adds an encoded index to the packs that are being written.
 pub(crate) fn append_index(
+    pack_store: &PackStore,
     sink: &mut PackSink,
     root: IndexRoot,
     encoded: &[u8],
-    level: i32,
 ) -> Result<(), Fault> {
-    let encoder = Encoder::new(sink.key(), level, limits::ZSTD_DELTA_LEVEL);
-    let mut encoder = encoder.map_err(no_memory)?;
+    let mut encoder = pack_store.encoder(sink.key())?;
     sink.append(&encoder.index(root, encoded)?)
 }
 

@@ -229,7 +229,7 @@ impl Push {
         if let Some(index) = new {
             let (root, encoded) = index.encode().map_err(PushError::Index)?;
             if self.chunk_index.index(&root).is_none() {
-                append_index(&mut self.sink, root, &encoded, self.catalog.pack_store.zstd_level)?;
+                append_index(&self.catalog.pack_store, &mut self.sink, root, &encoded)?;
             }
             parts.push(IndexPart { root, index: Arc::new(index) });
         }

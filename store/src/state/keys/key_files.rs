@@ -1,6 +1,5 @@
 //! The secrets of a standalone store: one file `keys/SERVICE` per service, created by its first push.
 
-use std::io;
 use std::sync::Arc;
 
 use sustain_proto::ServiceName;
@@ -8,7 +7,7 @@ use sustain_proto::ServiceName;
 use super::source::{read_text, write_text};
 use crate::error::{DiskContext, Fault};
 use crate::format::secret::Secrets;
-use crate::sys::disk::Disk;
+use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;
 use crate::sys::parallel::concurrently;
 
@@ -18,11 +17,7 @@ type KeyFile = (ServiceName, Result<Secrets, Fault>);
 /// Reads all key files. A damaged file affects only its own service.
 pub(crate) fn read_all(disk: &dyn Disk, layout: &Layout) -> Result<Vec<KeyFile>, Fault> {
     let dir = layout.keys();
-    let entries = match disk.list(&dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Fault::listing(&dir, error)),
-    };
+    let entries = list_if_exists(disk, &dir)?.unwrap_or_default();
     let mut files = Vec::new();
     for entry in entries.into_iter().filter(|entry| !entry.folder) {
         // Ignore files that do not belong to the store.

@@ -16,9 +16,11 @@ use parking_lot::Mutex;
 use sustain_proto::{PackId, PackRef};
 
 use super::keys::Keys;
-use crate::error::{DiskContext, Fault};
+use crate::error::{DiskContext, Fault, no_memory};
+use crate::format::block::Encoder;
 use crate::format::directory::PackDirectory;
 use crate::format::service_key::ServiceKey;
+use crate::limits;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::parallel::concurrently;
@@ -33,7 +35,7 @@ pub(crate) struct PackStore {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) layout: Layout,
     pub(crate) keys: Arc<Keys>,
-    pub(crate) zstd_level: i32,
+    zstd_level: i32,
     pub(crate) directories: DirectoryCache,
     pub(crate) blocks: BlockCache,
     /// The subdirectories of `packs/` that are known to be durable.
@@ -49,6 +51,11 @@ impl PackStore {
     /// Opens a pack, or its quarantined remains.
     pub(crate) fn open(&self, id: &PackId) -> Result<PackFile, Fault> {
         PackFile::open(self.disk.as_ref(), &self.layout, id)
+    }
+
+    /// Creates a block encoder for `key` with the store's compression levels.
+    pub(crate) fn encoder(&self, key: &ServiceKey) -> Result<Encoder, Fault> {
+        Encoder::new(key, self.zstd_level, limits::ZSTD_DELTA_LEVEL).map_err(no_memory)
     }
 
     /// Creates a writer of temporary packs that are encrypted under `key`.

@@ -18,7 +18,7 @@ use sustain_proto::PackId;
 use super::PackStore;
 use crate::error::{DiskContext, Fault, error_chain};
 use crate::limits;
-use crate::sys::disk::Disk;
+use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
@@ -79,11 +79,7 @@ fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> 
 /// Lists the quarantined packs, and removes reason files that a power cut left without their pack.
 pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<PackId>, Fault> {
     let dir = layout.quarantine();
-    let entries = match disk.list(&dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        Err(error) => return Err(Fault::listing(&dir, error)),
-    };
+    let entries = list_if_exists(disk, &dir)?.unwrap_or_default();
     let names = || entries.iter().filter(|entry| !entry.folder).map(|entry| entry.name.as_str());
     let packs: BTreeSet<PackId> = names().filter_map(Layout::parse_pack).collect();
     for id in names().filter_map(Layout::parse_reason).filter(|id| !packs.contains(id)) {
