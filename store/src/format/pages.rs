@@ -266,7 +266,9 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_page_maps_are_safe(bits: u32, bytes in 1..=CHUNK_BYTES, refers: bool, data in 0..CHUNK_BYTES, old in chunks()) {
+        fn arbitrary_page_maps_are_safe(
+            bits: u32, bytes in 1..=CHUNK_BYTES, refers: bool, data in 0..CHUNK_BYTES, old in chunks(),
+        ) {
             let map = PageMap::from_bits(bits);
             let checked = map.check(bytes, refers);
             let assembled = map.assemble(&vec![1; data], &old, &[], &mut vec![0; bytes]);

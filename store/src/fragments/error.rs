@@ -37,7 +37,10 @@ pub enum FragmentError {
     #[error(transparent)]
     Sheet(#[from] CutError),
     /// The encoded fragment manifest is too large.
-    #[error("a fragment manifest has {bytes} bytes, at most {max} are allowed", max = crate::limits::STORED_SHEET_BYTES_MAX)]
+    #[error(
+        "a fragment manifest has {bytes} bytes, at most {max} are allowed",
+        max = crate::limits::STORED_SHEET_BYTES_MAX
+    )]
     SheetTooLarge {
         /// Its size.
         bytes: usize,

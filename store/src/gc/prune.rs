@@ -85,7 +85,10 @@ pub(crate) fn forget_lost(catalog: &Catalog, dry_run: bool) -> Result<BTreeSet<S
     for path in lost.iter().map(|id| catalog.layout.manifest(id)) {
         match catalog.disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %path.display(), %error, "cannot remove a damaged manifest until the store is next opened");
+                tracing::warn!(
+                    path = %path.display(), %error,
+                    "cannot remove a damaged manifest until the store is next opened"
+                );
             }
             _ => {}
         }

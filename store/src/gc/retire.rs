@@ -118,7 +118,10 @@ fn describe_own(
         let mut draft = Draft::onto(catalog, base)?;
         for snapshot in own {
             if let Err(error) = draft.extend(catalog, state, std::slice::from_ref(snapshot), &NoProgress) {
-                tracing::warn!(snapshot = %snapshot.id, %error, "cannot rewrite a snapshot of an older generation; keeping it unchanged");
+                tracing::warn!(
+                    snapshot = %snapshot.id, %error,
+                    "cannot rewrite a snapshot of an older generation; keeping it unchanged"
+                );
             }
         }
         draft.sync()?;

@@ -16,8 +16,8 @@ use crate::state::catalog::Catalog;
 use crate::state::catalog::processes::{OtherProcesses, Registration, new_process};
 use crate::state::catalog::view::State;
 use crate::state::journal::{Condition, Journal};
-use crate::state::keys::Keys;
-use crate::state::keys::source::{KeySource, compare_keys, read_keys};
+use crate::state::keys::source::{KeySource, read_keys};
+use crate::state::keys::{KeyRing, Keys};
 use crate::state::packs::PackStore;
 use crate::sys::disk::{Disk, DiskLock, RealDisk};
 use crate::sys::layout::Layout;
@@ -215,4 +215,18 @@ fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dy
     // Sync before writing anything else: the next open recognises a store by these subdirectories.
     disk.sync_folder(root).during("sync", root)?;
     Ok(lock)
+}
+
+/// Checks the keys against the manifests, for a store whose key note does not identify its secret.
+fn compare_keys(layout: &Layout, state: &State, ring: &KeyRing) -> Result<(), OpenError> {
+    if ring.newest_root().is_none() {
+        return Ok(());
+    }
+    let derived = state.snapshots.values().filter(|s| !ring.has_own(&s.manifest.service));
+    let mut ids = derived.map(|snapshot| snapshot.manifest.key).peekable();
+    if ids.peek().is_none() || ids.any(|id| ring.find(id).is_some()) {
+        Ok(())
+    } else {
+        Err(OpenError::WrongKey { path: layout.root().to_owned() })
+    }
 }

@@ -227,7 +227,10 @@ impl Used {
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::WouldBlock {
-                    tracing::warn!(path = %dir.display(), %error, "cannot use the incoming directory; interrupted transfers will not resume");
+                    tracing::warn!(
+                        path = %dir.display(), %error,
+                        "cannot use the incoming directory; interrupted transfers will not resume"
+                    );
                 }
                 false
             }

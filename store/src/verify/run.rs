@@ -314,7 +314,10 @@ impl<'a> Run<'a> {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(pack = %id, error = crate::error::error_chain(&error), "cannot quarantine a damaged pack");
+                tracing::warn!(
+                    pack = %id, error = crate::error::error_chain(&error),
+                    "cannot quarantine a damaged pack"
+                );
             }
         }
     }

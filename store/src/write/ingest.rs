@@ -200,7 +200,10 @@ fn usable<T>(
     match read {
         Ok(read) => Some((chunk, read)),
         Err(error) => {
-            tracing::warn!(chunk = %chunk.id.short(), %error, "cannot read a stored chunk; the new chunk will not refer to it");
+            tracing::warn!(
+                chunk = %chunk.id.short(), %error,
+                "cannot read a stored chunk; the new chunk will not refer to it"
+            );
             None
         }
     }

@@ -124,7 +124,10 @@ fn log_forced_base(state: &State, service: &ServiceName, parents: &[SnapshotId])
     let parent = parents.first().and_then(|id| state.snapshots.get(id));
     if let Some(parent) = parent.filter(|parent| parent.manifest.service == *service) {
         let snapshot = parent.id.short();
-        tracing::warn!(%service, %snapshot, "storing a full snapshot because files of the previous snapshot are missing or damaged");
+        tracing::warn!(
+            %service, %snapshot,
+            "storing a full snapshot because files of the previous snapshot are missing or damaged"
+        );
     }
 }
 

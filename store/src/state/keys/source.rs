@@ -14,7 +14,6 @@ use super::{KeyRing, key_files};
 use crate::error::{DiskContext, Fault, OpenError};
 use crate::format::secret::{Secret, Secrets, check};
 use crate::limits;
-use crate::state::catalog::view::State;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
@@ -98,20 +97,6 @@ pub(crate) fn read_keys(
         on_disk = noted == Some(secrets.newest().id());
     }
     Ok((KeyRing::given(given), KeyNote { own: false, on_disk }))
-}
-
-/// Checks the keys against the manifests, for a store whose key note does not identify its secret.
-pub(crate) fn compare_keys(layout: &Layout, state: &State, ring: &KeyRing) -> Result<(), OpenError> {
-    if ring.newest_root().is_none() {
-        return Ok(());
-    }
-    let derived = state.snapshots.values().filter(|s| !ring.has_own(&s.manifest.service));
-    let mut ids = derived.map(|snapshot| snapshot.manifest.key).peekable();
-    if ids.peek().is_none() || ids.any(|id| ring.find(id).is_some()) {
-        Ok(())
-    } else {
-        Err(OpenError::WrongKey { path: layout.root().to_owned() })
-    }
 }
 
 /// Reads the id of the cluster secret from the key note, if there is one.
