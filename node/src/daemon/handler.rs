@@ -21,7 +21,7 @@ use crate::logic::Event;
 use crate::names::Names;
 use crate::replica::ballot;
 use crate::replica::follow::follow_rebase;
-use crate::service::{ServiceHandle, serve_forwarded};
+use crate::service::{STOPPING, ServiceHandle, serve_forwarded};
 
 /// The node, as its cluster sees it.
 pub(crate) struct NodeHandler {
@@ -82,7 +82,7 @@ impl Handler for NodeHandler {
                     Ok(Ok(Some(ballot))) => Response::Ballot(ballot),
                     Ok(Ok(None)) => refused(&reason),
                     Ok(Err(error)) => refused(&error_chain(&error)),
-                    Err(_) => refused("the node is stopping"),
+                    Err(_) => refused(STOPPING),
                 }
             });
         };
@@ -90,13 +90,13 @@ impl Handler for NodeHandler {
             match request {
                 Request::Poll { lost, .. } => match service.poll(from, lost).await {
                     Some(ballot) => Response::Ballot(ballot),
-                    None => refused("the node is stopping"),
+                    None => refused(STOPPING),
                 },
                 Request::Claim { term, origin, .. } => match service.claim(term, origin).await {
                     Some(greatest) => Response::Claimed { greatest },
-                    None => refused("the node is stopping"),
+                    None => refused(STOPPING),
                 },
-                Request::Favour { term, .. } if service.favour(term).await => Response::Agreed,
+                Request::Favour { term, .. } if service.accept_handover(term).await => Response::Agreed,
                 Request::Favour { .. } => refused("it can't take the service now"),
                 Request::Move { to, .. } => match service.move_to(to).await {
                     Ok(()) => Response::Agreed,
@@ -104,7 +104,7 @@ impl Handler for NodeHandler {
                 },
                 Request::Forks { .. } => match service.forks().await {
                     Some(forks) => Response::Forks(Box::new(forks)),
-                    None => refused("the node is stopping"),
+                    None => refused(STOPPING),
                 },
                 Request::Copy { is_to_end, .. } => match service.copy(!is_to_end).await {
                     Ok(()) => Response::Agreed,
@@ -148,7 +148,7 @@ impl Handler for NodeHandler {
     }
 
     fn shut_out(&self, peer: NodeId, reason: &str, time: Duration) {
-        let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let for_ms = crate::clock::millis(time);
         let (name, reason) = (self.names.of(&peer), reason.to_owned());
         self.events.add(Happening::ShutOut { node: peer, name, reason, for_ms });
     }

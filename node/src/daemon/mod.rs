@@ -39,7 +39,7 @@ use crate::replica::retain::{retain_at_start, retain_returned};
 use crate::replica::scrub::{self, ScrubWatch, Scrubber};
 use crate::replica::spread::mark_spread;
 use crate::service::{
-    self, ClientPort, Commands, DrillSettings, Helper, Hook, Probing, ReserveDisk, ServiceHandle,
+    self, ClientPort, DrillSettings, Endpoints, Helper, Hook, Prober, ReserveDisk, ServiceHandle,
     ServiceParts, VmSettings,
 };
 use crate::setup::offer::offered;
@@ -122,7 +122,7 @@ impl Daemon {
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
         let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
         let events = Arc::new(EventLog::default());
-        let (handles, ends): (Vec<ServiceHandle>, Vec<Commands>) =
+        let (handles, ends): (Vec<ServiceHandle>, Vec<Endpoints>) =
             config.services.iter().map(|service| ServiceHandle::new(service.name.clone())).unzip();
         let names = Names::default();
         names.learn(config.nodes.iter().map(|node| (node.id, node.name.clone())));
@@ -316,7 +316,7 @@ impl Daemon {
             kind: service.kind,
             disk: self.disk.clone(),
             definition: service::definition_of(service),
-            warm: config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),
+            standbys: config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),
             cluster: self.cluster.clone(),
             events: events.clone(),
             tasks: self.tasks.clone(),
@@ -326,7 +326,7 @@ impl Daemon {
                 deadline: Duration::from_millis(merge.timeout.as_millis()),
             }),
             lost_after: service.lost_after,
-            probing: Probing::of(service),
+            prober: Prober::of(service),
             drill: DrillSettings::of(service),
             seed: rand::random(),
             names: Names::default(),

@@ -1,28 +1,34 @@
 //! One service on this node.
+//!
+//! ```text
+//! clients ──▶ proxy ──▶ the local VM, or the primary's proxy
+//!               ▲ target
+//! handle ──▶ driver task (state machine, jobs) ──commands──▶ VM thread ──snapshots──▶ store
+//!               ▲─────────────────────────────────reports──────┘
+//! ```
+//!
+//! The layers, lowest first: `status` (public reports), `types`, `proxy`, `vm`, `command` (the driver's inbox),
+//! `handle`, `jobs` and `driver`.
 
+mod command;
 mod driver;
 mod handle;
 mod jobs;
 mod proxy;
+mod status;
 mod types;
 mod vm;
 
-pub use driver::fate::Fate;
-pub use driver::status::{ServiceHealth, ServiceStatus};
-pub(crate) use driver::{Commands, ServiceParts, start};
-pub(crate) use handle::ServiceHandle;
-pub use jobs::conflicts::{Conflict, ConflictKind};
-pub use jobs::drill::DrillReport;
+pub(crate) use command::STOPPING;
+pub(crate) use driver::{ServiceParts, start};
+pub(crate) use handle::{Endpoints, ServiceHandle};
 pub(crate) use jobs::drill::DrillSettings;
 pub(crate) use jobs::hook::Hook;
-pub use jobs::host::Standby;
-pub(crate) use jobs::host::definition::definition_of;
-pub(crate) use jobs::host::printable;
-pub(crate) use jobs::host::reserve::ReserveDisk;
-pub use jobs::merge::Unmerged;
-pub(crate) use jobs::merge::export::Helper;
-pub use jobs::merge::losses::Loss;
-pub(crate) use jobs::probe::Probing;
-pub(crate) use proxy::ingress::{ClientPort, serve_clients, serve_forwarded};
-pub use types::trouble::Problem;
-pub(crate) use vm::thread::VmSettings;
+pub(crate) use jobs::host::{ReserveDisk, definition_of, printable};
+pub(crate) use jobs::merge::Helper;
+pub(crate) use jobs::probe::Prober;
+pub(crate) use proxy::{ClientPort, serve_clients, serve_forwarded};
+pub use status::{
+    Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, Standby, Unmerged,
+};
+pub(crate) use types::VmSettings;

@@ -1,128 +1,126 @@
-//! Whether clients are let in, which the service's type decides (P31, P32): docs/types.md.
+//! Admission control: decides from the service's type whether clients are served. See docs/guide/types.md.
 
+use super::Context;
 use crate::config::ServiceType;
 use crate::limits;
-use crate::logic::Role;
-use crate::service::driver::Driver;
-use crate::service::types::trouble::Trouble;
-use crate::service::vm::messages::VmCommand;
+use crate::logic::{Machine, Role};
+use crate::service::types::{ProblemKind, Target};
+use crate::service::vm::{VmCommand, VmThread};
 
-/// Why nobody is served now.
+/// The reason why no client is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shut {
-    /// Too few nodes can be reached: another server may serve now.
+enum Closed {
+    /// Too few nodes are reachable, so there may be another primary.
     Minority,
-    /// So many can be reached again, and are asked whether another server has taken over.
-    Asking,
-    /// What another server did is still to be merged.
+    /// A majority is reachable again, and is being asked whether another primary has taken over.
+    Confirming,
+    /// Another branch must be merged first.
     Unmerged,
 }
 
-/// What is let in, and whether the service stands still behind it.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct Admission {
     kind: ServiceType,
-    shut: Option<Shut>,
+    closed: Option<Closed>,
     /// Clients wait because the primary is about to adopt a branch with durable writes.
     pub(crate) awaits_branch: bool,
-    stands: bool,
-    /// When the service is told again to stand still, if it does not yet.
-    due_ms: u64,
+    is_vm_paused: bool,
+    /// The earliest time for another attempt to pause the VM.
+    retry_ms: u64,
 }
 
-impl Door {
+impl Admission {
     pub(crate) const fn new(kind: ServiceType) -> Self {
-        Self { kind, shut: None, awaits_branch: false, stands: false, due_ms: 0 }
+        Self { kind, closed: None, awaits_branch: false, is_vm_paused: false, retry_ms: 0 }
     }
 
     /// Whether serving changes the service's state.
-    pub(crate) const fn changes(&self) -> bool {
+    pub(crate) const fn is_stateful(&self) -> bool {
         self.kind.changes()
     }
 
-    /// Whether clients who come now are turned away. Others wait while the door is shut.
-    pub(crate) fn refuses(&self) -> bool {
-        self.shut.is_some() && self.kind == ServiceType::Prompt
-    }
-
-    /// Whether the service stands still behind the door: it does nothing that could be lost.
-    pub(crate) const fn stands(&self) -> bool {
-        self.stands
+    /// Whether admission control has paused the VM, which then does no work that could be lost.
+    pub(crate) const fn is_vm_paused(&self) -> bool {
+        self.is_vm_paused
     }
 
     pub(crate) const fn is_open(&self) -> bool {
-        self.shut.is_none()
+        self.closed.is_none()
     }
-}
 
-impl Driver {
-    /// Opens or shuts the door, as things are now.
-    pub(crate) fn mind_the_door(&mut self) {
-        let is_server = self.machine.role() == Role::Server;
-        let lacks = is_server && self.merger.lacks_any;
-        let shut = if !self.machine.reaches_enough() {
-            Some(Shut::Minority)
-        } else if is_server && !self.machine.serves() {
-            Some(Shut::Asking)
-        } else {
-            (self.door.kind == ServiceType::Whole && lacks).then_some(Shut::Unmerged)
-        };
-        let awaits_branch = self.machine.awaits_better_branch(self.clock.now_ms());
-        if (shut, awaits_branch) != (self.door.shut, self.door.awaits_branch) {
-            (self.door.shut, self.door.awaits_branch) = (shut, awaits_branch);
-            self.tell_of_door();
-            // Who hands over has sent the clients away itself.
-            if self.leaving.is_none() {
-                self.lead_clients(self.machine.following());
-            }
+    /// Whether new clients are refused. Those of other types wait while admission is closed.
+    fn refuses(&self) -> bool {
+        self.closed.is_some() && self.kind == ServiceType::Prompt
+    }
+
+    /// Returns `target` if clients are admitted, and otherwise what happens to them instead.
+    pub(crate) fn filter(&self, target: Target) -> Target {
+        match target {
+            _ if self.refuses() => Target::Refuse,
+            target if self.is_open() && !self.awaits_branch => target,
+            _ => Target::Hold,
         }
-        self.stand_behind_door();
     }
 
-    fn tell_of_door(&mut self) {
-        let Some(shut) = self.door.shut else { return self.troubles.end(&[Trouble::Shut]) };
-        let clients = if self.door.refuses() { "are refused" } else { "wait" };
-        let what = match shut {
-            Shut::Minority => {
-                let (reached, nodes) = (self.machine.reachable() + 1, self.peers.len() + 1);
+    /// Opens or closes admission. Returns whether anything changed.
+    pub(crate) fn update(&mut self, cx: &mut Context, machine: &Machine, has_unmerged: bool) -> bool {
+        let is_primary = machine.role() == Role::Server;
+        let closed = if !machine.reaches_enough() {
+            Some(Closed::Minority)
+        } else if is_primary && !machine.serves() {
+            Some(Closed::Confirming)
+        } else {
+            (self.kind == ServiceType::Whole && is_primary && has_unmerged).then_some(Closed::Unmerged)
+        };
+        let awaits_branch = machine.awaits_better_branch(cx.now_ms());
+        let has_changed = (closed, awaits_branch) != (self.closed, self.awaits_branch);
+        if has_changed {
+            (self.closed, self.awaits_branch) = (closed, awaits_branch);
+            self.report(cx, machine);
+        }
+        has_changed
+    }
+
+    fn report(&self, cx: &mut Context, machine: &Machine) {
+        let Some(closed) = self.closed else { return cx.problems.clear(&[ProblemKind::Admission]) };
+        let clients = if self.refuses() { "are refused" } else { "wait" };
+        let what = match closed {
+            Closed::Minority => {
+                let (reached, nodes) = (machine.reachable() + 1, cx.peers.len() + 1);
                 format!(
-                    "clients {clients}: {reached} of {nodes} nodes can be reached, and a service of type {} is served \
-                     where more than half are; `snapctl remove` takes out those that are gone for good",
-                    self.door.kind
+                    "clients {clients}: {reached} of {nodes} nodes are reachable, and a service of type {} needs a \
+                     majority; `snapctl remove` removes nodes that are permanently gone",
+                    self.kind
                 )
             }
-            Shut::Asking => {
-                format!("clients {clients}: other nodes are asked whether there is another server")
-            }
-            Shut::Unmerged => {
-                format!("clients {clients} until what another server did is merged")
-            }
+            Closed::Confirming => format!("clients {clients}: checking whether there is another primary"),
+            Closed::Unmerged => format!("clients {clients} until another primary's branch is merged"),
         };
-        self.troubles.begin(Trouble::Shut, what.clone(), self.clock.now_ms());
-        if self.machine.role() == Role::Server {
-            self.problem(what);
+        if machine.role() == Role::Server {
+            cx.raise(ProblemKind::Admission, what);
+        } else {
+            cx.show(ProblemKind::Admission, what);
         }
     }
 
-    /// A service that needs all of its data does nothing by itself either while another one may serve.
-    fn stand_behind_door(&mut self) {
-        let is_server = self.machine.role() == Role::Server && self.leaving.is_none();
-        let may_run = matches!(self.door.shut, None | Some(Shut::Unmerged));
-        let is_to_stand = is_server && self.door.kind == ServiceType::Whole && !may_run;
-        let now_ms = self.clock.now_ms();
-        if is_to_stand && !self.door.stands && self.door.due_ms <= now_ms {
-            self.door.due_ms = now_ms + limits::STAND_RETRY_MS;
-            self.door.stands = self.vm.tell(VmCommand::Save { last: true });
-        } else if !is_to_stand && self.door.stands {
-            self.door.stands = false;
-            if is_server {
-                self.vm.tell(VmCommand::Save { last: false });
+    /// Pauses a service that needs all of its data while there may be another primary, and resumes it afterwards.
+    /// `is_primary` is false during a handover.
+    pub(crate) fn pause_or_resume(&mut self, now_ms: u64, vm: &VmThread, is_primary: bool) {
+        let may_run = matches!(self.closed, None | Some(Closed::Unmerged));
+        let must_pause = is_primary && self.kind == ServiceType::Whole && !may_run;
+        if must_pause && !self.is_vm_paused && self.retry_ms <= now_ms {
+            self.retry_ms = now_ms + limits::STAND_RETRY_MS;
+            self.is_vm_paused = vm.send(VmCommand::Save { last: true });
+        } else if !must_pause && self.is_vm_paused {
+            self.is_vm_paused = false;
+            if is_primary {
+                vm.send(VmCommand::Save { last: false });
             }
         }
     }
 
-    /// The last snapshot before the service was to stand still could not be taken: it goes on, and is told again.
-    pub(crate) fn not_standing(&mut self) {
-        self.door.stands = false;
+    /// The snapshot before the pause failed, so the VM still runs. The pause is retried.
+    pub(crate) fn pause_failed(&mut self) {
+        self.is_vm_paused = false;
     }
 }

@@ -1,8 +1,8 @@
-//! A copy of a service on this node, beside its server (P22). Only a service whose data never change may have copies: a
-//! copy goes on from the newest durable snapshot, and nothing that it does is saved.
+//! Runs a copy of a service on a standby. Only a service whose data never changes may have copies: a copy resumes from
+//! the newest durable snapshot, and its state is never saved.
 //!
-//! Whether there is to be one outlives the node's process. It makes room where this node is to take the service over,
-//! and comes back when another one serves.
+//! The request for a copy survives a restart. The copy stops when this node takes over, and starts again when another
+//! node is the primary.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,193 +12,158 @@ use sustain_proto::SnapshotId;
 use sustain_proto::wire::Message;
 use sustain_vmdriver::VmState;
 
+use super::Context;
 use super::state_file::StateFile;
 use crate::config::ServiceType;
 use crate::limits;
-use crate::logic::Role;
-use crate::service::driver::Driver;
-use crate::service::handle::{Command, Ports, Target};
-use crate::service::proxy::copies::Copies;
-use crate::service::types::trouble::Trouble;
-use crate::service::vm::auxiliary;
-use crate::service::vm::thread::VmSettings;
+use crate::logic::{Machine, Role};
+use crate::service::command::{Command, CopyUpdate};
+use crate::service::proxy::Copies;
+use crate::service::types::{COPY_DIRECTORY, Ports, ProblemKind, Target, VmSettings};
+use crate::service::vm::{CancelOnDrop, auxiliary};
 
-/// The folder in a service's own in which its copy runs.
-pub(crate) const COPY_FOLDER: &str = "copy";
-
-/// What becomes of a copy.
-pub(crate) enum CopyNote {
-    /// It runs.
-    Runs(Ports),
-    /// It has ended, for a reason if nobody wanted that.
-    Ended(Result<(), String>),
-}
-
-/// The copy on this node, if there is to be one. Dropping it ends it.
+/// Starts and stops this node's copy. Dropping it stops the copy.
 pub(crate) struct Copier {
-    may_copy: bool,
+    is_allowed: bool,
     vm: VmSettings,
     file: StateFile,
     is_wanted: bool,
-    /// Set to end the one that runs.
-    under_way: Option<Arc<AtomicBool>>,
-    /// When it is tried again.
+    running: Option<CancelOnDrop>,
+    /// The earliest time for another start.
     retry_ms: u64,
-    /// When the others are told again.
-    tell_ms: u64,
-    pub(crate) copies: Arc<Copies>,
-}
-
-impl Drop for Copier {
-    fn drop(&mut self) {
-        self.end();
-    }
+    /// The time of the next announcement to the peers.
+    announce_ms: u64,
+    copies: Arc<Copies>,
 }
 
 impl Copier {
     pub(crate) fn new(kind: ServiceType, vm: &VmSettings, copies: Arc<Copies>) -> Self {
         let file = StateFile::new(&vm.run, "copy.json");
-        let (may_copy, vm) =
-            (kind == ServiceType::Unchanging, VmSettings { run: vm.run.join(COPY_FOLDER), ..vm.clone() });
-        if may_copy {
+        let is_allowed = kind == ServiceType::Unchanging;
+        let vm = VmSettings { run: vm.run.join(COPY_DIRECTORY), ..vm.clone() };
+        if is_allowed {
             copies.allow();
         }
-        let is_wanted = may_copy && file.read();
-        Self { may_copy, vm, file, is_wanted, under_way: None, retry_ms: 0, tell_ms: 0, copies }
+        let is_wanted = is_allowed && file.read();
+        Self { is_allowed, vm, file, is_wanted, running: None, retry_ms: 0, announce_ms: 0, copies }
     }
 
-    fn end(&self) {
-        self.under_way.iter().for_each(|cancelled| cancelled.store(true, Ordering::Release));
-    }
-}
-
-impl Driver {
-    /// There is to be a copy here from now on, or none.
+    /// Sets whether this node runs a copy. The next [`Copier::tick`] acts on it.
     ///
     /// # Errors
-    /// Says why there can be none.
-    pub(crate) fn copy(&mut self, is_wanted: bool) -> Result<(), String> {
-        let refusal = match self.machine.role() {
+    /// The reason why this node cannot run one.
+    pub(crate) fn set_wanted(&mut self, cx: &mut Context, role: Role, is_wanted: bool) -> Result<(), String> {
+        let refusal = match role {
             _ if !is_wanted => None,
-            _ if !self.copier.may_copy => Some(
-                "its data may change, which a copy would not notice: only a service of type 0 can have copies",
-            ),
-            Role::Server => Some("the service runs there already"),
-            _ if self.troubles.has(Trouble::Host) => Some("that node can't run the service"),
+            _ if !self.is_allowed => {
+                Some("its data may change, which a copy would miss: only a service of type 0 can have copies")
+            }
+            Role::Server => Some("the service already runs there"),
+            _ if cx.problems.has(ProblemKind::Host) => Some("that node cannot run the service"),
             _ => None,
         };
         if let Some(refusal) = refusal {
             return Err(refusal.to_owned());
         }
-        let Copier { file, is_wanted: before, retry_ms, .. } = &mut self.copier;
-        (*before, *retry_ms) = (is_wanted, 0);
-        file.write(&self.tasks, &is_wanted);
-        self.troubles.end(&[Trouble::Copy]);
-        self.copy_next();
+        (self.is_wanted, self.retry_ms) = (is_wanted, 0);
+        self.file.write(&cx.tasks, &is_wanted);
+        cx.problems.clear(&[ProblemKind::Copy]);
         Ok(())
     }
 
-    /// Begins the copy or ends it, if it is time, and tells the others that there is one.
-    pub(crate) fn copy_next(&mut self) {
-        if !self.copier.may_copy {
-            return;
+    /// Starts, stops or announces the copy when that is due. Returns whether clients must be routed again.
+    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, target: &Target) -> bool {
+        if !self.is_allowed {
+            return false;
         }
-        let (now_ms, role) = (self.clock.now_ms(), self.machine.role());
-        let may_run = self.copier.is_wanted && matches!(role, Role::Candidate | Role::Electing);
+        let (now_ms, role) = (cx.now_ms(), machine.role());
+        let may_run = self.is_wanted && matches!(role, Role::Candidate | Role::Electing);
         if !may_run {
-            self.copier.end();
-        } else if self.copier.under_way.is_none() && now_ms >= self.copier.retry_ms {
-            if let Some((snapshot, _)) = self.machine.watermark().and_then(|mark| mark.durable) {
-                self.begin_copy(snapshot);
+            self.running.iter().for_each(CancelOnDrop::cancel);
+        } else if self.running.is_none() && now_ms >= self.retry_ms {
+            if let Some((snapshot, _)) = machine.watermark().and_then(|mark| mark.durable) {
+                self.start(cx, snapshot);
             }
         }
-        let is_here = matches!(*self.target.borrow(), Target::Here(followed, _) if followed.is_copy());
-        if is_here && now_ms >= self.copier.tell_ms {
-            self.copier.tell_ms = now_ms + limits::COPY_TOLD_MS;
-            self.cluster.broadcast(&Message::Copy { service: self.service.clone() });
+        if target.is_local_copy() && now_ms >= self.announce_ms {
+            self.announce_ms = now_ms + limits::COPY_TOLD_MS;
+            cx.cluster.broadcast(&Message::Copy { service: cx.service.clone() });
         }
-        let is_astray = self.copier.copies.are_clients_astray(role, &self.target.borrow(), Instant::now());
-        if is_astray {
-            self.lead_clients(self.machine.following());
-        }
+        self.copies.needs_rerouting(role, target, Instant::now())
     }
 
-    fn begin_copy(&mut self, snapshot: SnapshotId) {
-        let cancelled = Arc::new(AtomicBool::new(false));
-        self.copier.under_way = Some(cancelled.clone());
-        let (vm, own) = (self.copier.vm.clone(), self.own.clone());
-        self.tasks.spawn(async move {
+    fn start(&mut self, cx: &Context, snapshot: SnapshotId) {
+        let cancelled = self.running.insert(CancelOnDrop::default()).flag();
+        let (vm, inbox) = (self.vm.clone(), cx.inbox.clone());
+        let ended = |outcome| Command::Copied(CopyUpdate::Ended(outcome));
+        cx.spawn(async move {
             if let Err(why) = auxiliary::fetch(&vm, snapshot).await {
-                let _ = own.send(Command::Copied(CopyNote::Ended(Err(why)))).await;
-                return;
+                return Some(ended(Err(why)));
             }
-            let say = own.clone();
             let run = move || {
                 let outcome = run(&vm, snapshot, &cancelled, |ports| {
-                    let _ = say.blocking_send(Command::Copied(CopyNote::Runs(ports)));
+                    let _ = inbox.blocking_send(Command::Copied(CopyUpdate::Running(ports)));
                 });
-                let _ = say.blocking_send(Command::Copied(CopyNote::Ended(outcome)));
+                let _ = inbox.blocking_send(ended(outcome));
             };
-            // A thread of its own: the VM ends with the thread that has started it.
-            if let Err(error) = std::thread::Builder::new().name("copy".to_owned()).spawn(run) {
-                let _ = own.send(Command::Copied(CopyNote::Ended(Err(error.to_string())))).await;
-            }
+            // A dedicated thread, because the VM dies with the thread that started it.
+            let spawned = std::thread::Builder::new().name("copy".to_owned()).spawn(run);
+            spawned.err().map(|error| ended(Err(error.to_string())))
         });
     }
 
-    /// What became of the copy here.
-    pub(crate) fn copied(&mut self, note: CopyNote) {
-        let now_ms = self.clock.now_ms();
-        match note {
-            CopyNote::Runs(ports) => {
-                tracing::info!(service = %self.service, "a copy of the service runs here");
-                self.copier.copies.here(Some(ports));
-                self.troubles.end(&[Trouble::Copy]);
+    /// The copy has started or ended. Clients must be routed again afterwards.
+    pub(crate) fn updated(&mut self, cx: &mut Context, update: CopyUpdate) {
+        match update {
+            CopyUpdate::Running(ports) => {
+                tracing::info!(service = %cx.service, "a copy of the service runs here");
+                self.copies.set_local(Some(ports));
+                cx.problems.clear(&[ProblemKind::Copy]);
             }
-            CopyNote::Ended(outcome) => {
-                self.copier.copies.here(None);
-                (self.copier.under_way, self.copier.retry_ms) = (None, now_ms + limits::COPY_RETRY_MS);
+            CopyUpdate::Ended(outcome) => {
+                self.copies.set_local(None);
+                (self.running, self.retry_ms) = (None, cx.now_ms() + limits::COPY_RETRY_MS);
                 if let Err(why) = outcome {
-                    let what = format!("the copy of the service does not run here: {why}");
-                    self.troubles.begin(Trouble::Copy, what.clone(), now_ms);
-                    self.problem(what);
+                    cx.raise(
+                        ProblemKind::Copy,
+                        format!("this node's copy of the service is not running: {why}"),
+                    );
                 }
             }
         }
-        self.lead_clients(self.machine.following());
     }
 }
 
-/// Runs a copy until it is to end, or ends by itself.
+/// Runs a copy until it is cancelled or exits.
 fn run(
     settings: &VmSettings,
     snapshot: SnapshotId,
     cancelled: &AtomicBool,
-    runs: impl FnOnce(Ports),
+    on_start: impl FnOnce(Ports),
 ) -> Result<(), String> {
-    let is_over = || cancelled.load(Ordering::Acquire);
-    let revived = auxiliary::find(settings, snapshot)
-        .and_then(|(snapshot, _)| auxiliary::revive(settings, snapshot, cancelled));
-    let mut vm = match revived {
+    let is_cancelled = || cancelled.load(Ordering::Acquire);
+    let started = auxiliary::find(settings, snapshot)
+        .and_then(|(snapshot, _)| auxiliary::start(settings, snapshot, cancelled));
+    let mut vm = match started {
         Ok(vm) => vm,
-        // What was interrupted has not failed.
-        Err(_) if is_over() => return Ok(()),
+        // A cancelled start is not a failure.
+        Err(_) if is_cancelled() => return Ok(()),
         Err(why) => return Err(why),
     };
-    runs(Ports::new(vm.forwards()));
+    on_start(Ports::new(vm.forwards()));
     let began = Instant::now();
-    while !is_over() {
+    while !is_cancelled() {
         match vm.state() {
             VmState::Exited(report) => {
-                return Err(format!("it has ended after {} s: {report}", began.elapsed().as_secs()));
+                return Err(format!("it exited after {} s: {report}", began.elapsed().as_secs()));
             }
             VmState::Hung { silent } => {
-                auxiliary::end(vm, &settings.run);
+                auxiliary::stop(vm, &settings.run);
                 return Err(format!("it has not answered for {} s", silent.as_secs()));
             }
             _ => std::thread::sleep(limits::VM_WATCH),
         }
     }
-    auxiliary::end(vm, &settings.run);
+    auxiliary::stop(vm, &settings.run);
     Ok(())
 }

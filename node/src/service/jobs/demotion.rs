@@ -1,66 +1,61 @@
-//! A server that was replaced and whose work is to be merged: its VM stands still after a last snapshot, until the
-//! others have that (P24).
+//! Demotes a replaced primary whose branch is to be merged: its VM stays paused after a final snapshot until the peers
+//! have that snapshot.
 
 use sustain_proto::Term;
 
+use super::Context;
 use crate::limits;
-use crate::logic::{Event, State};
-use crate::service::driver::Driver;
-use crate::service::handle::Command;
-use crate::service::vm::messages::VmCommand;
+use crate::logic::{Event, Machine, State};
+use crate::service::command::Command;
+use crate::service::vm::{VmCommand, VmThread};
 
-/// A VM that stands still, or is about to.
+#[derive(Debug, Default)]
+pub(crate) struct Demotion(Option<Progress>);
+
 #[derive(Debug)]
-pub(crate) struct Standing {
+struct Progress {
     term: Term,
-    /// Whether its last snapshot is taken.
+    /// Whether the final snapshot has been taken.
     is_saved: bool,
-    /// When the next step is due.
+    /// The time of the next step.
     due_ms: u64,
 }
 
-impl Driver {
-    pub(crate) fn stand_still(&mut self) {
-        let State::Merging(reign) = self.machine.state() else { return };
-        self.standing = Some(Standing { term: reign.term, is_saved: false, due_ms: 0 });
-        self.go_on_standing();
+impl Demotion {
+    pub(crate) fn begin(&mut self, cx: &Context, machine: &Machine, vm: &VmThread) {
+        let State::Merging(leadership) = machine.state() else { return };
+        self.0 = Some(Progress { term: leadership.term, is_saved: false, due_ms: 0 });
+        self.tick(cx, machine, vm);
     }
 
-    /// Takes the last snapshot, and then looks now and then whether another line lists it: this one is needed no more
-    /// then.
-    pub(crate) fn go_on_standing(&mut self) {
-        if !matches!(self.machine.state(), State::Merging(_)) {
-            self.standing = None;
+    /// Takes the final snapshot, then polls until another branch lists it, which makes this branch unnecessary.
+    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, vm: &VmThread) {
+        if !matches!(machine.state(), State::Merging(_)) {
+            self.0 = None;
         }
-        let now_ms = self.clock.now_ms();
-        let Some(standing) = self.standing.as_mut().filter(|standing| standing.due_ms <= now_ms) else {
-            return;
-        };
-        if !standing.is_saved {
-            standing.due_ms = u64::MAX;
-            if !self.vm.tell(VmCommand::Save { last: true }) {
-                standing.due_ms = now_ms + limits::MERGE_LOOK_MS;
+        let now_ms = cx.now_ms();
+        let Some(progress) = self.0.as_mut().filter(|progress| progress.due_ms <= now_ms) else { return };
+        progress.due_ms = now_ms + limits::MERGE_LOOK_MS;
+        if !progress.is_saved {
+            if vm.send(VmCommand::Save { last: true }) {
+                progress.due_ms = u64::MAX;
             }
             return;
         }
-        standing.due_ms = now_ms + limits::MERGE_LOOK_MS;
-        let (term, service) = (standing.term, self.service.clone());
-        let (cluster, own) = (self.cluster.clone(), self.own.clone());
-        self.tasks.spawn(async move {
-            // None at all are told by a node that is too busy to answer.
-            let lines = cluster.lines(&service).await;
-            if !lines.is_empty() && !lines.iter().any(|line| line.term == term) {
-                let _ = own.send(Command::Event(Event::Kept { term })).await;
-            }
+        let (term, service, cluster) = (progress.term, cx.service.clone(), cx.cluster.clone());
+        cx.spawn(async move {
+            // The list is empty if the replicator is too busy to answer.
+            let branches = cluster.lines(&service).await;
+            let is_covered = !branches.is_empty() && !branches.iter().any(|branch| branch.term == term);
+            is_covered.then_some(Command::Event(Event::Kept { term }))
         });
     }
 
-    /// The last snapshot was taken, or could not be.
-    pub(crate) fn stood_still(&mut self, is_saved: bool) {
-        let now_ms = self.clock.now_ms();
-        if let Some(standing) = &mut self.standing {
-            standing.is_saved = is_saved;
-            standing.due_ms = now_ms + limits::MERGE_LOOK_MS;
+    /// The final snapshot was taken, or failed.
+    pub(crate) fn saved(&mut self, now_ms: u64, is_saved: bool) {
+        if let Some(progress) = &mut self.0 {
+            progress.is_saved = is_saved;
+            progress.due_ms = now_ms + limits::MERGE_LOOK_MS;
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Drills: the newest durable snapshot is restored beside the running service, apart from all clients, and asked
-//! whether it works. So it is known before the day on which it counts.
+//! Drills: a standby restores the newest durable snapshot, isolated from clients, and probes it. This finds a snapshot
+//! that does not work before a failover depends on it.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -7,106 +7,58 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use serde::{Deserialize, Serialize};
 use sustain_proto::SnapshotId;
 use sustain_store::error_chain;
 use sustain_vmdriver::{Vm, VmState};
 use tokio::sync::oneshot;
 
-use super::probe::request::Question;
+use super::Context;
+use super::probe::Request;
 use super::state_file::StateFile;
-use crate::clock;
+use crate::clock::{self, millis};
 use crate::config::ServiceConfig;
 use crate::limits;
-use crate::logic::Role;
-use crate::service::driver::Driver;
-use crate::service::handle::{Command, Ports};
-use crate::service::types::trouble::Trouble;
-use crate::service::vm::auxiliary;
-use crate::service::vm::thread::VmSettings;
+use crate::logic::{Machine, Role};
+use crate::service::command::{Answer, Command};
+use crate::service::status::DrillReport;
+use crate::service::types::{DRILL_DIRECTORY, Ports, ProblemKind, VmSettings};
+use crate::service::vm::{CancelOnDrop, auxiliary};
 
-/// The folder in a service's own in which a snapshot is tried.
-pub(crate) const DRILL_FOLDER: &str = "drill";
-
-/// What came of a drill.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct DrillReport {
-    /// When it ended, in milliseconds since 1970.
-    pub at_ms: u64,
-    /// The snapshot that was restored.
-    pub snapshot: SnapshotId,
-    /// Its number.
-    pub seq: u64,
-    /// How much older it was than the moment in which the drill began, in milliseconds: work that would have been lost.
-    pub age_ms: u64,
-    /// Bytes that came from other nodes for it.
-    pub bytes_fetched: u64,
-    /// How long it took until it was whole here, in milliseconds.
-    pub gather_ms: u64,
-    /// How long it took from then on until the service went on from it, in milliseconds.
-    pub restore_ms: u64,
-    /// How long it took from then on until its first good answer, in milliseconds; none if there was none, or nobody
-    /// asked, since it has no probe.
-    pub answer_ms: Option<u64>,
-    /// Why the service would not have gone on; none if it works.
-    pub failure: Option<String>,
-}
-
-/// What a restored service is asked, and how often that is to be.
+/// How a restored service is probed, and how often drills run.
 #[derive(Debug, Clone)]
 pub(crate) struct DrillSettings {
-    question: Question,
-    /// None: it has no probe, and only has to run.
+    request: Request,
+    /// None if the service has no probe, and only has to keep running.
     guest_port: Option<NonZeroU16>,
     timeout: Duration,
     every: Option<Duration>,
 }
 
 impl DrillSettings {
-    /// As the service's configuration has it.
     pub(crate) fn of(service: &ServiceConfig) -> Self {
-        // Without a probe nobody says how to ask it, and that a port takes connections says nothing of a VM behind it.
-        let guest_port = service.probe.as_ref().and_then(|probe| probe.forward(&service.forwards));
+        // Without a probe there is no meaningful request: an accepted connection says nothing about the guest.
+        let forward = service.probe.as_ref().and_then(|probe| probe.forward(&service.forwards));
         let probe = service.probe.clone().unwrap_or_default();
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
         Self {
-            question: Question::of(&probe),
-            guest_port: guest_port.map(|forward| forward.guest_port),
+            request: Request::of(&probe),
+            guest_port: forward.map(|forward| forward.guest_port),
             timeout: time(probe.timeout),
             every: service.drill_every.map(time),
         }
     }
 }
 
-/// Who waits for a drill: for its report, or why there is none.
-pub(crate) type DrillAnswer = oneshot::Sender<Result<DrillReport, String>>;
-
-/// The drills of a service on this node.
+/// Schedules the drills of a service on this node. Dropping it cancels a running drill.
 pub(crate) struct Driller {
     settings: DrillSettings,
     vm: VmSettings,
+    /// Persists `last`.
     file: StateFile,
-    /// That of the last one, which the file keeps.
-    pub(crate) last: Option<DrillReport>,
-    under_way: Option<Drilling>,
-    /// When the next one is due.
+    last: Option<DrillReport>,
+    /// The running drill, and the caller that waits for it.
+    running: Option<(CancelOnDrop, Option<Answer<DrillReport>>)>,
     due_ms: u64,
-}
-
-/// A drill under way. Dropping it gives it up.
-struct Drilling {
-    cancelled: Arc<AtomicBool>,
-    answer: Option<DrillAnswer>,
-}
-
-impl Drop for Drilling {
-    fn drop(&mut self) {
-        self.cancelled.store(true, Ordering::Release);
-    }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Driller {
@@ -114,89 +66,80 @@ impl Driller {
         let file = StateFile::new(&vm.run, "drill.json");
         let last: Option<DrillReport> = file.read();
         let every_ms = settings.every.map_or(u64::MAX, millis);
-        // Not all nodes at once, and not while everybody is busy with starting.
+        // A random delay keeps nodes from drilling together, or while the cluster is still starting.
         let first_ms = millis(limits::DRILL_FIRST);
         let soon_ms = random.random_range(first_ms / 2..first_ms).min(every_ms);
         let since_ms = |last: &DrillReport| clock::wall_ms().saturating_sub(last.at_ms);
         let left_ms = last.as_ref().map_or(0, |last| every_ms.saturating_sub(since_ms(last)));
         let due_ms = now_ms.saturating_add(left_ms.max(soon_ms));
-        let vm = vm.apart(DRILL_FOLDER);
-        Self { settings, vm, file, last, under_way: None, due_ms }
+        Self { settings, vm: vm.isolated(DRILL_DIRECTORY), file, last, running: None, due_ms }
     }
-}
 
-impl Driver {
-    /// Begins a drill. Who asked hears what came of it, or why there is none.
-    pub(crate) fn drill(&mut self, answer: Option<DrillAnswer>) {
-        let durable = self.machine.watermark().and_then(|mark| mark.durable);
-        let refusal = match durable {
-            _ if self.machine.role() == Role::Server => "the service runs here: ask another node",
-            _ if self.machine.role() != Role::Candidate => "this node is about to take the service over",
-            _ if self.driller.under_way.is_some() => "there is a drill already",
+    pub(crate) const fn last(&self) -> Option<&DrillReport> {
+        self.last.as_ref()
+    }
+
+    /// Starts a drill. The caller receives its report, or the reason why it cannot run.
+    pub(crate) fn start(&mut self, cx: &Context, machine: &Machine, answer: Option<Answer<DrillReport>>) {
+        let refusal = match machine.watermark().and_then(|mark| mark.durable) {
+            _ if machine.role() == Role::Server => "the service runs here: ask another node",
+            _ if machine.role() != Role::Candidate => "this node is about to take over the service",
+            _ if self.running.is_some() => "a drill is already running",
             None => "no snapshot is known to be durable",
-            Some((snapshot, seq)) => return self.begin_drill(snapshot, seq, answer),
+            Some((snapshot, seq)) => {
+                let drill = Drill { settings: self.settings.clone(), vm: self.vm.clone(), snapshot, seq };
+                let cancelled = self.running.insert((CancelOnDrop::default(), answer)).0.flag();
+                cx.spawn(async move { Some(Command::Drilled(drill.run(cancelled).await)) });
+                return;
+            }
         };
         if let Some(answer) = answer {
             let _ = answer.send(Err(refusal.to_owned()));
         }
     }
 
-    fn begin_drill(&mut self, snapshot: SnapshotId, seq: u64, answer: Option<DrillAnswer>) {
-        let cancelled = Arc::new(AtomicBool::new(false));
-        let Driller { settings, vm, .. } = &self.driller;
-        let drill = Drill { settings: settings.clone(), vm: vm.clone(), snapshot, seq };
-        self.driller.under_way = Some(Drilling { cancelled: cancelled.clone(), answer });
-        let own = self.own.clone();
-        self.tasks.spawn(async move {
-            let report = drill.run(cancelled).await;
-            let _ = own.send(Command::Drilled(report)).await;
-        });
-    }
-
-    /// Begins the next drill, if it is time. One that is under way ends where this node is to take the service over.
-    pub(crate) fn drill_next(&mut self) {
-        let is_candidate = self.machine.role() == Role::Candidate;
-        if let Some(drilling) = self.driller.under_way.as_ref().filter(|_| !is_candidate) {
-            drilling.cancelled.store(true, Ordering::Release);
+    /// Starts a drill that is due, and cancels a running one if this node may take over.
+    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine) {
+        let is_standby = machine.role() == Role::Candidate;
+        if let Some((drill, _)) = self.running.as_ref().filter(|_| !is_standby) {
+            drill.cancel();
         }
-        let is_due = self.driller.settings.every.is_some() && self.clock.now_ms() >= self.driller.due_ms;
-        let is_possible = is_candidate && self.machine.watermark().is_some_and(|mark| mark.durable.is_some());
-        if is_due && is_possible && self.driller.under_way.is_none() {
-            self.drill(None);
+        let is_due = self.settings.every.is_some() && cx.now_ms() >= self.due_ms;
+        let is_possible = is_standby && machine.watermark().is_some_and(|mark| mark.durable.is_some());
+        if is_due && is_possible && self.running.is_none() {
+            self.start(cx, machine, None);
         }
     }
 
-    /// What came of a drill; none if it was given up.
-    pub(crate) fn drilled(&mut self, report: Option<DrillReport>) {
-        let now_ms = self.clock.now_ms();
-        let every_ms = self.driller.settings.every.map_or(0, millis);
-        self.driller.due_ms = now_ms + every_ms;
-        let answer = self.driller.under_way.take().and_then(|mut drilling| drilling.answer.take());
-        let outcome = report.ok_or_else(|| "it was given up: this node may take the service over".to_owned());
-        if let Ok(report) = &outcome {
-            self.note_drill(report);
+    /// A drill has ended. There is no report if it was cancelled.
+    pub(crate) fn finished(&mut self, cx: &mut Context, report: Option<DrillReport>) {
+        self.due_ms = cx.now_ms() + self.settings.every.map_or(0, millis);
+        let answer = self.running.take().and_then(|(_, answer)| answer);
+        if let Some(report) = &report {
+            self.record(cx, report);
         }
         if let Some(answer) = answer {
-            let _ = answer.send(outcome);
+            let cancelled = || "it was cancelled because this node may take over the service".to_owned();
+            let _ = answer.send(report.ok_or_else(cancelled));
         }
     }
 
-    fn note_drill(&mut self, report: &DrillReport) {
+    fn record(&mut self, cx: &mut Context, report: &DrillReport) {
         match &report.failure {
             None => {
-                tracing::info!(service = %self.service, seq = report.seq, "a drill went well");
-                self.troubles.end(&[Trouble::Drill]);
+                tracing::info!(service = %cx.service, seq = report.seq, "drill passed");
+                cx.problems.clear(&[ProblemKind::Drill]);
             }
             Some(why) => {
-                let what =
-                    format!("a drill failed: from snapshot {} the service does not go on: {why}", report.seq);
-                self.troubles.begin(Trouble::Drill, what.clone(), self.clock.now_ms());
-                self.problem(what);
+                let what = format!(
+                    "a drill failed: the service does not resume from snapshot {}: {why}",
+                    report.seq
+                );
+                cx.raise(ProblemKind::Drill, what);
             }
         }
-        let Driller { file, last, .. } = &mut self.driller;
-        *last = Some(report.clone());
-        file.write(&self.tasks, last);
+        self.last = Some(report.clone());
+        self.file.write(&cx.tasks, &self.last);
     }
 }
 
@@ -209,7 +152,7 @@ struct Drill {
 }
 
 impl Drill {
-    /// None if it was given up.
+    /// Returns none if it was cancelled.
     async fn run(self, cancelled: Arc<AtomicBool>) -> Option<DrillReport> {
         let began = Instant::now();
         let mut report = DrillReport {
@@ -231,50 +174,50 @@ impl Drill {
             }
         }
         report.gather_ms = millis(began.elapsed());
-        let (sender, told) = oneshot::channel();
-        // A thread of its own: the VM ends with the thread that has started it.
+        let (sender, receiver) = oneshot::channel();
+        // A dedicated thread, because the VM dies with the thread that started it.
         let thread = std::thread::Builder::new().name("drill".to_owned()).spawn(move || {
-            let tried = self.restore(&mut report, &cancelled);
-            report.failure = tried.err();
+            let outcome = self.restore(&mut report, &cancelled);
+            report.failure = outcome.err();
             report.at_ms = clock::wall_ms();
             let _ = sender.send(Some(report).filter(|_| !cancelled.load(Ordering::Acquire)));
         });
         thread.ok()?;
-        told.await.ok()?
+        receiver.await.ok()?
     }
 
     fn restore(&self, report: &mut DrillReport, cancelled: &AtomicBool) -> Result<(), String> {
         let began = Instant::now();
         let (snapshot, time_ms) = auxiliary::find(&self.vm, self.snapshot)?;
         (report.snapshot, report.age_ms) = (snapshot, report.at_ms.saturating_sub(time_ms));
-        let mut vm = auxiliary::revive(&self.vm, snapshot, cancelled)?;
+        let mut vm = auxiliary::start(&self.vm, snapshot, cancelled)?;
         report.restore_ms = millis(began.elapsed());
-        let outcome = self.ask(&mut *vm, cancelled);
-        auxiliary::end(vm, &self.vm.run);
+        let outcome = self.probe(&mut *vm, cancelled);
+        auxiliary::stop(vm, &self.vm.run);
         report.answer_ms = outcome?.map(millis);
         Ok(())
     }
 
-    /// Asks the restored service until it gives a good answer. How long that took; none if it has no probe: then it
-    /// has to run for a while.
-    fn ask(&self, vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Option<Duration>, String> {
+    /// Probes the restored service until it passes, and returns how long that took. A service without a probe only has
+    /// to keep running for a while, and the result is none.
+    fn probe(&self, vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Option<Duration>, String> {
         let began = Instant::now();
         let ports = Ports::new(vm.forwards());
         let address = self.settings.guest_port.and_then(|port| ports.address(port));
         loop {
             if let VmState::Exited(report) = vm.state() {
-                return Err(format!("it has ended: {report}"));
+                return Err(format!("it exited: {report}"));
             }
-            let asked = address.map(|address| {
-                self.vm.runtime.block_on(self.settings.question.ask(address, self.settings.timeout))
+            let outcome = address.map(|address| {
+                self.vm.runtime.block_on(self.settings.request.send(address, self.settings.timeout))
             });
-            match asked {
+            match outcome {
                 Some(Ok(())) => return Ok(Some(began.elapsed())),
                 None if began.elapsed() >= limits::EARLY_EXIT => return Ok(None),
                 Some(Err(error)) if began.elapsed() >= limits::DRILL_PATIENCE => {
                     return Err(error_chain(&error));
                 }
-                _ if cancelled.load(Ordering::Acquire) => return Err("it was given up".to_owned()),
+                _ if cancelled.load(Ordering::Acquire) => return Err("it was cancelled".to_owned()),
                 _ => std::thread::sleep(limits::VM_WATCH),
             }
         }

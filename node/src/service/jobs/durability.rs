@@ -1,152 +1,178 @@
-//! Durable marks in this node's own store: of what the server says, and of all that it implies.
+//! Requests replication of the primary's snapshots, decides when one is durable, and records that in the store.
+
+use std::collections::BTreeSet;
 
 use sustain_gossip::Retain;
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
-use sustain_proto::{SnapshotId, Term, TermOrigin};
-
-use crate::events::Happening;
-use crate::logic::{Event, implied_durable};
-use crate::replica::follow::follow_rebase;
-use crate::service::driver::Driver;
+use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
 
-/// Snapshots remembered as said to be durable: more than a service retains.
-const SAID_MAX: usize = 1_024;
+use super::Context;
+use super::merge::Merger;
+use crate::events::Happening;
+use crate::logic::{Machine, implied_durable};
+use crate::replica::follow::follow_rebase;
 
-/// The newest durable snapshot of a line.
+/// Snapshots remembered as already announced durable: more than a service retains.
+const ANNOUNCED_MAX: usize = 1_024;
+
+/// A durable snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Durable {
-    /// The term of the server that says so.
-    pub(crate) line: Term,
+    /// The term of the primary that reports it.
+    pub(crate) term: Term,
     pub(crate) snapshot: SnapshotId,
     pub(crate) seq: u64,
     pub(crate) level: u32,
 }
 
-impl Driver {
-    /// Has what the store retains of the service kept by all, as its server.
-    pub(crate) fn retain(&mut self) {
-        if let Some(reign) = self.machine.state().kept_reign().copied() {
-            self.retain_line(reign.term, reign.origin);
+/// The consequence of a new replication level, which the state machine must learn.
+pub(crate) struct LevelChange {
+    pub(crate) durable: Durable,
+    /// The primary's current term, if the snapshot meets the tolerance and belongs to the running VM. Otherwise only
+    /// the level of the newest durable snapshot has changed.
+    pub(crate) confirmed_in: Option<Term>,
+}
+
+pub(crate) struct Durability {
+    /// The standbys, which store complete replicas.
+    standbys: Vec<NodeId>,
+    /// The newest durable snapshot, as the primary last reported.
+    newest: Option<Durable>,
+    announced: BTreeSet<SnapshotId>,
+    /// The number, id and level of a snapshot that has enough replicas, until enough peers back this primary.
+    deferred: Option<(u64, SnapshotId, u32)>,
+}
+
+fn may_report(cx: &Context, machine: &Machine) -> bool {
+    machine.may_report_durable(cx.now_ms(), cx.tolerance as usize + 1)
+}
+
+impl Durability {
+    pub(crate) const fn new(standbys: Vec<NodeId>) -> Self {
+        Self { standbys, newest: None, announced: BTreeSet::new(), deferred: None }
+    }
+
+    /// Asks the cluster to replicate the branch of which this node is the primary.
+    pub(crate) fn replicate(&self, cx: &Context, machine: &Machine, merger: &Merger) {
+        if let Some(leadership) = machine.state().kept_reign() {
+            self.replicate_branch(cx, merger, leadership.term, leadership.origin);
         }
     }
 
-    /// The same, for the line that a snapshot is of which was just taken: its reign may be over.
-    pub(crate) fn retain_taken(&mut self, snapshot: SnapshotId) {
-        match self.store.manifest(snapshot) {
-            Ok((manifest, _)) => self.retain_line(manifest.term, manifest.origin),
-            Err(_) => self.retain(),
+    /// Replicates the branch of a snapshot that was just taken, even if its leadership has ended since.
+    pub(crate) fn replicate_snapshot(
+        &self,
+        cx: &Context,
+        machine: &Machine,
+        merger: &Merger,
+        id: SnapshotId,
+    ) {
+        match cx.store.manifest(id) {
+            Ok((manifest, _)) => self.replicate_branch(cx, merger, manifest.term, manifest.origin),
+            Err(_) => self.replicate(cx, machine, merger),
         }
     }
 
     /// Updates the catalog of a term that has ended. When the winner's newer base arrives, the store rewrites the last
     /// snapshot of the losing branch and drops the packs that the catalog lists, so no peer could fetch it.
-    pub(crate) fn republish(&self, last: SnapshotSummary) {
-        if self.machine.state().reign().is_none_or(|reign| reign.term.run() != last.term.run()) {
-            self.retain_line(last.term, last.origin);
+    pub(crate) fn republish(&self, cx: &Context, machine: &Machine, merger: &Merger, last: SnapshotSummary) {
+        if machine.state().reign().is_none_or(|leadership| leadership.term.run() != last.term.run()) {
+            self.replicate_branch(cx, merger, last.term, last.origin);
         }
     }
 
-    fn retain_line(&self, term: Term, origin: Option<TermOrigin>) {
-        let merged = self.merger.merged(term).cloned();
-        self.cluster.retain(Retain {
-            service: self.service.clone(),
+    fn replicate_branch(&self, cx: &Context, merger: &Merger, term: Term, origin: Option<TermOrigin>) {
+        cx.cluster.retain(Retain {
+            service: cx.service.clone(),
             term,
             origin,
-            tolerance: self.tolerance,
-            warm: self.warm.clone(),
-            merged: merged.unwrap_or_default(),
+            tolerance: cx.tolerance,
+            warm: self.standbys.clone(),
+            merged: merger.merged(term).cloned().unwrap_or_default(),
         });
     }
 
-    /// A snapshot of a line that this node is the server of survives so many losses now.
-    pub(crate) fn level(&mut self, snapshot: SnapshotId, level: Option<u32>) {
-        let Ok((manifest, _)) = self.store.manifest(snapshot) else { return };
-        let Some(reign) = self.machine.state().reign().copied() else { return };
-        let seq = manifest.seq;
-        let is_newest = self.machine.watermark().and_then(|mark| mark.durable) == Some((snapshot, seq));
-        let survives = level.unwrap_or(0);
-        self.deferred_level.take_if(|(_, deferred, _)| *deferred == snapshot);
-        if level < Some(self.tolerance) {
-            // What was promised stays promised, and is less safe than it was.
-            if is_newest {
-                self.handle(Event::Durable { snapshot, seq, level: survives });
-            }
-            return;
+    /// A snapshot that this node published now survives `level` node losses.
+    pub(crate) fn assess(
+        &mut self,
+        cx: &Context,
+        machine: &Machine,
+        snapshot: SnapshotId,
+        level: Option<u32>,
+    ) -> Option<LevelChange> {
+        let (manifest, _) = cx.store.manifest(snapshot).ok()?;
+        let current = machine.state().reign()?.term;
+        let (seq, survives) = (manifest.seq, level.unwrap_or(0));
+        let durable = Durable { term: manifest.term, snapshot, seq, level: survives };
+        let is_newest = machine.watermark().and_then(|mark| mark.durable) == Some((snapshot, seq));
+        self.deferred.take_if(|(_, deferred, _)| *deferred == snapshot);
+        // A snapshot that was reported durable stays so at a lower level. One from an earlier run on this node says
+        // nothing about the current leadership.
+        if level < Some(cx.tolerance) || current.run() != manifest.term.run() {
+            return is_newest.then_some(LevelChange { durable, confirmed_in: None });
         }
-        // A snapshot of an earlier life of this node says nothing about the reign of now.
-        if reign.term.run() != manifest.term.run() {
-            if is_newest {
-                self.handle(Event::Durable { snapshot, seq, level: survives });
-            }
-            return;
+        if !is_newest && !may_report(cx, machine) {
+            self.deferred = self.deferred.max(Some((seq, snapshot, survives)));
+            return None;
         }
-        if !is_newest && !self.may_report_durable() {
-            self.deferred_level = self.deferred_level.max(Some((seq, snapshot, survives)));
-            return;
+        if self.announced.len() > ANNOUNCED_MAX {
+            self.announced.clear();
         }
-        if self.said.len() > SAID_MAX {
-            self.said.clear();
-        }
-        if self.said.insert(snapshot) {
+        if self.announced.insert(snapshot) {
             let copies = survives as usize + 1;
-            self.events.add(Happening::Durable { service: self.service.clone(), snapshot, seq, copies });
+            cx.events.add(Happening::Durable { service: cx.service.clone(), snapshot, seq, copies });
         }
-        self.handle(Event::Durable { snapshot, seq, level: survives });
-        self.guest_durable(manifest.term, seq);
-        self.merged_by(reign.term, seq);
-        let is_behind = self.durable.is_some_and(|known| known.line == manifest.term && known.seq > seq);
-        if !is_behind {
-            self.durable = Some(Durable { line: manifest.term, snapshot, seq, level: survives });
-            self.mark_durable();
-        }
+        Some(LevelChange { durable, confirmed_in: Some(current) })
     }
 
-    fn may_report_durable(&self) -> bool {
-        self.machine.may_report_durable(self.clock.now_ms(), self.tolerance as usize + 1)
+    /// Returns the deferred snapshot and its level for another assessment, once enough peers back this primary.
+    pub(crate) fn take_deferred(&mut self, cx: &Context, machine: &Machine) -> Option<(SnapshotId, u32)> {
+        let deferred =
+            self.deferred.take_if(|_| machine.state().reign().is_none() || may_report(cx, machine));
+        deferred.map(|(_, snapshot, level)| (snapshot, level))
     }
 
-    /// Reports the deferred snapshot as durable, once enough peers back this primary.
-    pub(crate) fn retry_level(&mut self) {
-        let is_due = self.deferred_level.is_some()
-            && (self.machine.state().reign().is_none() || self.may_report_durable());
-        if let Some((_, snapshot, level)) = self.deferred_level.take_if(|_| is_due) {
-            self.level(snapshot, Some(level));
+    /// Records a confirmed snapshot of this primary, unless a later one is already durable.
+    pub(crate) fn advance(&mut self, cx: &mut Context, machine: &Machine, durable: Durable) {
+        if !self.newest.is_some_and(|known| known.term == durable.term && known.seq > durable.seq) {
+            self.newest = Some(durable);
+            self.mark(cx, machine);
         }
     }
 
-    /// The server that is followed says what is durable.
-    pub(crate) fn heard_durable(&mut self, heartbeat: &Heartbeat) {
+    /// Records the durable snapshot that the followed primary reports.
+    pub(crate) fn heartbeat(&mut self, cx: &mut Context, machine: &Machine, heartbeat: &Heartbeat) {
         let Some((snapshot, seq)) = heartbeat.durable else { return };
-        let own = self.machine.state().reign().is_some();
-        let known = self.durable.is_some_and(|known| known.snapshot == snapshot);
-        if own || known || self.machine.following() != Some(heartbeat.term) {
+        let is_leading = machine.state().reign().is_some();
+        let is_known = self.newest.is_some_and(|known| known.snapshot == snapshot);
+        if is_leading || is_known || machine.following() != Some(heartbeat.term) {
             return;
         }
-        self.durable = Some(Durable { line: heartbeat.term, snapshot, seq, level: heartbeat.level });
-        self.mark_durable();
+        self.newest = Some(Durable { term: heartbeat.term, snapshot, seq, level: heartbeat.level });
+        self.mark(cx, machine);
     }
 
-    /// Marks what is held here and not yet marked. To be called as well when more is held: it may arrive after the
-    /// server has said so.
-    pub(crate) fn mark_durable(&mut self) {
-        let Some(Durable { line, snapshot, seq, level }) = self.durable else { return };
-        let ids = implied_durable(&self.held, self.machine.lineage(), &line, (snapshot, seq));
+    /// Marks the newest durable snapshot and those that it implies in the store. Also needed after each listing: a
+    /// snapshot may arrive after the primary has reported it.
+    pub(crate) fn mark(&self, cx: &mut Context, machine: &Machine) {
+        let Some(Durable { term, snapshot, seq, level }) = self.newest else { return };
+        let ids = implied_durable(&cx.held, machine.lineage(), &term, (snapshot, seq));
         if ids.is_empty() {
             return;
         }
-        for summary in self.held.iter_mut().filter(|summary| ids.contains(&summary.id)) {
+        for summary in cx.held.iter_mut().filter(|summary| ids.contains(&summary.id)) {
             summary.durable = true;
         }
-        let (store, service) = (self.store.clone(), self.service.clone());
-        self.tasks.spawn_blocking(move || {
+        let (store, service) = (cx.store.clone(), cx.service.clone());
+        cx.tasks.spawn_blocking(move || {
             for id in ids {
-                // One that was dropped meanwhile needs no mark.
+                // The snapshot may have been dropped since, and then needs no mark.
                 if let Err(error) = store.mark_durable(id, level) {
-                    tracing::debug!(%service, error = %error_chain(&error), "no durable mark");
+                    tracing::debug!(%service, error = %error_chain(&error), "cannot mark a snapshot durable");
                 }
             }
-            // A durable snapshot of an older generation may have waited for this.
+            // Pruning a durable snapshot of an older generation may have waited for this mark.
             follow_rebase(&store, &service);
         });
     }

@@ -1,141 +1,155 @@
-//! The channel of the guest that runs here: its questions go through the logic, and the logic's answers and
-//! wishes to the guest and to the VM's thread.
+//! Connects the guest channel of the local VM to its logic: requests go in, and replies go to the guest and snapshot
+//! requests to the VM thread.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use sustain_proto::{SnapshotId, Term};
+use sustain_proto::Term;
 use sustain_vmdriver::{ChannelInput, ChannelLink};
 
+use super::Context;
 use crate::clock;
-use crate::logic::{AskedPace, Channel, ChannelOutput, ChannelView, SnapshotToken};
-use crate::service::driver::Driver;
-use crate::service::vm::messages::VmCommand;
+use crate::logic::{AskedPace, Channel, ChannelOutput, ChannelView, Machine, SnapshotToken};
+use crate::service::vm::{OpenChannel, VmCommand, VmThread};
 
-/// One VM's channel.
+#[derive(Default)]
 pub(crate) struct GuestChannel {
-    /// The reign in which the VM runs. What another VM's guest asked is not answered to this one's.
+    session: Option<Session>,
+    /// When all peers were last reachable, by this host's clock.
+    all_online_unix_ms: Option<u64>,
+    /// When the guest resumed after the last snapshot, by the wall clock and by the monotonic clock.
+    last_snapshot: Option<(u64, Instant)>,
+}
+
+/// The channel of one VM.
+struct Session {
+    /// The term in which the VM runs. Requests from another VM's guest are ignored.
     term: Term,
     logic: Channel,
     link: ChannelLink,
     pace: AskedPace,
 }
 
-/// When things were last so, by this host's clock.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LastTimes {
-    /// All candidates were on line.
-    pub(crate) all_on_line_unix_ms: Option<u64>,
-    /// A snapshot was taken; and, by a clock that never jumps, the guest went on after it.
-    pub(crate) taken: Option<(u64, Instant)>,
-}
-
-impl Driver {
-    /// A VM runs, and its guest may ask from now on. `restored` is the snapshot's number, if its guest has the
-    /// channel open and was restored.
-    pub(crate) fn open_channel(&mut self, term: Term, link: ChannelLink, restored: Option<u64>) {
-        self.close_channel();
-        let logic = Channel::default();
-        self.channel = Some(GuestChannel { term, logic, link, pace: AskedPace::new(self.interval) });
+impl GuestChannel {
+    /// Replaces the channel with that of a VM that has just started.
+    pub(crate) fn open(
+        &mut self,
+        cx: &Context,
+        vm: &VmThread,
+        OpenChannel { term, link, restored }: OpenChannel,
+    ) {
+        self.close(cx);
+        let session = Session { term, logic: Channel::default(), link, pace: AskedPace::new(cx.interval) };
+        let session = self.session.insert(session);
         if let Some(seq) = restored {
-            self.tell_guest(vec![Channel::restored(term, seq)]);
+            session.deliver(cx, vm, vec![Channel::restored(term, seq)]);
         }
     }
 
-    /// The VM is gone.
-    pub(crate) fn close_channel(&mut self) {
-        if let Some(channel) = self.channel.take() {
-            // It waits for its threads, one of which may be waiting for this task to take a note.
-            self.tasks.spawn_blocking(move || drop(channel));
+    pub(crate) fn close(&mut self, cx: &Context) {
+        if let Some(session) = self.session.take() {
+            // Dropping joins the link's threads, one of which may be waiting for the driver to take a report.
+            cx.tasks.spawn_blocking(move || drop(session));
         }
     }
 
-    /// The guest says something.
-    pub(crate) fn guest_asked(&mut self, term: Term, input: ChannelInput) {
-        let (now_ms, view) = (self.clock.now_ms(), self.channel_view());
-        let Some(channel) = self.channel.as_mut().filter(|channel| channel.term.run() == term.run()) else {
-            return;
-        };
+    fn session_of(&mut self, term: Term) -> Option<&mut Session> {
+        self.session.as_mut().filter(|session| session.term.run() == term.run())
+    }
+
+    /// Handles input from the guest that runs in `term`.
+    pub(crate) fn input(
+        &mut self,
+        cx: &Context,
+        machine: &Machine,
+        vm: &VmThread,
+        term: Term,
+        input: ChannelInput,
+    ) {
+        let view = self.view(machine);
+        let Some(session) = self.session_of(term) else { return };
         let outputs = match input {
-            ChannelInput::Line(line) => channel.logic.line(now_ms, &line, &view),
+            ChannelInput::Line(line) => session.logic.line(cx.now_ms(), &line, &view),
             ChannelInput::TooLong => vec![Channel::line_too_long()],
             ChannelInput::Closed => Vec::new(),
         };
-        self.tell_guest(outputs);
+        session.deliver(cx, vm, outputs);
     }
 
-    /// What became of a snapshot that the guest had asked for.
-    pub(crate) fn guest_snapshot_done(&mut self, token: SnapshotToken, outcome: Result<u64, String>) {
-        let now_ms = self.clock.now_ms();
-        let Some(channel) = &mut self.channel else { return };
-        channel.pace.done(now_ms);
+    /// Records when the guest resumed after a snapshot, whether or not it requested it.
+    pub(crate) fn snapshot_taken(&mut self, resumed_at: Instant) {
+        self.last_snapshot = Some((clock::wall_ms().saturating_sub(clock::since_ms(resumed_at)), resumed_at));
+    }
+
+    /// Reports the outcome of a snapshot that the guest requested.
+    pub(crate) fn request_done(
+        &mut self,
+        cx: &Context,
+        vm: &VmThread,
+        token: SnapshotToken,
+        outcome: Result<u64, String>,
+    ) {
+        let Some(session) = &mut self.session else { return };
+        session.pace.done(cx.now_ms());
         let outputs = match outcome {
-            Ok(seq) => channel.logic.taken(token, seq),
-            Err(reason) => channel.logic.not_taken(token, &reason),
+            Ok(seq) => session.logic.taken(token, seq),
+            Err(reason) => session.logic.not_taken(token, &reason),
         };
-        self.tell_guest(outputs);
+        session.deliver(cx, vm, outputs);
     }
 
-    /// A snapshot of this reign is durable, and all before it.
-    pub(crate) fn guest_durable(&mut self, term: Term, seq: u64) {
-        let Some(channel) = self.channel.as_mut().filter(|channel| channel.term.run() == term.run()) else {
-            return;
-        };
-        let outputs = channel.logic.durable(seq);
-        self.tell_guest(outputs);
+    /// The snapshots of `term` up to number `seq` are durable.
+    pub(crate) fn durable(&mut self, cx: &Context, vm: &VmThread, term: Term, seq: u64) {
+        let Some(session) = self.session_of(term) else { return };
+        let outputs = session.logic.durable(seq);
+        session.deliver(cx, vm, outputs);
     }
 
-    /// Time passes.
-    pub(crate) fn channel_tick(&mut self) {
-        if self.cluster.peers().iter().all(|peer| peer.reachable) {
-            self.last_times.all_on_line_unix_ms = Some(clock::wall_ms());
+    pub(crate) fn tick(&mut self, cx: &Context, vm: &VmThread) {
+        if cx.cluster.peers().iter().all(|peer| peer.reachable) {
+            self.all_online_unix_ms = Some(clock::wall_ms());
         }
-        let now_ms = self.clock.now_ms();
-        let Some(channel) = &mut self.channel else { return };
-        let outputs = channel.logic.tick(now_ms);
-        self.tell_guest(outputs);
+        let Some(session) = &mut self.session else { return };
+        let outputs = session.logic.tick(cx.now_ms());
+        session.deliver(cx, vm, outputs);
     }
 
-    fn channel_view(&self) -> ChannelView {
-        let watermark = self.machine.watermark();
+    fn view(&self, machine: &Machine) -> ChannelView {
+        let watermark = machine.watermark();
         ChannelView {
-            role: self.machine.role(),
-            term: self.machine.following(),
-            running_seq: watermark.as_ref().map(|heartbeat| heartbeat.running_seq),
-            durable_seq: watermark.as_ref().and_then(|heartbeat| heartbeat.durable).map(durable_seq),
-            level: watermark.as_ref().map_or(0, |heartbeat| heartbeat.level),
-            all_on_line_unix_ms: self.last_times.all_on_line_unix_ms,
-            taken_unix_ms: self.last_times.taken.map(|(unix_ms, _)| unix_ms),
-            taken_ago_ms: self.last_times.taken.map(|(_, resumed)| clock::since_ms(resumed)),
-        }
-    }
-
-    fn tell_guest(&mut self, outputs: Vec<ChannelOutput>) {
-        let now_ms = self.clock.now_ms();
-        let Some(channel) = &mut self.channel else { return };
-        let mut outputs = VecDeque::from(outputs);
-        loop {
-            let Some(output) = outputs.pop_front() else {
-                // What had to wait is begun at a later tick.
-                let Some(token) = channel.pace.begin(now_ms) else { return };
-                if !self.vm.tell(VmCommand::Snapshot { token }) {
-                    channel.pace.done(now_ms);
-                    outputs.extend(channel.logic.not_taken(token, "the node is busy"));
-                }
-                continue;
-            };
-            match output {
-                ChannelOutput::Say(line) => {
-                    if !channel.link.send(&line) {
-                        tracing::debug!(service = %self.service, "the guest does not read its channel");
-                    }
-                }
-                ChannelOutput::TakeSnapshot(token) => channel.pace.ask(token),
-            }
+            role: machine.role(),
+            term: machine.following(),
+            running_seq: watermark.map(|heartbeat| heartbeat.running_seq),
+            durable_seq: watermark.and_then(|heartbeat| heartbeat.durable).map(|(_, seq)| seq),
+            level: watermark.map_or(0, |heartbeat| heartbeat.level),
+            all_on_line_unix_ms: self.all_online_unix_ms,
+            taken_unix_ms: self.last_snapshot.map(|(unix_ms, _)| unix_ms),
+            taken_ago_ms: self.last_snapshot.map(|(_, resumed)| clock::since_ms(resumed)),
         }
     }
 }
 
-fn durable_seq(durable: (SnapshotId, u64)) -> u64 {
-    durable.1
+impl Session {
+    fn deliver(&mut self, cx: &Context, vm: &VmThread, outputs: Vec<ChannelOutput>) {
+        let now_ms = cx.now_ms();
+        let mut outputs = VecDeque::from(outputs);
+        loop {
+            match outputs.pop_front() {
+                Some(ChannelOutput::Say(line)) => {
+                    if !self.link.send(&line) {
+                        tracing::debug!(service = %cx.service, "the guest does not read its channel");
+                    }
+                }
+                Some(ChannelOutput::TakeSnapshot(token)) => self.pace.ask(token),
+                None => {
+                    // A request that the rate limit delays starts at a later tick.
+                    let Some(token) = self.pace.begin(now_ms) else { return };
+                    if !vm.send(VmCommand::Snapshot { token }) {
+                        self.pace.done(now_ms);
+                        outputs.extend(self.logic.not_taken(token, "the node is busy"));
+                    }
+                }
+            }
+        }
+    }
 }

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::NodeConfig;
 use crate::events::{EventLog, Happening};
 use crate::limits;
-use crate::service::handle::Target;
+use crate::service::types::Target;
 
 /// Where the service runs, as a node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +28,10 @@ impl Place {
     fn of(target: &Target) -> Self {
         match target {
             // Of the server there is one.
-            _ if target.followed().is_some_and(|followed| followed.is_copy()) => Self::Nowhere,
-            Target::Here(..) => Self::Here,
-            Target::Node(followed) => Self::Elsewhere(followed.term.node),
-            Target::Nowhere | Target::Refusing => Self::Nowhere,
+            _ if target.upstream().is_some_and(|upstream| upstream.is_copy()) => Self::Nowhere,
+            Target::Local(..) => Self::Here,
+            Target::Remote(upstream) => Self::Elsewhere(upstream.term.node),
+            Target::Hold | Target::Refuse => Self::Nowhere,
         }
     }
 

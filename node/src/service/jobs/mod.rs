@@ -1,15 +1,22 @@
-//! Background jobs.
+//! The parts of a service's task. Each owns its state, and the driver calls it with the shared [`Context`] and a view
+//! of the state machine. Slow work runs in spawned tasks, whose results return through the driver's inbox.
 
-pub(crate) mod admission;
-pub(crate) mod conflicts;
-pub(crate) mod copy;
-pub(crate) mod demotion;
-pub(crate) mod drill;
-pub(crate) mod durability;
-pub(crate) mod guest_channel;
-pub(crate) mod hook;
-pub(crate) mod host;
-pub(crate) mod lag;
-pub(crate) mod merge;
-pub(crate) mod probe;
-pub(crate) mod state_file;
+pub(super) mod admission;
+pub(super) mod conflicts;
+mod context;
+pub(super) mod copy;
+pub(super) mod demotion;
+pub(super) mod drill;
+pub(super) mod durability;
+pub(super) mod fetch;
+pub(super) mod guest_channel;
+pub(super) mod hook;
+pub(super) mod host;
+pub(super) mod lag;
+pub(super) mod merge;
+pub(super) mod peers;
+pub(super) mod probe;
+pub(super) mod run_log;
+mod state_file;
+
+pub(super) use context::Context;

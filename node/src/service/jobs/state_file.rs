@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 
 /// One such file.
 #[derive(Debug)]
-pub(crate) struct StateFile {
+pub(super) struct StateFile {
     path: PathBuf,
     /// How often it was to be written.
     asked: u64,
@@ -22,12 +22,12 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    pub(crate) fn new(folder: &Path, name: &str) -> Self {
+    pub(super) fn new(folder: &Path, name: &str) -> Self {
         Self { path: folder.join(name), asked: 0, done: Arc::default() }
     }
 
     /// What it says; nothing if there is none, or if it can't be read.
-    pub(crate) fn read<T: DeserializeOwned + Default>(&self) -> T {
+    pub(super) fn read<T: DeserializeOwned + Default>(&self) -> T {
         let error = match fs::read(&self.path) {
             Ok(bytes) => match serde_json::from_slice(&bytes) {
                 Ok(value) => return value,
@@ -42,7 +42,7 @@ impl StateFile {
 
     /// Writes it apart from the service's task: syncing may take longer than a heartbeat may stay out. Of several
     /// writes at once the last one stands.
-    pub(crate) fn write(&mut self, tasks: &TaskTracker, value: &impl Serialize) {
+    pub(super) fn write(&mut self, tasks: &TaskTracker, value: &impl Serialize) {
         self.asked += 1;
         let (asked, path, done) = (self.asked, self.path.clone(), self.done.clone());
         let bytes = serde_json::to_vec(value).map_err(io::Error::from);

@@ -5,13 +5,12 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::NodeId;
 
-use super::replay::Followed;
 use crate::limits;
 use crate::logic::Role;
-use crate::service::handle::{Ports, Target};
+use crate::service::types::{Ports, Target, Upstream};
 
 /// The copies of a service that this node knows of.
 #[derive(Debug, Default)]
@@ -26,62 +25,56 @@ pub(crate) struct Copies {
 struct Known {
     here: Option<Ports>,
     /// When each of the others last said that it has one.
-    elsewhere: BTreeMap<NodeId, Instant>,
+    remote: BTreeMap<NodeId, Instant>,
 }
 
 impl Copies {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock()
-    }
-
     /// The service's data never change.
     pub(crate) fn allow(&self) {
         self.may_be.store(true, Ordering::Relaxed);
     }
 
     /// That of this node has begun, or has ended.
-    pub(crate) fn here(&self, ports: Option<Ports>) {
-        self.known().here = ports;
+    pub(crate) fn set_local(&self, ports: Option<Ports>) {
+        self.known.lock().here = ports;
     }
 
     /// Another node has one.
     pub(crate) fn heard(&self, node: NodeId, now: Instant) {
         if self.may_be.load(Ordering::Relaxed) {
-            self.known().elsewhere.insert(node, now);
+            self.known.lock().remote.insert(node, now);
         }
     }
 
     /// Another node has none, or can't be reached.
     pub(crate) fn lost(&self, node: &NodeId) {
-        self.known().elsewhere.remove(node);
+        self.known.lock().remote.remove(node);
     }
 
     /// The other nodes that have one.
-    pub(crate) fn elsewhere(&self, now: Instant) -> Vec<NodeId> {
-        let mut known = self.known();
-        known.elsewhere.retain(|_, heard| now.saturating_duration_since(*heard) < limits::COPY_HEARD);
-        known.elsewhere.keys().copied().collect()
+    pub(crate) fn remote(&self, now: Instant) -> Vec<NodeId> {
+        let mut known = self.known.lock();
+        known.remote.retain(|_, heard| now.saturating_duration_since(*heard) < limits::COPY_HEARD);
+        known.remote.keys().copied().collect()
     }
 
     /// Where this node's clients go instead of to the server: to the copy here, or to another one while there is no
     /// server.
     pub(crate) fn target(&self, me: NodeId, has_server: bool, now: Instant) -> Option<Target> {
-        let here = self.known().here.clone();
+        let here = self.known.lock().here.clone();
         if let Some(ports) = here {
-            return Some(Target::Here(Followed::copy(me), ports));
+            return Some(Target::Local(Upstream::copy(me), ports));
         }
-        let other = self.elsewhere(now).first().copied().filter(|_| !has_server)?;
-        Some(Target::Node(Followed::copy(other)))
+        let other = self.remote(now).first().copied().filter(|_| !has_server)?;
+        Some(Target::Remote(Upstream::copy(other)))
     }
 
     /// Whether clients are to be led anew: they are sent nowhere, or to a copy that is not there any more. A server
     /// that hands over has sent them away itself.
-    pub(crate) fn are_clients_astray(&self, role: Role, target: &Target, now: Instant) -> bool {
+    pub(crate) fn needs_rerouting(&self, role: Role, target: &Target, now: Instant) -> bool {
         let is_astray = match target {
-            Target::Nowhere => true,
-            Target::Node(followed) if followed.is_copy() => {
-                !self.elsewhere(now).contains(&followed.term.node)
-            }
+            Target::Hold => true,
+            Target::Remote(upstream) if upstream.is_copy() => !self.remote(now).contains(&upstream.term.node),
             _ => false,
         };
         role != Role::Server && is_astray
@@ -90,7 +83,7 @@ impl Copies {
     /// To whom a client goes that is led to this server, and to whom if that one does not take it: each is the first in
     /// turn.
     fn in_turn(&self, server: NodeId, now: Instant) -> Vec<NodeId> {
-        let others = self.elsewhere(now).into_iter().filter(|node| *node != server);
+        let others = self.remote(now).into_iter().filter(|node| *node != server);
         let mut all: Vec<NodeId> = std::iter::once(server).chain(others).collect();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % all.len();
         all.rotate_left(turn);
@@ -132,7 +125,7 @@ mod tests {
         let (node, now) = (|number| NodeId::from_bytes([number; 32]), Instant::now());
         let copies = Copies::default();
         copies.heard(node(2), now);
-        assert_eq!(copies.elsewhere(now), [], "nobody may have one");
+        assert_eq!(copies.remote(now), [], "nobody may have one");
         copies.allow();
         assert_eq!([copies.in_turn(node(1), now), copies.in_turn(node(1), now)], [[node(1)], [node(1)]]);
         copies.heard(node(2), now);
@@ -141,30 +134,31 @@ mod tests {
         asked.sort_unstable();
         assert_eq!(asked, [1, 1, 2, 2, 3, 3].map(node));
         // Where there is no server one of them answers; where there is one it may be any.
-        assert_eq!(copies.target(node(4), false, now), Some(Target::Node(Followed::copy(node(2)))));
+        assert_eq!(copies.target(node(4), false, now), Some(Target::Remote(Upstream::copy(node(2)))));
         assert_eq!(copies.target(node(4), true, now), None);
         copies.lost(&node(2));
-        assert_eq!(copies.elsewhere(now), [node(3)]);
-        assert_eq!(copies.elsewhere(now + limits::COPY_HEARD), []);
-        copies.here(Some(Ports::new(&[])));
+        assert_eq!(copies.remote(now), [node(3)]);
+        assert_eq!(copies.remote(now + limits::COPY_HEARD), []);
+        copies.set_local(Some(Ports::new(&[])));
         assert_eq!(
             copies.target(node(4), true, now),
-            Some(Target::Here(Followed::copy(node(4)), Ports::new(&[])))
+            Some(Target::Local(Upstream::copy(node(4)), Ports::new(&[])))
         );
     }
+
     /// It led them back to itself a moment after it had sent them away.
     #[test]
     fn a_server_that_hands_over_does_not_lead_clients_back_to_itself() {
         let (node, now) = (NodeId::from_bytes([2; 32]), Instant::now());
         let copies = Copies::default();
         copies.allow();
-        assert!(!copies.are_clients_astray(Role::Server, &Target::Nowhere, now));
-        assert!(copies.are_clients_astray(Role::Candidate, &Target::Nowhere, now));
-        assert!(!copies.are_clients_astray(Role::Candidate, &Target::Refusing, now));
-        let copy = Target::Node(Followed::copy(node));
-        assert!(copies.are_clients_astray(Role::Candidate, &copy, now), "it is gone");
+        assert!(!copies.needs_rerouting(Role::Server, &Target::Hold, now));
+        assert!(copies.needs_rerouting(Role::Candidate, &Target::Hold, now));
+        assert!(!copies.needs_rerouting(Role::Candidate, &Target::Refuse, now));
+        let copy = Target::Remote(Upstream::copy(node));
+        assert!(copies.needs_rerouting(Role::Candidate, &copy, now), "it is gone");
         copies.heard(node, now);
-        assert!(!copies.are_clients_astray(Role::Candidate, &copy, now));
+        assert!(!copies.needs_rerouting(Role::Candidate, &copy, now));
     }
 
     /// While there was no server, clients were led to a copy whose node had just died, until that was missed.
@@ -186,6 +180,6 @@ mod tests {
         }
         let nobody = |_| async { Err::<(), _>("unreachable") };
         assert_eq!(copies.reach(node(2), nobody).await, Err("unreachable"));
-        assert_eq!(copies.elsewhere(Instant::now()), []);
+        assert_eq!(copies.remote(Instant::now()), []);
     }
 }

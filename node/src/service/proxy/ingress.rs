@@ -16,22 +16,21 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_gossip::{Cluster, IncomingForward};
+use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::copies::Copies;
-use super::dial;
-use super::replay::{Client, Newest};
+use super::backend::connect_guest;
+use super::replay::ReplayStream;
 use super::socket::{self, ClientSocket};
-use super::waiting::WaitingClients;
+use super::{Copies, NO_PRIMARY, Stream, WaitingClients, changed, released};
 use crate::limits;
-use crate::service::handle::{Ports, Target};
+use crate::service::types::{NewestSnapshot, Target};
 
 /// A port of a service, as its clients know it.
 #[derive(Clone)]
@@ -41,7 +40,7 @@ pub(crate) struct ClientPort {
     pub(crate) guest_port: NonZeroU16,
     pub(crate) cluster: Cluster,
     pub(crate) target: watch::Receiver<Target>,
-    pub(crate) newest: watch::Receiver<Option<Newest>>,
+    pub(crate) newest: watch::Receiver<Option<NewestSnapshot>>,
     pub(crate) copies: Arc<Copies>,
     /// Room for the clients of all ports of the service.
     pub(crate) places: Arc<Semaphore>,
@@ -112,18 +111,13 @@ async fn closed(port: &ClientPort) -> io::Result<()> {
     if port.refusal.is_some() {
         return std::future::pending().await;
     }
-    port.target
-        .clone()
-        .wait_for(|target| *target == Target::Refusing)
-        .await
-        .map(drop)
-        .map_err(io::Error::other)
+    port.target.clone().wait_for(|target| *target == Target::Refuse).await.map(drop).map_err(io::Error::other)
 }
 
 /// Waits until clients are let in again.
 async fn open_again(address: SocketAddr, port: &ClientPort) -> TcpListener {
     // It fails where the service's task has ended, and the node with it.
-    let _ = port.target.clone().wait_for(|target| *target != Target::Refusing).await;
+    let _ = port.target.clone().wait_for(|target| *target != Target::Refuse).await;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
@@ -143,13 +137,8 @@ async fn accept(
     Ok((client, place))
 }
 
-/// Bytes both ways.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
-
 /// How a server is reached.
-pub(crate) trait Way: Sync {
+pub(super) trait Connector: Sync {
     /// A connection that the server has taken.
     fn reach(&self, server: &Target) -> impl Future<Output = io::Result<Box<dyn Stream>>> + Send;
 
@@ -169,16 +158,14 @@ pub(crate) trait Way: Sync {
     }
 }
 
-impl Way for ClientPort {
+impl Connector for ClientPort {
     async fn reach(&self, server: &Target) -> io::Result<Box<dyn Stream>> {
         match server {
-            Target::Nowhere | Target::Refusing => {
-                Err(io::Error::new(io::ErrorKind::NotFound, "there is no server"))
-            }
-            Target::Here(_, ports) => connect_guest(ports, self.guest_port).await,
-            Target::Node(followed) => {
+            Target::Hold | Target::Refuse => Err(io::Error::new(io::ErrorKind::NotFound, NO_PRIMARY)),
+            Target::Local(_, ports) => connect_guest(ports, self.guest_port).await,
+            Target::Remote(upstream) => {
                 let connect = |node| self.cluster.forward(node, self.service.clone(), self.guest_port);
-                let stream = self.copies.reach(followed.term.node, connect).await;
+                let stream = self.copies.reach(upstream.term.node, connect).await;
                 Ok(Box::new(stream.map_err(io::Error::other)?))
             }
         }
@@ -197,42 +184,27 @@ impl Way for ClientPort {
     }
 }
 
-/// Waits until there is a server.
-async fn some_server(target: &mut watch::Receiver<Target>, deadline: Instant) -> io::Result<Target> {
-    match timeout_at(deadline, target.wait_for(|target| *target != Target::Nowhere)).await {
-        Ok(Ok(chosen)) => Ok(chosen.clone()),
-        // The service's task has ended.
-        Ok(Err(error)) => Err(io::Error::other(error)),
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "there is no server")),
-    }
-}
-
-/// Waits until clients are sent elsewhere.
-async fn changed(target: &mut watch::Receiver<Target>, chosen: &Target) -> io::Result<()> {
-    target.wait_for(|target| target != chosen).await.map(drop).map_err(io::Error::other)
-}
-
 /// Connects a client to one server after the other until one answers it, or it has been held too long. What a
 /// server that is lost had begun to say can't be continued by another: the connection ends with it.
-pub(crate) async fn serve_client(
+pub(super) async fn serve_client(
     client: impl Stream,
     mut target: watch::Receiver<Target>,
-    newest: watch::Receiver<Option<Newest>>,
+    newest: watch::Receiver<Option<NewestSnapshot>>,
     hold: Duration,
-    way: &impl Way,
+    way: &impl Connector,
 ) -> io::Result<()> {
     let lost = || io::Error::new(io::ErrorKind::ConnectionAborted, "the server has changed");
-    let mut client = Client::new(client, newest, way.is_merged());
+    let mut client = ReplayStream::new(client, newest, way.is_merged());
     let mut deadline = Instant::now() + hold;
     loop {
         let waiting = way.waiting().enter();
-        let chosen = some_server(&mut target, deadline).await?;
-        if chosen == Target::Refusing {
+        let chosen = released(&mut target, deadline).await?;
+        if chosen == Target::Refuse {
             client.write_all(way.refusal()).await?;
             return client.shutdown().await;
         }
-        let followed = chosen.followed().ok_or_else(lost)?;
-        if !client.turn_to(followed) {
+        let upstream = chosen.upstream().ok_or_else(lost)?;
+        if !client.turn_to(upstream) {
             return Err(lost());
         }
         let Some(mut server) = reach(&mut target, &chosen, deadline, way).await? else { continue };
@@ -261,7 +233,7 @@ async fn reach(
     target: &mut watch::Receiver<Target>,
     chosen: &Target,
     deadline: Instant,
-    way: &impl Way,
+    way: &impl Connector,
 ) -> io::Result<Option<Box<dyn Stream>>> {
     let mut reason = io::Error::from(io::ErrorKind::TimedOut);
     let trying = async {
@@ -279,76 +251,5 @@ async fn reach(
             Ok(server) => Ok(Some(server)),
             Err(_) => Err(reason),
         },
-    }
-}
-
-/// Connects a client to the guest on this node. Every client, direct or forwarded, passes through here.
-async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::Result<Box<dyn Stream>> {
-    let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
-    let address = ports.address(guest_port).ok_or_else(missing)?;
-    let guest = dial::connect(address).await?;
-    Ok(match ports.gate() {
-        Some(gate) => Box::new(gate.wrap(guest)),
-        None => Box::new(guest),
-    })
-}
-
-/// Serves a client that a peer forwards to this node, if the VM runs here. While this node has no server, as during
-/// its own restore, the client is held here.
-pub(crate) async fn serve_forwarded(
-    mut target: watch::Receiver<Target>,
-    guest_port: NonZeroU16,
-    incoming: IncomingForward,
-) {
-    let gone = incoming.gone();
-    let held = tokio::select! {
-        () = gone => return,
-        held = some_server(&mut target, Instant::now() + limits::CLIENT_HOLD) => held,
-    };
-    let (chosen, ports) = match &held {
-        Ok(chosen @ Target::Here(_, ports)) => (chosen, ports),
-        Ok(Target::Refusing) => return incoming.refuse("the service is not served now").await,
-        Ok(_) => return incoming.refuse("the service does not run on this node").await,
-        Err(_) => return incoming.refuse("there is no server").await,
-    };
-    let result = tokio::select! {
-        _ = changed(&mut target, chosen) => return,
-        result = accept_forwarded(incoming, ports, guest_port) => result,
-    };
-    if let Err(error) = result {
-        tracing::debug!(%error, "a forwarded connection ended");
-    }
-}
-
-async fn accept_forwarded(
-    incoming: IncomingForward,
-    ports: &Ports,
-    guest_port: NonZeroU16,
-) -> io::Result<()> {
-    let ports = &if incoming.is_probe() { ports.ungated() } else { ports.clone() };
-    let connected = tokio::select! {
-        () = incoming.gone() => return Err(io::ErrorKind::ConnectionAborted.into()),
-        connected = connect_guest(ports, guest_port) => connected,
-    };
-    let mut guest = match connected {
-        Ok(guest) => guest,
-        Err(error) => {
-            let reason = match error.kind() {
-                io::ErrorKind::NotFound => "the service has no such port on this node",
-                _ => "the service's VM takes no connections",
-            };
-            incoming.refuse(reason).await;
-            return Err(error);
-        }
-    };
-    let mut peer = incoming.accept().await.map_err(io::Error::other)?;
-    let aborted = peer.aborted();
-    let drained = async {
-        aborted.await;
-        sleep(limits::CLIENT_DRAIN).await;
-    };
-    tokio::select! {
-        () = drained => Err(io::ErrorKind::ConnectionAborted.into()),
-        result = copy_bidirectional(&mut peer, &mut guest) => result.map(drop),
     }
 }

@@ -11,47 +11,17 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use sustain_proto::{NodeId, Term, TermOrigin};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
 use crate::limits::CLIENT_REPEAT_BYTES_MAX;
-
-/// A reign, as clients' connections need to know it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Followed {
-    /// Its term; its node is the server.
-    pub(crate) term: Term,
-    /// The snapshot from which it goes on, as far as is known.
-    pub(crate) origin: Option<TermOrigin>,
-}
-
-impl Followed {
-    /// A copy besides the server, which has no reign: its node answers by itself, whoever the server is.
-    pub(crate) const fn copy(node: NodeId) -> Self {
-        Self { term: Term { counter: 0, node, nonce: 0 }, origin: None }
-    }
-
-    /// Whether it is a copy.
-    pub(crate) const fn is_copy(&self) -> bool {
-        self.term.counter == 0
-    }
-}
-
-/// The newest snapshot that a server is known to have taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Newest {
-    /// The server's term.
-    pub(crate) term: Term,
-    /// The snapshot's number.
-    pub(crate) seq: u64,
-}
+use crate::service::types::{NewestSnapshot, Upstream};
 
 /// A client that is passed on to one server after the other, until one has answered.
 #[derive(Debug)]
-pub(crate) struct Client<S> {
+pub(super) struct ReplayStream<S> {
     stream: S,
-    newest: watch::Receiver<Option<Newest>>,
+    newest: watch::Receiver<Option<NewestSnapshot>>,
     is_merged: bool,
     /// What it has said.
     said: Vec<u8>,
@@ -59,13 +29,13 @@ pub(crate) struct Client<S> {
     given: usize,
     /// Whether `said` is all that it has said, and nothing was answered.
     repeatable: bool,
-    present: Option<Followed>,
+    present: Option<Upstream>,
     /// The newest snapshot of the present server when it was given the first byte.
-    since: Option<Newest>,
+    since: Option<NewestSnapshot>,
 }
 
-impl<S> Client<S> {
-    pub(crate) fn new(stream: S, newest: watch::Receiver<Option<Newest>>, is_merged: bool) -> Self {
+impl<S> ReplayStream<S> {
+    pub(super) fn new(stream: S, newest: watch::Receiver<Option<NewestSnapshot>>, is_merged: bool) -> Self {
         Self {
             stream,
             newest,
@@ -79,12 +49,12 @@ impl<S> Client<S> {
     }
 
     /// Whether another server could take over from the present one.
-    pub(crate) fn is_repeatable(&self) -> bool {
+    pub(super) fn is_repeatable(&self) -> bool {
         self.repeatable
     }
 
     /// Begins anew with this server; false if it may know already what the client said to another.
-    pub(crate) fn turn_to(&mut self, server: Followed) -> bool {
+    pub(super) fn turn_to(&mut self, server: Upstream) -> bool {
         let knows_nothing = |since| !self.is_merged && knows_nothing_after(&server, &since);
         let safe = self.repeatable && self.since.is_none_or(knows_nothing);
         if safe {
@@ -122,21 +92,21 @@ impl<S> Client<S> {
 }
 
 /// The newest snapshot that a server has certainly taken: a lower bound.
-fn newest_of(server: &Followed, seen: Option<Newest>) -> Newest {
+fn newest_of(server: &Upstream, seen: Option<NewestSnapshot>) -> NewestSnapshot {
     let begun = server.origin.map_or(0, |origin| origin.seq);
     let seen = seen.filter(|seen| seen.term == server.term).map_or(0, |seen| seen.seq);
-    Newest { term: server.term, seq: begun.max(seen) }
+    NewestSnapshot { term: server.term, seq: begun.max(seen) }
 }
 
 /// Whether a server goes on from a state before whatever another did after this snapshot.
-fn knows_nothing_after(next: &Followed, since: &Newest) -> bool {
+fn knows_nothing_after(next: &Upstream, since: &NewestSnapshot) -> bool {
     next.origin.is_some_and(|origin| {
         // A state of an earlier term has nothing of a later one: counters rise along a lineage.
         origin.parent.counter < since.term.counter || (origin.parent == since.term && origin.seq <= since.seq)
     })
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Client<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ReplayStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -158,7 +128,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Client<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Client<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ReplayStream<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write(context, buffer))?;
@@ -182,21 +152,22 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Client<S> {
 
 #[cfg(test)]
 mod tests {
+    use sustain_proto::{NodeId, Term, TermOrigin};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
-    fn followed(counter: u64, from: Option<(u64, u64)>) -> Followed {
+    fn upstream(counter: u64, from: Option<(u64, u64)>) -> Upstream {
         let term = |counter| Term { counter, node: NodeId::from_bytes([1; 32]), nonce: counter };
         let origin = from.map(|(parent, seq)| TermOrigin { parent: term(parent), seq });
-        Followed { term: term(counter), origin }
+        Upstream { term: term(counter), origin }
     }
 
     /// A client that has asked the first server something after that had taken snapshot 7.
-    async fn asked(is_merged: bool) -> Client<&'static [u8]> {
-        let first = followed(1, None);
-        let (_sender, newest) = watch::channel(Some(Newest { term: first.term, seq: 7 }));
-        let mut client = Client::new(&b"question"[..], newest, is_merged);
+    async fn asked(is_merged: bool) -> ReplayStream<&'static [u8]> {
+        let first = upstream(1, None);
+        let (_sender, newest) = watch::channel(Some(NewestSnapshot { term: first.term, seq: 7 }));
+        let mut client = ReplayStream::new(&b"question"[..], newest, is_merged);
         assert!(client.turn_to(first));
         let mut heard = Vec::new();
         client.read_to_end(&mut heard).await.unwrap();
@@ -207,12 +178,12 @@ mod tests {
     #[tokio::test]
     async fn what_was_said_is_said_again_only_to_a_server_that_cannot_know_it() {
         for (next, safe) in [
-            (followed(2, Some((1, 6))), true),
-            (followed(2, Some((1, 7))), true),
+            (upstream(2, Some((1, 6))), true),
+            (upstream(2, Some((1, 7))), true),
             // Snapshot 8 may have been taken after the question.
-            (followed(2, Some((1, 8))), false),
+            (upstream(2, Some((1, 8))), false),
             // Where it goes on from is not known.
-            (followed(2, None), false),
+            (upstream(2, None), false),
         ] {
             let mut client = asked(false).await;
             assert_eq!(client.turn_to(next), safe, "{next:?}");
@@ -226,11 +197,11 @@ mod tests {
     /// there twice, though the client had asked once.
     #[tokio::test]
     async fn nobody_else_is_given_a_request_where_servers_are_merged() {
-        assert!(!asked(true).await.turn_to(followed(2, Some((1, 6)))));
+        assert!(!asked(true).await.turn_to(upstream(2, Some((1, 6)))));
         let (_sender, newest) = watch::channel(None);
-        let mut silent = Client::new(&b"question"[..], newest, true);
+        let mut silent = ReplayStream::new(&b"question"[..], newest, true);
         assert!(
-            silent.turn_to(followed(1, None)) && silent.turn_to(followed(2, None)),
+            silent.turn_to(upstream(1, None)) && silent.turn_to(upstream(2, None)),
             "it has said nothing yet"
         );
     }
@@ -238,29 +209,29 @@ mod tests {
     #[tokio::test]
     async fn each_server_in_turn_is_measured_by_its_own_snapshots() {
         let mut client = asked(false).await;
-        assert!(client.turn_to(followed(2, Some((1, 7)))));
+        assert!(client.turn_to(upstream(2, Some((1, 7)))));
         client.read_to_end(&mut Vec::new()).await.unwrap();
         // The second server began with 7 and was asked before any snapshot of its own that is known here.
         let mut same = asked(false).await;
-        assert!(same.turn_to(followed(2, Some((1, 5)))));
-        assert!(same.turn_to(followed(3, Some((2, 9)))), "the second was told nothing");
-        assert!(!client.turn_to(followed(3, Some((2, 8)))));
-        assert!(client.turn_to(followed(3, Some((1, 5)))), "nothing of the second is in it");
+        assert!(same.turn_to(upstream(2, Some((1, 5)))));
+        assert!(same.turn_to(upstream(3, Some((2, 9)))), "the second was told nothing");
+        assert!(!client.turn_to(upstream(3, Some((2, 8)))));
+        assert!(client.turn_to(upstream(3, Some((1, 5)))), "nothing of the second is in it");
     }
 
     #[tokio::test]
     async fn whoever_was_answered_or_has_said_much_is_given_to_nobody_else() {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
         let (_sender, newest) = watch::channel(None);
-        let mut client = Client::new(ours, newest.clone(), false);
-        assert!(client.turn_to(followed(1, None)));
+        let mut client = ReplayStream::new(ours, newest.clone(), false);
+        assert!(client.turn_to(upstream(1, None)));
         client.write_all(b"220 ready").await.unwrap();
         theirs.read_exact(&mut [0; 9]).await.unwrap();
-        assert!(!client.is_repeatable() && !client.turn_to(followed(2, Some((1, 0)))));
+        assert!(!client.is_repeatable() && !client.turn_to(upstream(2, Some((1, 0)))));
 
         let much = vec![7; CLIENT_REPEAT_BYTES_MAX + 1];
-        let mut client = Client::new(&much[..], newest, false);
-        assert!(client.turn_to(followed(1, None)));
+        let mut client = ReplayStream::new(&much[..], newest, false);
+        assert!(client.turn_to(upstream(1, None)));
         let mut heard = Vec::new();
         client.read_to_end(&mut heard).await.unwrap();
         assert!(heard == much && !client.is_repeatable());

@@ -9,10 +9,10 @@ use sustain_proto::{NodeId, Term, TermOrigin};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{mpsc, watch};
 
-use super::ingress::{Stream, Way, serve_client};
-use super::replay::{Followed, Newest};
+use super::Stream;
+use super::ingress::{Connector, serve_client};
 use crate::limits;
-use crate::service::handle::Target;
+use crate::service::types::{NewestSnapshot, Target, Upstream};
 
 /// Servers in the order in which they are reached; none is one that refuses.
 struct Servers {
@@ -20,7 +20,7 @@ struct Servers {
     reached: mpsc::Sender<Target>,
 }
 
-impl Way for Servers {
+impl Connector for Servers {
     async fn reach(&self, server: &Target) -> io::Result<Box<dyn Stream>> {
         let next = self.ends.lock().pop_front();
         self.reached.send(server.clone()).await.unwrap();
@@ -36,7 +36,7 @@ impl Way for Servers {
 fn server(counter: u64, from: Option<(u64, u64)>) -> Target {
     let term = |counter| Term { counter, node: NodeId::from_bytes([9; 32]), nonce: 0 };
     let origin = from.map(|(parent, seq)| TermOrigin { parent: term(parent), seq });
-    Target::Node(Followed { term: term(counter), origin })
+    Target::Remote(Upstream { term: term(counter), origin })
 }
 
 struct Bench {
@@ -52,8 +52,8 @@ fn bench(first: Target, servers: Vec<Option<DuplexStream>>) -> Bench {
     let (target, targets) = watch::channel(first);
     let (reached_sender, reached) = mpsc::channel(16);
     let way = Servers { ends: Mutex::new(servers.into()), reached: reached_sender };
-    let term = server(1, None).followed().unwrap().term;
-    let (_newest, newest) = watch::channel(Some(Newest { term, seq: 7 }));
+    let term = server(1, None).upstream().unwrap().term;
+    let (_newest, newest) = watch::channel(Some(NewestSnapshot { term, seq: 7 }));
     #[expect(clippy::disallowed_methods, reason = "each test waits for it")]
     let served =
         tokio::spawn(async move { serve_client(ours, targets, newest, limits::CLIENT_HOLD, &way).await });
@@ -81,7 +81,7 @@ async fn a_connection_opened_while_the_loss_goes_unnoticed_is_served_by_the_succ
     let mut bench = self::bench(server(1, None), vec![None, None, Some(its_end)]);
     bench.client.write_all(b"question").await.unwrap();
     assert_eq!(bench.reached.recv().await.unwrap(), server(1, None));
-    bench.target.send_replace(Target::Nowhere);
+    bench.target.send_replace(Target::Hold);
     // Whatever it may have been told: nothing was said to the first.
     bench.target.send_replace(server(2, None));
     while bench.reached.recv().await.unwrap() != server(2, None) {}
@@ -127,7 +127,7 @@ async fn what_the_successor_may_know_already_is_not_asked_again() {
 #[tokio::test]
 async fn a_connection_that_breaks_unanswered_waits_to_see_whether_the_server_is_lost() {
     struct Breaks(Mutex<Option<DuplexStream>>);
-    impl Way for Breaks {
+    impl Connector for Breaks {
         async fn reach(&self, server: &Target) -> io::Result<Box<dyn Stream>> {
             if *server != self::server(1, None) {
                 let (mut theirs, end) = duplex(1 << 20);
@@ -145,7 +145,7 @@ async fn a_connection_that_breaks_unanswered_waits_to_see_whether_the_server_is_
     let serving = serve_client(ours, targets, newest, limits::CLIENT_HOLD, &way);
     let asking = async {
         client.write_all(b"question").await.unwrap();
-        target.send_replace(Target::Nowhere);
+        target.send_replace(Target::Hold);
         target.send_replace(server(2, Some((1, 0))));
         hears(&mut client, b"answer").await;
         drop((client, way.0.lock().take()));

@@ -1,4 +1,11 @@
-//! Shared types.
+//! Types that the proxy, the VM thread and the driver share.
 
-pub(crate) mod output_gate;
-pub(crate) mod trouble;
+mod output_gate;
+mod problems;
+mod settings;
+mod target;
+
+pub(super) use problems::{ProblemKind, Problems};
+pub(crate) use settings::VmSettings;
+pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY};
+pub(super) use target::{NewestSnapshot, Ports, Target, Upstream};

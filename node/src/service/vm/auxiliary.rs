@@ -8,8 +8,8 @@ use sustain_proto::SnapshotId;
 use sustain_store::{NoProgress, error_chain};
 use sustain_vmdriver::{Vm, remove_left_behind};
 
-use super::restore::Filler;
-use super::thread::VmSettings;
+use super::restore::Restorer;
+use crate::service::types::VmSettings;
 
 /// Has a snapshot come here whole; how many bytes that took.
 pub(crate) async fn fetch(settings: &VmSettings, snapshot: SnapshotId) -> Result<u64, String> {
@@ -29,19 +29,19 @@ pub(crate) fn find(settings: &VmSettings, snapshot: SnapshotId) -> Result<(Snaps
 }
 
 /// Restores a snapshot that is here, and has it go on. The VM ends with the thread that calls this.
-pub(crate) fn revive(
+pub(crate) fn start(
     settings: &VmSettings,
     snapshot: SnapshotId,
     cancelled: &AtomicBool,
 ) -> Result<Box<dyn Vm>, String> {
     remove_left_behind(&settings.run).map_err(|error| error.to_string())?;
-    let filler = Filler { settings, cancelled };
-    let filled = filler.fill_or_mend(snapshot, None, |what| tracing::warn!("{what}"));
+    let filler = Restorer { settings, cancelled };
+    let filled = filler.prepare_or_repair(snapshot, None, |what| tracing::warn!("{what}"));
     filled.map_err(|error| error_chain(&error))?.vm.resume().map_err(|error| error_chain(&error))
 }
 
 /// Ends it, and removes what it needed.
-pub(crate) fn end(vm: Box<dyn Vm>, folder: &Path) {
+pub(crate) fn stop(vm: Box<dyn Vm>, folder: &Path) {
     if let Err(error) = vm.stop() {
         tracing::warn!(
             error = error_chain(&error),

@@ -12,7 +12,7 @@ fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a
 }
 
 /// Whether the store accepts no more deltas of this generation.
-pub(crate) fn is_generation_full(error: &(dyn Error + 'static)) -> bool {
+pub(super) fn is_generation_full(error: &(dyn Error + 'static)) -> bool {
     matches!(cause(error), Some(PushError::TooManyPacks { .. }))
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn is_out_of_space(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// Whether a restore failed because of this node's resources or configuration, not because of the snapshot.
-pub(crate) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
+pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
     use StartError::{Check, Incompatible, RegionSize, RunDir, Spawn};
     use io::ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem};
     let is_local = |error: &StartError| {
@@ -44,12 +44,12 @@ pub(crate) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
 /// Until the parent is whole, a snapshot would be a base, of all memory and all of the disk.
 #[derive(Debug, thiserror::Error)]
 #[error("the rest of snapshot {seq} is still being fetched")]
-pub(crate) struct StillFetching {
-    pub(crate) seq: u64,
+pub(super) struct StillFetching {
+    pub(super) seq: u64,
 }
 
 /// Whether a snapshot was put off because the VM, or the store, can't have one taken just now.
-pub(crate) fn is_busy(error: &(dyn Error + Send + Sync + 'static)) -> bool {
+pub(super) fn is_busy(error: &(dyn Error + Send + Sync + 'static)) -> bool {
     let store_busy = |error: &PushError| error.kind() == sustain_store::ErrorKind::Busy;
     error.is::<StillFetching>()
         || error.downcast_ref::<SnapshotError>().is_some_and(|error| error.kind() == ErrorKind::Busy)

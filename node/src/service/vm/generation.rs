@@ -7,10 +7,10 @@ use crate::limits;
 
 /// How far the generation of a running VM has grown.
 #[derive(Debug)]
-pub(crate) struct Generation {
+pub(super) struct Generation {
     deltas: u32,
     policy: RebasePolicy,
-    /// What its deltas took when it began: those of snapshots that followed what became its base.
+    /// What its deltas took when it began: those of snapshots that upstream what became its base.
     delta_bytes_begun: u64,
     /// After a rebase that failed: how many deltas there are to be before the next one.
     rebase_at: u32,
@@ -20,7 +20,7 @@ pub(crate) struct Generation {
 
 impl Generation {
     /// With the deltas that earlier reigns left: if each began to count anew, short ones would never end a generation.
-    pub(crate) fn of(parent: Option<SnapshotId>, list: &[SnapshotInfo], policy: RebasePolicy) -> Self {
+    pub(super) fn of(parent: Option<SnapshotId>, list: &[SnapshotInfo], policy: RebasePolicy) -> Self {
         let begun = list.iter().find(|info| Some(info.id) == parent);
         let base = begun.map(|info| info.base.unwrap_or(info.id));
         // Those that a rebase has kept besides are older than the base.
@@ -30,19 +30,19 @@ impl Generation {
         Self { deltas, policy, delta_bytes_begun: 0, rebase_at: 0, full: false }
     }
 
-    pub(crate) fn taken(&mut self) {
+    pub(super) fn taken(&mut self) {
         self.deltas = self.deltas.saturating_add(1);
     }
 
     /// The store refused a delta, since the generation has too many packs.
-    pub(crate) fn refused(&mut self) {
+    pub(super) fn refused(&mut self) {
         self.full = true;
         // It counts, or a rebase that fails would be tried again at once.
         self.taken();
     }
 
     /// Whether it is to end, having grown so far as the store says.
-    pub(crate) fn is_due(&self, growth: Option<&Growth>) -> bool {
+    pub(super) fn is_due(&self, growth: Option<&Growth>) -> bool {
         let grown = |growth: &Growth| {
             let delta_bytes = growth.delta_bytes.saturating_sub(self.delta_bytes_begun);
             self.policy.due(&Growth { deltas: self.deltas, delta_bytes, ..*growth }).is_some()
@@ -52,12 +52,12 @@ impl Generation {
     }
 
     /// Whether a rebase waits for a durable snapshot: what the others hold should not be dropped here.
-    pub(crate) fn can_wait(&self) -> bool {
+    pub(super) fn can_wait(&self) -> bool {
         !self.full && self.deltas < limits::REBASE_POSTPONED_MAX
     }
 
     /// A rebase came true, and this many deltas of so many bytes follow the new base.
-    pub(crate) fn rebased(&mut self, deltas: usize, delta_bytes: u64) {
+    pub(super) fn rebased(&mut self, deltas: usize, delta_bytes: u64) {
         self.deltas = u32::try_from(deltas).unwrap_or(u32::MAX);
         self.delta_bytes_begun = delta_bytes;
         self.rebase_at = 0;
@@ -65,7 +65,7 @@ impl Generation {
     }
 
     /// A rebase failed. It is tried again after some more snapshots: each time it reads a whole one.
-    pub(crate) fn rebase_failed(&mut self) {
+    pub(super) fn rebase_failed(&mut self) {
         let more = (self.policy.deltas / limits::REBASE_RETRY_SHARE).saturating_add(1);
         self.rebase_at = self.deltas.saturating_add(more);
     }

@@ -9,7 +9,7 @@ use sustain_store::{Push, RegionSource};
 use sustain_vmdriver::SnapshotSink;
 
 /// Passes the regions of a paused VM on to the store.
-pub(crate) struct Ingest<'a>(pub(crate) &'a mut Push, pub(crate) &'a AtomicBool);
+pub(super) struct Ingest<'a>(pub(super) &'a mut Push, pub(super) &'a AtomicBool);
 
 impl SnapshotSink for Ingest<'_> {
     fn region(

@@ -2,9 +2,9 @@
 //! needs it.
 //!
 //! ```text
-//! guest's disk ─▶ RestBlocks ─┬─ the chunk's pack is here ─▶ store
+//! guest's disk ─▶ LazySource ─┬─ the chunk's pack is here ─▶ store
 //!                             └─ it is not yet ────────────▶ the chunk alone, from a peer
-//! Rest: gather all packs ─▶ whole: from then on the disk reads the store's snapshot, and snapshots are taken
+//! Backfill: gather all packs ─▶ whole: from then on the disk reads the store's snapshot, and snapshots are taken
 //! ```
 
 use std::fmt;
@@ -20,19 +20,19 @@ use sustain_vmdriver::disk::{BlockSource, ChunkContent, Unavailable};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use super::messages::VmNote;
+use super::messages::VmReport;
 use crate::limits;
 use crate::replica::repair::Repairer;
 
 /// Where a restored VM's disk comes from while its snapshot is not whole here.
-pub(crate) struct RestBlocks {
+pub(super) struct LazySource {
     snapshot: SnapshotId,
     remote: Arc<RemoteSnapshot>,
     repairer: Repairer,
-    disk: Option<Arc<RestDisk>>,
+    disk: Option<Arc<LazyDisk>>,
 }
 
-struct RestDisk {
+struct LazyDisk {
     region: RegionName,
     bytes: u64,
     repairer: Repairer,
@@ -46,16 +46,16 @@ enum Source {
 }
 
 /// The fetching. Dropping it ends it.
-pub(crate) struct Rest {
+pub(super) struct Backfill {
     whole: Arc<AtomicBool>,
     remote: Arc<RemoteSnapshot>,
     task: AbortHandle,
 }
 
-impl RestBlocks {
-    pub(crate) fn new(snapshot: SnapshotId, remote: Arc<RemoteSnapshot>, repairer: Repairer) -> Self {
+impl LazySource {
+    pub(super) fn new(snapshot: SnapshotId, remote: Arc<RemoteSnapshot>, repairer: Repairer) -> Self {
         let region = remote.reader().regions().iter().find(|region| region.name.as_str() == REGION_DISK);
-        let disk = region.map(|region| RestDisk {
+        let disk = region.map(|region| LazyDisk {
             region: region.name.clone(),
             bytes: region.bytes,
             repairer: repairer.clone(),
@@ -65,7 +65,7 @@ impl RestBlocks {
     }
 
     /// The snapshot's disk, if it has one.
-    pub(crate) fn disk(&self) -> Option<Arc<dyn BlockSource>> {
+    pub(super) fn disk(&self) -> Option<Arc<dyn BlockSource>> {
         self.disk.clone().map(|disk| disk as Arc<dyn BlockSource>)
     }
 
@@ -85,9 +85,9 @@ impl RestBlocks {
     }
 }
 
-impl Rest {
+impl Backfill {
     /// Fetches all that is not here, for as long as it takes.
-    pub(crate) fn fetch(blocks: RestBlocks, notes: mpsc::Sender<VmNote>) -> Self {
+    pub(super) fn fetch(blocks: LazySource, notes: mpsc::Sender<VmReport>) -> Self {
         let (whole, remote) = (Arc::new(AtomicBool::new(false)), blocks.remote.clone());
         let runtime = blocks.repairer.runtime.clone();
         let task = runtime.spawn(fetch(blocks, notes, whole.clone())).abort_handle();
@@ -95,22 +95,22 @@ impl Rest {
     }
 
     /// What is fetched.
-    pub(crate) fn remote(&self) -> Arc<RemoteSnapshot> {
+    pub(super) fn remote(&self) -> Arc<RemoteSnapshot> {
         self.remote.clone()
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(super) fn is_whole(&self) -> bool {
         self.whole.load(Ordering::Acquire)
     }
 }
 
-impl Drop for Rest {
+impl Drop for Backfill {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn fetch(blocks: RestBlocks, notes: mpsc::Sender<VmNote>, whole: Arc<AtomicBool>) {
+async fn fetch(blocks: LazySource, notes: mpsc::Sender<VmReport>, whole: Arc<AtomicBool>) {
     let snapshot = blocks.snapshot;
     let cluster = blocks.repairer.cluster.clone();
     let mut pause = limits::REST_RETRY_MIN;
@@ -122,7 +122,7 @@ async fn fetch(blocks: RestBlocks, notes: mpsc::Sender<VmNote>, whole: Arc<Atomi
         // Told once: what is left is in the status.
         if pause == limits::REST_RETRY_MIN {
             let what = format!("the rest of the restored snapshot is not to be had yet: {error}");
-            let _ = notes.send(VmNote::Problem(what)).await;
+            let _ = notes.send(VmReport::Warning(what)).await;
         }
         tracing::debug!(error, "the rest of a snapshot is not to be had yet");
         tokio::time::sleep(pause).await;
@@ -131,7 +131,7 @@ async fn fetch(blocks: RestBlocks, notes: mpsc::Sender<VmNote>, whole: Arc<Atomi
     let on_demand = blocks.remote.bytes_on_demand();
     tracing::info!(snapshot = %snapshot.short(), on_demand, "the rest of the restored snapshot is here");
     let bytes_fetched = report.bytes_fetched;
-    let _ = notes.send(VmNote::Whole { snapshot, bytes_fetched }).await;
+    let _ = notes.send(VmReport::Complete { snapshot, bytes_fetched }).await;
     // A snapshot may be taken from now on, whose disk is read from either source alike.
     whole.store(true, Ordering::Release);
     let settled = tokio::task::spawn_blocking(move || blocks.settle()).await;
@@ -140,7 +140,7 @@ async fn fetch(blocks: RestBlocks, notes: mpsc::Sender<VmNote>, whole: Arc<Atomi
     }
 }
 
-impl RestDisk {
+impl LazyDisk {
     fn source(&self) -> Source {
         self.source.read().clone()
     }
@@ -158,7 +158,7 @@ impl RestDisk {
     }
 }
 
-impl RestDisk {
+impl LazyDisk {
     fn fetch(&self, remote: &RemoteSnapshot, pack: PackRef, chunk: ChunkId) -> Result<Vec<u8>, Unavailable> {
         let plain = self.repairer.runtime.block_on(self.repairer.cluster.fetch_chunk(remote, pack, chunk));
         plain.map_err(|error| Unavailable::new(error_chain(&error)))
@@ -189,13 +189,13 @@ impl RestDisk {
     }
 }
 
-impl fmt::Debug for RestDisk {
+impl fmt::Debug for LazyDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RestDisk").field("bytes", &self.bytes).finish_non_exhaustive()
+        f.debug_struct("LazyDisk").field("bytes", &self.bytes).finish_non_exhaustive()
     }
 }
 
-impl BlockSource for RestDisk {
+impl BlockSource for LazyDisk {
     fn bytes(&self) -> u64 {
         self.bytes
     }

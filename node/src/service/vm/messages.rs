@@ -9,8 +9,7 @@ use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, WakeRe
 use tokio::sync::oneshot;
 
 use crate::logic::{Event, SnapshotToken};
-use crate::service::handle::Ports;
-use crate::service::types::trouble::Trouble;
+use crate::service::types::{Ports, ProblemKind};
 
 /// What the thread is told.
 pub(crate) enum VmCommand {
@@ -47,7 +46,7 @@ pub(crate) enum VmCommand {
         answer: oneshot::Sender<u64>,
     },
     /// The service has given its first answer: it is worth a snapshot from now on.
-    Answers,
+    Healthy,
     /// Tell how programs are run in the guest.
     Agent {
         answer: oneshot::Sender<Result<Arc<dyn GuestAgent>, GuestError>>,
@@ -56,7 +55,7 @@ pub(crate) enum VmCommand {
 }
 
 /// What the thread says.
-pub(crate) enum VmNote {
+pub(crate) enum VmReport {
     Event(Event),
     Renewed {
         term: Term,
@@ -72,10 +71,10 @@ pub(crate) enum VmNote {
         ports: Ports,
         pid: u32,
         channel: Option<OpenChannel>,
-        rest: Option<Arc<RemoteSnapshot>>,
+        incomplete: Option<Arc<RemoteSnapshot>>,
     },
     /// All of the snapshot that the VM was restored from is here now.
-    Whole {
+    Complete {
         snapshot: SnapshotId,
         bytes_fetched: u64,
     },
@@ -86,7 +85,7 @@ pub(crate) enum VmNote {
     /// What a restored guest was told of where and when it is.
     Woken(WakeReport),
     /// The guest of this reign's VM says something.
-    Asked {
+    GuestInput {
         term: Term,
         input: ChannelInput,
     },
@@ -99,15 +98,15 @@ pub(crate) enum VmNote {
     },
     /// The number of the snapshot that was to be taken for a hand-over; none if it could not be.
     Saved(Option<u64>),
-    Snapshot(Box<SnapshotNote>),
+    Snapshot(Box<SnapshotReport>),
     Rebased {
         base: SnapshotId,
         newest: SnapshotId,
         dropped: usize,
     },
-    Problem(String),
+    Warning(String),
     /// A problem that lasts until something else is said.
-    Trouble(Trouble, String),
+    Problem(ProblemKind, String),
 }
 
 /// The channel of a guest that runs from now on.
@@ -119,8 +118,8 @@ pub(crate) struct OpenChannel {
 }
 
 /// A snapshot that was taken and committed.
-pub(crate) struct SnapshotNote {
-    pub(crate) report: sustain_store::PushReport,
+pub(crate) struct SnapshotReport {
+    pub(crate) push: sustain_store::PushReport,
     pub(crate) pause_ms: f64,
     /// When the guest went on after it.
     pub(crate) resumed_at: Instant,

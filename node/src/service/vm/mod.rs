@@ -1,14 +1,20 @@
-//! The VM thread.
+//! The VM thread: boots or restores a service's VM, takes its snapshots into the store, and rebases them. The driver
+//! sends it a [`VmCommand`] and receives [`VmReport`]s. Jobs start further VMs through [`auxiliary`].
 
-pub(crate) mod auxiliary;
-pub(crate) mod cancel;
-pub(crate) mod errors;
-pub(crate) mod generation;
-pub(crate) mod ingest;
-pub(crate) mod lazy;
-pub(crate) mod messages;
-pub(crate) mod next_seq;
-pub(crate) mod rebase;
-pub(crate) mod restore;
-pub(crate) mod running;
-pub(crate) mod thread;
+pub(super) mod auxiliary;
+mod cancel;
+mod errors;
+mod generation;
+mod ingest;
+mod lazy;
+mod messages;
+mod rebase;
+mod restore;
+mod running;
+mod thread;
+
+pub(super) use cancel::CancelOnDrop;
+pub(super) use errors::is_out_of_space;
+pub(super) use messages::{OpenChannel, SnapshotReport, VmCommand, VmReport};
+pub(super) use restore::{PrepareError, Restorer};
+pub(super) use thread::VmThread;

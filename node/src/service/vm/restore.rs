@@ -9,20 +9,20 @@ use sustain_store::{ErrorKind, RestoreError, error_chain};
 use sustain_vmdriver::{PreparedVm, StartError};
 
 use super::cancel::Cancel;
-use super::lazy::RestBlocks;
-use super::thread::VmSettings;
+use super::lazy::LazySource;
 use crate::config::drivers::of_pushed_files;
 use crate::replica::repair::Repairer;
+use crate::service::types::VmSettings;
 
 /// A VM with its memory, and where its disk comes from if a part of it is elsewhere.
-pub(crate) struct Filled {
+pub(crate) struct Prepared {
     pub(crate) vm: Box<dyn PreparedVm>,
-    pub(crate) remote: Option<RestBlocks>,
+    pub(super) remote: Option<LazySource>,
 }
 
 /// Why a VM can't be made ready to go on.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FillError {
+pub(crate) enum PrepareError {
     /// The driver refuses.
     #[error("can't prepare the VM")]
     Prepare(#[from] StartError),
@@ -34,27 +34,27 @@ pub(crate) enum FillError {
     Restore(#[from] RestoreError),
 }
 
-impl FillError {
+impl PrepareError {
     fn is_damage(&self) -> bool {
         matches!(self, Self::Restore(error) if error.kind() == ErrorKind::Corrupt)
     }
 }
 
 /// What filling takes.
-pub(crate) struct Filler<'a> {
+pub(crate) struct Restorer<'a> {
     pub(crate) settings: &'a VmSettings,
     pub(crate) cancelled: &'a AtomicBool,
 }
 
-impl Filler<'_> {
+impl Restorer<'_> {
     /// Makes a VM from a snapshot, which is whole here unless one is given that is not. Has a second try after what is
     /// damaged here was sent again by the others.
-    pub(crate) fn fill_or_mend(
+    pub(crate) fn prepare_or_repair(
         &self,
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,
         say: impl Fn(String),
-    ) -> Result<Filled, FillError> {
+    ) -> Result<Prepared, PrepareError> {
         let error = match self.fill(snapshot, remote.clone()) {
             Err(error) if error.is_damage() => error,
             other => return other,
@@ -74,14 +74,18 @@ impl Filler<'_> {
         }
     }
 
-    fn fill(&self, snapshot: SnapshotId, remote: Option<Arc<RemoteSnapshot>>) -> Result<Filled, FillError> {
+    fn fill(
+        &self,
+        snapshot: SnapshotId,
+        remote: Option<Arc<RemoteSnapshot>>,
+    ) -> Result<Prepared, PrepareError> {
         let settings = self.settings;
         let manifest = match &remote {
             Some(remote) => remote.reader().manifest().clone(),
             None => settings.store.manifest(snapshot).map_err(RestoreError::from)?.0,
         };
         if let Some(what) = of_pushed_files(&*settings.driver, &manifest) {
-            return Err(FillError::Files(what));
+            return Err(PrepareError::Files(what));
         }
         let mut vm = settings.driver.prepare(&settings.spec, &settings.run)?;
         let cancel = Cancel(self.cancelled);
@@ -90,14 +94,14 @@ impl Filler<'_> {
                 vm.set_disk(blocks);
             }
             settings.store.restore(snapshot, vm.target(), &cancel)?;
-            return Ok(Filled { vm, remote: None });
+            return Ok(Prepared { vm, remote: None });
         };
-        let blocks = RestBlocks::new(snapshot, remote.clone(), self.repairer());
+        let blocks = LazySource::new(snapshot, remote.clone(), self.repairer());
         if let Some(disk) = blocks.disk() {
             vm.set_disk(disk);
         }
         remote.reader().restore(vm.target(), &cancel)?;
-        Ok(Filled { vm, remote: Some(blocks) })
+        Ok(Prepared { vm, remote: Some(blocks) })
     }
 
     fn repairer(&self) -> Repairer {

@@ -2,60 +2,28 @@
 //!
 //! A thread, not a task: the driver blocks, and QEMU is told to die with the thread that spawned it.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::{io, thread};
 
-use sustain_gossip::{Cluster, RemoteSnapshot};
-use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
-use sustain_store::{RebasePolicy, Retention, Store};
-use sustain_vmdriver::{ChannelLink, GuestError, Vm, VmDriver, VmSpec, remove_left_behind};
-use tokio::runtime::Handle;
+use sustain_gossip::RemoteSnapshot;
+use sustain_proto::{SnapshotId, Term, TermOrigin};
+use sustain_store::error_chain;
+use sustain_vmdriver::{ChannelLink, GuestError, Vm, remove_left_behind};
 use tokio::sync::mpsc;
 
 use super::errors::is_node_failure;
-use super::lazy::Rest;
-use super::messages::{OpenChannel, VmCommand, VmNote};
-use super::next_seq::NextSeq;
-use super::restore::{Filled, Filler};
-use super::running::{Running, Saving};
+use super::lazy::Backfill;
+use super::messages::{OpenChannel, VmCommand, VmReport};
+use super::restore::{Prepared, Restorer};
+use super::running::{NextSeq, Running, Saving};
 use crate::limits;
 use crate::logic::Event;
-use crate::service::handle::Ports;
-use crate::service::jobs::copy::COPY_FOLDER;
-use crate::service::jobs::drill::DRILL_FOLDER;
-use crate::service::jobs::merge::export::MERGE_FOLDER;
-use crate::service::types::trouble::Trouble;
-use sustain_store::error_chain;
-
-/// What the thread needs.
-#[derive(Clone)]
-pub(crate) struct VmSettings {
-    pub(crate) service: ServiceName,
-    pub(crate) spec: VmSpec,
-    pub(crate) interval: std::time::Duration,
-    /// Whether the first snapshot waits for the service's first answer.
-    pub(crate) is_probed: bool,
-    pub(crate) policy: RebasePolicy,
-    pub(crate) retention: Retention,
-    pub(crate) run: PathBuf,
-    pub(crate) store: Store,
-    pub(crate) cluster: Cluster,
-    pub(crate) runtime: Handle,
-    pub(crate) driver: Arc<dyn VmDriver>,
-}
-
-impl VmSettings {
-    /// For a VM beside the service's own, in this folder. It reaches nobody: what it would send was sent, or is going
-    /// to be.
-    pub(crate) fn apart(&self, folder: &str) -> Self {
-        let spec = VmSpec { outbound: false, ..self.spec.clone() };
-        Self { run: self.run.join(folder), spec, ..self.clone() }
-    }
-}
+use crate::service::types::{
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, VmSettings,
+};
 
 /// A handle on the thread.
 pub(crate) struct VmThread {
@@ -67,7 +35,7 @@ pub(crate) struct VmThread {
 
 impl VmThread {
     /// Starts the thread, without a VM yet.
-    pub(crate) fn start(settings: VmSettings) -> io::Result<(Self, mpsc::Receiver<VmNote>)> {
+    pub(crate) fn start(settings: VmSettings) -> io::Result<(Self, mpsc::Receiver<VmReport>)> {
         let (commands, inbox) = sync_channel(limits::VM_QUEUE);
         let (notes, outbox) = mpsc::channel(limits::VM_NOTES);
         let cancelled = Arc::new(AtomicBool::new(false));
@@ -86,7 +54,7 @@ impl VmThread {
 
     /// Gives a command. A full queue would be a bug in the state machine, which has one take-over under
     /// way at a time; the command is refused then.
-    pub(crate) fn tell(&self, command: VmCommand) -> bool {
+    pub(crate) fn send(&self, command: VmCommand) -> bool {
         if matches!(command, VmCommand::Stop) {
             self.cancelled.store(true, Ordering::Release);
         }
@@ -94,7 +62,7 @@ impl VmThread {
     }
 
     /// Stops the VM and ends the thread. Blocks until both are done.
-    pub(crate) fn end(mut self) {
+    pub(crate) fn join(mut self) {
         self.cancelled.store(true, Ordering::Release);
         let (closed, _) = sync_channel(1);
         drop(std::mem::replace(&mut self.commands, closed));
@@ -108,14 +76,14 @@ impl VmThread {
 
 enum Held {
     Nothing,
-    Prepared { term: Term, filled: Filled },
+    Prepared { term: Term, filled: Prepared },
     Running(Box<Running>),
 }
 
 struct Owner {
     settings: VmSettings,
     inbox: Receiver<VmCommand>,
-    notes: mpsc::Sender<VmNote>,
+    notes: mpsc::Sender<VmReport>,
     cancelled: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
     vm: Held,
@@ -125,10 +93,10 @@ impl Owner {
     fn run(mut self) {
         // A killed node leaves its VM's disk, and that of one that it was merging, trying or copying.
         let run = &self.settings.run;
-        let others = [MERGE_FOLDER, DRILL_FOLDER, COPY_FOLDER].map(|folder| run.join(folder));
+        let others = [MERGE_DIRECTORY, DRILL_DIRECTORY, COPY_DIRECTORY].map(|folder| run.join(folder));
         for run in others.into_iter().chain([run.clone()]) {
             if let Err(error) = remove_left_behind(&run) {
-                self.say(VmNote::Problem(format!("can't tidy {}: {error}", run.display())));
+                self.say(VmReport::Warning(format!("can't tidy {}: {error}", run.display())));
             }
         }
         loop {
@@ -148,7 +116,7 @@ impl Owner {
         }
     }
 
-    fn say(&self, note: VmNote) {
+    fn say(&self, note: VmReport) {
         // It fails only when the service's task has ended; the inbox will say so too.
         let _ = self.notes.blocking_send(note);
     }
@@ -164,7 +132,7 @@ impl Owner {
             }
             VmCommand::Snapshot { token } => {
                 let outcome = self.take_snapshot();
-                self.say(VmNote::SnapshotDone { token, outcome });
+                self.say(VmReport::SnapshotDone { token, outcome });
             }
             VmCommand::Save { last } => {
                 let outcome = match &mut self.vm {
@@ -174,11 +142,11 @@ impl Owner {
                 let saved = match outcome {
                     Ok(()) => self.take_snapshot().ok(),
                     Err(error) => {
-                        self.say(VmNote::Problem(format!("can't hand over: {}", error_chain(&error))));
+                        self.say(VmReport::Warning(format!("can't hand over: {}", error_chain(&error))));
                         None
                     }
                 };
-                self.say(VmNote::Saved(saved));
+                self.say(VmReport::Saved(saved));
             }
             // Whoever asked may have given up.
             VmCommand::SaveMerged { head, answer } => {
@@ -189,7 +157,7 @@ impl Owner {
                 // Its notes tell what became of it.
                 let _ = self.take_snapshot();
             }
-            VmCommand::Answers => {
+            VmCommand::Healthy => {
                 if let Held::Running(running) = &mut self.vm {
                     running.answers();
                 }
@@ -204,7 +172,7 @@ impl Owner {
             VmCommand::Stop => {
                 self.stop();
                 self.cancelled.store(false, Ordering::Release);
-                self.say(VmNote::Event(Event::Stopped));
+                self.say(VmReport::Event(Event::Stopped));
             }
         }
     }
@@ -215,11 +183,11 @@ impl Owner {
             return;
         }
         let what = format!("{doing}: {}", error_chain(error));
-        self.say(VmNote::Trouble(Trouble::Start, what.clone()));
+        self.say(VmReport::Problem(ProblemKind::Start, what.clone()));
         self.say(if is_node_failure(error) {
-            VmNote::NodeFailed(term, what)
+            VmReport::NodeFailed(term, what)
         } else {
-            VmNote::Event(Event::StartFailed { term })
+            VmReport::Event(Event::StartFailed { term })
         });
     }
 
@@ -233,24 +201,25 @@ impl Owner {
 
     fn prepare(&mut self, term: Term, snapshot: SnapshotId, remote: Option<Arc<RemoteSnapshot>>) {
         self.stop();
-        let filler = Filler { settings: &self.settings, cancelled: &self.cancelled };
-        let filled = match filler.fill_or_mend(snapshot, remote, |what| self.say(VmNote::Problem(what))) {
-            Ok(filled) => filled,
-            Err(error) => return self.failed(term, "can't make the VM ready", &error),
-        };
+        let filler = Restorer { settings: &self.settings, cancelled: &self.cancelled };
+        let filled =
+            match filler.prepare_or_repair(snapshot, remote, |what| self.say(VmReport::Warning(what))) {
+                Ok(filled) => filled,
+                Err(error) => return self.failed(term, "can't make the VM ready", &error),
+            };
         self.vm = Held::Prepared { term, filled };
-        self.say(VmNote::Event(Event::Prepared { term }));
+        self.say(VmReport::Event(Event::Prepared { term }));
     }
 
     fn resume(&mut self, term: Term, origin: Option<TermOrigin>, parent: SnapshotId) {
         match std::mem::replace(&mut self.vm, Held::Nothing) {
             Held::Prepared { term: prepared_for, filled } if prepared_for == term => {
-                let Filled { vm, remote } = filled;
+                let Prepared { vm, remote } = filled;
                 match vm.resume() {
                     Ok(vm) => {
                         let seq = origin.map_or(0, |origin| origin.seq);
-                        self.say(VmNote::Restored { snapshot: parent, seq });
-                        let rest = remote.map(|blocks| Rest::fetch(blocks, self.notes.clone()));
+                        self.say(VmReport::Restored { snapshot: parent, seq });
+                        let rest = remote.map(|blocks| Backfill::fetch(blocks, self.notes.clone()));
                         self.started(term, origin, Some(parent), vm, rest);
                     }
                     Err(error) => self.failed(term, &self.resuming(parent), &error),
@@ -258,8 +227,8 @@ impl Owner {
             }
             other => {
                 drop(other);
-                self.say(VmNote::Problem("told to resume a VM that was not prepared".to_owned()));
-                self.say(VmNote::Event(Event::StartFailed { term }));
+                self.say(VmReport::Warning("told to resume a VM that was not prepared".to_owned()));
+                self.say(VmReport::Event(Event::StartFailed { term }));
             }
         }
     }
@@ -280,11 +249,11 @@ impl Owner {
         origin: Option<TermOrigin>,
         parent: Option<SnapshotId>,
         mut vm: Box<dyn Vm>,
-        rest: Option<Rest>,
+        rest: Option<Backfill>,
     ) {
         let channel = self.open_channel(term, origin, &mut *vm);
-        let (ports, pid, remote) = (Ports::new(vm.forwards()), vm.pid(), rest.as_ref().map(Rest::remote));
-        self.say(VmNote::Running { ports, pid, channel, rest: remote });
+        let (ports, pid, remote) = (Ports::new(vm.forwards()), vm.pid(), rest.as_ref().map(Backfill::remote));
+        self.say(VmReport::Running { ports, pid, channel, incomplete: remote });
         let VmSettings { service, store, interval, policy, retention, is_probed, .. } = &self.settings;
         let (service, store, awaits_answer) = (service.clone(), store.clone(), *is_probed);
         let (interval, policy, retention) = (*interval, *policy, *retention);
@@ -292,7 +261,7 @@ impl Owner {
         let next = NextSeq(self.next.clone());
         let saving = Saving { service, store, interval, awaits_answer, policy, retention, cancelled, next };
         self.vm = Held::Running(Box::new(Running::new(vm, term, origin, parent, saving, rest)));
-        self.say(VmNote::Event(Event::Running { term }));
+        self.say(VmReport::Event(Event::Running { term }));
     }
 
     fn open_channel(&self, term: Term, origin: Option<TermOrigin>, vm: &mut dyn Vm) -> Option<OpenChannel> {
@@ -301,13 +270,13 @@ impl Owner {
         let notes = self.notes.clone();
         // Blocks while the service's task is behind: the guest waits then.
         let input = move |input| {
-            let _ = notes.blocking_send(VmNote::Asked { term, input });
+            let _ = notes.blocking_send(VmReport::GuestInput { term, input });
             thread::sleep(limits::CHANNEL_LINE_PAUSE);
         };
         match ChannelLink::start(end, input) {
             Ok(link) => Some(OpenChannel { term, link, restored }),
             Err(error) => {
-                self.say(VmNote::Problem(format!("the guest has no channel: {error}")));
+                self.say(VmReport::Warning(format!("the guest has no channel: {error}")));
                 None
             }
         }
@@ -326,19 +295,19 @@ impl Owner {
         if let Some(how) = running.exited() {
             let term = running.term();
             let lost = std::mem::replace(&mut self.vm, Held::Nothing);
-            self.say(VmNote::Trouble(Trouble::Lost, format!("the VM is lost: {how}")));
-            self.say(VmNote::Event(Event::Exited { term }));
+            self.say(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {how}")));
+            self.say(VmReport::Event(Event::Exited { term }));
             // Last: a rebase beside it is waited for.
             drop(lost);
             return;
         }
         let (due, woken) = (running.due_in().is_zero(), running.wake_report());
-        let mut notes: Vec<_> = running.stall_change().map(VmNote::Stalled).into_iter().collect();
+        let mut notes: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
         notes.extend(running.clock_change());
         running.finish_rebase(&mut notes);
         notes.into_iter().for_each(|note| self.say(note));
         if let Some(report) = woken {
-            self.say(VmNote::Woken(report));
+            self.say(VmReport::Woken(report));
         }
         if due {
             // Its notes tell what became of it.
@@ -349,7 +318,7 @@ impl Owner {
     fn stop(&mut self) {
         if let Held::Running(running) = std::mem::replace(&mut self.vm, Held::Nothing) {
             if let Err(error) = running.stop() {
-                self.say(VmNote::Problem(format!("stopping the VM: {}", error_chain(&*error))));
+                self.say(VmReport::Warning(format!("stopping the VM: {}", error_chain(&*error))));
             }
         }
     }

@@ -31,7 +31,7 @@ pub(crate) fn definition_of(service: &ServiceConfig) -> Definition {
 }
 
 /// Describes the settings that both have and that differ.
-pub(crate) fn difference(own: &Definition, primary: &Definition) -> Option<String> {
+pub(super) fn difference(own: &Definition, primary: &Definition) -> Option<String> {
     let differs = |(name, value): &(String, String)| {
         let (_, theirs) = primary.iter().find(|(other, theirs)| other == name && theirs != value)?;
         Some(format!("{name} {value} instead of {theirs}"))

@@ -9,7 +9,7 @@ use sustain_vmdriver::{Accel, SpaceReserve};
 use tokio::sync::watch;
 
 use super::reserve::ReserveDisk;
-use crate::service::vm::thread::VmSettings;
+use crate::service::types::VmSettings;
 
 /// A file system with less free space counts as full. A guess: the delta of a quiet service is far smaller.
 const FREE_BYTES_MIN: u64 = 4 << 20;
@@ -28,22 +28,22 @@ const DRIVER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the service's task wants of the watcher.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Orders {
+pub(super) struct Orders {
     /// The space to reserve in the store; 0 while the VM is not serving, which makes the reserve available.
-    pub(crate) reserve_bytes: u64,
+    pub(super) reserve_bytes: u64,
     /// The disk was full a short time ago, so the freed reserve does not count as free space.
-    pub(crate) has_evacuated: bool,
+    pub(super) has_evacuated: bool,
     /// The VM runs here and has its memory already.
-    pub(crate) has_vm: bool,
+    pub(super) has_vm: bool,
 }
 
 /// The results of the last checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Findings {
-    pub(crate) disk_shortage: Option<String>,
-    pub(crate) replica_error: Option<String>,
-    pub(crate) driver_error: Option<String>,
-    pub(crate) accel: Option<Accel>,
+pub(super) struct Findings {
+    pub(super) disk_shortage: Option<String>,
+    pub(super) replica_error: Option<String>,
+    pub(super) driver_error: Option<String>,
+    pub(super) accel: Option<Accel>,
 }
 
 /// The folders in which a service writes.
@@ -76,7 +76,7 @@ impl Folders {
 }
 
 /// Runs until the orders' sender is dropped.
-pub(crate) async fn watch_host(
+pub(super) async fn monitor_host(
     settings: VmSettings,
     disk: ReserveDisk,
     mut orders: watch::Receiver<Orders>,

@@ -14,7 +14,7 @@ pub(crate) struct ReserveDisk(Arc<Mutex<Vec<Arc<SpaceReserve>>>>);
 
 impl ReserveDisk {
     /// Allows or forbids drawing on a reserve.
-    pub(crate) fn allow(&self, reserve: &Arc<SpaceReserve>, is_allowed: bool) {
+    pub(super) fn allow(&self, reserve: &Arc<SpaceReserve>, is_allowed: bool) {
         let mut reserves = self.0.lock();
         reserves.retain(|other| !Arc::ptr_eq(other, reserve));
         reserves.extend(is_allowed.then(|| reserve.clone()));
@@ -22,7 +22,7 @@ impl ReserveDisk {
 
     fn cover<T>(&self, bytes: usize, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
         let mut outcome = write();
-        if outcome.as_ref().is_err_and(|error| crate::service::vm::errors::is_out_of_space(error)) {
+        if outcome.as_ref().is_err_and(|error| crate::service::vm::is_out_of_space(error)) {
             let reserves = self.0.lock().clone();
             for reserve in reserves {
                 outcome = outcome.or_else(|_| reserve.cover(bytes, &write));

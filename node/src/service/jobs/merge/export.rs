@@ -16,11 +16,8 @@ use sustain_vmdriver::{
 };
 
 use crate::limits;
-use crate::service::vm::restore::{FillError, Filler};
-use crate::service::vm::thread::VmSettings;
-
-/// The folder in a service's own in which a state is restored to be merged.
-pub(crate) const MERGE_FOLDER: &str = "merge";
+use crate::service::types::VmSettings;
+use crate::service::vm::{PrepareError, Restorer};
 
 /// Set for `export`: `available` if it may request the running service's inventory, `stdin` if it is given that.
 const INVENTORY_VARIABLE: &str = "SUSTAIN_INVENTORY";
@@ -39,9 +36,9 @@ pub(crate) struct Helper {
 
 /// Why a line could not be merged.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MergeError {
+pub(super) enum MergeError {
     #[error("its snapshot can't be restored")]
-    Fill(#[from] FillError),
+    Fill(#[from] PrepareError),
     #[error("it does not start")]
     Start(#[from] StartError),
     #[error("the helper can't be run")]
@@ -51,7 +48,7 @@ pub(crate) enum MergeError {
     #[error("no room for what is to be merged")]
     Archive(#[from] io::Error),
     #[error("the service ended here meanwhile")]
-    Over,
+    Stopped,
 }
 
 fn ending(exit: &GuestExit) -> String {
@@ -91,7 +88,7 @@ impl Helper {
     }
 
     /// Has it add what a state lacks.
-    pub(crate) fn import(&self, agent: &dyn GuestAgent, archive: &mut dyn Read) -> Result<(), MergeError> {
+    pub(super) fn import(&self, agent: &dyn GuestAgent, archive: &mut dyn Read) -> Result<(), MergeError> {
         self.run(agent, "import", Vec::new(), Vec::new(), archive, &mut io::sink())
     }
 
@@ -119,23 +116,23 @@ impl Helper {
 }
 
 /// A state that is to be told.
-pub(crate) struct Export {
+pub(super) struct Export {
     /// Those of the service, with a folder apart.
-    pub(crate) settings: VmSettings,
-    pub(crate) helper: Helper,
-    pub(crate) snapshot: SnapshotId,
+    pub(super) settings: VmSettings,
+    pub(super) helper: Helper,
+    pub(super) snapshot: SnapshotId,
     /// In host time; 0 if unknown.
-    pub(crate) since_ms: u64,
+    pub(super) since_ms: u64,
 }
 
 impl Export {
     /// Restores the state, which is whole in the store, has the helper tell it, and ends it. Blocks; the thread must
     /// live until then, as the VM ends with it. The archive is read from its beginning.
-    pub(crate) fn run(&self, primary: &dyn GuestAgent, cancelled: &AtomicBool) -> Result<File, MergeError> {
+    pub(super) fn run(&self, primary: &dyn GuestAgent, cancelled: &AtomicBool) -> Result<File, MergeError> {
         let folder = &self.settings.run;
         remove_left_behind(folder)?;
-        let filler = Filler { settings: &self.settings, cancelled };
-        let filled = filler.fill_or_mend(self.snapshot, None, |what| tracing::warn!("{what}"))?;
+        let filler = Restorer { settings: &self.settings, cancelled };
+        let filled = filler.prepare_or_repair(self.snapshot, None, |what| tracing::warn!("{what}"))?;
         let mut vm = filled.vm.resume()?;
         let archive = agent_of(&mut *vm, cancelled).and_then(|branch| {
             let since_ms = if self.since_ms == 0 { 0 } else { vm.guest_time_ms(self.since_ms)? };
@@ -155,7 +152,7 @@ fn agent_of(vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Arc<dyn GuestAgen
     loop {
         match vm.guest_agent() {
             Ok(agent) => return Ok(agent),
-            Err(_) if cancelled.load(Ordering::Acquire) => return Err(MergeError::Over),
+            Err(_) if cancelled.load(Ordering::Acquire) => return Err(MergeError::Stopped),
             Err(error) if error.kind() == ErrorKind::Unsupported || Instant::now() >= deadline => {
                 return Err(error.into());
             }

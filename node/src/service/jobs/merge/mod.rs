@@ -1,69 +1,69 @@
-//! A server takes in what others did that it does not go on from (P24): their newest states are told by the service's
-//! helper, one after the other, and joined into the running service by the same.
+//! Brings the branches of other primaries into the running service.
+//!
+//! The primary merges one head at a time: the service's helper exports the head's changes from an isolated VM, and
+//! imports them into the running one. A branch that is not merged is declared lost ([`Losses`]) or left behind by
+//! `snapctl resolve` ([`Resolver`]). In each case the head becomes the second parent of the next snapshot, which lets
+//! the stores prune it.
 
-pub(crate) mod export;
-pub(crate) mod forks;
-pub(crate) mod losses;
-pub(crate) mod resolve;
+mod export;
+mod losses;
+mod resolve;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use sustain_proto::{Forks, Held, NodeId, Term};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use sustain_proto::wire::{Request, Response};
+use sustain_proto::{Forks, Held, Lineage, SnapshotId, Stored, Term};
 use sustain_store::error_chain;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-use super::merge::export::{Export, Helper, MERGE_FOLDER, MergeError};
+pub(crate) use self::export::Helper;
+use self::export::{Export, MergeError};
+pub(crate) use self::losses::Losses;
+pub(crate) use self::resolve::Resolver;
+use super::Context;
 use super::state_file::StateFile;
 use crate::events::Happening;
 use crate::limits;
-use crate::logic::{Head, Merges};
-use crate::service::driver::Driver;
-use crate::service::handle::Command;
-use crate::service::types::trouble::Trouble;
-use crate::service::vm::messages::VmCommand;
-use crate::service::vm::thread::VmSettings;
+use crate::logic::{Head, Machine, Merges, heads};
+use crate::service::command::Command;
+use crate::service::status::Unmerged;
+use crate::service::types::{MERGE_DIRECTORY, ProblemKind, VmSettings};
+use crate::service::vm::{CancelOnDrop, VmCommand};
 
-/// The last state of another server that is in the store, and in nothing that the service goes on from.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unmerged {
-    /// Its node.
-    pub node: NodeId,
-    /// The snapshot's number.
-    pub seq: u64,
-}
-
-/// What other servers did, and how it is merged if the service has a helper for that.
+/// Tracks the other branches, and merges them if the service has a helper.
 pub(crate) struct Merger {
-    pub(crate) helper: Option<Helper>,
+    helper: Option<Helper>,
     settings: VmSettings,
-    /// Those of the reign of this term.
-    merges: (Option<Term>, Merges),
+    /// The term to which `merges` belongs.
+    term: Option<Term>,
+    merges: Merges,
     /// Snapshots in the store that nothing continues.
-    pub(crate) heads: Vec<Head>,
-    pub(crate) forks: Forks,
-    /// Where these are kept.
-    pub(crate) file: StateFile,
-    /// Whether another server did something that the running service lacks.
-    pub(crate) lacks_any: bool,
-    pub(crate) joining: Option<Joining>,
-    /// Held while a state is told: one that was given up may take a while to end, and they share a folder.
-    telling: Arc<Mutex<()>>,
+    heads: Vec<Head>,
+    /// Where branches diverged, as learned from the store and from peers.
+    forks: Forks,
+    /// Persists `forks`: the snapshots that show them may be pruned before a partition heals.
+    file: StateFile,
+    has_unmerged: bool,
+    running: Option<RunningMerge>,
+    /// Held during an export. A cancelled export may take a while to end, and all share one directory.
+    export_lock: Arc<Mutex<()>>,
 }
 
-/// A merge under way. Dropping it gives it up.
-pub(crate) struct Joining {
-    cancelled: Arc<AtomicBool>,
+/// Dropping it cancels the merge.
+struct RunningMerge {
+    cancel: CancelOnDrop,
     task: AbortHandle,
 }
 
-impl Drop for Joining {
+impl Drop for RunningMerge {
     fn drop(&mut self) {
-        self.cancelled.store(true, Ordering::Release);
+        self.cancel.cancel();
         self.task.abort();
     }
 }
@@ -71,161 +71,223 @@ impl Drop for Joining {
 impl Merger {
     pub(crate) fn new(helper: Option<Helper>, settings: &VmSettings) -> Self {
         let file = StateFile::new(&settings.run, "forks.json");
-        let forks = file.read();
-        let settings = settings.apart(MERGE_FOLDER);
-        let (merges, heads) = ((None, Merges::default()), Vec::new());
         Self {
             helper,
-            settings,
-            merges,
-            heads,
-            forks,
+            settings: settings.isolated(MERGE_DIRECTORY),
+            term: None,
+            merges: Merges::default(),
+            heads: Vec::new(),
+            forks: file.read(),
             file,
-            lacks_any: false,
-            joining: None,
-            telling: Arc::default(),
+            has_unmerged: false,
+            running: None,
+            export_lock: Arc::default(),
         }
     }
 
-    /// What was merged in the reign of a term, if that is the newest one here.
+    pub(crate) const fn forks(&self) -> &Forks {
+        &self.forks
+    }
+
+    /// The machine's lineage, extended by the known forks.
+    pub(crate) fn lineage(&self, machine: &Machine) -> Lineage {
+        self.forks.lineage(machine.lineage())
+    }
+
+    /// Whether another branch has changes that the running service lacks.
+    pub(crate) const fn has_unmerged(&self) -> bool {
+        self.has_unmerged
+    }
+
+    pub(crate) const fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// The heads that were merged in `term`, if that is this node's newest term as primary.
     pub(crate) fn merged(&self, term: Term) -> Option<&BTreeSet<Held>> {
-        (self.merges.0 == Some(term)).then(|| self.merges.1.merged())
+        (self.term == Some(term)).then(|| self.merges.merged())
     }
 
-    /// The merges of this node's reign.
-    pub(crate) fn of(&mut self, term: Term) -> &mut Merges {
-        if self.merges.0 != Some(term) {
-            self.merges = (Some(term), Merges::default());
-            self.joining = None;
+    /// Makes `term` the current one, which discards the merges of any other, and returns its merges.
+    fn enter(&mut self, term: Term) -> &mut Merges {
+        if self.term != Some(term) {
+            (self.term, self.merges, self.running) = (Some(term), Merges::default(), None);
         }
-        &mut self.merges.1
+        &mut self.merges
     }
-}
 
-impl Driver {
-    /// What other servers did and the running service lacks, as far as this node's store has it.
-    pub(crate) fn unmerged(&self) -> Vec<Unmerged> {
-        let Some(term) = self.machine.following().filter(|_| self.door.changes()) else { return Vec::new() };
-        let Merger { merges: (of, merges), heads, forks, .. } = &self.merger;
-        let (lineage, none) = (forks.lineage(self.machine.lineage()), Merges::default());
-        let merges = if *of == Some(term) { merges } else { &none };
-        let lacking = merges.lacking(term, &lineage, heads);
+    /// Finds the heads in a new listing of the store. While there are several, each call asks one peer for its forks.
+    pub(crate) fn listed(
+        &mut self,
+        cx: &Context,
+        machine: &Machine,
+        stored: &[Stored],
+        merged: &BTreeSet<Held>,
+        random: &mut impl Rng,
+    ) {
+        let has_learned = self.forks.learn(stored, machine.lineage());
+        self.heads = heads(stored, merged, &self.lineage(machine));
+        if has_learned {
+            self.file.write(&cx.tasks, &self.forks);
+        }
+        // Only a merge needs to know more.
+        let needs_forks = self.heads.len() >= 2 && self.helper.is_some();
+        let Some(peer) = cx.peers.choose(random).copied().filter(|_| needs_forks) else { return };
+        let request = Request::Forks { service: cx.service.clone() };
+        let (cluster, timeout) = (cx.cluster.clone(), cx.request_timeout());
+        cx.spawn(async move {
+            match cluster.request(peer, request, timeout).await {
+                Ok(Response::Forks(forks)) => Some(Command::Forks(forks)),
+                _ => None,
+            }
+        });
+    }
+
+    /// Adds the forks that a peer knows.
+    pub(crate) fn learn_forks(&mut self, cx: &Context, forks: &Forks) {
+        if self.forks.join(forks) {
+            self.file.write(&cx.tasks, &self.forks);
+        }
+    }
+
+    /// The heads in this node's store whose changes the running service lacks.
+    pub(crate) fn unmerged(&self, machine: &Machine) -> Vec<Unmerged> {
+        let Some(term) = machine.following() else { return Vec::new() };
+        let (lineage, none) = (self.lineage(machine), Merges::default());
+        let merges = if self.term == Some(term) { &self.merges } else { &none };
+        let lacking = merges.lacking(term, &lineage, &self.heads);
         lacking.map(|head| Unmerged { node: head.held.term.node, seq: head.held.seq }).collect()
     }
 
-    /// Merges the next head of another line, if there is one and it is time.
-    pub(crate) fn merge_next(&mut self) {
-        let now_ms = self.clock.now_ms();
-        let merger = &mut self.merger;
-        if merger.helper.is_none() {
-            return;
-        }
-        // One that is not to serve now stands still, or is to be merged itself.
-        let reign = self.machine.state().reign().filter(|_| self.machine.serves());
-        let Some(term) =
-            reign.map(|reign| reign.term).filter(|_| self.rest.is_none() && self.leaving.is_none())
-        else {
-            if merger.joining.take().is_some() {
-                merger.merges.1.failed(now_ms);
+    /// Starts the next merge that is due. `term` is none unless this node is a primary that can merge now.
+    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, term: Option<Term>) {
+        let now_ms = cx.now_ms();
+        let Some(helper) = self.helper.clone() else { return };
+        let Some(term) = term else {
+            if self.running.take().is_some() {
+                self.merges.failed(now_ms);
             }
             return;
         };
-        let lineage = &merger.forks.lineage(self.machine.lineage());
-        let own = Held { term, seq: u64::MAX };
-        let is_unsure = merger.forks.is_unsure(lineage, own);
-        merger.of(term).note_unsure(is_unsure);
-        let heads = std::mem::take(&mut merger.heads);
-        merger.lacks_any = merger.of(term).lacks_any(term, lineage, &heads);
-        let next = merger.of(term).next(now_ms, term, lineage, &heads);
-        merger.heads = heads;
-        let (Some(head), Some(helper)) = (next, merger.helper.clone()) else { return };
-        let since_ms = merger.forks.since_ms(lineage, own, head.held).unwrap_or(0);
+        let (lineage, own) = (self.lineage(machine), Held { term, seq: u64::MAX });
+        let is_unsure = self.forks.is_unsure(&lineage, own);
+        self.enter(term).note_unsure(is_unsure);
+        self.has_unmerged = self.merges.lacks_any(term, &lineage, &self.heads);
+        let Some(head) = self.merges.next(now_ms, term, &lineage, &self.heads) else { return };
+        let since_ms = self.forks.since_ms(&lineage, own, head.held).unwrap_or(0);
         let since_ms = since_ms.saturating_sub(limits::MERGE_SINCE_MARGIN_MS);
-        let export = Export { settings: merger.settings.clone(), helper, snapshot: head.snapshot, since_ms };
-        let cancelled = Arc::new(AtomicBool::new(false));
-        let (own, flag, telling) = (self.own.clone(), cancelled.clone(), merger.telling.clone());
-        tracing::info!(service = %self.service, seq = head.held.seq, since_ms, "merging what another server did");
-        let task = self.tasks.spawn(async move {
-            let outcome = join(export, &own, (flag, telling)).await;
-            let _ = own.send(Command::Joined { term, head, outcome }).await;
+        let export = Export { settings: self.settings.clone(), helper, snapshot: head.snapshot, since_ms };
+        let cancel = CancelOnDrop::default();
+        let (inbox, cancelled, lock) = (cx.inbox.clone(), cancel.flag(), self.export_lock.clone());
+        tracing::info!(service = %cx.service, seq = head.held.seq, since_ms, "merging another branch");
+        let task = cx.spawn(async move {
+            let outcome = merge(export, &inbox, cancelled, lock).await.map_err(|error| error_chain(&error));
+            Some(Command::Merged { term, head, outcome })
         });
-        merger.joining = Some(Joining { cancelled, task: task.abort_handle() });
+        self.running = Some(RunningMerge { cancel, task });
     }
 
-    /// What became of a merge: the number of the first snapshot that has it, and its bytes.
-    pub(crate) fn joined(&mut self, term: Term, head: Head, outcome: Result<(u64, u64), MergeError>) {
-        let now_ms = self.clock.now_ms();
-        let merger = &mut self.merger;
-        if merger.merges.0 != Some(term) {
+    /// A merge has ended, with the number of the first snapshot that includes it and the size of the export.
+    pub(crate) fn finished(
+        &mut self,
+        cx: &mut Context,
+        term: Term,
+        head: Head,
+        outcome: Result<(u64, u64), String>,
+    ) {
+        if self.term != Some(term) {
             return;
         }
-        merger.joining = None;
+        self.running = None;
+        let from_seq = head.held.seq;
         match outcome {
             Ok((seq, bytes)) => {
-                let (service, from_seq) = (self.service.clone(), head.held.seq);
-                merger.of(term).joined(head, seq);
-                if head.note_merge(Held { term, seq }, &mut merger.forks) {
-                    self.keep_forks();
+                self.merges.joined(head, seq);
+                if head.note_merge(Held { term, seq }, &mut self.forks) {
+                    self.file.write(&cx.tasks, &self.forks);
                 }
-                self.troubles.end(&[Trouble::Merge]);
-                self.events.add(Happening::Joined { service, from_seq, bytes, seq });
+                cx.problems.clear(&[ProblemKind::Merge]);
+                cx.events.add(Happening::Joined { service: cx.service.clone(), from_seq, bytes, seq });
             }
-            Err(error) => {
-                merger.of(term).failed(now_ms);
-                let (node, why) = (self.names.of(&head.held.term.node), error_chain(&error));
-                let what = format!(
-                    "what {node} did as the server up to its snapshot {} is not merged yet: {why}",
-                    head.held.seq
-                );
-                self.troubles.begin(Trouble::Merge, what.clone(), now_ms);
-                self.problem(what);
+            Err(why) => {
+                self.merges.failed(cx.now_ms());
+                let node = cx.names.of(&head.held.term.node);
+                let what = format!("the branch of {node} up to snapshot {from_seq} is not merged yet: {why}");
+                cx.raise(ProblemKind::Merge, what);
             }
         }
     }
 
-    /// A snapshot of this reign is durable: nobody needs to keep any more what was joined before it.
-    pub(crate) fn merged_by(&mut self, term: Term, seq: u64) {
-        let Some(head) = self.merger.of(term).durable(seq) else { return };
-        if !self.losses.has(&head) && self.resolving.pruned != Some(head.held) {
-            let (service, node) = (self.service.clone(), self.names.of(&head.held.term.node));
-            self.events.add(Happening::Merged { service, node, from_seq: head.held.seq, seq });
+    /// A snapshot of `term` is durable. Returns the head that it absorbs, which no store needs to keep any longer.
+    pub(crate) fn durable(&mut self, term: Term, seq: u64) -> Option<Head> {
+        self.enter(term).durable(seq)
+    }
+
+    /// Begins to absorb a head without its changes, and cancels a running merge of it.
+    fn begin_discard(&mut self, machine: &Machine, term: Term, head: &Head) -> Result<(), &'static str> {
+        let lineage = self.lineage(machine);
+        self.enter(term).give_up(term, &lineage, head)?;
+        self.running = None;
+        Ok(())
+    }
+
+    /// The snapshots from number `seq` on have the discarded head as an ancestor; none if the VM thread did not
+    /// answer. Returns whether the discard took effect.
+    pub(crate) fn finish_discard(&mut self, now_ms: u64, term: Term, head: Head, seq: Option<u64>) -> bool {
+        // A later term has merges of its own.
+        if self.term != Some(term) {
+            return false;
         }
-        self.retain();
+        match seq {
+            Some(seq) => self.merges.joined(head, seq),
+            None => self.merges.failed(now_ms),
+        }
+        seq.is_some()
     }
 }
 
-/// Has a state told and joined into the running service. Returns the number of the snapshot that has it, and its bytes.
-async fn join(
+/// Exports a head and imports it into the running service. Returns the number of the first snapshot that includes it,
+/// and the size of the export.
+async fn merge(
     export: Export,
-    own: &mpsc::Sender<Command>,
-    (cancelled, telling): (Arc<AtomicBool>, Arc<Mutex<()>>),
+    inbox: &mpsc::Sender<Command>,
+    cancelled: Arc<AtomicBool>,
+    export_lock: Arc<Mutex<()>>,
 ) -> Result<(u64, u64), MergeError> {
     let (helper, head) = (export.helper.clone(), export.snapshot);
-    let primary = ask(own, |answer| VmCommand::Agent { answer }).await??;
-    // A thread of its own: the VM ends with the thread that has started it.
-    let (sender, told) = oneshot::channel();
+    let primary = ask_vm(inbox, |answer| VmCommand::Agent { answer }).await??;
+    // A dedicated thread, because the VM dies with the thread that started it.
+    let (sender, exported) = oneshot::channel();
     let thread = std::thread::Builder::new().name("merge".to_owned());
     thread.spawn(move || {
-        let _only = telling.lock();
-        let is_over = cancelled.load(Ordering::Acquire);
-        let _ = sender.send(if is_over { Err(MergeError::Over) } else { export.run(&*primary, &cancelled) });
+        let _exclusive = export_lock.lock();
+        let is_cancelled = cancelled.load(Ordering::Acquire);
+        let _ = sender.send(if is_cancelled {
+            Err(MergeError::Stopped)
+        } else {
+            export.run(&*primary, &cancelled)
+        });
     })?;
-    let mut archive = told.await.map_err(|_| MergeError::Over)??;
+    let mut archive = exported.await.map_err(|_| MergeError::Stopped)??;
     let bytes = archive.metadata()?.len();
-    tracing::info!(bytes, "what another server did is told, and is joined into the running service");
-    let agent = ask(own, |answer| VmCommand::Agent { answer }).await??;
-    let joined = tokio::task::spawn_blocking(move || helper.import(&*agent, &mut archive));
-    joined.await.map_err(|_| MergeError::Over)??;
-    let seq = ask(own, |answer| VmCommand::SaveMerged { head, answer }).await?;
-    Ok((seq, bytes))
+    tracing::info!(bytes, "exported another branch; importing it into the running service");
+    let agent = ask_vm(inbox, |answer| VmCommand::Agent { answer }).await??;
+    let imported = tokio::task::spawn_blocking(move || helper.import(&*agent, &mut archive));
+    imported.await.map_err(|_| MergeError::Stopped)??;
+    Ok((absorb(inbox, head).await?, bytes))
 }
 
-/// Asks the thread of the running VM for something.
-pub(crate) async fn ask<T>(
-    own: &mpsc::Sender<Command>,
+/// Makes `head` the second parent of the running VM's next snapshot, and returns that snapshot's number.
+async fn absorb(inbox: &mpsc::Sender<Command>, head: SnapshotId) -> Result<u64, MergeError> {
+    ask_vm(inbox, |answer| VmCommand::SaveMerged { head, answer }).await
+}
+
+/// Sends a command to the VM thread through the driver, and waits for the answer.
+async fn ask_vm<T>(
+    inbox: &mpsc::Sender<Command>,
     command: impl FnOnce(oneshot::Sender<T>) -> VmCommand,
 ) -> Result<T, MergeError> {
     let (answer, answered) = oneshot::channel();
-    own.send(Command::ForVm(command(answer))).await.map_err(|_| MergeError::Over)?;
-    answered.await.map_err(|_| MergeError::Over)
+    inbox.send(Command::ForVm(command(answer))).await.map_err(|_| MergeError::Stopped)?;
+    answered.await.map_err(|_| MergeError::Stopped)
 }

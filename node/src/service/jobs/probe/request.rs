@@ -17,7 +17,7 @@ const STATUS_BYTES: usize = 13;
 
 /// What is asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum Request {
     /// Whether a connection is taken.
     Connect,
     /// This path over HTTP.
@@ -53,7 +53,7 @@ pub(crate) enum ProbeError {
     },
 }
 
-impl Question {
+impl Request {
     /// As a service's configuration has it.
     #[must_use]
     pub(crate) fn of(config: &ProbeConfig) -> Self {
@@ -69,7 +69,7 @@ impl Question {
     ///
     /// # Errors
     /// If there is no good answer within `patience`.
-    pub(crate) async fn ask(&self, address: SocketAddr, patience: Duration) -> Result<(), ProbeError> {
+    pub(crate) async fn send(&self, address: SocketAddr, patience: Duration) -> Result<(), ProbeError> {
         let answered = tokio::time::timeout(patience, self.answer(address)).await;
         answered.map_err(|_| ProbeError::TimedOut(patience))?
     }
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     /// What a service that says this is told of.
-    async fn probed(question: Question, said: &'static str) -> Result<(), ProbeError> {
+    async fn probed(question: Request, said: &'static str) -> Result<(), ProbeError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = async {
@@ -132,19 +132,19 @@ mod tests {
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            outcome = question.ask(address, Duration::from_millis(300)) => outcome,
+            outcome = question.send(address, Duration::from_millis(300)) => outcome,
             () = serving => unreachable!(),
         }
     }
 
     #[tokio::test]
     async fn answers_are_good_or_say_what_is_wrong() {
-        let http = || Question::Http("/health".to_owned());
-        let smtp = || Question::Banner("220 ".to_owned());
+        let http = || Request::Http("/health".to_owned());
+        let smtp = || Request::Banner("220 ".to_owned());
         probed(http(), "HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
         probed(http(), "HTTP/1.0 302 Found\r\n\r\n").await.unwrap();
         probed(smtp(), "220 mail.example ESMTP\r\n").await.unwrap();
-        probed(Question::Connect, "").await.unwrap();
+        probed(Request::Connect, "").await.unwrap();
         let wrong = async |question, said| probed(question, said).await.unwrap_err().to_string();
         assert_eq!(wrong(http(), "HTTP/1.1 503 Busy\r\n\r\n").await, "it answered \"HTTP/1.1 503 \"");
         assert_eq!(wrong(smtp(), "421 later\r\n").await, "it answered \"421 \"");
@@ -155,7 +155,7 @@ mod tests {
     async fn a_program_says_by_its_exit_code_whether_the_service_works() {
         let address = "127.0.0.1:9".parse().unwrap();
         let ask = async |program: &str| {
-            Question::Command(program.into()).ask(address, Duration::from_secs(60)).await
+            Request::Command(program.into()).send(address, Duration::from_secs(60)).await
         };
         ask("true").await.unwrap();
         assert_eq!(ask("false").await.unwrap_err().to_string(), "false: exit status: 1");

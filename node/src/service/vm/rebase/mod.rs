@@ -11,13 +11,13 @@ use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
 use super::cancel::Cancel;
 
 /// A rebase that is being prepared. Dropping it gives it up.
-pub(crate) struct Rebasing {
+pub(super) struct Rebasing {
     cancelled: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<PreparedRebase, RebaseError>>>,
 }
 
 impl Rebasing {
-    pub(crate) fn start(store: Store, service: ServiceName, options: RebaseOptions) -> io::Result<Self> {
+    pub(super) fn start(store: Store, service: ServiceName, options: RebaseOptions) -> io::Result<Self> {
         let cancelled = Arc::new(AtomicBool::new(false));
         let cancel = Cancel(cancelled.clone());
         let prepare = move || store.prepare_rebase_with(&service, options, &cancel);
@@ -26,18 +26,18 @@ impl Rebasing {
     }
 
     /// What came of it, once it is done, and once only.
-    pub(crate) fn outcome(&mut self) -> Option<Result<PreparedRebase, RebaseError>> {
+    pub(super) fn outcome(&mut self) -> Option<Result<PreparedRebase, RebaseError>> {
         let done = self.thread.take_if(|thread| thread.is_finished())?;
         // A panic of the thread is a bug; it goes on as if it had happened here.
         Some(done.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
 
-    pub(crate) fn is_cancelled(&self) -> bool {
+    pub(super) fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Acquire)
     }
 
     /// Has it end soon, without waiting for that.
-    pub(crate) fn give_up(&self) {
+    pub(super) fn give_up(&self) {
         self.cancelled.store(true, Ordering::Release);
     }
 }

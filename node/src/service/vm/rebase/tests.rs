@@ -12,9 +12,8 @@ use sustain_vmdriver::{
     StopError, Vm, VmState,
 };
 
-use crate::service::vm::messages::VmNote;
-use crate::service::vm::next_seq::NextSeq;
-use crate::service::vm::running::{Running, Saving};
+use crate::service::vm::messages::VmReport;
+use crate::service::vm::running::{NextSeq, Running, Saving};
 
 /// What each snapshot says it took after its pause.
 const AFTER: Duration = Duration::from_millis(700);
@@ -139,7 +138,7 @@ impl Bench {
         let mut notes = Vec::new();
         running.take_snapshot(&mut notes)?;
         let taken = notes.into_iter().find_map(|note| match note {
-            VmNote::Snapshot(note) => Some(note.report.snapshot),
+            VmReport::Snapshot(note) => Some(note.push.snapshot),
             _ => None,
         });
         let taken = taken.unwrap();
@@ -152,8 +151,8 @@ impl Bench {
         let mut notes = Vec::new();
         running.finish_rebase(&mut notes);
         notes.into_iter().find_map(|note| match note {
-            VmNote::Rebased { base, newest, .. } => Some((base, newest)),
-            VmNote::Problem(what) => panic!("{what}"),
+            VmReport::Rebased { base, newest, .. } => Some((base, newest)),
+            VmReport::Warning(what) => panic!("{what}"),
             _ => None,
         })
     }
@@ -242,7 +241,7 @@ fn a_snapshot_is_as_old_as_its_pause_and_not_as_its_commit() {
     let mut running = bench.running(1 << 20, 100);
     let (begun, mut notes) = (Instant::now(), Vec::new());
     running.take_snapshot(&mut notes).unwrap();
-    let Some(VmNote::Snapshot(note)) = notes.first() else { panic!("no snapshot") };
+    let Some(VmReport::Snapshot(note)) = notes.first() else { panic!("no snapshot") };
     assert!(note.resumed_at + AFTER >= begun && note.resumed_at + AFTER <= Instant::now());
 }
 

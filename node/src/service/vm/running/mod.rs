@@ -2,43 +2,53 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     Growth, Pace, PushLineage, PushRequest, RebaseOptions, RebasePolicy, Retention, SnapshotInfo, Store,
+    error_chain,
 };
 use sustain_vmdriver::{GuestAgent, GuestError, SnapshotError, SnapshotScope, Vm, VmState, WakeReport};
 
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
 use super::generation::Generation;
 use super::ingest::Ingest;
-use super::lazy::Rest;
-use super::messages::{SnapshotNote, VmNote};
-use super::next_seq::NextSeq;
+use super::lazy::Backfill;
+use super::messages::{SnapshotReport, VmReport};
 use super::rebase::Rebasing;
 use crate::clock;
 use crate::logic::Event;
-use crate::service::types::trouble::Trouble;
-use sustain_store::error_chain;
+use crate::service::types::ProblemKind;
 
 /// Where a VM's snapshots go, and how often.
-pub(crate) struct Saving {
-    pub(crate) service: ServiceName,
-    pub(crate) store: Store,
-    pub(crate) interval: Duration,
+pub(super) struct Saving {
+    pub(super) service: ServiceName,
+    pub(super) store: Store,
+    pub(super) interval: Duration,
     /// It has not answered yet: a state that may not work is not saved by itself.
-    pub(crate) awaits_answer: bool,
-    pub(crate) policy: RebasePolicy,
-    pub(crate) retention: Retention,
+    pub(super) awaits_answer: bool,
+    pub(super) policy: RebasePolicy,
+    pub(super) retention: Retention,
     /// Whether the VM is to end.
-    pub(crate) cancelled: Arc<AtomicBool>,
-    pub(crate) next: NextSeq,
+    pub(super) cancelled: Arc<AtomicBool>,
+    pub(super) next: NextSeq,
+}
+
+/// The number of the next snapshot to begin, which the driver reads without waiting for the VM thread. It is 0 if no
+/// snapshot will follow.
+#[derive(Default)]
+pub(super) struct NextSeq(pub(super) Arc<AtomicU64>);
+
+impl Drop for NextSeq {
+    fn drop(&mut self) {
+        self.0.store(0, Ordering::SeqCst);
+    }
 }
 
 /// A VM, and which snapshot comes next.
-pub(crate) struct Running {
+pub(super) struct Running {
     saving: Saving,
     vm: Box<dyn Vm>,
     term: Term,
@@ -56,7 +66,7 @@ pub(crate) struct Running {
     /// Snapshots in a row that could not be taken because an earlier one is not done with.
     skipped: u64,
     /// What is still fetched of the snapshot that it was restored from.
-    rest: Option<Rest>,
+    rest: Option<Backfill>,
     rebasing: Option<Rebasing>,
 }
 
@@ -74,13 +84,13 @@ impl Stall {
 }
 
 impl Running {
-    pub(crate) fn new(
+    pub(super) fn new(
         vm: Box<dyn Vm>,
         term: Term,
         origin: Option<TermOrigin>,
         parent: Option<SnapshotId>,
         saving: Saving,
-        rest: Option<Rest>,
+        rest: Option<Backfill>,
     ) -> Self {
         let seq = origin.map_or(0, |origin| origin.seq);
         let list = saving.store.snapshots(Some(&saving.service)).unwrap_or_else(|error| {
@@ -116,12 +126,12 @@ impl Running {
         self.saving.next.0.store(seq, Ordering::SeqCst);
     }
 
-    pub(crate) fn term(&self) -> Term {
+    pub(super) fn term(&self) -> Term {
         self.term
     }
 
     /// Continues in a greater term of the same run, with a snapshot at once.
-    pub(crate) fn renew(&mut self, term: Term) -> Option<VmNote> {
+    pub(super) fn renew(&mut self, term: Term) -> Option<VmReport> {
         if term.run() != self.term.run() || term <= self.term {
             return None;
         }
@@ -130,11 +140,11 @@ impl Running {
             self.origin = Some(TermOrigin { parent: self.term, seq: self.seq });
         }
         (self.term, self.due) = (term, Instant::now());
-        Some(VmNote::Renewed { term, origin: self.origin })
+        Some(VmReport::Renewed { term, origin: self.origin })
     }
 
     /// Time left until the next snapshot; zero when it is due.
-    pub(crate) fn due_in(&self) -> Duration {
+    pub(super) fn due_in(&self) -> Duration {
         if self.stays || self.saving.awaits_answer {
             Duration::MAX
         } else {
@@ -143,7 +153,7 @@ impl Running {
     }
 
     /// Whether the next snapshot is the last, after which the guest stands still.
-    pub(crate) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
+    pub(super) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
         if stay && !self.stays {
             // Its commit would block this thread while it rewrites each snapshot that the successor sends.
             self.rebasing.iter().for_each(Rebasing::give_up);
@@ -154,28 +164,28 @@ impl Running {
     }
 
     /// The service has given its first answer.
-    pub(crate) fn answers(&mut self) {
+    pub(super) fn answers(&mut self) {
         self.saving.awaits_answer = false;
         self.tell_next(self.next_seq());
     }
 
     /// The next snapshot continues this one, too.
-    pub(crate) fn merged(&mut self, head: SnapshotId) {
+    pub(super) fn merged(&mut self, head: SnapshotId) {
         self.merged = Some(head);
     }
 
     /// The number of the next snapshot: none is being taken while this is asked.
-    pub(crate) fn next_seq(&self) -> u64 {
+    pub(super) fn next_seq(&self) -> u64 {
         self.seq.saturating_add(1)
     }
 
     /// How programs are run in the guest.
-    pub(crate) fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
+    pub(super) fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
         self.vm.guest_agent()
     }
 
     /// How the VM ended, if it has.
-    pub(crate) fn exited(&mut self) -> Option<String> {
+    pub(super) fn exited(&mut self) -> Option<String> {
         let state = self.vm.state();
         self.stall.now = matches!(state, VmState::Stalled);
         match state {
@@ -186,30 +196,30 @@ impl Running {
     }
 
     /// Whether the guest stands still by itself, when that has changed since the VM was last looked at.
-    pub(crate) fn stall_change(&mut self) -> Option<bool> {
+    pub(super) fn stall_change(&mut self) -> Option<bool> {
         self.stall.change()
     }
 
     /// The warning about the guest's clock, when it has changed.
-    pub(crate) fn clock_change(&mut self) -> Option<VmNote> {
+    pub(super) fn clock_change(&mut self) -> Option<VmReport> {
         let before = std::mem::replace(&mut self.clock_warning, self.vm.clock_warning());
-        (before != self.clock_warning).then(|| VmNote::ClockWarning(self.clock_warning.clone()))
+        (before != self.clock_warning).then(|| VmReport::ClockWarning(self.clock_warning.clone()))
     }
 
-    pub(crate) fn stop(self) -> Result<(), Box<dyn Error + Send + Sync>> {
+    pub(super) fn stop(self) -> Result<(), Box<dyn Error + Send + Sync>> {
         // Ends after the VM, so that the VM does not wait for it.
         self.rebasing.iter().for_each(Rebasing::give_up);
         Ok(self.vm.stop()?)
     }
 
     /// What was done to a restored guest, once that is known, and once only.
-    pub(crate) fn wake_report(&mut self) -> Option<WakeReport> {
+    pub(super) fn wake_report(&mut self) -> Option<WakeReport> {
         self.vm.take_wake_report()
     }
 
     /// Takes one snapshot, and returns its number. A failure is noted, and the guest runs on: the next one is
     /// tried in time.
-    pub(crate) fn take_snapshot(&mut self, notes: &mut Vec<VmNote>) -> Result<u64, String> {
+    pub(super) fn take_snapshot(&mut self, notes: &mut Vec<VmReport>) -> Result<u64, String> {
         let started = Instant::now();
         let outcome = self.try_snapshot();
         self.tell_next(self.next_seq());
@@ -224,9 +234,9 @@ impl Running {
                     self.skipped = 0;
                 }
                 note.seconds = started.elapsed().as_secs_f64();
-                let seq = note.report.seq;
-                notes.push(VmNote::Snapshot(Box::new(note)));
-                notes.push(VmNote::Event(Event::Taken { seq }));
+                let seq = note.push.seq;
+                notes.push(VmReport::Snapshot(Box::new(note)));
+                notes.push(VmReport::Event(Event::Taken { seq }));
                 // After a last snapshot a rebase would only take up space.
                 if !self.stays {
                     self.rebase_if_due(notes);
@@ -235,18 +245,24 @@ impl Running {
             }
             Err(error) => {
                 let why = error_chain(&*error);
-                notes.extend(is_out_of_space(&*error).then_some(VmNote::OutOfSpace));
+                notes.extend(is_out_of_space(&*error).then_some(VmReport::OutOfSpace));
                 if is_generation_full(&*error) {
                     self.generation.refused();
                     self.rebase_if_due(notes);
                 }
                 if !is_busy(&*error) {
-                    notes.push(VmNote::Trouble(Trouble::Snapshot, format!("can't take a snapshot: {why}")));
+                    notes.push(VmReport::Problem(
+                        ProblemKind::Snapshot,
+                        format!("can't take a snapshot: {why}"),
+                    ));
                     return Err(why);
                 }
                 // Told once, not at every tick: the lag is in the status.
                 if self.skipped == 0 {
-                    notes.push(VmNote::Trouble(Trouble::Snapshot, format!("snapshots are skipped: {why}")));
+                    notes.push(VmReport::Problem(
+                        ProblemKind::Snapshot,
+                        format!("snapshots are skipped: {why}"),
+                    ));
                 }
                 self.skipped += 1;
                 Err(why)
@@ -254,7 +270,7 @@ impl Running {
         }
     }
 
-    fn try_snapshot(&mut self) -> Result<SnapshotNote, Box<dyn Error + Send + Sync + 'static>> {
+    fn try_snapshot(&mut self) -> Result<SnapshotReport, Box<dyn Error + Send + Sync + 'static>> {
         if self.rest.as_ref().is_some_and(|rest| !rest.is_whole()) {
             return Err(StillFetching { seq: self.seq }.into());
         }
@@ -285,7 +301,7 @@ impl Running {
         self.merged = None;
         self.seq = report.seq;
         self.generation.taken();
-        Ok(SnapshotNote { report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
+        Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
     }
 
     /// How far the generation has grown. A store that can't say so ends it by the number of its deltas alone.
@@ -305,7 +321,7 @@ impl Running {
     /// snapshot becomes the base: what older ones the others hold must not be dropped here for the sake of
     /// one that nobody else has. While nothing becomes durable, the rebase waits. It reads all of that snapshot,
     /// so it is prepared on another thread, and snapshots go on.
-    fn rebase_if_due(&mut self, notes: &mut Vec<VmNote>) {
+    fn rebase_if_due(&mut self, notes: &mut Vec<VmReport>) {
         if self.rebasing.is_some() || !self.generation.is_due(self.growth().as_ref()) {
             return;
         }
@@ -317,7 +333,7 @@ impl Running {
         if promoted.is_none() {
             let what = "nothing becomes durable, and the generation is full: older snapshots are dropped here, but \
                         for the newest durable one";
-            notes.push(VmNote::Problem(what.to_owned()));
+            notes.push(VmReport::Warning(what.to_owned()));
         }
         let (store, service) = (self.saving.store.clone(), self.saving.service.clone());
         match Rebasing::start(store, service, self.rebase_options(promoted.or(self.parent))) {
@@ -327,7 +343,7 @@ impl Running {
     }
 
     /// Makes a rebase that was prepared come true, between two snapshots.
-    pub(crate) fn finish_rebase(&mut self, notes: &mut Vec<VmNote>) {
+    pub(super) fn finish_rebase(&mut self, notes: &mut Vec<VmReport>) {
         let Some(outcome) = self.rebasing.as_mut().and_then(Rebasing::outcome) else { return };
         if self.rebasing.take().is_some_and(|rebasing| rebasing.is_cancelled()) {
             return;
@@ -342,16 +358,16 @@ impl Running {
                 let following = report.kept.len().saturating_sub(1 + report.held.len());
                 self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
                 let newest = self.parent.unwrap_or(report.base);
-                notes.push(VmNote::Rebased { base: report.base, newest, dropped: report.dropped.len() });
+                notes.push(VmReport::Rebased { base: report.base, newest, dropped: report.dropped.len() });
             }
             Err(error) => self.rebase_failed(&error, notes),
         }
     }
 
-    fn rebase_failed(&mut self, error: &dyn Error, notes: &mut Vec<VmNote>) {
+    fn rebase_failed(&mut self, error: &dyn Error, notes: &mut Vec<VmReport>) {
         self.generation.rebase_failed();
         let what = format!("can't rebase: {}", error_chain(error));
-        notes.push(VmNote::Trouble(Trouble::Rebase, what));
+        notes.push(VmReport::Problem(ProblemKind::Rebase, what));
     }
 
     fn newest_durable(&self) -> Result<Option<SnapshotId>, sustain_store::ReadError> {
@@ -379,11 +395,11 @@ fn to_promote(list: &[SnapshotInfo], term: &Term, origin: Option<TermOrigin>) ->
 
 #[cfg(test)]
 impl Running {
-    pub(crate) const fn is_rebasing(&self) -> bool {
+    pub(super) const fn is_rebasing(&self) -> bool {
         self.rebasing.is_some()
     }
 
-    pub(crate) fn keep(&mut self, retention: Retention) {
+    pub(super) fn keep(&mut self, retention: Retention) {
         self.saving.retention = retention;
     }
 }

@@ -1,0 +1,117 @@
+//! The messages in the inbox of a service's driver: requests from the handle, and results of the jobs' tasks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use sustain_gossip::RemoteSnapshot;
+use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
+use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
+use tokio::sync::oneshot;
+
+use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::{Ports, ProblemKind};
+use super::vm::VmCommand;
+use crate::logic::branches::Input;
+use crate::logic::{Event, Head};
+
+/// The refusal for a request that the driver will never answer.
+pub(crate) const STOPPING: &str = "the node is stopping";
+
+/// Receives the result of a request, or the reason for its refusal.
+pub(crate) type Answer<T> = oneshot::Sender<Result<T, String>>;
+
+pub(crate) enum Command {
+    /// An event for the state machine.
+    Event(Event),
+    /// An input for the state machine's branch logic.
+    Input(Input),
+    /// A call from a peer or from the admin API.
+    Call(Call, oneshot::Sender<Reply>),
+    /// A peer asks for this node's ballot.
+    Poll { from: NodeId, lost: Option<Term>, answer: oneshot::Sender<Ballot> },
+    /// A peer claims a term. The answer is the greatest term known here.
+    Claim { term: Term, origin: Option<TermOrigin>, answer: oneshot::Sender<Option<Term>> },
+    /// A peer refuses requests about the service.
+    Refused(NodeId),
+    /// Enough of a snapshot is here to restore it, and the rest is on peers.
+    Startable { term: Term, remote: Arc<RemoteSnapshot> },
+    /// The takeover in this term failed because of this node, not because of the snapshot.
+    NodeFailed(Term, String),
+    /// A task has found a problem.
+    Problem(ProblemKind, String),
+    /// Asks for the service's status.
+    Status { answer: oneshot::Sender<(ServiceStatus, ServiceHealth)> },
+
+    /// A snapshot now survives this many node losses.
+    Level { snapshot: SnapshotId, level: Option<u32> },
+    /// The store's snapshots of this service may have changed.
+    Refresh,
+    /// The store was listed.
+    Listed(Listing),
+    /// This node's catalog of a term lacks the term's last snapshot.
+    Unlisted(SnapshotSummary),
+    /// Asks for the first snapshot that includes all work done so far.
+    Mark { answer: Answer<Held> },
+    /// Asks whether a mark is durable.
+    Fate { mark: Held, answer: oneshot::Sender<Fate> },
+
+    /// The node is shutting down. `done` is signalled when the service may stop here.
+    Leave { done: oneshot::Sender<()> },
+    /// Asks this primary to hand the service over to a node.
+    Move { to: NodeId, answer: Answer<()> },
+    /// The primary of this term offers the service to this node. The answer is whether it can take over.
+    Offer { term: Term, answer: oneshot::Sender<bool> },
+    /// The chosen standby is ready to take over from this term.
+    HandOver(Term),
+
+    /// The forks that a peer knows.
+    Forks(Box<Forks>),
+    /// Asks for the forks that this node knows.
+    GetForks { answer: oneshot::Sender<Forks> },
+    /// A merge has ended, with the number of the first snapshot that includes it and the size of the export.
+    Merged { term: Term, head: Head, outcome: Result<(u64, u64), String> },
+    /// These heads of other branches are not in this node's store.
+    Missing(Vec<Head>),
+    /// Asks this primary to declare a branch lost.
+    DeclareLost(LossRequest),
+    /// The snapshots from number `seq` on have the lost head as an ancestor; none if the VM thread did not answer.
+    DeclaredLost { term: Term, head: Head, seq: Option<u64>, loss: Box<Loss>, answer: Option<Answer<Loss>> },
+    /// The outcome of pinning a branch that a resolution has left behind.
+    Pinned(Result<Held, String>),
+    /// The snapshots from number `seq` on have this head as an ancestor, so the stores may prune it.
+    Pruned { term: Term, head: Head, seq: Option<u64> },
+    /// A command to pass on to the VM thread.
+    ForVm(VmCommand),
+
+    /// A probe has ended: of the local VM of `term`, or of a remote primary.
+    Probed { term: Option<Term>, outcome: Result<(), String> },
+    /// Asks for a drill.
+    Drill { answer: Answer<DrillReport> },
+    /// A drill has ended. There is no report if it was cancelled.
+    Drilled(Option<DrillReport>),
+    /// Sets whether this node runs a copy.
+    Copy { is_wanted: bool, answer: Answer<()> },
+    /// This node's copy has started or ended.
+    Copied(CopyUpdate),
+}
+
+/// The service's snapshots in the store.
+pub(crate) struct Listing {
+    pub(crate) stored: Vec<Stored>,
+    /// The heads that were merged, as the primaries report.
+    pub(crate) merged: BTreeSet<Held>,
+    /// The key of the newest snapshot, if this node lacks it.
+    pub(crate) missing_key: Option<KeyId>,
+}
+
+pub(crate) struct LossRequest {
+    pub(crate) head: Head,
+    pub(crate) why: String,
+    pub(crate) answer: Option<Answer<Loss>>,
+}
+
+pub(crate) enum CopyUpdate {
+    Running(Ports),
+    /// With the reason, unless it was stopped on purpose.
+    Ended(Result<(), String>),
+}

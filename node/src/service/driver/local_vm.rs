@@ -1,0 +1,69 @@
+//! The driver's record of the VM on this node, as the VM thread reports it.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use sustain_gossip::RemoteSnapshot;
+
+use crate::service::types::Ports;
+
+/// Pauses kept for the median: the last quarter of an hour at one snapshot per second.
+const PAUSES_KEPT: usize = 900;
+
+#[derive(Default)]
+pub(super) struct LocalVm {
+    pub(super) ports: Option<Ports>,
+    pub(super) pid: Option<u32>,
+    /// The guest is paused because its disk is unavailable.
+    pub(super) is_stalled: bool,
+    /// Why the guest's clock is not kept in step with the host's.
+    pub(super) clock_warning: Option<String>,
+    /// The restored snapshot, while part of it is still on peers.
+    pub(super) incomplete: Option<Arc<RemoteSnapshot>>,
+    /// Counts the snapshots of all VMs since the node started.
+    pub(super) snapshots_taken: u64,
+    pauses_ms: VecDeque<f64>,
+    /// The time of the last snapshot, or of the VM's start: a VM that takes no first snapshot is late too.
+    saved_ms: u64,
+}
+
+impl LocalVm {
+    pub(super) fn started(
+        &mut self,
+        now_ms: u64,
+        ports: Ports,
+        pid: u32,
+        incomplete: Option<Arc<RemoteSnapshot>>,
+    ) {
+        (self.ports, self.pid, self.saved_ms, self.incomplete) =
+            (Some(ports.gated()), Some(pid), now_ms, incomplete);
+    }
+
+    pub(super) fn stopped(&mut self) {
+        self.ports = None;
+        self.pid = None;
+        self.is_stalled = false;
+        self.clock_warning = None;
+        self.incomplete = None;
+    }
+
+    pub(super) fn snapshot_taken(&mut self, now_ms: u64, pause_ms: f64) {
+        if self.pauses_ms.len() == PAUSES_KEPT {
+            self.pauses_ms.pop_front();
+        }
+        self.pauses_ms.push_back(pause_ms);
+        self.snapshots_taken += 1;
+        self.saved_ms = now_ms;
+    }
+
+    /// None if no VM runs.
+    pub(super) fn snapshot_age_ms(&self, now_ms: u64) -> Option<u64> {
+        self.pid.map(|_| now_ms.saturating_sub(self.saved_ms))
+    }
+
+    pub(super) fn median_pause_ms(&self) -> Option<f64> {
+        let mut pauses_ms = Vec::from(self.pauses_ms.clone());
+        pauses_ms.sort_by(f64::total_cmp);
+        pauses_ms.get(pauses_ms.len() / 2).copied()
+    }
+}

@@ -1,0 +1,101 @@
+//! Requests to peers on behalf of the state machine. The replies arrive in the driver's inbox.
+
+use std::time::Duration;
+
+use sustain_gossip::{ErrorKind, RequestError};
+use sustain_proto::wire::{BranchReport, Call, Cursor, Reply, Request, Response};
+use sustain_proto::{NodeId, Term, TermOrigin};
+use sustain_store::error_chain;
+
+use super::Context;
+use crate::logic::branches::{Input, PeerAnswer};
+use crate::logic::{Event, Machine};
+use crate::service::command::{Answer, Command, STOPPING};
+
+/// Asks every peer for its ballot.
+pub(crate) fn poll(cx: &Context, machine: &Machine, round: u64, lost: Option<Term>) {
+    let timeout = Duration::from_millis(cx.timing.poll_ms);
+    for peer in cx.peers.iter().copied() {
+        let (cluster, inbox) = (cx.cluster.clone(), cx.inbox.clone());
+        let request = Request::Poll { service: cx.service.clone(), lost };
+        // The count needs the voter's run records as well.
+        let view = view(cx, peer, machine.cursor(&peer), timeout);
+        cx.spawn(async move {
+            let ballot = match tokio::join!(view, cluster.request(peer, request, timeout)).1 {
+                Ok(Response::Ballot(ballot)) => Some(ballot),
+                Err(error) if error.kind() == ErrorKind::Refused => {
+                    let _ = inbox.send(Command::Refused(peer)).await;
+                    None
+                }
+                _ => None,
+            };
+            Some(Command::Event(Event::Ballot { from: peer, round, ballot }))
+        });
+    }
+}
+
+/// Announces to every peer that this node claims `term`.
+pub(crate) fn claim(cx: &Context, term: Term, origin: Option<TermOrigin>) {
+    let timeout = cx.request_timeout();
+    for peer in cx.peers.iter().copied() {
+        let (cluster, request) =
+            (cx.cluster.clone(), Request::Claim { service: cx.service.clone(), term, origin });
+        cx.spawn(async move {
+            let Ok(Response::Claimed { greatest }) = cluster.request(peer, request, timeout).await else {
+                return None;
+            };
+            Some(Command::Event(if greatest > term {
+                Event::Claimed { term: greatest, origin: None }
+            } else {
+                Event::Acknowledged { from: peer, term }
+            }))
+        });
+    }
+}
+
+/// Asks a peer for its view of the service's branches.
+pub(crate) fn request_view(cx: &Context, peer: NodeId, cursor: Cursor) {
+    cx.tasks.spawn(view(cx, peer, cursor, cx.request_timeout()));
+}
+
+fn view(cx: &Context, peer: NodeId, cursor: Cursor, timeout: Duration) -> impl Future<Output = ()> + use<> {
+    let (cluster, inbox, service) = (cx.cluster.clone(), cx.inbox.clone(), cx.service.clone());
+    async move {
+        let answer = match cluster.call(peer, service, Call::View(cursor), timeout).await {
+            Ok(Reply::View(view)) => PeerAnswer::View(view),
+            Ok(Reply::NoService) => PeerAnswer::StorageOnly,
+            Err(RequestError::Unspoken { .. }) => PeerAnswer::Outdated,
+            _ => return,
+        };
+        let _ = inbox.send(Command::Input(Input::Answer { from: peer, answer })).await;
+    }
+}
+
+/// Asks a rival primary to decide which branch continues.
+pub(crate) fn arbitrate(cx: &Context, rival: NodeId, report: BranchReport) {
+    let (cluster, service) = (cx.cluster.clone(), cx.service.clone());
+    let (attempt, timeout) = (report.attempt, cx.request_timeout());
+    tracing::info!(%service, rival = cx.names.of(&rival), "comparing branches with another primary");
+    cx.spawn(async move {
+        match cluster.call(rival, service, Call::Arbitrate(report), timeout).await {
+            Ok(Reply::Verdict(winner)) => Some(Command::Input(Input::Verdict { attempt, winner })),
+            _ => None,
+        }
+    });
+}
+
+/// Asks a standby whether it can take over from `term`. If it agrees, the handover begins.
+pub(crate) fn offer_handover(cx: &Context, to: NodeId, term: Term, answer: Answer<()>) {
+    let request = Request::Favour { service: cx.service.clone(), term };
+    let (cluster, inbox, timeout) = (cx.cluster.clone(), cx.inbox.clone(), cx.request_timeout());
+    cx.tasks.spawn(async move {
+        let agreed = match cluster.request(to, request, timeout).await {
+            Ok(Response::Agreed) => {
+                inbox.send(Command::HandOver(term)).await.map_err(|_| STOPPING.to_owned())
+            }
+            Ok(_) => Err("unexpected response".to_owned()),
+            Err(error) => Err(error_chain(&error)),
+        };
+        let _ = answer.send(agreed);
+    });
+}

@@ -1,0 +1,84 @@
+//! The proxy's side on the node that runs the VM: connects local and forwarded clients to the guest.
+
+use std::io;
+use std::num::NonZeroU16;
+
+use sustain_gossip::IncomingForward;
+use tokio::io::copy_bidirectional;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::{NO_PRIMARY, Stream, changed, dial, released};
+use crate::limits;
+use crate::service::types::{Ports, Target};
+
+/// Connects a client to the guest on this node. Every client, direct or forwarded, passes through here.
+pub(super) async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::Result<Box<dyn Stream>> {
+    let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
+    let address = ports.address(guest_port).ok_or_else(missing)?;
+    let guest = dial::connect(address).await?;
+    Ok(match ports.gate() {
+        Some(gate) => Box::new(gate.wrap(guest)),
+        None => Box::new(guest),
+    })
+}
+
+/// Serves a client that a peer forwards to this node, if the VM runs here. While this node has no server, as during
+/// its own restore, the client is held here.
+pub(crate) async fn serve_forwarded(
+    mut target: watch::Receiver<Target>,
+    guest_port: NonZeroU16,
+    incoming: IncomingForward,
+) {
+    let gone = incoming.gone();
+    let held = tokio::select! {
+        () = gone => return,
+        held = released(&mut target, Instant::now() + limits::CLIENT_HOLD) => held,
+    };
+    let (chosen, ports) = match &held {
+        Ok(chosen @ Target::Local(_, ports)) => (chosen, ports),
+        Ok(Target::Refuse) => return incoming.refuse("the service is not served now").await,
+        Ok(_) => return incoming.refuse("the service does not run on this node").await,
+        Err(_) => return incoming.refuse(NO_PRIMARY).await,
+    };
+    let result = tokio::select! {
+        _ = changed(&mut target, chosen) => return,
+        result = accept_forwarded(incoming, ports, guest_port) => result,
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "a forwarded connection ended");
+    }
+}
+
+async fn accept_forwarded(
+    incoming: IncomingForward,
+    ports: &Ports,
+    guest_port: NonZeroU16,
+) -> io::Result<()> {
+    let ports = &if incoming.is_probe() { ports.ungated() } else { ports.clone() };
+    let connected = tokio::select! {
+        () = incoming.gone() => return Err(io::ErrorKind::ConnectionAborted.into()),
+        connected = connect_guest(ports, guest_port) => connected,
+    };
+    let mut guest = match connected {
+        Ok(guest) => guest,
+        Err(error) => {
+            let reason = match error.kind() {
+                io::ErrorKind::NotFound => "the service has no such port on this node",
+                _ => "the service's VM takes no connections",
+            };
+            incoming.refuse(reason).await;
+            return Err(error);
+        }
+    };
+    let mut peer = incoming.accept().await.map_err(io::Error::other)?;
+    let aborted = peer.aborted();
+    let drained = async {
+        aborted.await;
+        sleep(limits::CLIENT_DRAIN).await;
+    };
+    tokio::select! {
+        () = drained => Err(io::ErrorKind::ConnectionAborted.into()),
+        result = copy_bidirectional(&mut peer, &mut guest) => result.map(drop),
+    }
+}

@@ -1,0 +1,195 @@
+//! The reports about a service that the admin and HTTP APIs return.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
+
+use crate::logic::Role;
+
+/// A service's status on one node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ServiceStatus {
+    /// The service.
+    pub service: ServiceName,
+    /// This node's role.
+    pub role: Role,
+    /// The term of the primary, which may be this node.
+    pub term: Option<Term>,
+    /// The primary.
+    pub server: Option<NodeId>,
+    /// The number of the newest snapshot, as last reported by the primary.
+    pub running_seq: Option<u64>,
+    /// The number of the newest durable snapshot, as last reported by the primary. Clients may rely on it.
+    pub durable_seq: Option<u64>,
+    /// The newest durable snapshot.
+    pub durable: Option<SnapshotId>,
+    /// The node losses, besides the primary, that the newest durable snapshot survives now, as far as the primary
+    /// knows. None if no snapshot is durable.
+    pub durable_survives: Option<u32>,
+    /// Where this node accepts the service's clients: the address of the first forward.
+    pub listen: Option<SocketAddr>,
+    /// The process id of the VM, if it runs here.
+    pub vm_pid: Option<u32>,
+    /// Snapshots taken here since the node started.
+    pub snapshots_taken: u64,
+    /// Milliseconds since the newest of those was taken, or since the VM was started or restored: the work that is lost
+    /// if this node fails before the next snapshot is durable. None if the VM runs elsewhere.
+    pub snapshot_age_ms: Option<u64>,
+    /// Whether that age exceeds several intervals and the time of a slow snapshot. The newest snapshot may be durable
+    /// all the while.
+    #[serde(default)]
+    pub snapshot_late: bool,
+    /// Whether the guest is paused because its disk cannot be read or written. It resumes when the disk recovers.
+    #[serde(default)]
+    pub stalled: bool,
+    /// Bytes of the restored snapshot that are still being fetched; none once it is complete. No snapshot is taken
+    /// until then.
+    #[serde(default)]
+    pub bytes_left: Option<u64>,
+    /// The median pause of the guest in milliseconds, over the recent snapshots taken here.
+    pub pause_ms_median: Option<f64>,
+    /// Snapshots of the service that are complete in this node's store.
+    pub snapshots_held: usize,
+    /// The most important current problem that this node knows of.
+    pub problem: Option<Problem>,
+    /// The result of the last drill on this node.
+    #[serde(default)]
+    pub drill: Option<DrillReport>,
+    /// The nodes that are known to run a copy of the service.
+    #[serde(default)]
+    pub copies: Vec<NodeId>,
+    /// The unmerged branches of other primaries that are in this node's store.
+    #[serde(default)]
+    pub unmerged: Vec<Unmerged>,
+    /// The branches that were declared lost while this node was the primary, oldest first.
+    #[serde(default)]
+    pub losses: Vec<Loss>,
+}
+
+/// Further fields of a service's status. They are part of the same JSON object as [`ServiceStatus`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ServiceHealth {
+    /// The service.
+    pub service: ServiceName,
+    /// The conflicts and rollbacks that wait for `snapctl resolve`, oldest first.
+    #[serde(default)]
+    pub conflicts: Vec<Conflict>,
+    /// The newest snapshot of the running branch in this node's store.
+    pub running_snapshot: Option<SnapshotId>,
+    /// The standbys, and why each could not take over.
+    #[serde(default)]
+    pub standbys: Vec<Standby>,
+    /// Limitations that do not count as problems.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// A current problem, as `snapctl status` shows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// The description, with its causes.
+    pub what: String,
+    /// How long the problem has lasted.
+    pub age_ms: u64,
+}
+
+/// A node that has the service in its configuration and is not its primary.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Standby {
+    /// The node's id.
+    pub id: NodeId,
+    /// The node's name.
+    pub node: String,
+    /// Why it could not take over now; none if it could.
+    pub obstacle: Option<String>,
+}
+
+/// A branch with writes that the running service lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Conflict {
+    /// How it arose.
+    pub kind: ConflictKind,
+    /// The name of the node that was the branch's primary.
+    pub node: String,
+    /// The number of the branch's last snapshot.
+    pub seq: u64,
+    /// The branch's newest snapshot in this node's store.
+    pub snapshot: Option<SnapshotId>,
+}
+
+/// How a [`Conflict`] arose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ConflictKind {
+    /// Two primaries served clients.
+    Conflict,
+    /// The service was restored from a snapshot older than a durable one, or than one that failed on every node.
+    Rollback,
+}
+
+/// The head of another primary's branch that is in the store and that the running service does not include.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unmerged {
+    /// The branch's primary.
+    pub node: NodeId,
+    /// The snapshot's number.
+    pub seq: u64,
+}
+
+/// A branch of another primary that was declared lost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// The name of the branch's primary.
+    pub node: String,
+    /// The branch's last snapshot.
+    pub snapshot: SnapshotId,
+    /// That snapshot's number.
+    pub seq: u64,
+    /// The reason.
+    pub why: String,
+}
+
+/// The result of a drill.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DrillReport {
+    /// When it ended, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// The snapshot that was restored.
+    pub snapshot: SnapshotId,
+    /// Its number.
+    pub seq: u64,
+    /// Its age when the drill began, in milliseconds: the work that a failover would have lost.
+    pub age_ms: u64,
+    /// Bytes fetched from other nodes.
+    pub bytes_fetched: u64,
+    /// Milliseconds until the snapshot was complete on this node.
+    pub gather_ms: u64,
+    /// Milliseconds from then until the service resumed.
+    pub restore_ms: u64,
+    /// Milliseconds from then until the first successful probe; none if no probe succeeded or the service has none.
+    pub answer_ms: Option<u64>,
+    /// Why the service would not have resumed; none if the drill passed.
+    pub failure: Option<String>,
+}
+
+/// The durability of the work that a service did before a mark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "kebab-case")]
+pub enum Fate {
+    /// The running service includes it, and enough other nodes have it.
+    Durable {
+        /// The node losses, besides the primary, that it survives now.
+        survives: u32,
+    },
+    /// The running service includes it, as far as is known, but it would be lost with the primary.
+    Pending,
+    /// The service resumed from an older state. A merge may bring the work back; until then it did not happen.
+    Parted,
+}

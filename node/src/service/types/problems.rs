@@ -1,0 +1,116 @@
+//! The current problems of a service on this node.
+
+use std::collections::BTreeMap;
+
+use crate::logic::Event;
+use crate::service::status::Problem;
+
+/// The kinds of problem, in rising order of importance. The status shows the most important one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ProblemKind {
+    /// A standby could not take over.
+    Standby,
+    /// The last drill failed.
+    Drill,
+    /// This node should run a copy and does not.
+    Copy,
+    /// There is no primary, and this node cannot elect one.
+    NoPrimary,
+    /// The VM exited, and no other has started.
+    Lost,
+    /// A snapshot could not be fetched from the peers.
+    Gather,
+    /// The newest durable snapshot survives fewer losses than the tolerance.
+    Level,
+    /// No new snapshot becomes durable.
+    Lag,
+    /// The primary, which is another node, has a problem.
+    Primary,
+    /// Admission control serves no client.
+    Admission,
+    /// The service fails its probes.
+    Unhealthy,
+    /// Another branch cannot be merged.
+    Merge,
+    /// A rebase failed, so older snapshots cannot be dropped.
+    Rebase,
+    /// No snapshot can be taken.
+    Snapshot,
+    /// The service could not be started here.
+    Start,
+    /// The key of the newest snapshot is missing.
+    Key,
+    /// This host cannot run the service.
+    Host,
+    /// Two processes use the key of one member.
+    Duplicate,
+    /// Two primaries cannot reach each other.
+    Rival,
+    /// A conflict or rollback waits for the operator.
+    Conflict,
+}
+
+impl ProblemKind {
+    /// The problems that an event from the VM thread ends.
+    pub(crate) fn ended_by(event: &Event) -> &'static [Self] {
+        match event {
+            Event::Running { .. } => &[Self::Start, Self::Lost, Self::Gather, Self::Drill],
+            Event::Gathered { .. } => &[Self::Gather],
+            // These problems belong to the VM that is gone.
+            Event::Exited { .. } | Event::StartFailed { .. } | Event::Stopped => {
+                &[Self::Snapshot, Self::Rebase, Self::Merge]
+            }
+            _ => &[],
+        }
+    }
+}
+
+/// The description and start time of each current problem.
+#[derive(Debug, Default)]
+pub(crate) struct Problems(BTreeMap<ProblemKind, (String, u64)>);
+
+impl Problems {
+    /// Adds a problem, or updates its description and keeps its start time.
+    pub(crate) fn set(&mut self, kind: ProblemKind, what: String, now_ms: u64) {
+        let since_ms = self.0.get(&kind).map_or(now_ms, |(_, since_ms)| *since_ms);
+        self.0.insert(kind, (what, since_ms));
+    }
+
+    pub(crate) fn has(&self, kind: ProblemKind) -> bool {
+        self.0.contains_key(&kind)
+    }
+
+    /// The description of the first of these that is present.
+    pub(crate) fn first_of(&self, kinds: &[ProblemKind]) -> Option<&str> {
+        kinds.iter().find_map(|kind| self.0.get(kind)).map(|(what, _)| what.as_str())
+    }
+
+    pub(crate) fn clear(&mut self, kinds: &[ProblemKind]) {
+        self.0.retain(|kind, _| !kinds.contains(kind));
+    }
+
+    /// The most important problem.
+    pub(crate) fn worst(&self, now_ms: u64) -> Option<Problem> {
+        let (what, since_ms) = self.0.values().next_back()?;
+        Some(Problem { what: what.clone(), age_ms: now_ms.saturating_sub(*since_ms) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_important_problem_is_shown_until_it_is_cleared() {
+        let mut problems = Problems::default();
+        problems.set(ProblemKind::Start, "the start failed".to_owned(), 100);
+        problems.set(ProblemKind::NoPrimary, "no primary".to_owned(), 200);
+        problems.set(ProblemKind::Start, "the start failed again".to_owned(), 300);
+        let shown = problems.worst(1_100).unwrap();
+        assert_eq!((shown.what.as_str(), shown.age_ms), ("the start failed again", 1_000));
+        problems.clear(&[ProblemKind::Start, ProblemKind::Snapshot]);
+        assert_eq!(problems.worst(1_100).unwrap().what, "no primary");
+        problems.clear(&[ProblemKind::NoPrimary]);
+        assert_eq!(problems.worst(1_100), None);
+    }
+}

@@ -1,0 +1,47 @@
+//! The settings with which a service's VMs are started and saved.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sustain_gossip::Cluster;
+use sustain_proto::ServiceName;
+use sustain_store::{RebasePolicy, Retention, Store};
+use sustain_vmdriver::{VmDriver, VmSpec};
+use tokio::runtime::Handle;
+
+/// The subdirectory of a service's run directory in which a branch is restored for a merge.
+pub(crate) const MERGE_DIRECTORY: &str = "merge";
+
+/// The subdirectory in which a drill runs.
+pub(crate) const DRILL_DIRECTORY: &str = "drill";
+
+/// The subdirectory in which a copy runs.
+pub(crate) const COPY_DIRECTORY: &str = "copy";
+
+#[derive(Clone)]
+pub(crate) struct VmSettings {
+    pub(crate) service: ServiceName,
+    pub(crate) spec: VmSpec,
+    /// The time between snapshots.
+    pub(crate) interval: Duration,
+    /// Whether the first snapshot waits for the first successful probe.
+    pub(crate) is_probed: bool,
+    pub(crate) policy: RebasePolicy,
+    pub(crate) retention: Retention,
+    /// The directory for the VM's disk, sockets and logs.
+    pub(crate) run: PathBuf,
+    pub(crate) store: Store,
+    pub(crate) cluster: Cluster,
+    pub(crate) runtime: Handle,
+    pub(crate) driver: Arc<dyn VmDriver>,
+}
+
+impl VmSettings {
+    /// The settings for an auxiliary VM in a subdirectory. It has no outbound network, because the primary has sent or
+    /// will send the same traffic.
+    pub(crate) fn isolated(&self, directory: &str) -> Self {
+        let spec = VmSpec { outbound: false, ..self.spec.clone() };
+        Self { run: self.run.join(directory), spec, ..self.clone() }
+    }
+}

@@ -1,0 +1,93 @@
+//! Where a service's clients are sent. The driver publishes it and the proxy follows it.
+
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use sustain_proto::{NodeId, Term, TermOrigin};
+use sustain_vmdriver::PortForward;
+
+use super::output_gate::OutputGate;
+
+/// Where clients are sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Target {
+    /// Clients wait, because there is no primary or admission is closed.
+    Hold,
+    /// Clients are refused.
+    Refuse,
+    /// The VM runs on this node, with these ports.
+    Local(Upstream, Ports),
+    /// The VM runs on another node.
+    Remote(Upstream),
+}
+
+impl Target {
+    pub(crate) fn upstream(&self) -> Option<Upstream> {
+        match self {
+            Self::Hold | Self::Refuse => None,
+            Self::Local(upstream, _) | Self::Remote(upstream) => Some(*upstream),
+        }
+    }
+
+    pub(crate) const fn is_local_copy(&self) -> bool {
+        matches!(self, Self::Local(upstream, _) if upstream.is_copy())
+    }
+}
+
+/// The VM that answers clients: a primary's, or a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Upstream {
+    /// The primary's term, which names its node.
+    pub(crate) term: Term,
+    /// The snapshot from which it resumed, if that is known.
+    pub(crate) origin: Option<TermOrigin>,
+}
+
+impl Upstream {
+    /// The copy on `node`. A copy has no term, and answers whichever node is the primary.
+    pub(crate) const fn copy(node: NodeId) -> Self {
+        Self { term: Term { counter: 0, node, nonce: 0 }, origin: None }
+    }
+
+    pub(crate) const fn is_copy(&self) -> bool {
+        self.term.counter == 0
+    }
+}
+
+/// The newest snapshot that a primary is known to have taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NewestSnapshot {
+    pub(crate) term: Term,
+    pub(crate) seq: u64,
+}
+
+/// The ports of a VM that runs on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Ports(Arc<[PortForward]>, Option<OutputGate>);
+
+impl Ports {
+    pub(crate) fn new(forwards: &[PortForward]) -> Self {
+        Self(forwards.into(), None)
+    }
+
+    /// The same ports behind a new output gate, for the primary's VM.
+    pub(crate) fn gated(self) -> Self {
+        Self(self.0, Some(OutputGate::default()))
+    }
+
+    /// The same ports for a probe, whose answers are not client traffic.
+    pub(crate) fn ungated(&self) -> Self {
+        Self(self.0.clone(), None)
+    }
+
+    pub(crate) const fn gate(&self) -> Option<&OutputGate> {
+        self.1.as_ref()
+    }
+
+    /// The host address that leads to a port of the guest.
+    pub(crate) fn address(&self, guest_port: NonZeroU16) -> Option<SocketAddr> {
+        let forward = self.0.iter().find(|forward| forward.guest_port == guest_port.get());
+        forward.map(|forward| forward.host)
+    }
+}
