@@ -1,4 +1,4 @@
-//! A command's failure: what a user is told, and the exit code.
+//! A command's failure: the message for the user, and the exit code.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ pub struct Failure {
     pub error: String,
     /// The process's exit code.
     pub exit_code: u8,
-    /// What to do next.
+    /// The suggested next step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -24,19 +24,19 @@ impl Failure {
         Self { error: error.into(), exit_code, hint: None }
     }
 
-    /// Adds the next step.
+    /// Adds a hint.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// From a store's error.
+    /// Converts a store error, with the hint for its kind.
     #[must_use]
     pub fn of(error: &(dyn std::error::Error + 'static), kind: ErrorKind) -> Self {
         let failure = Self::new(exit_code(kind), error_chain(error));
         match kind {
-            ErrorKind::Busy => failure.with_hint("run the command again when that is done"),
+            ErrorKind::Busy => failure.with_hint("run the command again when that operation has finished"),
             ErrorKind::Corrupt if is_of_key(&failure.error) => failure.with_hint(KEY_FILE_HINT),
             ErrorKind::Corrupt => failure.with_hint(VERIFY_HINT),
             ErrorKind::NotFound => {
@@ -47,27 +47,27 @@ impl Failure {
             }
             ErrorKind::Key => failure.with_hint(KEY_HINT),
             ErrorKind::ReadOnly => failure.with_hint(
-                "mount the file system writable, or name another folder; a store that is read-only can be read",
+                "mount the file system writable, or name another directory; a read-only store can still be read",
             ),
             ErrorKind::Refused | ErrorKind::Failed => failure,
         }
     }
 }
 
-/// Whether an error names a file of secrets as damaged.
+/// Whether an error reports a key file as damaged.
 fn is_of_key(error: &str) -> bool {
     let path = error.split_once(" is damaged: ").map(|(path, _)| Path::new(path));
     path.and_then(Path::parent).is_some_and(|folder| folder.ends_with("keys"))
 }
 
 const KEY_FILE_HINT: &str =
-    "put the key back from a copy: without it nothing of the service can be read; others are not concerned";
+    "restore the key from a backup: the service cannot be read without it; other services are not affected";
 
 pub(crate) const VERIFY_HINT: &str = "`snapctl verify` names every damaged file";
 
-const KEY_HINT: &str = "`snapctl key list` says which keys are here; put the file with the missing one back from the \
-    copy that `snapctl key export` made, or bring it from another node: without it nobody can read this \
-    (docs/sealing.md)";
+const KEY_HINT: &str = "`snapctl key list` shows the keys that are here; restore the missing one from the \
+    backup that `snapctl key export` made, or copy it from another node: the data cannot be read without it \
+    (docs/operations/encryption.md)";
 
 /// The published exit code for each kind of error.
 #[must_use]
@@ -86,12 +86,12 @@ pub const fn exit_code(kind: ErrorKind) -> u8 {
 mod tests {
     use super::*;
 
-    /// Whoever asked a daemon was once told to leave out `--store`, which was not there.
+    /// The hint once told a daemon's caller to omit `--store`, which it had not given.
     #[test]
     fn a_busy_service_is_to_be_waited_for() {
         let error = sustain_store::RebaseError::Busy { service: "notes".parse().unwrap() };
         let failure = Failure::of(&error, error.kind());
         assert_eq!(failure.exit_code, 11);
-        assert_eq!(failure.hint.as_deref(), Some("run the command again when that is done"));
+        assert_eq!(failure.hint.as_deref(), Some("run the command again when that operation has finished"));
     }
 }

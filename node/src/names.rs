@@ -1,4 +1,4 @@
-//! What people call the nodes, as members come and go.
+//! The names of the cluster's nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Adds names, or changes them. Those of nodes that are gone stay: logs still speak of them.
+    /// Adds or updates names. Those of departed nodes stay, because logs still mention them.
     pub(crate) fn learn(&self, names: impl IntoIterator<Item = (NodeId, String)>) {
         self.names.lock().extend(names);
     }
 
-    /// A node's name; the beginning of its id if it has none.
+    /// A node's name, or the prefix of its id if the name is unknown.
     pub(crate) fn of(&self, node: &NodeId) -> String {
         let names = self.names.lock();
         names.get(node).cloned().unwrap_or_else(|| node.short())

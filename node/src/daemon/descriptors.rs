@@ -1,4 +1,4 @@
-//! File descriptors: as many as the system lets this process have, and what of them is left for clients.
+//! Raises the limit on open files, and derives the client limit from it.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use crate::limits::{
     CLIENT_DESCRIPTORS, CLIENTS_MAX, CLIENTS_WATCH, DESCRIPTORS_RESERVED, DESCRIPTORS_WANTED,
 };
 
-/// Raises the process's own limit as far as it may and as is wanted, and says what it is then.
+/// Raises the soft limit to the wanted value, or to the hard limit if that is lower. Returns the resulting limit.
 pub(crate) fn raise() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    // No limit is greater than any.
+    // None means unlimited.
     let (soft, hard) = (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX));
     let wanted = DESCRIPTORS_WANTED.min(hard);
     if soft >= wanted {
@@ -24,20 +24,20 @@ pub(crate) fn raise() -> u64 {
     match setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum: limit.maximum }) {
         Ok(()) => wanted,
         Err(error) => {
-            tracing::warn!(%error, soft, wanted, "can't raise the limit on open files");
+            tracing::warn!(%error, soft, wanted, "cannot raise the limit on open files");
             soft
         }
     }
 }
 
-/// Clients that each of so many services may have at a time.
+/// The concurrent clients allowed per service.
 pub(crate) fn clients_max(limit: u64, services: usize) -> usize {
     let left = limit.saturating_sub(DESCRIPTORS_RESERVED) / CLIENT_DESCRIPTORS;
     let each = usize::try_from(left).unwrap_or(usize::MAX) / services.max(1);
     each.clamp(1, CLIENTS_MAX)
 }
 
-/// Tells when a service's clients begin to wait for room, until cancelled.
+/// Logs a problem when a service reaches its client limit. Runs until cancelled.
 pub(crate) async fn watch_room(
     service: ServiceName,
     (room, places): (usize, Arc<Semaphore>),
@@ -47,22 +47,21 @@ pub(crate) async fn watch_room(
     let mut fullness = Fullness::default();
     while tokio::time::timeout(CLIENTS_WATCH, cancel.cancelled()).await.is_err() {
         if fullness.look(places.available_permits(), room) {
-            let what = format!(
-                "all room for clients ({room} at a time) is taken: further ones wait for others to end"
-            );
+            let what =
+                format!("the client limit ({room} at a time) is reached: new clients wait for a free slot");
             events.add(Happening::Problem { service: Some(service.clone()), what });
         }
     }
 }
 
-/// Whether it has been told that there is no room left.
+/// Whether reaching the limit has been reported.
 #[derive(Debug, Default)]
 struct Fullness {
     told: bool,
 }
 
 impl Fullness {
-    /// Whether it is to be told now: once, and again only after a quarter of the room was free.
+    /// Whether to report now: once, and again only after a quarter of the slots were free.
     fn look(&mut self, free: usize, room: usize) -> bool {
         if free == 0 {
             return !std::mem::replace(&mut self.told, true);
@@ -76,7 +75,7 @@ impl Fullness {
 mod tests {
     use super::*;
 
-    /// With the usual limit of 1,024 files, 512 clients left none for the VM, the store and the other nodes.
+    /// With the usual limit of 1,024 files, 512 clients left none for the VM, the store and the peers.
     #[test]
     fn clients_leave_descriptors_for_everything_else() {
         assert_eq!(clients_max(1_024, 1), 384);

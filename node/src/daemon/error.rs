@@ -1,16 +1,16 @@
-//! Why a node does not start.
+//! Startup errors.
 
 use std::io;
 use std::path::PathBuf;
 
 use sustain_proto::NodeId;
 
-/// Why a daemon doesn't start.
+/// Why a daemon does not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DaemonError {
-    /// The node's key can't be used.
-    #[error("can't use the node's key")]
+    /// The node's key cannot be loaded.
+    #[error("cannot use the node's key")]
     Key(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The key file holds the key of another node.
     #[error("the key in {path} is not that of node `{name}`: its id is {found}")]
@@ -22,26 +22,26 @@ pub enum DaemonError {
         /// The id that belongs to the key.
         found: NodeId,
     },
-    /// The cluster's secret, or a service's, can't be used.
-    #[error("can't use the cluster's secret, or a service's")]
+    /// The cluster's or a service's secret cannot be loaded.
+    #[error("cannot use the cluster's or a service's secret")]
     Secret(#[from] crate::config::SecretError),
-    /// The store can't be opened.
-    #[error("can't open the store")]
+    /// The store cannot be opened.
+    #[error("cannot open the store")]
     Store(#[from] sustain_store::OpenError),
-    /// A folder, socket or port can't be had; another node may have it.
-    #[error("can't {doing} {what}")]
+    /// A directory, socket or port is unavailable; another node may hold it.
+    #[error("cannot {doing} {what}")]
     Bind {
-        /// What was being done.
+        /// The operation.
         doing: &'static str,
-        /// On what.
+        /// Its object.
         what: String,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
-    /// The cluster can't be joined.
-    #[error("can't join the cluster")]
+    /// The cluster cannot be joined.
+    #[error("cannot join the cluster")]
     Cluster(#[from] sustain_gossip::StartError),
-    /// The configuration doesn't name this node.
+    /// The configuration does not list this node.
     #[error("the configuration has no entry for node `{name}`")]
     NoEntry {
         /// The node's name.

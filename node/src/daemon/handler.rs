@@ -68,10 +68,10 @@ impl Handler for NodeHandler {
             | Request::Forks { service }
             | Request::Mark { service }
             | Request::Copy { service, .. } => service,
-            _ => return Box::pin(async { refused("this is no control request") }),
+            _ => return Box::pin(async { refused("not a control request") }),
         };
         let Some(service) = self.services.get(name).cloned() else {
-            let reason = format!("node knows no service {name}");
+            let reason = format!("this node has no service {name}");
             let Request::Poll { service, .. } = request else {
                 return Box::pin(async move { refused(&reason) });
             };
@@ -97,7 +97,7 @@ impl Handler for NodeHandler {
                     None => refused(STOPPING),
                 },
                 Request::Favour { term, .. } if service.accept_handover(term).await => Response::Agreed,
-                Request::Favour { .. } => refused("it can't take the service now"),
+                Request::Favour { .. } => refused("it cannot take over the service now"),
                 Request::Move { to, .. } => match service.move_to(to).await {
                     Ok(()) => Response::Agreed,
                     Err(reason) => refused(&reason),
@@ -114,7 +114,7 @@ impl Handler for NodeHandler {
                     Ok(mark) => Response::Mark(mark),
                     Err(reason) => refused(&reason),
                 },
-                _ => refused("this is no control request"),
+                _ => refused("not a control request"),
             }
         })
     }
@@ -169,7 +169,7 @@ impl Handler for NodeHandler {
         match load_secrets(path) {
             Ok(secrets) => Some(secrets.format()),
             Err(error) => {
-                tracing::error!(error = error_chain(&error), "a node that joins gets no secret");
+                tracing::error!(error = error_chain(&error), "cannot load the secret for a joining node");
                 None
             }
         }
@@ -206,7 +206,7 @@ impl Handler for NodeHandler {
         match self.services.get(&service) {
             Some(service) => service.level(snapshot, level),
             None => {
-                tracing::debug!(%service, snapshot = %snapshot.short(), level, "a snapshot survives as many losses")
+                tracing::debug!(%service, snapshot = %snapshot.short(), level, "replication level changed")
             }
         }
     }

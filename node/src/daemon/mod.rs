@@ -85,7 +85,8 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
         return Err(DaemonError::OtherKey { path, name, found: key.node_id() });
     }
     let keys = config.cluster_keys()?;
-    let run = RunDirectory::lock(&config.run).map_err(bind_error("take the folder", config.run.display()))?;
+    let run =
+        RunDirectory::lock(&config.run).map_err(bind_error("lock the directory", config.run.display()))?;
     let disk = ReserveDisk::default();
     let options = StoreOptions {
         key: KeySource::Cluster(keys),
@@ -116,7 +117,7 @@ impl Daemon {
     /// Starts a node. It runs in the background until [`Daemon::stop`].
     ///
     /// # Errors
-    /// If a key, folder, socket or port can't be had, or the cluster's settings can't work.
+    /// If a key, folder, socket or port cannot be had, or the cluster's settings cannot work.
     pub async fn start(config: Config, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
@@ -161,7 +162,7 @@ impl Daemon {
             };
             parts.machine.eligible = parts.problem.is_none();
             let started = service::start(parts, ends);
-            started.map_err(bind_error("start the VM's thread of", &service.name))?;
+            started.map_err(bind_error("start the VM thread of", &service.name))?;
             let places = Arc::new(Semaphore::new(room));
             let watch = (room, places.clone());
             let (name, cancel) = (service.name.clone(), node.cancel.clone());
@@ -350,7 +351,7 @@ impl Daemon {
         self.cancel.cancel();
         self.tasks.close();
         if tokio::time::timeout(limits::SHUTDOWN_GRACE, self.tasks.wait()).await.is_err() {
-            tracing::warn!(grace = ?limits::SHUTDOWN_GRACE, "some tasks would not end");
+            tracing::warn!(grace = ?limits::SHUTDOWN_GRACE, "some tasks did not end in time");
         }
         self.cluster.shutdown().await;
         // Its absence tells clients that there is no daemon; a leftover one does no harm.
@@ -358,8 +359,8 @@ impl Daemon {
     }
 }
 
-/// Why this machine can't run the VM, if so. Asked before it matters, since finding out whether KVM works takes a
-/// moment; a node that can't still holds snapshots and forwards clients.
+/// Why this machine cannot run the VM, if so. Asked before it matters, since finding out whether KVM works takes a
+/// moment; a node that cannot still holds snapshots and forwards clients.
 async fn unable(vm: &VmSettings, events: &EventLog) -> Option<String> {
     let (driver, spec, service) = (vm.driver.clone(), vm.spec.clone(), vm.service.clone());
     let problem = match tokio::task::spawn_blocking(move || driver.check(&spec)).await {
@@ -368,8 +369,7 @@ async fn unable(vm: &VmSettings, events: &EventLog) -> Option<String> {
             tracing::info!(%service, by, accel, "can run the service");
             if let Some(problem) = report.boot_problem {
                 // Looked at again when it is to boot; where there is a snapshot it never is.
-                let what =
-                    format!("this node can only restore the service's VM, and not begin it: {problem}");
+                let what = format!("this node can restore the service's VM, but cannot boot it: {problem}");
                 events.add(Happening::Problem { service: Some(service), what });
             }
             return None;
@@ -382,7 +382,7 @@ async fn unable(vm: &VmSettings, events: &EventLog) -> Option<String> {
         Ok(Err(error)) => error_chain(&error),
         Err(error) => error.to_string(),
     };
-    let what = format!("this node can't run the service's VM, and stands in no election: {problem}");
+    let what = format!("this node cannot run the service's VM, and does not stand in elections: {problem}");
     events.add(Happening::Problem { service: Some(service), what: what.clone() });
     Some(what)
 }

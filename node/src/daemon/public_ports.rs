@@ -1,4 +1,4 @@
-//! Where a node can be asked by anybody, if its configuration says so: over HTTP and by DNS.
+//! The optional HTTP and DNS ports, which require no authentication.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::api::{dns, http};
 use crate::config::Config;
 use crate::daemon::bind_error;
 
-/// The ports, taken before anything starts.
+/// The ports, bound before anything starts.
 pub(crate) struct PublicPorts {
     http: Option<TcpListener>,
     dns: Option<UdpSocket>,
@@ -20,7 +20,7 @@ pub(crate) struct PublicPorts {
 
 impl PublicPorts {
     /// # Errors
-    /// If a port can't be had.
+    /// If a port cannot be bound.
     pub(crate) async fn bind(config: &Config) -> Result<Self, DaemonError> {
         let mut ports = Self { http: None, dns: None };
         if let Some(address) = config.http {
@@ -34,7 +34,7 @@ impl PublicPorts {
         Ok(ports)
     }
 
-    /// Answers until cancelled.
+    /// Serves until cancelled.
     pub(crate) fn serve(self, state: &Arc<AdminState>, tasks: &TaskTracker, cancel: &CancellationToken) {
         if let Some(listener) = self.http {
             tasks.spawn(http::serve(listener, state.clone(), cancel.clone()));

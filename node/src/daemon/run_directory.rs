@@ -1,4 +1,4 @@
-//! The folder of a node's VMs: their disks, sockets and logs. It belongs to one node at a time.
+//! The directory for the disks, sockets and logs of a node's VMs. It belongs to one node at a time.
 
 use std::fs::File;
 use std::io;
@@ -7,18 +7,18 @@ use std::path::Path;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-/// Keeps other nodes out of the folder: at its start, a node removes the disks that it finds there.
+/// Locks other nodes out of the directory, because a starting node removes the disks that it finds there.
 #[derive(Debug)]
 pub(crate) struct RunDirectory {
-    // Closing the file frees the lock, also when the process is killed.
+    // Closing the file releases the lock, even if the process is killed.
     _folder: File,
 }
 
 impl RunDirectory {
-    /// Makes the folder if it is missing, and locks it.
+    /// Creates the directory if it is missing, and locks it.
     ///
     /// # Errors
-    /// Of kind [`io::ErrorKind::ResourceBusy`] if another node has it; else as the system says.
+    /// [`io::ErrorKind::ResourceBusy`] if another node holds it; otherwise the system's error.
     pub(crate) fn lock(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         let folder = File::open(path)?;
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
     use crate::daemon::error::DaemonError;
 
-    /// The second node with the same `run` folder removed the disk under the first one's running VM.
+    /// A second node with the same `run` directory once removed the disk under the first node's running VM.
     #[test]
     fn a_run_folder_belongs_to_one_node_at_a_time() {
         let folder = tempfile::tempdir().unwrap();
@@ -45,8 +45,8 @@ mod tests {
         let first = RunDirectory::lock(&path).unwrap();
         let source = RunDirectory::lock(&path).unwrap_err();
         let refused =
-            DaemonError::Bind { doing: "take the folder", what: path.display().to_string(), source };
-        // As for a store that another program holds.
+            DaemonError::Bind { doing: "lock the directory", what: path.display().to_string(), source };
+        // The same code as for a store that another process holds.
         assert_eq!(refused.exit_code(), 11);
         drop(first);
         RunDirectory::lock(&path).unwrap();

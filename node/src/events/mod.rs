@@ -1,4 +1,4 @@
-//! The node's recent events, for people and for the demo: a bounded ring that readers follow by number.
+//! The node's recent events: a bounded ring that readers follow by number.
 
 pub(crate) mod woken;
 
@@ -16,19 +16,19 @@ use crate::events::woken::Woken;
 use crate::limits;
 use crate::logic::Role;
 
-/// Something that happened on this node.
+/// An event on this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeEvent {
-    /// Counts up from 1; a gap says that older events were dropped.
+    /// Counts up from 1. A gap means that older events were dropped.
     pub number: u64,
     /// Wall clock in milliseconds since 1970.
     pub time_ms: u64,
-    /// What happened.
+    /// The event itself.
     #[serde(flatten)]
     pub what: Happening,
 }
 
-/// What happened.
+/// The kinds of event.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum Happening {
@@ -36,13 +36,13 @@ pub enum Happening {
     Role {
         /// The service.
         service: ServiceName,
-        /// Before.
+        /// The previous role.
         from: Role,
-        /// After.
+        /// The new role.
         to: Role,
         /// The term concerned.
         term: Option<Term>,
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// A snapshot was taken and committed to the local store.
@@ -53,7 +53,7 @@ pub enum Happening {
         snapshot: SnapshotId,
         /// Its number.
         seq: u64,
-        /// How long the guest stood still.
+        /// How long the guest was paused.
         pause_ms: f64,
         /// Bytes of the snapshot's regions.
         bytes_in: u64,
@@ -75,28 +75,28 @@ pub enum Happening {
         /// How many other nodes have synced it.
         copies: usize,
     },
-    /// What a restore of a snapshot takes is here. The rest is fetched while its VM runs.
+    /// Enough of a snapshot is here to restore it. The rest is fetched while its VM runs.
     Startable {
         /// The service.
         service: ServiceName,
         /// The snapshot.
         snapshot: SnapshotId,
-        /// Bytes that came from other nodes.
+        /// Bytes fetched from other nodes.
         bytes_fetched: u64,
         /// Bytes that are still on other nodes.
         bytes_left: u64,
     },
-    /// A snapshot was made whole in the local store.
+    /// A snapshot is complete in the local store.
     Gathered {
         /// The service.
         service: ServiceName,
         /// The snapshot.
         snapshot: SnapshotId,
-        /// Bytes that came from other nodes.
+        /// Bytes fetched from other nodes.
         bytes_fetched: u64,
     },
-    /// A snapshot failed on every node that could run it: the service goes on from an older one, and its work since
-    /// then is lost to it. The snapshot stays in the stores.
+    /// A snapshot failed on every node that could run it. The service resumes from an older one and loses its later
+    /// work. The snapshot stays in the stores.
     PassedOver {
         /// The service.
         service: ServiceName,
@@ -104,51 +104,51 @@ pub enum Happening {
         snapshot: SnapshotId,
         /// Its number.
         seq: u64,
-        /// The one that is restored instead.
+        /// The snapshot that is restored instead.
         instead: SnapshotId,
         /// Its number.
         instead_seq: u64,
     },
-    /// A server whose node is to end has given the service up.
+    /// The primary has stepped down for a handover.
     HandedOver {
         /// The service.
         service: ServiceName,
-        /// Number of its last snapshot, after which it stood still.
+        /// The number of its final snapshot, after which the VM stayed paused.
         seq: u64,
-        /// Number of the newest snapshot that is durable. If it is not the same, the others go on from what they have.
+        /// The number of the newest durable snapshot. If it is lower, the successor resumes from what the peers have.
         durable_seq: Option<u64>,
     },
-    /// What another server did is in the running service.
+    /// Another primary's branch was imported into the running service.
     Joined {
         /// The service.
         service: ServiceName,
-        /// Number of the other one's last snapshot.
+        /// The number of that branch's last snapshot.
         from_seq: u64,
-        /// Bytes that the helper told.
+        /// Bytes that the helper exported.
         bytes: u64,
-        /// Number of the first snapshot here that has it.
+        /// The number of the first local snapshot that includes it.
         seq: u64,
     },
-    /// What another server did is in a durable snapshot: nobody keeps its own any more.
+    /// A merge is durable, so the stores prune the merged branch.
     Merged {
         /// The service.
         service: ServiceName,
-        /// Name of that server's node.
+        /// The name of the branch's primary.
         node: String,
-        /// Number of its last snapshot.
+        /// The number of the branch's last snapshot.
         from_seq: u64,
-        /// Number of the durable snapshot.
+        /// The number of the durable snapshot.
         seq: u64,
     },
-    /// What another server did was given up: nobody is going to merge it.
+    /// Another primary's branch was declared lost, and will not be merged.
     GivenUp {
         /// The service.
         service: ServiceName,
-        /// Name of that server's node.
+        /// The name of the branch's primary.
         node: String,
-        /// Number of its last snapshot.
+        /// The number of the branch's last snapshot.
         from_seq: u64,
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// A VM was restored from a snapshot.
@@ -160,14 +160,14 @@ pub enum Happening {
         /// Its number.
         seq: u64,
     },
-    /// A restored guest was told where and when it is.
+    /// A restored guest's clock, network and entropy were adjusted.
     Woken {
         /// The service.
         service: ServiceName,
-        /// What was done.
+        /// The adjustments.
         report: Woken,
     },
-    /// A generation ended: a newer snapshot is the base now (P10).
+    /// A rebase ended a generation: a newer snapshot is now the base.
     Rebased {
         /// The service.
         service: ServiceName,
@@ -176,7 +176,7 @@ pub enum Happening {
         /// Snapshots that were dropped.
         dropped: usize,
     },
-    /// A bad pack was sent again by another node.
+    /// A damaged pack was repaired from another node.
     Mended {
         /// A service whose snapshots need it.
         service: Option<ServiceName>,
@@ -185,7 +185,7 @@ pub enum Happening {
         /// What was wrong with it.
         reason: String,
     },
-    /// A peer can be reached, or no longer.
+    /// A peer became reachable or unreachable.
     Peer {
         /// The peer.
         node: NodeId,
@@ -194,22 +194,22 @@ pub enum Happening {
         /// Whether it answers.
         reachable: bool,
     },
-    /// A peer misbehaves, and this node has nothing to do with it for a while.
+    /// A peer is banned temporarily for violating the protocol.
     ShutOut {
         /// The peer.
         node: NodeId,
         /// Its name.
         name: String,
-        /// What it does.
+        /// The violation.
         reason: String,
-        /// For how long.
+        /// The duration of the ban.
         for_ms: u64,
     },
     /// Something went wrong.
     Problem {
         /// The service concerned.
         service: Option<ServiceName>,
-        /// What, with its causes.
+        /// The description, with its causes.
         what: String,
     },
 }
@@ -237,11 +237,11 @@ impl Happening {
         }
     }
 
-    /// What happened, in one line for people; the service is left out.
+    /// A one-line description, without the service's name.
     #[must_use]
     pub fn words(&self) -> String {
         match self {
-            Self::Role { from, to, why, .. } if from == to => format!("{} still ({why})", to.as_str()),
+            Self::Role { from, to, why, .. } if from == to => format!("still {} ({why})", to.as_str()),
             Self::Role { from, to, why, .. } => format!("{} → {} ({why})", from.as_str(), to.as_str()),
             Self::Snapshot { seq, pause_ms, bytes_new, chunks_changed, .. } => {
                 let (chunks, new) = (counted(*chunks_changed, "chunk", "chunks"), Size(*bytes_new));
@@ -253,36 +253,35 @@ impl Happening {
             }
             Self::Startable { snapshot, bytes_fetched, bytes_left, .. } => {
                 let (fetched, left) = (Size(*bytes_fetched), Size(*bytes_left));
-                format!(
-                    "snapshot {} can be restored, {fetched} fetched, {left} to come later",
-                    snapshot.short()
-                )
+                format!("snapshot {} can be restored, {fetched} fetched, {left} to follow", snapshot.short())
             }
             Self::Gathered { snapshot, bytes_fetched, .. } => {
-                format!("snapshot {} is whole, {} fetched", snapshot.short(), Size(*bytes_fetched))
+                format!("snapshot {} is complete, {} fetched", snapshot.short(), Size(*bytes_fetched))
             }
             Self::PassedOver { seq, instead_seq, .. } => {
-                format!("snapshot {seq} failed everywhere, {instead_seq} is restored instead")
+                format!("snapshot {seq} failed on every node; restoring {instead_seq} instead")
             }
             Self::HandedOver { seq, durable_seq, .. } if *durable_seq == Some(*seq) => {
-                format!("handed over with all that it did, in snapshot {seq}")
+                format!("handed over without loss at snapshot {seq}")
             }
-            Self::HandedOver { seq, .. } => format!("given up after snapshot {seq}, which is not durable"),
+            Self::HandedOver { seq, .. } => {
+                format!("stepped down after snapshot {seq}, which is not durable")
+            }
             Self::Joined { from_seq, bytes, seq, .. } => {
                 let bytes = Size(*bytes);
                 format!(
-                    "{bytes} of another server's work up to its snapshot {from_seq} joined, saved in snapshot {seq}"
+                    "imported {bytes} from another branch up to its snapshot {from_seq}, saved in snapshot {seq}"
                 )
             }
             Self::GivenUp { node, from_seq, why, .. } => {
-                format!("what {node} did up to its snapshot {from_seq} is given up: {why}")
+                format!("the branch of {node} up to snapshot {from_seq} is declared lost: {why}")
             }
             Self::Merged { node, from_seq, seq, .. } => {
                 format!(
-                    "all that {node} did as the server up to its snapshot {from_seq} is durable in snapshot {seq}"
+                    "the branch of {node} up to snapshot {from_seq} is merged and durable in snapshot {seq}"
                 )
             }
-            Self::Restored { seq, .. } => format!("the VM goes on from snapshot {seq}"),
+            Self::Restored { seq, .. } => format!("the VM resumed from snapshot {seq}"),
             Self::Woken { report, .. } => {
                 let clock = match report.clock_before_ms {
                     Some(off_ms) => {
@@ -299,12 +298,12 @@ impl Happening {
                 format!("{} is the base now, {dropped} dropped", base.short())
             }
             Self::Mended { pack, reason, .. } => {
-                format!("pack {} was bad ({reason}), and was sent again", pack.short())
+                format!("pack {} was damaged ({reason}) and has been repaired", pack.short())
             }
-            Self::Peer { name, reachable: true, .. } => format!("{name} can be reached"),
-            Self::Peer { name, reachable: false, .. } => format!("{name} can't be reached"),
+            Self::Peer { name, reachable: true, .. } => format!("{name} is reachable"),
+            Self::Peer { name, reachable: false, .. } => format!("{name} is unreachable"),
             Self::ShutOut { name, reason, for_ms, .. } => {
-                format!("{name} is shut out for {} s: {reason}", for_ms / 1_000)
+                format!("{name} is banned for {} s: {reason}", for_ms / 1_000)
             }
             Self::Problem { what, .. } => what.clone(),
         }
@@ -321,7 +320,7 @@ impl fmt::Display for Happening {
     }
 }
 
-/// The ring.
+/// The ring of recent events.
 #[derive(Debug, Default)]
 pub struct EventLog {
     ring: Mutex<(u64, VecDeque<NodeEvent>)>,
@@ -332,7 +331,7 @@ pub struct EventLog {
 impl std::panic::RefUnwindSafe for EventLog {}
 
 impl EventLog {
-    /// Notes an event, at the current time, and logs it.
+    /// Records an event with the current time, and logs it.
     pub fn add(&self, what: Happening) {
         match &what {
             Happening::Problem { .. } => tracing::warn!("{what}"),
@@ -357,7 +356,7 @@ impl EventLog {
         guard.1.iter().filter(|event| event.number > number).cloned().collect()
     }
 
-    /// As [`EventLog::after`], but waits until there is at least one, or the time is over.
+    /// Like [`EventLog::after`], but waits until there is an event or the timeout expires.
     pub async fn wait_after(&self, number: u64, patience: std::time::Duration) -> Vec<NodeEvent> {
         let deadline = tokio::time::Instant::now() + patience;
         loop {
@@ -374,7 +373,7 @@ impl EventLog {
 mod tests {
     use super::*;
 
-    /// Logs once showed events as the compiler prints them, with braces, quotes and ten digits after the point.
+    /// Logs once showed events in their debug format, with braces, quotes and ten decimal places.
     #[test]
     fn an_event_is_one_line_for_people() {
         let service: ServiceName = "wiki".parse().unwrap();
@@ -384,7 +383,7 @@ mod tests {
             from: Role::Candidate,
             to,
             term: None,
-            why: "the server's heartbeats stay out".to_owned(),
+            why: "heartbeat from primary timed out".to_owned(),
         };
         let taken = Happening::Snapshot {
             service: service.clone(),
@@ -403,8 +402,8 @@ mod tests {
             undone: vec!["reading the host name: the guest has no agent".to_owned()],
         };
         for (event, line) in [
-            (role(Role::Electing), "wiki: candidate → electing (the server's heartbeats stay out)"),
-            (role(Role::Candidate), "wiki: candidate still (the server's heartbeats stay out)"),
+            (role(Role::Electing), "wiki: candidate → electing (heartbeat from primary timed out)"),
+            (role(Role::Candidate), "wiki: still candidate (heartbeat from primary timed out)"),
             (taken, "wiki: snapshot 6: 1 chunk changed, 620.7 KiB new, the guest paused 4 ms"),
             (
                 Happening::Woken { service: service.clone(), report: woken },
@@ -421,7 +420,7 @@ mod tests {
                     name: "cellar".to_owned(),
                     reachable: false,
                 },
-                "cellar can't be reached",
+                "cellar is unreachable",
             ),
         ] {
             assert_eq!(event.to_string(), line);

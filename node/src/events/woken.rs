@@ -1,26 +1,26 @@
-//! What was done to a guest right after its restore, as events tell it.
+//! The event payload that describes how a guest was adjusted after a restore.
 
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::{WakeReport, WakeStep};
 
-/// What a restored guest was told of where and when it is.
+/// The adjustments made to a restored guest: clock, network and entropy.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Woken {
-    /// How far the guest's clock was from this host's before it was set, in ms; behind is negative.
+    /// The offset of the guest's clock from the host's before it was set, in milliseconds; negative if it was behind.
     pub clock_before_ms: Option<f64>,
-    /// How far it was afterwards.
+    /// The offset afterwards.
     pub clock_after_ms: Option<f64>,
     /// The guest's host name.
     pub host_name: Option<String>,
-    /// What was not done, and why.
+    /// The steps that were not completed, each with its reason.
     pub undone: Vec<String>,
 }
 
-/// As what is undone names it.
+/// The name of the clock step in [`Woken::undone`].
 const CLOCK: &str = "setting the clock";
 
 impl Woken {
-    /// Whether the guest's clock is right now.
+    /// Whether the guest's clock was set.
     #[must_use]
     pub fn is_clock_set(&self) -> bool {
         self.clock_after_ms.is_some() && !self.undone.iter().any(|what| what.starts_with(CLOCK))
@@ -32,7 +32,7 @@ impl From<WakeReport> for Woken {
         let WakeReport { network, entropy, clock, host_name, .. } = report;
         let steps = [
             ("announcing the network card", network),
-            ("stirring the random numbers", entropy),
+            ("reseeding the random number generator", entropy),
             (CLOCK, clock),
             ("reading the host name", host_name),
         ];

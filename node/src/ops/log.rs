@@ -1,4 +1,4 @@
-//! `snapctl log`: the snapshots of a service, with what is wrong with those that can't be read.
+//! `snapctl log`: the snapshots of a service, with the reason for each that cannot be read.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ pub struct Listed {
     /// The snapshot.
     #[serde(flatten)]
     pub info: SnapshotInfo,
-    /// What is missing or damaged, so that it can't be read, or only in parts; none if it is whole.
+    /// The missing or damaged file that makes it unreadable, wholly or in part; none if it is complete.
     pub problem: Option<String>,
 }
 
-/// The service's snapshots, oldest first, also those that can't be read.
+/// The service's snapshots, oldest first, including unreadable ones.
 ///
 /// # Errors
 /// If there are none.
@@ -36,8 +36,8 @@ pub fn log(store: &Store, service: &ServiceName) -> Result<Vec<Listed>, Failure>
     Ok(known.into_iter().map(listed).collect())
 }
 
-/// Which snapshots were merged into another line, and the first one here that has what they had. The one that merged
-/// them may have gone.
+/// Maps each snapshot that was merged into another branch to the first stored snapshot that includes it. The snapshot
+/// that performed the merge may have been pruned.
 pub(crate) fn mergers(list: &[Listed], forks: &Forks) -> BTreeMap<SnapshotId, SnapshotId> {
     let mut lineage = forks.lineage(&Lineage::default());
     list.iter().for_each(|one| lineage.learn_term(one.info.term, one.info.origin));
@@ -57,32 +57,32 @@ const fn held(info: &SnapshotInfo) -> Held {
     Held { term: info.term, seq: info.seq }
 }
 
-/// What keeps a snapshot from being whole, in a few words.
+/// A short description of why a snapshot is incomplete.
 fn problem(info: &SnapshotInfo, bad_packs: &[BadPack]) -> String {
     let mut lacking = bad_packs.iter().filter(|bad| bad.snapshots.contains(&info.id));
     let Some(first) = lacking.next() else {
         return match info.base {
-            Some(base) => format!("its base {} is not here as it should be", base.short()),
-            None => "a file that it needs is not here as it should be".to_owned(),
+            Some(base) => format!("its base {} is missing or damaged", base.short()),
+            None => "a file that it needs is missing or damaged".to_owned(),
         };
     };
-    let aside = if first.set_aside { " (set aside)" } else { "" };
+    let aside = if first.set_aside { " (quarantined)" } else { "" };
     let mut text = format!("pack {}{aside}: {}", first.id.short(), first.reason);
     let more = lacking.count() as u64;
     if more > 0 {
-        text.push_str(&format!("; and {} besides", counted(more, "pack", "packs")));
+        text.push_str(&format!("; and {}", counted(more, "more pack", "more packs")));
     }
     text
 }
 
-/// Where no snapshot of a service is known: whether that may be a damaged one's fault.
+/// The failure for a service without snapshots, which a damaged manifest may explain.
 fn nothing(store: &Store, service: &ServiceName) -> Failure {
     let is_manifest = |end: &std::ffi::OsStr| end == "manifest";
     let mut bad = store.opened().bad.iter();
     match bad.find(|bad| bad.path.extension().is_some_and(is_manifest)) {
         Some(bad) => {
             let (path, reason) = (bad.path.display(), &bad.reason);
-            Failure::new(13, format!("no snapshot of {service} can be read: {path} is bad: {reason}"))
+            Failure::new(13, format!("no snapshot of {service} can be read: {path} is damaged: {reason}"))
                 .with_hint(VERIFY_HINT)
         }
         None => Failure::new(10, format!("there is no snapshot of {service} here"))

@@ -1,5 +1,4 @@
-//! What `snapctl` does to keep a store small: rebases that are due, collections, pins. The same on a folder of one's
-//! own and behind a daemon's admin API.
+//! Store maintenance: `snapctl rebase`, `gc`, `pin`, `unpin` and `pins`.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{PinName, ServiceName};
@@ -11,20 +10,20 @@ use sustain_store::{
 use crate::clock;
 use crate::ops::operations::{self, Failure, VERIFY_HINT};
 
-/// Which older snapshots are to be kept.
+/// The retention rules for older snapshots.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Keep {
-    /// So many of the newest.
+    /// Keeps this many of the newest.
     pub last: Option<u32>,
-    /// The newest of each of so many hours.
+    /// Keeps the newest of each of this many hours.
     pub hourly: Option<u32>,
-    /// The newest of each of so many days.
+    /// Keeps the newest of each of this many days.
     pub daily: Option<u32>,
 }
 
 impl Keep {
-    /// As the store takes it: without any rule everything stays.
+    /// The store's form of the rules. Without any rule, everything is kept.
     #[must_use]
     pub fn retention(&self) -> Retention {
         if *self == Self::default() {
@@ -38,65 +37,65 @@ impl Keep {
     }
 }
 
-/// A rebase.
+/// A request for a rebase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RebaseCall {
     /// The service.
     pub service: ServiceName,
-    /// Only if its generation has grown as far as it may.
+    /// Rebases only if the generation has reached a threshold.
     #[serde(default)]
     pub if_due: bool,
-    /// Say what it would do, and do nothing.
+    /// Reports the effect without changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// What came of a rebase.
+/// The result of a rebase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum RebaseOutput {
-    /// It was done, or would be.
+    /// The rebase was done, or would be in a dry run.
     Done(RebaseReport),
-    /// It is not due.
+    /// No rebase is due.
     NotDue {
         /// How far the generation has grown.
         growth: Growth,
     },
 }
 
-/// A collection.
+/// A request for garbage collection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct GcCall {
-    /// The service; all of them if none is named.
+    /// The service; none for all.
     pub service: Option<ServiceName>,
-    /// Say what it would do, and do nothing.
+    /// Reports the effect without changing anything.
     pub dry_run: bool,
-    /// What is to be kept.
+    /// The retention rules.
     pub keep: Keep,
 }
 
-/// What a collection did, or would do.
+/// The result of a garbage collection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct GcOutput {
-    /// Whether nothing was done.
+    /// Whether it was a dry run.
     pub dry_run: bool,
-    /// Of each service.
+    /// The report for each service.
     pub services: Vec<GcReport>,
-    /// Packs that no snapshot lists, unless a daemon may be receiving them.
+    /// Packs that no snapshot lists; none if a daemon may be receiving them.
     pub unlisted: Option<UnlistedReport>,
-    /// Fragments that no manifest lists, unless there are none, or a daemon keeps them.
+    /// Fragments that no manifest lists; none if there are no fragments, or a daemon manages them.
     pub fragments: Option<FragmentsFreed>,
-    /// Services whose server collects by itself.
+    /// Services that were skipped because their primary collects them.
     pub left_to_servers: Vec<ServiceName>,
 }
 
-/// Makes the newest snapshot the base of a new generation; if so wanted only when that is due. Others follow a node's
-/// store.
+/// Makes the newest snapshot the base of a new generation. `is_followed` is set for a node's store, which peers
+/// follow.
 ///
 /// # Errors
-/// If there is none, or the store can't be written.
+/// If there is no snapshot, or the store cannot be written.
 pub fn rebase(
     store: &Store,
     call: &RebaseCall,
@@ -118,7 +117,7 @@ pub fn rebase(
     report.map(RebaseOutput::Done).map_err(failed)
 }
 
-/// Beside a node's work it stands back.
+/// On a node, maintenance runs at background priority.
 fn pace(is_followed: bool) -> Pace {
     if is_followed { Pace::Behind } else { Pace::Full }
 }
@@ -130,12 +129,12 @@ fn due(growth: &Growth) -> Option<Trigger> {
 fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure {
     match error {
         RebaseError::Cancelled => {
-            Failure::new(130, "interrupted; nothing was lost: what was not done yet is as it was")
+            Failure::new(130, "interrupted; nothing was lost, and the unfinished part is unchanged")
         }
         RebaseError::Read(ReadError::NotFound { .. }) if !store.snapshots_known(service).is_empty() => {
             Failure::new(
                 13,
-                format!("no snapshot of {service} can be read whole: files are missing or damaged"),
+                format!("no snapshot of {service} can be read completely: files are missing or damaged"),
             )
             .with_hint(VERIFY_HINT)
         }
@@ -147,19 +146,19 @@ fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure 
     }
 }
 
-/// How a service is collected.
+/// The options for collecting a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Manner {
-    /// Say what would go, and change nothing.
+    /// Reports the effect without changing anything.
     pub dry_run: bool,
-    /// It is a node's store, which others follow.
+    /// The store is a node's, which peers follow.
     pub is_followed: bool,
 }
 
 /// Collects one service.
 ///
 /// # Errors
-/// If there is no snapshot of it, something that stays is damaged, or the store can't be written.
+/// If it has no snapshot, a retained snapshot is damaged, or the store cannot be written.
 pub fn collect(
     store: &Store,
     service: &ServiceName,
@@ -175,10 +174,10 @@ pub fn collect(
     report.map_err(failed)
 }
 
-/// Collects a store that no daemon receives into: packs that nothing lists, each service, and then fragments.
+/// Collects a store that no daemon receives into: unlisted packs, then each service, then fragments.
 ///
 /// # Errors
-/// At the first service that can't be collected. Those before it are.
+/// At the first service that cannot be collected. The earlier ones stay collected.
 pub fn gc(store: &Store, call: &GcCall, progress: &dyn Progress) -> Result<GcOutput, Failure> {
     let services = match &call.service {
         Some(service) => vec![service.clone()],
@@ -196,35 +195,35 @@ pub fn gc(store: &Store, call: &GcCall, progress: &dyn Progress) -> Result<GcOut
             progress,
         )?);
     }
-    // Last: what was listed until now may not be any more.
+    // Last, because collecting the services may leave more fragments unlisted.
     let swept = store.sweep_fragments(call.dry_run);
     output.fragments = swept.map_err(|error| Failure::of(&error, error.kind()))?;
     Ok(output)
 }
 
-/// A pin.
+/// A request to pin a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinCall {
-    /// A full id, the beginning of one, or `SERVICE@latest`, `SERVICE@-1` and so on.
+    /// An id, an id prefix, `SERVICE@latest`, `SERVICE@-1` and so on.
     pub snapshot: String,
-    /// Its name; the beginning of the snapshot's id if there is none.
+    /// The pin's name; by default the prefix of the snapshot's id.
     #[serde(default)]
     pub name: Option<PinName>,
 }
 
-/// The end of a pin.
+/// A request to remove a pin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UnpinCall {
-    /// Its name.
+    /// The pin's name.
     pub name: PinName,
 }
 
 /// Keeps a snapshot until it is unpinned.
 ///
 /// # Errors
-/// If it is not here, the name is taken, or the store can't be written.
+/// If it is not here, the name is taken, or the store cannot be written.
 pub fn pin(store: &Store, call: &PinCall) -> Result<NamedPin, Failure> {
     let snapshot = operations::resolve(store, &call.snapshot)?;
     let name = match &call.name {
@@ -239,10 +238,10 @@ pub fn pin(store: &Store, call: &PinCall) -> Result<NamedPin, Failure> {
     })
 }
 
-/// Takes a pin away.
+/// Removes a pin.
 ///
 /// # Errors
-/// If there is none of this name, or the store can't be written.
+/// If there is no such pin, or the store cannot be written.
 pub fn unpin(store: &Store, call: &UnpinCall) -> Result<(), Failure> {
     let hint = "`snapctl pins` lists the pins that are here";
     store.unpin(&call.name).map_err(|error| Failure::of(&error, error.kind()).with_hint(hint))
@@ -251,7 +250,7 @@ pub fn unpin(store: &Store, call: &UnpinCall) -> Result<(), Failure> {
 /// The pins of a store.
 ///
 /// # Errors
-/// If one can't be read.
+/// If one cannot be read.
 pub fn pins(store: &Store) -> Result<Vec<NamedPin>, Failure> {
     store.pins().map_err(|error| Failure::of(&error, error.kind()))
 }

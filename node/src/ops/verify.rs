@@ -1,4 +1,4 @@
-//! `snapctl verify`: the same on a folder of one's own and behind a daemon's admin API.
+//! `snapctl verify`.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
@@ -8,28 +8,28 @@ use sustain_store::{
 
 use crate::ops::operations::{self, Failure};
 
-/// What is verified, and how.
+/// The scope and options of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct VerifyCall {
-    /// A service, or a snapshot as `gather` names one; everything if there is none.
+    /// A service, or a snapshot selector as for `gather`; none for the entire store.
     pub what: Option<String>,
-    /// Only some of the packs, and only compared with their ids.
+    /// Checks only a sample of the packs, and only against their ids.
     pub sample: Option<Sample>,
-    /// Decides which; at random if there is none.
+    /// Selects the sample; random if none.
     pub seed: Option<u64>,
-    /// Most bytes a second that are read.
+    /// The read limit, in bytes per second.
     pub rate_bytes: Option<u64>,
-    /// Go on where the last run was stopped.
+    /// Resumes where the last run stopped.
     pub resume: bool,
-    /// Change nothing: damaged packs stay where they are.
+    /// Changes nothing: damaged packs are not quarantined.
     pub dry_run: bool,
 }
 
-/// Reads and checks what the call says, and sets damaged packs aside.
+/// Verifies what the call selects, and quarantines damaged packs.
 ///
 /// # Errors
-/// If there is nothing of that name, or the store can't be read at all. What is damaged is in the report.
+/// If the selector matches nothing, or the store cannot be read at all. Damage is returned in the report.
 pub fn verify(
     store: &Store,
     call: &VerifyCall,
@@ -66,13 +66,14 @@ fn run(
             if call.dry_run || call.sample.is_some() {
                 return failure;
             }
-            failure.with_hint("`snapctl verify --resume` goes on from here")
+            failure.with_hint("`snapctl verify --resume` continues from here")
         }
         error => Failure::of(&error, error.kind()),
     })
 }
 
-/// A service's name is one only if it has snapshots here: the beginning of an id may look like one.
+/// The text counts as a service's name only if that service has snapshots here, since an id prefix may look like a
+/// name.
 fn scope(store: &Store, what: Option<&str>) -> Result<Scope, Failure> {
     let Some(what) = what else { return Ok(Scope::Everything) };
     let services = store.services().map_err(|error| Failure::of(&error, error.kind()))?;
@@ -82,7 +83,7 @@ fn scope(store: &Store, what: Option<&str>) -> Result<Scope, Failure> {
     };
     match store.resolve(what) {
         Ok(snapshot) => Ok(Scope::Snapshot(snapshot)),
-        // Neither the one nor the other.
+        // Neither a service nor a snapshot.
         Err(ReadError::NotFound { .. } | ReadError::Selector { .. }) if is_name => {
             Err(Failure::new(10, format!("there is no service and no snapshot {what} here"))
                 .with_hint(operations::what_there_is(store, None)))

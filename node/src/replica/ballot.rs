@@ -1,15 +1,15 @@
-//! What a node says in elections of a service that it does not run, and whose snapshots it may hold all the same.
+//! The ballot of a storage-only node, which does not run a service but may hold its snapshots.
 
 use sustain_proto::wire::{Ballot, SnapshotSummary};
 use sustain_proto::{ServiceName, limits};
 use sustain_store::{ReadError, SnapshotInfo, Store};
 
-/// The ballot of a node that never takes over: what it holds counts, since the newest durable snapshot may be here
-/// alone, and that it answers does, for a majority. None if nothing is held: then the service was perhaps forgotten in
-/// its configuration, and a refusal tells. Reads the store.
+/// Such a node never takes over, but its snapshots count, because it may be the only one with the newest durable
+/// snapshot, and its answer counts towards a majority. Returns none if it holds nothing: the service may then be
+/// missing from its configuration by mistake, which a refusal reveals. Reads the store.
 ///
 /// # Errors
-/// If the store can't be read.
+/// If the store cannot be read.
 pub(crate) fn ballot(store: &Store, service: &ServiceName) -> Result<Option<Ballot>, ReadError> {
     let known: Vec<SnapshotSummary> =
         store.snapshots(Some(service))?.iter().map(SnapshotInfo::summary).collect();
@@ -45,8 +45,8 @@ mod tests {
         }
     }
 
-    /// A joined node without the service in its configuration refused to answer: a cold start waited a minute for a
-    /// majority, and knew nothing of what that node held.
+    /// A joined node without the service in its configuration refused to vote. A cold start then waited a minute for
+    /// a majority, and ignored that node's snapshots.
     #[test]
     fn who_only_holds_answers_with_what_it_holds_and_never_stands() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The follower's half of a rebase (P10): this node arrives at the generation that its server has begun.
+//! The replica's half of a rebase: follows the primary to its new generation.
 
 use std::time::Instant;
 
@@ -7,20 +7,21 @@ use sustain_store::{ErrorKind, RebaseError, RetireReport, Store, error_chain};
 
 use crate::limits;
 
-/// Has older generations of a service go, as far as the newest base that is here allows. To be called when a snapshot
-/// has come, when one has become durable, and when others list one no more: either may be what an older one has waited
-/// for. Whether anything has gone. Blocks for a while if the store has no time for it.
+/// Prunes a service's older generations, as far as the newest local base allows, and returns whether anything
+/// changed. Call it when a snapshot arrives, becomes durable or is no longer listed by peers, since pruning may wait
+/// for any of these. Blocks for a while if the store is busy.
 pub(crate) fn follow_rebase(store: &Store, service: &ServiceName) -> bool {
     let began = Instant::now();
     loop {
         match retire(store, service) {
             Ok(report) => return !(report.dropped.is_empty() && report.kept.is_empty()),
-            // Whoever is at it may have looked before what has just changed, and nothing else may change for long.
+            // The operation that holds the store may predate the latest change, and no other trigger may come for a
+            // long time.
             Err(error) if error.kind() == ErrorKind::Busy && began.elapsed() < limits::BUSY_PATIENCE => {
                 std::thread::sleep(limits::BUSY_PAUSE);
             }
             Err(error) => {
-                tracing::warn!(%service, error = error_chain(&error), "an older generation is not retired now");
+                tracing::warn!(%service, error = error_chain(&error), "cannot prune an older generation now");
                 return false;
             }
         }
@@ -33,7 +34,7 @@ fn retire(store: &Store, service: &ServiceName) -> Result<RetireReport, RebaseEr
     let report = store.retire_superseded(base)?;
     let (dropped, kept, bytes) = (report.dropped.len(), report.kept.len(), report.bytes_freed);
     if dropped + kept > 0 {
-        tracing::info!(%service, base = %base.short(), dropped, kept, bytes, "an older generation is retired");
+        tracing::info!(%service, base = %base.short(), dropped, kept, bytes, "pruned an older generation");
     }
     Ok(report)
 }

@@ -1,4 +1,4 @@
-//! Mending a snapshot of this node's store: packs that are missing or damaged are sent again by the others.
+//! Repairs a snapshot in this node's store by fetching its missing or damaged packs from peers.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use crate::limits;
 
-/// What mending takes. Its functions block: they are for threads that may wait.
+/// Its methods block, and must not run on the async runtime's workers.
 #[derive(Clone)]
 pub(crate) struct Repairer {
     pub(crate) store: Store,
@@ -18,23 +18,23 @@ pub(crate) struct Repairer {
     pub(crate) runtime: Handle,
 }
 
-/// Why a snapshot can't be mended.
+/// Why a snapshot cannot be repaired.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepairError {
-    /// This node's store fails.
-    #[error("can't look for damaged packs")]
+    /// This node's store failed.
+    #[error("cannot check for damaged packs")]
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The others don't have it either, or can't be reached.
-    #[error("can't have damaged packs sent again")]
+    /// The peers lack the packs too, or are unreachable.
+    #[error("cannot fetch replacements for damaged packs")]
     Gather(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// They take too long.
-    #[error("the other nodes take longer than {} s to send damaged packs again", limits::MEND_TIMEOUT.as_secs())]
+    /// The peers took too long.
+    #[error("the peers did not replace the damaged packs within {} s", limits::MEND_TIMEOUT.as_secs())]
     Timeout,
 }
 
 impl Repairer {
-    /// Reads all that is here of what a snapshot needs, and gets anew what is damaged and can't wait. Returns how many
-    /// packs were, and the snapshot where it is not whole now.
+    /// Verifies the local packs of a snapshot, and fetches the damaged ones that a restore needs at once. Returns the
+    /// number of damaged packs, and the remote snapshot if it is now incomplete.
     pub(crate) fn snapshot(
         &self,
         snapshot: SnapshotId,
@@ -57,13 +57,13 @@ impl Repairer {
         Ok((damaged, started.remote))
     }
 
-    /// Reads one pack of a snapshot, and gets it anew if it is damaged.
+    /// Verifies one pack of a snapshot, and fetches it again if it is damaged.
     pub(crate) fn pack(&self, snapshot: SnapshotId, pack: PackId) -> Result<(), RepairError> {
         if self.set_aside_if_damaged(pack)? { self.gather(snapshot) } else { Ok(()) }
     }
 
-    /// Reads a pack, and sets it aside if it is damaged: it is gathered again then. Whether it is lacking, also for a
-    /// snapshot that is still on its way and that nothing here lists.
+    /// Verifies a pack and quarantines it if it is damaged, so that the next gather fetches it. Returns whether the
+    /// pack is now missing, even if it belongs to a snapshot that is still arriving and is not listed here.
     pub(crate) fn set_aside_if_damaged(&self, pack: PackId) -> Result<bool, RepairError> {
         let is_lacking =
             self.store.set_aside_if_damaged(pack).map_err(|error| RepairError::Store(error.into()))?;
@@ -76,7 +76,7 @@ impl Repairer {
     }
 
     fn wait_for<T>(&self, gather: impl Future<Output = Result<T, GatherError>>) -> Result<T, RepairError> {
-        // Made inside the runtime: the timer is the runtime's.
+        // The timer must be created inside the runtime.
         let gather = async { tokio::time::timeout(limits::MEND_TIMEOUT, gather).await };
         match self.runtime.block_on(gather) {
             Ok(gathered) => gathered.map_err(|error| RepairError::Gather(error.into())),
@@ -84,8 +84,8 @@ impl Repairer {
         }
     }
 
-    /// The disk of a snapshot that is held here, for a VM that is restored; none if it has no disk. A pack that
-    /// turns out to be damaged when the guest needs it is mended then.
+    /// The disk of a local snapshot, for a restored VM; none if it has no disk. A damaged pack is repaired when the
+    /// guest reads it.
     pub(crate) fn disk(
         &self,
         snapshot: SnapshotId,
@@ -101,5 +101,5 @@ impl Repairer {
 }
 
 fn say_damaged(snapshot: SnapshotId, damaged: usize) {
-    tracing::warn!(snapshot = %snapshot.short(), damaged, "packs are missing or damaged: asking the others");
+    tracing::warn!(snapshot = %snapshot.short(), damaged, "packs are missing or damaged: fetching them from peers");
 }

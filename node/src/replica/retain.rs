@@ -1,7 +1,7 @@
-//! Which snapshots of plain files this node has kept by the cluster: those of lines whose server it is.
+//! Requests replication of plain files, for the branches that this node publishes.
 //!
-//! The node that pushed is the server of its line. One that pushes, or rebases, what another node's line has brought
-//! begins a line of its own that goes on from there, so that two that push at once are two lines and both are kept.
+//! The node that pushed a snapshot publishes its branch. A node that pushes onto or rebases another node's branch
+//! starts its own branch from there, so two concurrent pushes form two branches and both are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use crate::limits;
 use crate::logic::heads;
 
-/// Has what this node's store retains of a service kept, as the newest snapshot in it says.
+/// Requests replication of the service's snapshots in this store, on the branch that follows from the newest one.
 pub(crate) async fn retain_files(cluster: &Cluster, store: &Store, service: &ServiceName) {
     let Some(newest) = newest(store, service).await else { return };
     let lines: Vec<Term> = cluster.lines(service).await.into_iter().map(|line| line.term).collect();
@@ -27,8 +27,8 @@ fn retain(service: ServiceName, term: Term, origin: Option<TermOrigin>) -> Retai
     Retain { service, term, origin, tolerance, warm, merged }
 }
 
-/// The line in which this node has its store's snapshots kept: the greatest one if it is its own, else a new one.
-/// Others let go of what a line lists when a greater one goes on from it.
+/// The branch on which this node publishes its snapshots: the greatest one if that is its own, else a new one. Peers
+/// release a branch's snapshots when a greater branch continues it.
 fn line_after(newest: &SnapshotInfo, me: NodeId, lines: &[Term]) -> (Term, Option<TermOrigin>) {
     let greatest = lines.iter().copied().chain([newest.term]).max().unwrap_or(newest.term);
     let term = if greatest.node == me {
@@ -40,8 +40,7 @@ fn line_after(newest: &SnapshotInfo, me: NodeId, lines: &[Term]) -> (Term, Optio
     (term, if term == newest.term { newest.origin } else { begun() })
 }
 
-/// The reigns of this node that ended with a snapshot which nothing continues, and which nobody has merged: perhaps
-/// only this node has it.
+/// This node's terms that ended in a snapshot that nothing continues or has merged. Only this node may have it.
 async fn own_heads(
     cluster: &Cluster,
     store: &Store,
@@ -60,7 +59,7 @@ async fn own_heads(
     own.map(|term| (term, origin(term))).collect()
 }
 
-/// A snapshot as ancestry is decided from.
+/// The part of a snapshot's metadata that determines ancestry.
 pub(crate) fn stored(info: SnapshotInfo) -> Stored {
     Stored { summary: info.summary(), time_ms: info.time_ms, parents: info.parents }
 }
@@ -71,14 +70,14 @@ async fn newest(store: &Store, service: &ServiceName) -> Option<SnapshotInfo> {
     match listed.await.ok()? {
         Ok(mut list) => list.pop(),
         Err(error) => {
-            tracing::warn!(error = %error_chain(&error), "can't list the store's snapshots");
+            tracing::warn!(error = %error_chain(&error), "cannot list the store's snapshots");
             None
         }
     }
 }
 
-/// When a node starts: has what is in its store kept, as far as nobody else says that it is. Of services in the
-/// configuration, the lines that this node was the server of; what becomes of others their next server decides.
+/// At startup, requests replication of the stored snapshots that no other node publishes. For configured services
+/// that covers only the branches of which this node was the primary; their next primary decides about the others.
 pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, sustained: Vec<(ServiceName, u32)>) {
     let listed = store.clone();
     let services = tokio::task::spawn_blocking(move || listed.services().unwrap_or_default()).await;
@@ -102,8 +101,8 @@ pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, sustained: V
             others.push(service);
         }
     }
-    // Whoever is the server of the others may have to be heard of first; and of several that find nobody one is to be
-    // the first.
+    // The publishers of the other services need time to be heard. The jitter lets one node go first if several find
+    // none.
     tokio::time::sleep(limits::UNCOVERED_PATIENCE + rand_of(limits::UNCOVERED_PATIENCE)).await;
     for service in others {
         let Some(newest) = newest(&store, service).await else { continue };
@@ -114,8 +113,8 @@ pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, sustained: V
     }
 }
 
-/// A store that was lost gets back what this node had pushed, or an older generation has gone: the node goes on having
-/// kept what there is now. That is no reason for a line that is greater than the others'.
+/// Publishes a service's current snapshots again after an emptied store has got this node's pushes back, or an older
+/// generation was pruned. Neither justifies a branch greater than those of the peers.
 pub(crate) async fn retain_returned(
     cluster: Cluster,
     store: Store,

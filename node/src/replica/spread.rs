@@ -1,5 +1,5 @@
-//! Files that another node is the server of by now: what it says is spread is durable, and is marked so here. Stores
-//! keep the newest snapshot that they know to be durable, and what none of them knows to be would stay for ever.
+//! Marks snapshots of plain files as durable when the node that publishes them reports them replicated. A store keeps
+//! the newest snapshot that it knows to be durable, so without these marks old snapshots would stay forever.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use tokio::time::MissedTickBehavior;
 use crate::limits;
 use crate::replica::follow::follow_rebase;
 
-/// Looks now and then. Services of the configuration are told by their servers.
+/// Checks periodically. Configured services are skipped, because their primaries report durability in heartbeats.
 pub(crate) async fn mark_spread(
     cluster: Cluster,
     store: Store,
@@ -30,7 +30,7 @@ pub(crate) async fn mark_spread(
             let (store, returned) = (store.clone(), returned.clone());
             let following = tokio::task::spawn_blocking(move || {
                 if follow_rebase(&store, &service) {
-                    // Where it is full, others of the service follow, or the next start looks.
+                    // If the queue is full, a later snapshot of the service or the next start catches up.
                     let _ = returned.try_send(service);
                 }
             });
@@ -41,7 +41,7 @@ pub(crate) async fn mark_spread(
     }
 }
 
-/// Marks what is known to be spread of a service by now. Whether there was any.
+/// Marks the snapshots of a service that are known to be replicated. Returns whether there were any.
 pub(crate) async fn mark_now(cluster: &Cluster, store: &Store, service: &ServiceName) -> bool {
     if unmarked(store, service).is_empty() {
         return false;
@@ -59,13 +59,13 @@ fn unmarked(store: &Store, service: &ServiceName) -> Vec<SnapshotId> {
     all.into_iter().filter(|info| !info.durable).map(|info| info.id).collect()
 }
 
-/// Whether any was marked.
+/// Returns whether any snapshot was marked.
 fn mark(store: &Store, service: &ServiceName, spread: &BTreeSet<SnapshotId>) -> bool {
     let mut is_any = false;
     for id in unmarked(store, service).into_iter().filter(|id| spread.contains(id)) {
         match store.mark_durable(id, limits::FILES_TOLERANCE) {
             Ok(()) => is_any = true,
-            // It may have gone meanwhile. Otherwise the next look tries again.
+            // The snapshot may have been dropped. Otherwise the next check tries again.
             Err(error) => tracing::debug!(%service, error = error_chain(&error), "not marked as durable"),
         }
     }

@@ -1,4 +1,4 @@
-//! What a node that has joined a cluster keeps: key, secret, roster and configuration.
+//! Writes the files of a node that has joined a cluster: key, secret, roster and configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,55 +15,55 @@ use sustain_store::Secrets;
 use crate::config::{Config, NodeConfig, OverlayConfig, ScrubConfig, ShareConfig, save_secrets};
 use crate::logic::Timing;
 
-/// Why a joined node's folder can't be written.
+/// Why a joined node's directory cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinedError {
-    /// There is a node in the folder.
-    #[error("{path} exists already")]
+    /// The directory already holds a node.
+    #[error("{path} already exists")]
     Exists {
-        /// What is there.
+        /// The existing file.
         path: PathBuf,
     },
-    /// Its key can't be made or used.
-    #[error("can't make the node's key")]
+    /// The node's key cannot be created or loaded.
+    #[error("cannot create the node's key")]
     Key(#[from] sustain_gossip::KeyError),
-    /// The secret can't be kept.
-    #[error("can't keep the cluster's secret")]
+    /// The secret cannot be saved.
+    #[error("cannot save the cluster's secret")]
     Secret(#[from] crate::config::SecretError),
-    /// What the inviter sent makes no sense.
-    #[error("what the inviter sent can't be used: {reason}")]
+    /// The inviter's reply is invalid.
+    #[error("the inviter's reply is invalid: {reason}")]
     Strange {
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// The roster can't be kept.
-    #[error("can't keep the roster")]
+    /// The roster cannot be saved.
+    #[error("cannot save the roster")]
     Roster(#[from] sustain_gossip::RosterFileError),
-    /// Something can't be written.
-    #[error("can't write {path}")]
+    /// A file or directory cannot be written.
+    #[error("cannot write {path}")]
     Write {
-        /// What.
+        /// Its path.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
 }
 
-/// The folder of a node that is to join: new, or left behind by an attempt that did not get to the end.
+/// The directory of a joining node: new, or left by an incomplete attempt.
 #[derive(Debug)]
 pub struct NewNode {
     folder: PathBuf,
-    /// Its key.
+    /// The node's key.
     pub key: NodeKey,
 }
 
 impl NewNode {
-    /// Makes the folder and the key, or takes the key that an attempt before has left: the invitation may have been
-    /// used up for it.
+    /// Creates the directory and the key. The key of an earlier attempt is reused, because the invitation may already
+    /// be bound to it.
     ///
     /// # Errors
-    /// If a node is there, or nothing can be written.
+    /// If the directory holds a node, or cannot be written.
     pub fn prepare(folder: &Path) -> Result<Self, JoinedError> {
         let config = folder.join("config.toml");
         if config.exists() {
@@ -82,10 +82,10 @@ impl NewNode {
         Ok(Self { folder: folder.to_owned(), key })
     }
 
-    /// Writes everything that the node needs to start; the configuration comes last. Returns its path.
+    /// Writes everything that the node needs to start, the configuration last, and returns the configuration's path.
     ///
     /// # Errors
-    /// If something can't be written, or what the inviter sent makes no sense.
+    /// If a file cannot be written, or the inviter's reply is invalid.
     pub fn finish(
         &self,
         inviter: (NodeId, SocketAddr),
@@ -97,7 +97,7 @@ impl NewNode {
         let secrets = secrets.map_err(|reason| strange(reason.to_owned()))?;
         let secret_path = self.folder.join("cluster.secret");
         if let Some(secrets) = &secrets {
-            // An attempt before may have left the same.
+            // An earlier attempt may have left it.
             let _ = fs::remove_file(&secret_path);
             save_secrets(&secret_path, secrets)?;
         }
@@ -142,7 +142,8 @@ impl NewNode {
 const HEADER: &str =
     "# Configuration of a sustain node that has joined. docs/config.toml explains every key.\n\n";
 
-/// This node first, then the others. Of several with one name or address, which a configuration can't have, the first.
+/// This node first, then the others. A configuration cannot repeat a name or an address, so only the first such node
+/// is kept.
 fn nodes_of(roster: &Roster) -> Vec<NodeConfig> {
     let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     let me = roster.me();

@@ -1,4 +1,4 @@
-//! Services as a node that joins is told of them, and what that node makes of it.
+//! The service definitions that a joining node is offered, and their adaptation to that node.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use sustain_proto::limits;
 
 use crate::config::{NodeConfig, ServiceConfig};
 
-/// What is told of a service. Its secret is not, nor where that is.
+/// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
     let told = ServiceConfig { secret_file: None, ..service.clone() };
     Offered {
@@ -17,47 +17,48 @@ pub(crate) fn offered(service: &ServiceConfig) -> Offered {
     }
 }
 
-/// A service of the cluster, looked at by a node that has joined.
+/// An offered service, as checked by the node that has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Adoptable {
-    /// As it would be in the node's configuration: its ports are at the node's own address.
+    /// Its configuration for this node, with the ports at the node's own address.
     pub service: Option<ServiceConfig>,
-    /// What keeps it from running here as it is.
+    /// The reasons why it cannot run here unchanged.
     pub problems: Vec<String>,
 }
 
-/// What a node with this entry can make of a service that it was told of.
+/// Adapts an offered service to the node `own`.
 #[must_use]
 pub fn adopt(offered: &Offered, own: &NodeConfig) -> Adoptable {
     let none = |problem: &str| Adoptable { service: None, problems: vec![problem.to_owned()] };
     let Some(text) = &offered.definition else {
-        return none("how it is defined was not told");
+        return none("its definition was not sent");
     };
     if text.len() > limits::DEFINITION_BYTES_MAX {
         return none("its definition is too long");
     }
     let Ok(mut service) = toml::from_str::<ServiceConfig>(text) else {
-        return none("its definition makes no sense to this version");
+        return none("this version cannot parse its definition");
     };
     if service.name != offered.name || service.secret_file.is_some() {
-        return none("its definition is not that of such a service");
+        return none("its definition does not match the offer");
     }
     let mut problems = Vec::new();
     if offered.has_own_secret {
-        problems.push("it has a secret of its own, which is to be brought here by hand".to_owned());
+        problems.push("it has its own secret, which must be copied here manually".to_owned());
     }
     for forward in &mut service.forwards {
         forward.listen.set_ip(own.address.ip());
     }
-    // The disk's image is read by the first server alone, when it begins the service.
+    // The disk image is not checked: only the first primary reads it, when it boots the service.
     let vm = service.vm.iter().flat_map(|vm| [&vm.kernel, &vm.initramfs]).flatten();
     problems.extend(vm.filter_map(|path| lacking(path, Path::is_file, "file")));
     let folders = service.command.iter().map(|command| &command.folder);
-    problems.extend(folders.filter_map(|path| lacking(path, Path::is_dir, "folder")));
+    problems.extend(folders.filter_map(|path| lacking(path, Path::is_dir, "directory")));
     Adoptable { service: Some(service), problems }
 }
 
-/// Whether something that runs is not here. A path that is none from the root would mean another place here.
+/// Reports a required path that is missing. A relative path counts as missing, since it would mean another place
+/// here.
 fn lacking(path: &Path, is_there: fn(&Path) -> bool, what: &str) -> Option<String> {
     if path.is_absolute() && is_there(path) {
         return None;
@@ -134,7 +135,7 @@ mod tests {
         assert!(told.has_own_secret && !told.definition.as_ref().unwrap().contains("secret"));
         let problems = adopt(&told, &own()).problems;
         assert_eq!(problems.len(), 2, "{problems:?}");
-        assert!(problems[1].contains("no folder /nowhere/programs"), "{problems:?}");
+        assert!(problems[1].contains("no directory /nowhere/programs"), "{problems:?}");
         service.command.as_mut().unwrap().folder = "programs".into();
         assert_eq!(adopt(&offered(&service), &own()).problems.len(), 2, "not from this folder");
     }

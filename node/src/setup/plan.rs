@@ -1,4 +1,4 @@
-//! Plans a cluster: a key and a configuration for each node, for a first try or to be copied to machines.
+//! Plans a cluster: a key and a configuration for each node, to try locally or to copy to hosts.
 
 use std::fs;
 use std::io;
@@ -16,7 +16,7 @@ use crate::config::{
 };
 use crate::logic::Timing;
 
-/// Most nodes of a plan. Above some hundreds the full mesh of heartbeats costs more than it gives.
+/// The most nodes in a plan. Above a few hundred, the full mesh of heartbeats costs more than it gives.
 pub const NODES_MAX: usize = 255;
 
 /// A service to put into every configuration.
@@ -26,19 +26,19 @@ pub struct PlannedService {
     pub name: ServiceName,
     /// Time between snapshots.
     pub interval: Duration,
-    /// Losses that a durable snapshot survives.
+    /// The node losses that a durable snapshot survives.
     pub tolerance: u32,
-    /// Snapshots of a generation.
+    /// Snapshots per generation.
     pub rebase_after: u32,
     /// Its VM; paths should be absolute.
     pub vm: VmConfig,
     /// The TCP port on which the service listens inside the guest.
     pub guest_port: NonZeroU16,
-    /// Where each node accepts its clients, one address a node.
+    /// Where each node accepts its clients, one address per node.
     pub listen: Vec<SocketAddr>,
 }
 
-/// A cluster to be.
+/// A planned cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterPlan {
     /// Its name.
@@ -49,42 +49,42 @@ pub struct ClusterPlan {
     pub services: Vec<PlannedService>,
 }
 
-/// Why a plan can't be carried out.
+/// Why a plan cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
     /// Too few or too many nodes.
     #[error("a cluster has 1 to {NODES_MAX} nodes, not {nodes}")]
     Nodes {
-        /// What was asked for.
+        /// The requested number.
         nodes: usize,
     },
-    /// Something is there already.
-    #[error("{path} exists already, and keys are never overwritten")]
+    /// A node's directory already exists.
+    #[error("{path} already exists, and keys are never overwritten")]
     Exists {
-        /// What.
+        /// Its path.
         path: PathBuf,
     },
-    /// A file or folder can't be written.
-    #[error("can't write {path}")]
+    /// A file or directory cannot be written.
+    #[error("cannot write {path}")]
     Write {
-        /// What.
+        /// Its path.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
-    /// A key can't be made or saved.
-    #[error("can't make a node's key")]
+    /// A key cannot be created or saved.
+    #[error("cannot create a node's key")]
     Key(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The secret can't be made or saved.
-    #[error("can't make the cluster's secret")]
+    /// The secret cannot be created or saved.
+    #[error("cannot create the cluster's secret")]
     Secret(#[from] SecretError),
-    /// The configuration can't be put as TOML.
-    #[error("can't put the configuration into words")]
+    /// The configuration cannot be serialized as TOML.
+    #[error("cannot serialize the configuration")]
     Toml(#[from] toml::ser::Error),
 }
 
-/// What was written.
+/// A node whose files were written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedNode {
     /// The node.
@@ -94,11 +94,10 @@ pub struct PlannedNode {
 }
 
 impl ClusterPlan {
-    /// Writes `DIR/node-1`, `DIR/node-2` and so on, each with configuration, key and secret. Nothing that
-    /// exists is touched.
+    /// Writes `DIR/node-1`, `DIR/node-2` and so on, each with configuration, key and secret. Nothing is overwritten.
     ///
     /// # Errors
-    /// If a folder exists, or something can't be written.
+    /// If a node's directory exists, or a file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<Vec<PlannedNode>, PlanError> {
         let count = self.addresses.len();
         if count == 0 || count > NODES_MAX {
@@ -184,7 +183,7 @@ fn planned_node((number, (address, key)): (usize, (&SocketAddr, &NodeKey))) -> N
         name: format!("node-{}", number + 1),
         id: key.node_id(),
         address: *address,
-        // The first node is the first server, the second one its first successor, and so on.
+        // The first node is the first primary, the second is its first successor, and so on.
         priority: u32::try_from(1_000 - number).unwrap_or(0),
         domain: String::new(),
     }

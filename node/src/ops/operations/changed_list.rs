@@ -1,32 +1,32 @@
-//! Logic: lists of what changed in a region, as text: a line for each range of bytes, its offset and its length.
+//! Logic: parses the list of a region's changes, which has one line per byte range with its offset and length.
 
 use std::ops::Range;
 
-/// Why a text is no list of a region's changes.
+/// Why a text is not a valid list of changes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangedListError {
-    /// Something else than two numbers.
+    /// A line is not two numbers.
     #[error("line {line} is not an offset and a length, in bytes, such as `65536 4096`")]
     Line {
-        /// Its number, from 1.
+        /// The line number, from 1.
         line: usize,
     },
-    /// A list of a longer region's changes is another region's, or another state's.
+    /// A range ends beyond the region, so the list belongs to another region or state.
     #[error("line {line} reaches beyond the region's {region_bytes} bytes")]
     Outside {
-        /// Its number, from 1.
+        /// The line number, from 1.
         line: usize,
-        /// How long the region is.
+        /// The region's size.
         region_bytes: u64,
     },
 }
 
-/// Reads a list: on each line the offset and the length of a range in bytes, decimal, with a space between. The
-/// ranges may be in any order, overlap, and be empty; lines that are empty say nothing.
+/// Parses a list. Each line has the offset and the length of a range in bytes, in decimal, separated by a space.
+/// Ranges may be in any order, overlap or be empty. Empty lines are ignored.
 ///
 /// # Errors
-/// If a line is anything else, or reaches beyond the region's end.
+/// If a line is anything else, or its range ends beyond the region.
 pub fn parse_changed_list(text: &str, region_bytes: u64) -> Result<Vec<Range<u64>>, ChangedListError> {
     let mut ranges = Vec::new();
     for (number, text) in text.lines().enumerate() {
@@ -47,7 +47,7 @@ pub fn parse_changed_list(text: &str, region_bytes: u64) -> Result<Vec<Range<u64
     Ok(ranges)
 }
 
-/// A number of digits only: `parse` would take a sign too.
+/// Accepts digits only; `parse` would also accept a sign.
 fn decimal(word: &str) -> Option<u64> {
     word.bytes().all(|byte| byte.is_ascii_digit()).then(|| word.parse().ok()).flatten()
 }

@@ -1,4 +1,4 @@
-//! What `snapctl` does with a store: the same on a folder of one's own and behind a daemon's admin API.
+//! Pushing, resolving and gathering snapshots, for a local store and for the admin API alike.
 //!
 //! Every function blocks. Failures carry the exit code and, where one helps, the next command to try.
 
@@ -37,8 +37,8 @@ pub struct RegionFile {
     pub name: RegionName,
     /// The file.
     pub path: PathBuf,
-    /// A file with the list of what changed in it since the service's newest snapshot, which
-    /// [`parse_changed_list`] reads. Without one the file is read whole.
+    /// A file that lists the changes since the service's newest snapshot, in the format of [`parse_changed_list`].
+    /// Without one, the entire file is read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed: Option<PathBuf>,
 }
@@ -50,60 +50,60 @@ impl RegionFile {
     }
 }
 
-/// What is pushed.
+/// The input of a push.
 #[derive(Debug, Clone, Copy)]
 pub struct PushFiles<'a> {
-    /// Whose state it is.
+    /// The service.
     pub service: &'a ServiceName,
     /// Its regions.
     pub regions: &'a [RegionFile],
-    /// The snapshot that the lists of changes count from; it must be the service's newest. None: it is not checked.
+    /// The snapshot to which the lists of changes refer, which must be the service's newest. Not checked if none.
     pub since: Option<&'a str>,
 }
 
-/// What a push did.
+/// The result of a push.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct PushOutput {
     /// The store's report.
     #[serde(flatten)]
     pub report: PushReport,
-    /// Regions that the snapshot which this one continues has, and this one has not.
+    /// Regions of the parent snapshot that this one lacks.
     pub regions_left_out: Vec<RegionName>,
     /// How long it took.
     pub seconds: f64,
 }
 
-/// What a gather did.
+/// The result of a gather.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct GatherOutput {
     /// The snapshot.
     pub snapshot: SnapshotId,
     /// Bytes of the regions that were written.
     pub bytes_out: u64,
-    /// Bytes that came from other nodes.
+    /// Bytes fetched from other nodes.
     pub bytes_fetched: u64,
-    /// Bytes that had come before, in a gathering that did not come to its end.
+    /// Bytes that an interrupted gather had already fetched.
     pub bytes_resumed: u64,
-    /// Nodes that sent something else than they were asked for.
+    /// Nodes that sent data other than what was requested.
     pub liars: Vec<NodeId>,
-    /// Newer snapshots that can't be had whole, the newest first.
+    /// Newer snapshots that are unavailable, newest first.
     pub passed_over: Vec<PassedOver>,
     /// How long it took.
     pub seconds: f64,
 }
 
-/// A snapshot that was not gathered though it is newer than the one that was.
+/// A snapshot that was skipped in favour of an older one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PassedOver {
     /// The snapshot.
     pub snapshot: SnapshotId,
     /// Its number, if it is known.
     pub seq: Option<u64>,
-    /// Why it can't be had.
+    /// Why it is unavailable.
     pub reason: String,
 }
 
-/// What files that are pushed by a node go on from: the newest snapshot of the service in its store.
+/// The lineage of files that `node` pushes: they continue the service's newest snapshot in its store.
 #[must_use]
 pub fn from_newest(node: NodeId) -> PushLineage {
     PushLineage::ContinueNewest { node, nonce: rand::random() }
@@ -111,12 +111,12 @@ pub fn from_newest(node: NodeId) -> PushLineage {
 
 /// Pushes files as a snapshot that continues the service's newest.
 ///
-/// Where a list tells what changed in a file, only that is read of it, and the rest is taken from the newest snapshot
-/// unseen: what changed and is not listed stays, in this snapshot and in later ones, as it was there.
+/// If a file has a list of changes, only the listed ranges are read, and the rest is taken from the newest snapshot
+/// unchecked. A change that is not listed is missing from this snapshot and from later ones.
 ///
 /// # Errors
-/// If a file can't be read, a list is none of this file's, there is nothing that a list could count from, or the
-/// store can't take the snapshot.
+/// If a file cannot be read, a list does not fit its file, there is no snapshot for a list to refer to, or the store
+/// cannot take the snapshot.
 pub fn push(
     store: &Store,
     files: &PushFiles<'_>,
@@ -134,8 +134,8 @@ pub fn push(
     let mut tries = 1;
     let (report, regions_left_out) = loop {
         match try_push(store, files, &regions, lineage, progress) {
-            // Another process has rebased the service, or what is pushed was to be the first. Lists of changes count
-            // from a snapshot that may not be the newest any more: whoever made them has to look.
+            // Another process has rebased the service, or pushed its first snapshot. A push with lists of changes is
+            // not retried, because they refer to a snapshot that may no longer be the newest.
             Err(Trouble::Store(PushError::Overtaken { .. }))
                 if is_whole && tries < limits::PUSH_TRIES_MAX =>
             {
@@ -145,7 +145,7 @@ pub fn push(
                 let failure = Failure::of(&error, error.kind());
                 return Err(match error {
                     PushError::NothingToContinue { .. } => {
-                        failure.with_hint("push the file whole, without a list of changes")
+                        failure.with_hint("push the entire file, without a list of changes")
                     }
                     _ => failure,
                 });
@@ -157,7 +157,7 @@ pub fn push(
     Ok(PushOutput { report, regions_left_out, seconds: started.elapsed().as_secs_f64() })
 }
 
-/// Why a push did not come to its end.
+/// Why an attempt to push failed.
 enum Trouble {
     Store(PushError),
     Other(Failure),
@@ -169,7 +169,7 @@ impl From<PushError> for Trouble {
     }
 }
 
-/// A region's name, its bytes, and what changed of them if that is known.
+/// A region's name, its source, and its changed ranges if they are known.
 type Region<'a> = ((&'a RegionName, FileSource), Option<Vec<Range<u64>>>);
 
 fn try_push(
@@ -186,8 +186,11 @@ fn try_push(
     let mut push = store.begin_push(request)?;
     if since.is_some() && push.continued() != since {
         return Err(Trouble::Other(
-            Failure::new(2, format!("the lists count from another snapshot than the newest of {service}"))
-                .with_hint("without lists of changes the files are read whole"),
+            Failure::new(
+                2,
+                format!("the lists of changes refer to a snapshot other than the newest of {service}"),
+            )
+            .with_hint("without lists of changes the entire files are read"),
         ));
     }
     let before = push.continued().and_then(|id| store.manifest(id).ok());
@@ -195,7 +198,7 @@ fn try_push(
     let left_out = before.filter(|name| !regions.iter().any(|((pushed, _), _)| *pushed == name)).collect();
     let interrupted = || Trouble::Other(Failure::new(130, "interrupted; nothing was stored"));
     let unchecked = |name: &RegionName, error: io::Error| {
-        Trouble::Other(Failure::new(1, format!("can't check region {name} for concurrent writes: {error}")))
+        Trouble::Other(Failure::new(1, format!("cannot check region {name} for concurrent writes: {error}")))
     };
     let (mapped, mut checks) = (recheck::mapped_inodes(), Vec::new());
     for (((name, source), changed), file) in regions.iter().zip(files.regions) {
@@ -220,8 +223,7 @@ fn try_push(
         }
         if has_changed.map_err(|error| unchecked(name, error))? || source.has_changed().unwrap_or(true) {
             let what = format!("the file of region {name} changed while it was read; nothing was stored");
-            let hint =
-                "stop whoever writes to it, or push a copy that nobody writes to, such as an LVM snapshot";
+            let hint = "stop the process that writes to it, or push a stable copy, such as an LVM snapshot";
             return Err(Trouble::Other(Failure::new(1, what).with_hint(hint)));
         }
     }
@@ -230,9 +232,9 @@ fn try_push(
 
 fn open_region(region: &RegionFile) -> Result<FileSource, Failure> {
     FileSource::open(&region.path).map_err(|error| {
-        let what = format!("can't read {} for region {}: {error}", region.path.display(), region.name);
+        let what = format!("cannot read {} for region {}: {error}", region.path.display(), region.name);
         Failure::new(1, what).with_hint(match error.kind() {
-            io::ErrorKind::InvalidInput => "copy what it holds to a file, and push that",
+            io::ErrorKind::InvalidInput => "copy its contents to a file, and push that",
             _ => "a region is given as NAME=FILE, such as --region ram=memory.img",
         })
     })
@@ -243,13 +245,13 @@ fn read_list(region: &RegionFile, region_bytes: u64) -> Result<Option<Vec<Range<
     let Some(path) = &region.changed else { return Ok(None) };
     let failed = |exit_code, error: &dyn std::fmt::Display| {
         let what =
-            format!("can't take {} for a list of what changed in {}: {error}", path.display(), region.name);
+            format!("cannot use {} as the list of changes in {}: {error}", path.display(), region.name);
         Failure::new(exit_code, what)
     };
     let file = File::open(path).map_err(|error| failed(1, &error).with_hint(LIST_HINT))?;
     let mut text = String::new();
     let read = file.take(limits::CHANGED_LIST_BYTES_MAX + 1).read_to_string(&mut text);
-    // What is no text is no list either; anything else is the disk's.
+    // Invalid UTF-8 is a usage error; anything else is an I/O error.
     let code = |error: &io::Error| if error.kind() == io::ErrorKind::InvalidData { 2 } else { 1 };
     read.map_err(|error| failed(code(&error), &error).with_hint(LIST_HINT))?;
     if text.len() as u64 > limits::CHANGED_LIST_BYTES_MAX {
@@ -261,12 +263,12 @@ fn read_list(region: &RegionFile, region_bytes: u64) -> Result<Option<Vec<Range<
 }
 
 const LIST_HINT: &str = "a list is a file: each of its lines is the offset and the length of a range in bytes, such as \
-    `65536 4096`; without a list the region is read whole";
+    `65536 4096`; without a list the entire region is read";
 
-/// Finds the snapshot that a text names: an id, the beginning of one, or `SERVICE@latest`, `SERVICE@-1`.
+/// Resolves a selector: an id, an id prefix, `SERVICE@latest` or `SERVICE@-1`.
 ///
 /// # Errors
-/// If there is none, or several.
+/// If it matches no snapshot, or several.
 pub fn resolve(store: &Store, selector: &str) -> Result<SnapshotId, Failure> {
     store.resolve(selector).map_err(|error| {
         let failure = Failure::of(&error, error.kind());
@@ -274,13 +276,13 @@ pub fn resolve(store: &Store, selector: &str) -> Result<SnapshotId, Failure> {
             ReadError::NotFound { .. } | ReadError::Selector { .. } => {
                 failure.with_hint(what_there_is(store, Some(selector)))
             }
-            ReadError::Ambiguous { .. } => failure.with_hint("give more of its digits"),
+            ReadError::Ambiguous { .. } => failure.with_hint("give more digits of the id"),
             _ => failure,
         }
     })
 }
 
-/// A hint for whoever named a service or snapshot that is not here.
+/// A hint for a service or snapshot that is not in the store.
 pub(crate) fn what_there_is(store: &Store, selector: Option<&str>) -> String {
     let services = store.services().unwrap_or_default();
     let asked = selector.map(|selector| selector.split('@').next().unwrap_or_default());
@@ -297,14 +299,14 @@ pub(crate) fn what_there_is(store: &Store, selector: Option<&str>) -> String {
         names.push("...");
     }
     let lists = if names.len() == 1 { "lists them" } else { "lists those of one" };
-    format!("here are snapshots of: {}; `snapctl log {first}` {lists}", names.join(", "))
+    format!("the store has snapshots of: {}; `snapctl log {first}` {lists}", names.join(", "))
 }
 
-/// Does something with the snapshot that a text names. Where another process has dropped or renamed it before that was
-/// done, the text is looked up again: it may name another one now, or none.
+/// Runs `work` on the snapshot that a selector names. If another process drops or renames the snapshot meanwhile, the
+/// selector is resolved again, and may then name another snapshot or none.
 ///
 /// # Errors
-/// If there is none, or several, and as `work` says.
+/// If it matches no snapshot or several, or if `work` fails.
 pub fn with_snapshot<T>(
     store: &Store,
     selector: &str,
@@ -314,7 +316,7 @@ pub fn with_snapshot<T>(
     loop {
         let snapshot = resolve(store, selector)?;
         match work(snapshot) {
-            // Its files may have gone with it, if the disk is so full that nobody could be told that they are read.
+            // Its files may be gone too, if the disk was too full to record that they were being read.
             Err(failure)
                 if [10, 13].contains(&failure.exit_code)
                     && tries < limits::CHOICES_MAX
@@ -327,20 +329,21 @@ pub fn with_snapshot<T>(
     }
 }
 
-/// Opens the snapshot that a text names.
+/// Opens the snapshot that a selector names.
 ///
 /// # Errors
-/// If there is none, or several, or its index is damaged.
+/// If it matches no snapshot or several, or the index is damaged.
 pub fn open(store: &Store, selector: &str) -> Result<SnapshotReader, Failure> {
     with_snapshot(store, selector, |id| {
         store.open_snapshot(id).map_err(|error| Failure::of(&error, error.kind()))
     })
 }
 
-/// Writes a snapshot's regions into a folder, all or nothing. Other files of their names are replaced only if told so.
+/// Writes a snapshot's regions into a directory, all or nothing. Existing files are replaced only if `replaces` is
+/// set.
 ///
 /// # Errors
-/// If the snapshot is not here, is damaged, or the folder can't be written or has other files of these names.
+/// If the snapshot is missing or damaged, or the directory cannot be written or has other files with these names.
 pub fn gather(
     store: &Store,
     snapshot: SnapshotId,
@@ -351,7 +354,7 @@ pub fn gather(
     write_regions(to, replaces, |target| store.restore(snapshot, target, progress))
 }
 
-/// Has a snapshot's regions written into a folder, all or nothing.
+/// Runs `restore` with a directory as its target, all or nothing.
 pub(crate) fn write_regions(
     to: &Path,
     replaces: bool,
@@ -359,8 +362,9 @@ pub(crate) fn write_regions(
 ) -> Result<GatherOutput, Failure> {
     let started = Instant::now();
     if to.metadata().is_ok_and(|found| !found.is_dir()) {
-        return Err(Failure::new(2, format!("{} is no folder", to.display()))
-            .with_hint("name a folder: each region becomes a file in it, and it is made if need be"));
+        return Err(Failure::new(2, format!("{} is not a directory", to.display())).with_hint(
+            "name a directory: it is created if necessary, and each region becomes a file in it",
+        ));
     }
     let target = DirectoryTarget::new(to);
     let target = if replaces { target } else { target.keeping() };
@@ -370,7 +374,7 @@ pub(crate) fn write_regions(
             if source.kind() == io::ErrorKind::AlreadyExists =>
         {
             Failure::new(2, format!("nothing was written: {source}"))
-                .with_hint("name another folder, or have such files replaced with --force")
+                .with_hint("name another directory, or replace the files with --force")
         }
         error @ (RestoreError::Target { .. } | RestoreError::Finish { .. }) => {
             let failure = Failure::of(&error, error.kind());
@@ -394,7 +398,7 @@ pub(crate) fn write_regions(
 mod tests {
     use super::*;
 
-    /// Writes to a file as soon as something was read of it.
+    /// Writes to a file as soon as part of it has been read.
     #[derive(Debug)]
     struct Writer(PathBuf);
 
@@ -406,7 +410,7 @@ mod tests {
         }
     }
 
-    /// A state was stored that the file had at no time, half before and half after.
+    /// A push once stored a state that the file never had, half old and half new.
     #[test]
     fn a_file_that_changes_while_it_is_read_is_not_stored() {
         let folder = tempfile::tempdir().unwrap();
@@ -423,7 +427,7 @@ mod tests {
         push(&store, &files, &lineage, &sustain_store::NoProgress).unwrap();
     }
 
-    /// It was exit code 10: a rebase had come between choosing the newest snapshot and reading it.
+    /// A rebase between resolving the newest snapshot and reading it once caused exit code 10.
     #[test]
     fn a_snapshot_that_goes_before_it_is_read_is_chosen_anew() {
         let folder = tempfile::tempdir().unwrap();

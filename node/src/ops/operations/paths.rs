@@ -71,7 +71,7 @@ impl CallerView {
         for path in paths {
             let refused = |reason: &str| Failure::new(2, format!("{} {reason}", path.display()));
             if !path.is_absolute() {
-                return Err(refused("is no absolute path"));
+                return Err(refused("is not an absolute path"));
             }
             if is_process_relative(path) {
                 return Err(refused(

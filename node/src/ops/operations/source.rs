@@ -1,4 +1,4 @@
-//! A region's file that is pushed under the eyes of a user: it tells how far reading it is, and ends where he wants.
+//! A region's file during a push, with progress reporting and cancellation.
 
 use std::io;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use sustain_store::{FileSource, Progress, RegionSource};
 
 use crate::ops::operations::Recheck;
 
-/// A file, and who is told.
+/// A file whose reads are reported to `progress` and recorded in `check`.
 pub(crate) struct Watched<'a> {
     file: &'a FileSource,
     check: Option<&'a Recheck>,
@@ -21,7 +21,7 @@ impl<'a> Watched<'a> {
         Self { file, check, progress, read: AtomicU64::new(0) }
     }
 
-    /// All is done, also what had not to be read.
+    /// Reports the file as done, including the parts that were skipped.
     pub(crate) fn finish(&self) {
         let read = self.read.load(Ordering::Relaxed);
         self.progress.advance(self.file.bytes().saturating_sub(read));
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
     use crate::ops::operations::{PushFiles, RegionFile, from_newest, push};
 
-    /// Counts, and wants an end after so many bytes.
+    /// Counts bytes, and cancels after `after` of them.
     struct Stop {
         after: u64,
         done: AtomicU64,
@@ -78,7 +78,7 @@ mod tests {
         }
     }
 
-    /// Only between two regions was it looked whether the user wanted an end, and told how far it was.
+    /// Cancellation and progress were once handled only between regions.
     #[test]
     fn a_push_tells_how_far_it_is_and_ends_within_a_region() {
         let folder = tempfile::tempdir().unwrap();

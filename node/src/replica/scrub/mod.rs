@@ -1,10 +1,10 @@
-//! Scrubbing a node's store in the background, and having bad packs sent again by the other nodes.
+//! Scrubs a node's store in the background, and repairs damaged packs from peers.
 //!
 //! ```text
-//! pass: every pack compared with its id, slowly ──bad──▶ set aside ──┐
-//! a restore, a guest's disk, `snapctl verify` ──────────bad──▶ set aside ──┴─▶ mending: gathered again
+//! scrub: compares every pack with its id, slowly ──damaged──▶ quarantine ──┐
+//! a restore, a guest's disk, `snapctl verify` ─────damaged──▶ quarantine ──┴─▶ repair: fetch again
 //! ```
-//! A pass takes a thread that stands back behind all others, and no lock for longer than it takes to open a file.
+//! A scrub runs on a thread of the lowest priority, and holds no lock for longer than it takes to open a file.
 
 mod status;
 mod timing;
@@ -29,7 +29,7 @@ pub use status::ScrubStatus;
 pub(crate) use status::ScrubWatch;
 use timing::{Passes, Retries, rate, wait_ms};
 
-/// What scrubbing takes.
+/// The resources of the scrub and repair tasks.
 #[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) store: Store,
@@ -40,7 +40,7 @@ pub(crate) struct Scrubber {
     pub(crate) cancel: CancellationToken,
 }
 
-/// Begins both. They end with the token.
+/// Starts both tasks. They end when the token is cancelled.
 pub(crate) fn start(scrubber: Scrubber, tasks: &TaskTracker) {
     let mending = scrubber.clone();
     tasks.spawn(async move { mending.mend().await });
@@ -49,7 +49,7 @@ pub(crate) fn start(scrubber: Scrubber, tasks: &TaskTracker) {
     }
 }
 
-/// How far a pass is, and whether it is to end.
+/// Reports a pass's progress, and cancels it at shutdown.
 struct PassProgress(Scrubber);
 
 impl Progress for PassProgress {
@@ -68,11 +68,11 @@ impl Progress for PassProgress {
 }
 
 impl Scrubber {
-    /// Pass after pass.
+    /// Runs passes until cancelled.
     async fn passes(self) {
         loop {
             let wait = self.blocking(|scrubber| scrubber.wait()).await;
-            // Looked at again now and then: the store grows, and wall clocks are set.
+            // The wait is recomputed periodically, because the store grows and the wall clock may be set.
             if self.sleep(wait.min(limits::SCRUB_WAIT_MAX)).await {
                 return;
             }
@@ -86,7 +86,7 @@ impl Scrubber {
         }
     }
 
-    /// Whether the node is stopping.
+    /// Returns whether the node is stopping.
     async fn sleep(&self, wait: Duration) -> bool {
         tokio::time::timeout(wait, self.cancel.cancelled()).await.is_ok()
     }
@@ -106,7 +106,7 @@ impl Scrubber {
         Duration::from_millis(wait_ms(passes, self.store.packs_bytes(), pace, clock::wall_ms()))
     }
 
-    /// One pass, or what is left of it. Whether it was done, and noted.
+    /// Runs one pass, or resumes an interrupted one. Returns whether it completed and was recorded.
     fn pass(&self) -> bool {
         let rate = rate(self.store.packs_bytes(), self.config.every.as_millis(), self.config.rate.get());
         let options = VerifyOptions {
@@ -128,14 +128,14 @@ impl Scrubber {
             }
             Err(VerifyError::Cancelled) => false,
             Err(error) => {
-                let what = format!("the store can't be scrubbed: {}", error_chain(&error));
+                let what = format!("cannot scrub the store: {}", error_chain(&error));
                 self.events.add(Happening::Problem { service: None, what });
                 false
             }
         }
     }
 
-    /// Has bad packs sent again, whoever found them.
+    /// Repairs damaged packs, whichever reader found them.
     async fn mend(self) {
         let (mut retries, clock) = (Retries::default(), Monotonic::start());
         while !self.sleep(limits::SCRUB_MEND_LOOK).await {
@@ -162,15 +162,18 @@ impl Scrubber {
             self.events.add(Happening::Mended { service, pack: pack.id, reason: pack.reason });
             return Some(Mended::Done);
         }
-        let cause = outcome.err().map_or_else(|| "it came damaged".to_owned(), |error| error_chain(&error));
+        let cause = outcome
+            .err()
+            .map_or_else(|| "the replacement was damaged".to_owned(), |error| error_chain(&error));
         let snapshots = counted(pack.snapshots.len() as u64, "snapshot needs", "snapshots need");
         let (short, reason) = (pack.id.short(), pack.reason);
-        let what = format!("pack {short} is bad ({reason}), {snapshots} it, and nobody sends it: {cause}");
+        let what =
+            format!("pack {short} is damaged ({reason}), {snapshots} it, and no peer supplies it: {cause}");
         Some(Mended::Failed { what: Happening::Problem { service, what } })
     }
 }
 
-/// What came of it.
+/// The outcome of a repair.
 enum Mended {
     Done,
     Failed { what: Happening },

@@ -1,36 +1,36 @@
-//! How scrubbing stands, for `snapctl status`.
+//! The state of scrubbing, for `snapctl status`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 use sustain_store::{BadPack, Scrubbed, Store};
 
-/// How the scrubbing of a node's store stands.
+/// The state of scrubbing in a node's store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubStatus {
-    /// Whether the node scrubs by itself.
+    /// Whether the node scrubs automatically.
     pub enabled: bool,
-    /// When all packs were last gone through, in milliseconds since 1970; none if never.
+    /// When the last complete pass ended, in milliseconds since 1970; none if there was none.
     pub full_ms: Option<u64>,
-    /// When the pass that is under way began; none between two.
+    /// When the current pass began; none between passes.
     pub began_ms: Option<u64>,
-    /// Packs that are here.
+    /// Packs in the store.
     #[serde(default)]
     pub packs: u64,
-    /// Those of them that no pass has found good yet: they came after it, or it is still to come.
+    /// Packs that no pass has verified yet.
     #[serde(default)]
     pub packs_unchecked: u64,
-    /// Bytes of packs that this pass has still to read, or had when the node started.
+    /// Bytes that the current pass had left to read when it began or resumed.
     pub bytes_total: u64,
     /// Bytes that it has read since.
     pub bytes_done: u64,
     /// Packs that are missing or damaged now.
     pub bad: Vec<BadPack>,
-    /// Packs that the other nodes have sent again since the node started.
+    /// Packs repaired from peers since the node started.
     pub mended: u64,
 }
 
-/// Where it is noted how far scrubbing is.
+/// The counters that the scrub and repair tasks update.
 #[derive(Debug, Default)]
 pub(crate) struct ScrubWatch {
     pub(super) bytes_total: AtomicU64,
@@ -39,7 +39,6 @@ pub(crate) struct ScrubWatch {
 }
 
 impl ScrubWatch {
-    /// For people.
     pub(crate) fn status(&self, enabled: bool, store: &Store) -> ScrubStatus {
         let Scrubbed { began_ms, full_ms, packs, packs_unchecked } = store.scrubbed();
         ScrubStatus {

@@ -1,4 +1,4 @@
-//! Logic: when a node scrubs its store, how fast, and when it tries again to have a bad pack sent.
+//! Logic: when and how fast a node scrubs its store, and when it retries a repair.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +6,24 @@ use sustain_proto::PackId;
 
 use crate::limits;
 
-/// What is known of earlier passes, in milliseconds since 1970.
+/// The times of earlier passes, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Passes {
-    /// When the pass began that has not ended.
+    /// When the unfinished pass began.
     pub(super) began_ms: Option<u64>,
-    /// When the last one ended.
+    /// When the last complete pass ended.
     pub(super) full_ms: Option<u64>,
 }
 
-/// Bytes a second of a pass over so many bytes that is to be there every so often: it takes half of that time, but no
-/// longer than it takes at the slowest pace, and is never faster than allowed.
+/// The rate, in bytes per second, at which a pass over `bytes` takes half of the cycle `every_ms`. It is at least the
+/// minimum rate, and never above `rate_max`.
 pub(super) fn rate(bytes: u64, every_ms: u64, rate_max: u64) -> u64 {
     let even = u128::from(bytes) * 2_000 / u128::from(every_ms.max(1));
     u64::try_from(even).unwrap_or(u64::MAX).max(limits::SCRUB_RATE_MIN).min(rate_max)
 }
 
-/// How long to wait for the next pass over so many bytes. One that was cut short goes on at once, and a clock that was
-/// wrong makes nobody wait for longer than a cycle.
+/// The wait until the next pass. An interrupted pass resumes at once, and a wrong clock delays a pass by at most one
+/// cycle.
 pub(super) fn wait_ms(passes: Passes, bytes: u64, (every_ms, rate_max): (u64, u64), now_ms: u64) -> u64 {
     let Passes { began_ms: None, full_ms: Some(full_ms) } = passes else { return 0 };
     let takes = u128::from(bytes) * 1_000 / u128::from(rate(bytes, every_ms, rate_max).max(1));
@@ -31,19 +31,19 @@ pub(super) fn wait_ms(passes: Passes, bytes: u64, (every_ms, rate_max): (u64, u6
     full_ms.saturating_add(rest).saturating_sub(now_ms).min(every_ms)
 }
 
-/// When each bad pack is asked for next. Times are of a clock that only goes forward.
+/// The next attempt and the current backoff for each damaged pack, on a monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Retries(BTreeMap<PackId, (u64, u64)>);
 
 impl Retries {
-    /// Those of these packs that are due. The others that are known are forgotten: they are bad no longer.
+    /// The damaged packs whose repair is due. Packs that are no longer damaged are forgotten.
     pub(super) fn due(&mut self, bad: &[PackId], now_ms: u64) -> Vec<PackId> {
         self.0.retain(|id, _| bad.contains(id));
         let is_due = |id: &&PackId| self.0.get(id).is_none_or(|(at_ms, _)| *at_ms <= now_ms);
         bad.iter().filter(is_due).copied().collect()
     }
 
-    /// Nobody gave it: it is tried again after a while, which grows. Whether that was the first try.
+    /// Schedules a retry with exponential backoff. Returns whether this was the first failure.
     pub(super) fn failed(&mut self, id: PackId, now_ms: u64) -> bool {
         let first = u64::try_from(limits::SCRUB_MEND_RETRY_MIN.as_millis()).unwrap_or(u64::MAX);
         let most = u64::try_from(limits::SCRUB_MEND_RETRY_MAX.as_millis()).unwrap_or(u64::MAX);

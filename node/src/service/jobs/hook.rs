@@ -101,12 +101,12 @@ impl Hook {
         let why = match tokio::time::timeout(limits::HOOK_PATIENCE, outcome(command)).await {
             Ok(Ok((status, _))) if status.success() => return,
             Ok(Ok((status, said))) => {
-                format!("{status}; it said: {}", said.lines().last().unwrap_or_default())
+                format!("{status}; stderr: {}", said.lines().last().unwrap_or_default())
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("it takes more than {} s", limits::HOOK_PATIENCE.as_secs()),
+            Err(_) => format!("timed out after {} s", limits::HOOK_PATIENCE.as_secs()),
         };
-        let what = format!("the hook {program} was told `{}`, and failed: {why}", place.word());
+        let what = format!("the hook {program} failed for `{}`: {why}", place.word());
         tracing::warn!(service = %self.service, "{what}");
         self.events.add(Happening::Problem { service: Some(self.service.clone()), what });
     }

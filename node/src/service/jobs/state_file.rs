@@ -26,7 +26,7 @@ impl StateFile {
         Self { path: folder.join(name), asked: 0, done: Arc::default() }
     }
 
-    /// What it says; nothing if there is none, or if it can't be read.
+    /// What it says; nothing if there is none, or if it cannot be read.
     pub(super) fn read<T: DeserializeOwned + Default>(&self) -> T {
         let error = match fs::read(&self.path) {
             Ok(bytes) => match serde_json::from_slice(&bytes) {
@@ -36,7 +36,7 @@ impl StateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return T::default(),
             Err(error) => error,
         };
-        tracing::warn!(file = %self.path.display(), %error, "what was noted can't be read, and is forgotten");
+        tracing::warn!(file = %self.path.display(), %error, "cannot read the state file; ignoring it");
         T::default()
     }
 
@@ -57,7 +57,7 @@ impl StateFile {
             });
             match written {
                 Ok(()) => *done = asked,
-                Err(error) => tracing::warn!(file = %path.display(), %error, "can't be noted"),
+                Err(error) => tracing::warn!(file = %path.display(), %error, "cannot write the state file"),
             }
         });
     }

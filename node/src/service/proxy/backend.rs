@@ -65,7 +65,7 @@ async fn accept_forwarded(
         Err(error) => {
             let reason = match error.kind() {
                 io::ErrorKind::NotFound => "the service has no such port on this node",
-                _ => "the service's VM takes no connections",
+                _ => "the service's VM accepts no connections",
             };
             incoming.refuse(reason).await;
             return Err(error);

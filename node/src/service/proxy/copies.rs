@@ -46,7 +46,7 @@ impl Copies {
         }
     }
 
-    /// Another node has none, or can't be reached.
+    /// Another node has none, or cannot be reached.
     pub(crate) fn lost(&self, node: &NodeId) {
         self.known.lock().remote.remove(node);
     }
@@ -91,7 +91,7 @@ impl Copies {
     }
 
     /// Connects a client that is led to this server, with it or a copy. Who has just died may not be missed yet: the
-    /// next one is asked at once when one can't be reached, and soon when it is silent.
+    /// next one is asked at once when one cannot be reached, and soon when it is silent.
     ///
     /// # Errors
     /// As the last one that was asked.

@@ -84,7 +84,7 @@ pub(crate) async fn serve_clients(
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, mostly: others' connections must end first.
-                tracing::warn!(%service, %error, "can't accept a client");
+                tracing::warn!(%service, %error, "cannot accept a client");
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -94,7 +94,7 @@ pub(crate) async fn serve_clients(
             let client = ClientSocket::new(&stream, limits::CLIENT_LINGER);
             tokio::select! {
                 () = cancel.cancelled() => {}
-                () = socket::failed(&stream) => tracing::debug!(service = %port.service, "a client is gone"),
+                () = socket::failed(&stream) => tracing::debug!(service = %port.service, "a client disconnected"),
                 result = serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &port) => {
                     if let Err(error) = result {
                         tracing::debug!(service = %port.service, %error, "a client's connection ended");
@@ -121,7 +121,7 @@ async fn open_again(address: SocketAddr, port: &ClientPort) -> TcpListener {
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
-            Err(error) => tracing::error!(service = %port.service, %address, %error, "can't listen again"),
+            Err(error) => tracing::error!(service = %port.service, %address, %error, "cannot listen again"),
         }
         sleep(limits::CLIENT_DOUBT).await;
     }
@@ -185,7 +185,7 @@ impl Connector for ClientPort {
 }
 
 /// Connects a client to one server after the other until one answers it, or it has been held too long. What a
-/// server that is lost had begun to say can't be continued by another: the connection ends with it.
+/// server that is lost had begun to say cannot be continued by another: the connection ends with it.
 pub(super) async fn serve_client(
     client: impl Stream,
     mut target: watch::Receiver<Target>,
@@ -193,7 +193,7 @@ pub(super) async fn serve_client(
     hold: Duration,
     way: &impl Connector,
 ) -> io::Result<()> {
-    let lost = || io::Error::new(io::ErrorKind::ConnectionAborted, "the server has changed");
+    let lost = || io::Error::new(io::ErrorKind::ConnectionAborted, "the primary has changed");
     let mut client = ReplayStream::new(client, newest, way.is_merged());
     let mut deadline = Instant::now() + hold;
     loop {

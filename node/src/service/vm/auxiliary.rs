@@ -43,12 +43,9 @@ pub(crate) fn start(
 /// Ends it, and removes what it needed.
 pub(crate) fn stop(vm: Box<dyn Vm>, folder: &Path) {
     if let Err(error) = vm.stop() {
-        tracing::warn!(
-            error = error_chain(&error),
-            "a service that was restored beside another does not end"
-        );
+        tracing::warn!(error = error_chain(&error), "cannot stop an auxiliary VM");
     }
     if let Err(error) = remove_left_behind(folder) {
-        tracing::warn!(%error, "what a restored service needed stays behind");
+        tracing::warn!(%error, "cannot remove the files of an auxiliary VM");
     }
 }

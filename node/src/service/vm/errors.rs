@@ -48,7 +48,7 @@ pub(super) struct StillFetching {
     pub(super) seq: u64,
 }
 
-/// Whether a snapshot was put off because the VM, or the store, can't have one taken just now.
+/// Whether a snapshot was put off because the VM, or the store, cannot have one taken just now.
 pub(super) fn is_busy(error: &(dyn Error + Send + Sync + 'static)) -> bool {
     let store_busy = |error: &PushError| error.kind() == sustain_store::ErrorKind::Busy;
     error.is::<StillFetching>()

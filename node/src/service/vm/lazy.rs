@@ -79,7 +79,7 @@ impl LazySource {
             Ok(None) => {}
             // It goes on as before, which reads what is here too.
             Err(error) => {
-                tracing::warn!(error = error_chain(&error), "a disk can't be read from the whole snapshot");
+                tracing::warn!(error = error_chain(&error), "cannot open the disk of the complete snapshot");
             }
         }
     }
@@ -121,15 +121,15 @@ async fn fetch(blocks: LazySource, notes: mpsc::Sender<VmReport>, whole: Arc<Ato
         };
         // Told once: what is left is in the status.
         if pause == limits::REST_RETRY_MIN {
-            let what = format!("the rest of the restored snapshot is not to be had yet: {error}");
+            let what = format!("the rest of the restored snapshot is still unavailable: {error}");
             let _ = notes.send(VmReport::Warning(what)).await;
         }
-        tracing::debug!(error, "the rest of a snapshot is not to be had yet");
+        tracing::debug!(error, "the rest of a snapshot is still unavailable");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(limits::REST_RETRY_MAX);
     };
     let on_demand = blocks.remote.bytes_on_demand();
-    tracing::info!(snapshot = %snapshot.short(), on_demand, "the rest of the restored snapshot is here");
+    tracing::info!(snapshot = %snapshot.short(), on_demand, "the rest of the restored snapshot has arrived");
     let bytes_fetched = report.bytes_fetched;
     let _ = notes.send(VmReport::Complete { snapshot, bytes_fetched }).await;
     // A snapshot may be taken from now on, whose disk is read from either source alike.
@@ -164,7 +164,7 @@ impl LazyDisk {
         plain.map_err(|error| Unavailable::new(error_chain(&error)))
     }
 
-    /// Of what is here and can't be read, a chunk that stands alone comes from whoever has it. Another comes when its
+    /// Of what is here and cannot be read, a chunk that stands alone comes from whoever has it. Another comes when its
     /// packs were gathered again.
     fn read_damaged(
         &self,
@@ -176,7 +176,7 @@ impl LazyDisk {
         if let Some((pack, id)) = remote.reader().chunk_of(&self.region, chunk) {
             let plain = self.fetch(remote, pack, id)?;
             if plain.len() != buffer.len() {
-                return Err(Unavailable::new("the chunk has another size than its place"));
+                return Err(Unavailable::new("the fetched chunk has the wrong size"));
             }
             buffer.copy_from_slice(&plain);
             return Ok(ChunkContent::Data);

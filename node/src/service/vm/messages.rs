@@ -89,7 +89,7 @@ pub(crate) enum VmReport {
         term: Term,
         input: ChannelInput,
     },
-    /// The guest stands still by itself, since its disk can't be used now; or no longer.
+    /// The guest stands still by itself, since its disk cannot be used now; or no longer.
     Stalled(bool),
     /// What became of a snapshot that the guest asked for.
     SnapshotDone {

@@ -20,17 +20,17 @@ pub(crate) struct Prepared {
     pub(super) remote: Option<LazySource>,
 }
 
-/// Why a VM can't be made ready to go on.
+/// Why a VM cannot be made ready to go on.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PrepareError {
     /// The driver refuses.
-    #[error("can't prepare the VM")]
+    #[error("cannot prepare the VM")]
     Prepare(#[from] StartError),
     /// The snapshot is none that a service has taken.
     #[error("{0}")]
     Files(String),
-    /// The snapshot can't be had from the store.
-    #[error("can't restore the snapshot")]
+    /// The snapshot cannot be had from the store.
+    #[error("cannot restore the snapshot")]
     Restore(#[from] RestoreError),
 }
 
@@ -64,7 +64,7 @@ impl Restorer<'_> {
             Ok((0, _)) => Err(error),
             Ok((damaged, remote)) => {
                 let why = error_chain(&error);
-                say(format!("{damaged} damaged packs were sent again by the others: {why}"));
+                say(format!("{damaged} damaged packs were repaired from peers: {why}"));
                 self.fill(snapshot, remote.map(Arc::new))
             }
             Err(failed) => {

@@ -68,7 +68,7 @@ impl VmThread {
         drop(std::mem::replace(&mut self.commands, closed));
         if let Some(thread) = self.thread.take() {
             if thread.join().is_err() {
-                tracing::error!("the VM's thread panicked");
+                tracing::error!("the VM thread panicked");
             }
         }
     }
@@ -96,7 +96,7 @@ impl Owner {
         let others = [MERGE_DIRECTORY, DRILL_DIRECTORY, COPY_DIRECTORY].map(|folder| run.join(folder));
         for run in others.into_iter().chain([run.clone()]) {
             if let Err(error) = remove_left_behind(&run) {
-                self.say(VmReport::Warning(format!("can't tidy {}: {error}", run.display())));
+                self.say(VmReport::Warning(format!("cannot clean up {}: {error}", run.display())));
             }
         }
         loop {
@@ -142,7 +142,7 @@ impl Owner {
                 let saved = match outcome {
                     Ok(()) => self.take_snapshot().ok(),
                     Err(error) => {
-                        self.say(VmReport::Warning(format!("can't hand over: {}", error_chain(&error))));
+                        self.say(VmReport::Warning(format!("cannot hand over: {}", error_chain(&error))));
                         None
                     }
                 };
@@ -195,7 +195,7 @@ impl Owner {
         self.stop();
         match self.settings.driver.start(&self.settings.spec, &self.settings.run) {
             Ok(vm) => self.started(term, None, None, vm, None),
-            Err(error) => self.failed(term, "can't start the VM", &error),
+            Err(error) => self.failed(term, "cannot start the VM", &error),
         }
     }
 
@@ -205,7 +205,7 @@ impl Owner {
         let filled =
             match filler.prepare_or_repair(snapshot, remote, |what| self.say(VmReport::Warning(what))) {
                 Ok(filled) => filled,
-                Err(error) => return self.failed(term, "can't make the VM ready", &error),
+                Err(error) => return self.failed(term, "cannot restore the VM", &error),
             };
         self.vm = Held::Prepared { term, filled };
         self.say(VmReport::Event(Event::Prepared { term }));
@@ -227,7 +227,7 @@ impl Owner {
             }
             other => {
                 drop(other);
-                self.say(VmReport::Warning("told to resume a VM that was not prepared".to_owned()));
+                self.say(VmReport::Warning("cannot resume a VM that was not prepared".to_owned()));
                 self.say(VmReport::Event(Event::StartFailed { term }));
             }
         }
@@ -237,10 +237,10 @@ impl Owner {
     /// that run it may say anything.
     fn resuming(&self, parent: SnapshotId) -> String {
         let Ok((manifest, _)) = self.settings.store.manifest(parent) else {
-            return "can't resume the VM".to_owned();
+            return "cannot resume the VM".to_owned();
         };
         let names: Vec<&str> = manifest.regions.iter().map(|region| region.name.as_str()).collect();
-        format!("can't resume the VM from snapshot {} (of {})", manifest.seq, names.join(", "))
+        format!("cannot resume the VM from snapshot {} (regions: {})", manifest.seq, names.join(", "))
     }
 
     fn started(
@@ -283,7 +283,7 @@ impl Owner {
     }
 
     fn take_snapshot(&mut self) -> Result<u64, String> {
-        let Held::Running(running) = &mut self.vm else { return Err("the VM does not run".to_owned()) };
+        let Held::Running(running) = &mut self.vm else { return Err("the VM is not running".to_owned()) };
         let mut notes = Vec::new();
         let outcome = running.take_snapshot(&mut notes);
         notes.into_iter().for_each(|note| self.say(note));
@@ -318,7 +318,7 @@ impl Owner {
     fn stop(&mut self) {
         if let Held::Running(running) = std::mem::replace(&mut self.vm, Held::Nothing) {
             if let Err(error) = running.stop() {
-                self.say(VmReport::Warning(format!("stopping the VM: {}", error_chain(&*error))));
+                self.say(VmReport::Warning(format!("cannot stop the VM: {}", error_chain(&*error))));
             }
         }
     }

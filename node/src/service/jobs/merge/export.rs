@@ -37,17 +37,17 @@ pub(crate) struct Helper {
 /// Why a line could not be merged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MergeError {
-    #[error("its snapshot can't be restored")]
+    #[error("its snapshot cannot be restored")]
     Fill(#[from] PrepareError),
     #[error("it does not start")]
     Start(#[from] StartError),
-    #[error("the helper can't be run")]
+    #[error("the helper cannot be run")]
     Guest(#[from] GuestError),
     #[error("`{program} {verb}` failed: {}", ending(exit))]
     Helper { program: String, verb: &'static str, exit: GuestExit },
-    #[error("no room for what is to be merged")]
+    #[error("cannot store the export")]
     Archive(#[from] io::Error),
-    #[error("the service ended here meanwhile")]
+    #[error("the service has stopped on this node")]
     Stopped,
 }
 
@@ -57,7 +57,7 @@ fn ending(exit: &GuestExit) -> String {
         (None, signal) => format!("signal {}", signal.unwrap_or_default()),
     };
     let said = exit.stderr_tail.trim();
-    if said.is_empty() { how } else { format!("{how}; it said: {said}") }
+    if said.is_empty() { how } else { format!("{how}; stderr: {said}") }
 }
 
 impl Helper {
@@ -140,7 +140,7 @@ impl Export {
             self.helper.export(&*branch, primary, since_ms, folder)
         });
         if let Err(error) = vm.stop() {
-            tracing::warn!(%error, "a state that was told does not end");
+            tracing::warn!(%error, "cannot stop the VM of an exported branch");
         }
         archive
     }
@@ -184,7 +184,7 @@ impl Write for Archive {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
             let most = Size(limits::MERGE_BYTES_MAX);
-            io::Error::new(io::ErrorKind::FileTooLarge, format!("a merge has at most {most}"))
+            io::Error::new(io::ErrorKind::FileTooLarge, format!("an export is limited to {most}"))
         })?;
         self.file.write_all(bytes)?;
         self.left = left;

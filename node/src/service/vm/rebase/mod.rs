@@ -48,7 +48,7 @@ impl Drop for Rebasing {
         self.give_up();
         if let Some(thread) = self.thread.take() {
             if thread.join().is_err() {
-                tracing::error!("the thread of a rebase panicked");
+                tracing::error!("the rebase thread panicked");
             }
         }
     }

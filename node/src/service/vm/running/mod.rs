@@ -94,7 +94,7 @@ impl Running {
     ) -> Self {
         let seq = origin.map_or(0, |origin| origin.seq);
         let list = saving.store.snapshots(Some(&saving.service)).unwrap_or_else(|error| {
-            tracing::warn!(error = error_chain(&error), "can't list the store's snapshots");
+            tracing::warn!(error = error_chain(&error), "cannot list the store's snapshots");
             Vec::new()
         });
         let generation = Generation::of(parent, &list, saving.policy);
@@ -230,7 +230,7 @@ impl Running {
         match outcome {
             Ok(mut note) => {
                 if self.skipped > 0 {
-                    tracing::info!(service = %self.saving.service, skipped = self.skipped, "snapshots go on");
+                    tracing::info!(service = %self.saving.service, skipped = self.skipped, "snapshots resumed");
                     self.skipped = 0;
                 }
                 note.seconds = started.elapsed().as_secs_f64();
@@ -253,7 +253,7 @@ impl Running {
                 if !is_busy(&*error) {
                     notes.push(VmReport::Problem(
                         ProblemKind::Snapshot,
-                        format!("can't take a snapshot: {why}"),
+                        format!("cannot take a snapshot: {why}"),
                     ));
                     return Err(why);
                 }
@@ -304,10 +304,12 @@ impl Running {
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
     }
 
-    /// How far the generation has grown. A store that can't say so ends it by the number of its deltas alone.
+    /// How far the generation has grown. A store that cannot say so ends it by the number of its deltas alone.
     fn growth(&self) -> Option<Growth> {
         let growth = self.saving.store.growth(&self.saving.service, &self.rebase_options(None));
-        growth.inspect_err(|error| tracing::debug!(error = error_chain(error), "no growth")).ok()
+        growth
+            .inspect_err(|error| tracing::debug!(error = error_chain(error), "cannot measure the generation"))
+            .ok()
     }
 
     fn rebase_options(&self, promote: Option<SnapshotId>) -> RebaseOptions {
@@ -331,8 +333,8 @@ impl Running {
             Err(error) => return self.rebase_failed(&error, notes),
         };
         if promoted.is_none() {
-            let what = "nothing becomes durable, and the generation is full: older snapshots are dropped here, but \
-                        for the newest durable one";
+            let what = "no snapshot becomes durable and the generation is full: this node drops older snapshots, \
+                        except the newest durable one";
             notes.push(VmReport::Warning(what.to_owned()));
         }
         let (store, service) = (self.saving.store.clone(), self.saving.service.clone());
@@ -366,7 +368,7 @@ impl Running {
 
     fn rebase_failed(&mut self, error: &dyn Error, notes: &mut Vec<VmReport>) {
         self.generation.rebase_failed();
-        let what = format!("can't rebase: {}", error_chain(error));
+        let what = format!("cannot rebase: {}", error_chain(error));
         notes.push(VmReport::Problem(ProblemKind::Rebase, what));
     }
 
