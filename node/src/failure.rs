@@ -57,7 +57,7 @@ impl Failure {
 /// Whether an error reports a key file as damaged.
 fn is_of_key(error: &str) -> bool {
     let path = error.split_once(" is damaged: ").map(|(path, _)| Path::new(path));
-    path.and_then(Path::parent).is_some_and(|folder| folder.ends_with("keys"))
+    path.and_then(Path::parent).is_some_and(|directory| directory.ends_with("keys"))
 }
 
 const KEY_FILE_HINT: &str =
@@ -88,7 +88,7 @@ mod tests {
 
     /// The hint once told a daemon's caller to omit `--store`, which it had not given.
     #[test]
-    fn a_busy_service_is_to_be_waited_for() {
+    fn a_busy_service_hints_at_a_retry() {
         let error = sustain_store::RebaseError::Busy { service: "notes".parse().unwrap() };
         let failure = Failure::of(&error, error.kind());
         assert_eq!(failure.exit_code, 11);

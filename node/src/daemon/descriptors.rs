@@ -38,17 +38,17 @@ pub(crate) fn clients_max(limit: u64, services: usize) -> usize {
 }
 
 /// Logs a problem when a service reaches its client limit. Runs until cancelled.
-pub(crate) async fn watch_room(
+pub(crate) async fn watch_client_limit(
     service: ServiceName,
-    (room, places): (usize, Arc<Semaphore>),
+    (limit, slots): (usize, Arc<Semaphore>),
     events: Arc<EventLog>,
     cancel: CancellationToken,
 ) {
-    let mut fullness = Fullness::default();
+    let mut saturation = Saturation::default();
     while tokio::time::timeout(CLIENTS_WATCH, cancel.cancelled()).await.is_err() {
-        if fullness.look(places.available_permits(), room) {
+        if saturation.check(slots.available_permits(), limit) {
             let what =
-                format!("the client limit ({room} at a time) is reached: new clients wait for a free slot");
+                format!("the client limit ({limit} at a time) is reached: new clients wait for a free slot");
             events.add(Happening::Problem { service: Some(service.clone()), what });
         }
     }
@@ -56,17 +56,17 @@ pub(crate) async fn watch_room(
 
 /// Whether reaching the limit has been reported.
 #[derive(Debug, Default)]
-struct Fullness {
-    told: bool,
+struct Saturation {
+    reported: bool,
 }
 
-impl Fullness {
+impl Saturation {
     /// Whether to report now: once, and again only after a quarter of the slots were free.
-    fn look(&mut self, free: usize, room: usize) -> bool {
+    fn check(&mut self, free: usize, limit: usize) -> bool {
         if free == 0 {
-            return !std::mem::replace(&mut self.told, true);
+            return !std::mem::replace(&mut self.reported, true);
         }
-        self.told &= free < room.div_ceil(4);
+        self.reported &= free < limit.div_ceil(4);
         false
     }
 }
@@ -96,9 +96,10 @@ mod tests {
     }
 
     #[test]
-    fn a_lack_of_room_is_told_once_until_there_is_room_again() {
-        let mut fullness = Fullness::default();
-        let told: Vec<_> = [5, 0, 0, 1, 0, 2, 0].into_iter().map(|free| fullness.look(free, 8)).collect();
-        assert_eq!(told, [false, true, false, false, false, false, true]);
+    fn the_client_limit_is_reported_once_until_slots_are_free_again() {
+        let mut saturation = Saturation::default();
+        let reported: Vec<_> =
+            [5, 0, 0, 1, 0, 2, 0].into_iter().map(|free| saturation.check(free, 8)).collect();
+        assert_eq!(reported, [false, true, false, false, false, false, true]);
     }
 }

@@ -1,4 +1,4 @@
-//! What peers tell this node: passed on to the services that it concerns.
+//! Passes the cluster's callbacks on to the services that they concern.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -23,19 +23,19 @@ use crate::replica::ballot;
 use crate::replica::follow::follow_rebase;
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded};
 
-/// The node, as its cluster sees it.
+/// The node's side of the cluster.
 pub(crate) struct NodeHandler {
     pub(crate) services: BTreeMap<ServiceName, ServiceHandle>,
     pub(crate) names: Names,
-    /// By whom this node was removed.
+    /// The member that removed this node.
     pub(crate) removed: watch::Sender<Option<String>>,
     pub(crate) node: NodeId,
-    /// Told of services whose files this node may have had kept, when they come back to a store that had lost them, or
-    /// older forms of them go.
+    /// Receives the services whose plain files this node may have to publish again: they have returned to a store
+    /// that had lost them, or an older generation was pruned.
     pub(crate) returned: mpsc::Sender<ServiceName>,
     /// The file with the cluster's secrets.
     pub(crate) secret_file: Option<PathBuf>,
-    /// The services as a node that joins is told of them.
+    /// The service definitions offered to a joining node.
     pub(crate) offered: Vec<Offered>,
     pub(crate) store: Store,
     pub(crate) events: Arc<EventLog>,
@@ -187,7 +187,7 @@ impl Handler for NodeHandler {
             let mut concerned = BTreeSet::new();
             for (manifest, _) in manifests {
                 if manifest.term.node == node && !services.contains_key(&manifest.service) {
-                    // Where it is full, others of the service follow, or the next start looks.
+                    // If the queue is full, a later snapshot of the service or the next start catches up.
                     let _ = returned.try_send(manifest.service.clone());
                 }
                 concerned.insert(manifest.service);
@@ -198,8 +198,9 @@ impl Handler for NodeHandler {
     }
 
     fn unlisted(&self, services: BTreeSet<ServiceName>) {
-        let (store, sustained, returned) = (self.store.clone(), self.services.clone(), self.returned.clone());
-        self.tasks.spawn_blocking(move || follow_rebases(&store, services, &sustained, &returned));
+        let (store, configured, returned) =
+            (self.store.clone(), self.services.clone(), self.returned.clone());
+        self.tasks.spawn_blocking(move || follow_rebases(&store, services, &configured, &returned));
     }
 
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {
@@ -212,17 +213,17 @@ impl Handler for NodeHandler {
     }
 }
 
-/// Lets go of what rebases of these services have replaced. Of one that this node does not sustain its files may be
-/// among that, which it has had kept: others wait for what is not here any more.
+/// Prunes what rebases of these services have replaced. For plain files that may include snapshots that this node has
+/// published and peers still wait for, so those are published again.
 fn follow_rebases(
     store: &Store,
     services: BTreeSet<ServiceName>,
-    sustained: &BTreeMap<ServiceName, ServiceHandle>,
+    configured: &BTreeMap<ServiceName, ServiceHandle>,
     returned: &mpsc::Sender<ServiceName>,
 ) {
     let changed = services.into_iter().filter(|service| follow_rebase(store, service));
-    changed.filter(|service| !sustained.contains_key(service)).for_each(|service| {
-        // Where it is full, others of the service follow, or the next start looks.
+    changed.filter(|service| !configured.contains_key(service)).for_each(|service| {
+        // If the queue is full, a later snapshot of the service or the next start catches up.
         let _ = returned.try_send(service);
     });
 }

@@ -1,5 +1,5 @@
-//! The daemon: reads its keys, opens its store, joins its cluster, drives its services, answers its admin
-//! socket. Everything is bound before anything is started, and stopped in the opposite order.
+//! The daemon: loads the keys, opens the store, joins the cluster, and starts the services and the APIs. Everything
+//! is bound before anything starts, and stopped in reverse order.
 
 mod descriptors;
 pub(crate) mod error;
@@ -51,21 +51,21 @@ pub struct Daemon {
     tasks: TaskTracker,
     cancel: CancellationToken,
     admin_socket: PathBuf,
-    /// By whom the node was removed from the cluster, once it was.
+    /// The member that removed this node from the cluster, once that has happened.
     removal: watch::Receiver<Option<String>>,
     services: Vec<ServiceHandle>,
     disk: ReserveDisk,
-    /// Freed last, when no VM is left in it.
+    /// Released last, when no VM is left in it.
     _run: RunDirectory,
 }
 
-/// What is bound before anything starts.
+/// The resources that are acquired before anything starts.
 struct Bound {
     key: NodeKey,
     run: RunDirectory,
     store: Store,
     disk: ReserveDisk,
-    /// For each service, one for each of its ports.
+    /// For each service, one listener per port.
     clients: Vec<Vec<TcpListener>>,
     admin: UnixListener,
     open: PublicPorts,
@@ -95,8 +95,8 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
         disk: Arc::new(disk.clone()),
         ..StoreOptions::default()
     };
-    let folder = config.store.clone();
-    let opened = tokio::task::spawn_blocking(move || Store::open(&folder, options)).await;
+    let directory = config.store.clone();
+    let opened = tokio::task::spawn_blocking(move || Store::open(&directory, options)).await;
     let store = opened.map_err(io::Error::other).map_err(bind_error("open", config.store.display()))??;
     let admin = admin::bind(&config.admin_socket)
         .map_err(bind_error("listen on the admin socket", config.admin_socket.display()))?;
@@ -117,7 +117,7 @@ impl Daemon {
     /// Starts a node. It runs in the background until [`Daemon::stop`].
     ///
     /// # Errors
-    /// If a key, folder, socket or port cannot be had, or the cluster's settings cannot work.
+    /// If a key, directory, socket or port is unavailable, or the cluster's settings are invalid.
     pub async fn start(config: Config, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
@@ -147,7 +147,7 @@ impl Daemon {
         names.learn(cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name)));
         let services = handles.clone();
         let node = Daemon { cluster, tasks, cancel, admin_socket, removal, services, disk, _run: run };
-        let room = descriptors::clients_max(descriptors::raise(), config.services.len());
+        let limit = descriptors::clients_max(descriptors::raise(), config.services.len());
         let all = config.services.iter().zip(&handles).zip(ends).zip(clients);
         for (((service, handle), ends), listeners) in all {
             let mut parts = node.parts(&config, service, &store, &events, &driver);
@@ -158,16 +158,16 @@ impl Daemon {
                         .add(Happening::Problem { service: Some(service.name.clone()), what: what.clone() });
                     Some(what)
                 }
-                None => unable(&parts.vm, &events).await,
+                None => check_host(&parts.vm, &events).await,
             };
             parts.machine.eligible = parts.problem.is_none();
             let started = service::start(parts, ends);
             started.map_err(bind_error("start the VM thread of", &service.name))?;
-            let places = Arc::new(Semaphore::new(room));
-            let watch = (room, places.clone());
+            let slots = Arc::new(Semaphore::new(limit));
+            let watch = (limit, slots.clone());
             let (name, cancel) = (service.name.clone(), node.cancel.clone());
-            node.tasks.spawn(descriptors::watch_room(name, watch, events.clone(), cancel));
-            node.serve_clients(service, handle, listeners, &places);
+            node.tasks.spawn(descriptors::watch_client_limit(name, watch, events.clone(), cancel));
+            node.serve_clients(service, handle, listeners, &slots);
             node.start_hook(service, handle, &own, &events);
         }
         node.tasks.spawn(node.cancel.clone().run_until_cancelled_owned(retain_at_start(
@@ -175,8 +175,8 @@ impl Daemon {
             store.clone(),
             config.services.iter().map(|service| (service.name.clone(), service.tolerance)).collect(),
         )));
-        let sustained = config.services.iter().map(|service| service.name.clone()).collect();
-        let marking = mark_spread(node.cluster.clone(), store.clone(), sustained, returned);
+        let configured = config.services.iter().map(|service| service.name.clone()).collect();
+        let marking = mark_spread(node.cluster.clone(), store.clone(), configured, returned);
         node.tasks.spawn(node.cancel.clone().run_until_cancelled_owned(marking));
         let returned = retain_returned(node.cluster.clone(), store.clone(), own_files);
         node.tasks.spawn(node.cancel.clone().run_until_cancelled_owned(returned));
@@ -189,7 +189,7 @@ impl Daemon {
         Ok(node)
     }
 
-    /// Begins to look for bad packs, and to have them sent again.
+    /// Starts scrubbing and repair.
     fn scrub(&self, config: &Config, store: &Store, events: &Arc<EventLog>) -> Arc<ScrubWatch> {
         let (store, watch) = (store.clone(), Arc::<ScrubWatch>::default());
         let runtime = tokio::runtime::Handle::current();
@@ -207,7 +207,7 @@ impl Daemon {
         service: &ServiceConfig,
         handle: &ServiceHandle,
         listeners: Vec<TcpListener>,
-        places: &Arc<Semaphore>,
+        slots: &Arc<Semaphore>,
     ) {
         for (forward, listener) in service.forwards.iter().zip(listeners) {
             let port = ClientPort {
@@ -217,7 +217,7 @@ impl Daemon {
                 target: handle.target(),
                 newest: handle.newest(),
                 copies: handle.copies().clone(),
-                places: places.clone(),
+                slots: slots.clone(),
                 waiting: handle.waiting(),
                 hold: Duration::from_millis(service.hold.as_millis()),
                 refusal: forward.refusal.as_deref().map(Into::into),
@@ -228,13 +228,13 @@ impl Daemon {
         }
     }
 
-    /// Answers the admin API, and what anybody may ask.
+    /// Serves the admin API and the public ports.
     fn answer(&self, state: Arc<AdminState>, admin: UnixListener, open: PublicPorts) {
         open.serve(&state, &self.tasks, &self.cancel);
         self.tasks.spawn(admin::serve(admin, state, self.cancel.clone()));
     }
 
-    /// Has the service's hook hear where it runs, if it has one.
+    /// Starts the service's hook, if it has one.
     fn start_hook(
         &self,
         service: &ServiceConfig,
@@ -257,12 +257,13 @@ impl Daemon {
         self.tasks.spawn(hook.run());
     }
 
-    /// Returns when the node was removed from the cluster: by whom. It is of no use any more.
+    /// Waits until the node is removed from the cluster, and returns the name of the member that removed it. The
+    /// daemon should then be stopped.
     pub async fn removed(&self) -> String {
         let mut removal = self.removal.clone();
         match removal.wait_for(Option::is_some).await {
             Ok(by) => by.clone().unwrap_or_default(),
-            // The cluster is gone, and nothing more comes from it.
+            // The cluster has shut down, so no removal can arrive.
             Err(_) => std::future::pending().await,
         }
     }
@@ -305,7 +306,7 @@ impl Daemon {
                 is_probed: service.probe.is_some(),
                 policy: service.policy(),
                 retention: service.retention(),
-                // Two services must not write into one log.
+                // Each service has its own directory, so that their logs stay apart.
                 run: config.run.join(service.name.as_str()),
                 store: store.clone(),
                 cluster: self.cluster.clone(),
@@ -335,9 +336,9 @@ impl Daemon {
         }
     }
 
-    /// Hands the services that run here over to other nodes, with all that they did: a last snapshot is taken, the
-    /// others have it, and one of them goes on. Returns when that is done, or when the time for it is over;
-    /// [`Daemon::stop`] is next. From now on this node takes nothing over.
+    /// Hands the services that run here over to other nodes without loss: a final snapshot is taken and replicated,
+    /// and a standby resumes from it. Returns when that is done or has timed out; call [`Daemon::stop`] next. This
+    /// node no longer stands in elections.
     pub async fn hand_over(&self) {
         let mut leaving = tokio::task::JoinSet::new();
         for service in self.services.clone() {
@@ -346,7 +347,7 @@ impl Daemon {
         leaving.join_all().await;
     }
 
-    /// Stops everything: VMs first, then the cluster; returns when all is gone or the grace is over.
+    /// Stops the VMs, then the cluster. Returns when all tasks have ended or the grace period is over.
     pub async fn stop(self) {
         self.cancel.cancel();
         self.tasks.close();
@@ -354,27 +355,27 @@ impl Daemon {
             tracing::warn!(grace = ?limits::SHUTDOWN_GRACE, "some tasks did not end in time");
         }
         self.cluster.shutdown().await;
-        // Its absence tells clients that there is no daemon; a leftover one does no harm.
+        // A missing socket tells clients that there is no daemon; a leftover one is harmless.
         let _ = std::fs::remove_file(&self.admin_socket);
     }
 }
 
-/// Why this machine cannot run the VM, if so. Asked before it matters, since finding out whether KVM works takes a
-/// moment; a node that cannot still holds snapshots and forwards clients.
-async fn unable(vm: &VmSettings, events: &EventLog) -> Option<String> {
+/// Why this host cannot run the VM, if so. Checked at startup, because testing KVM takes a moment. Such a node still
+/// stores snapshots and proxies clients.
+async fn check_host(vm: &VmSettings, events: &EventLog) -> Option<String> {
     let (driver, spec, service) = (vm.driver.clone(), vm.spec.clone(), vm.service.clone());
     let problem = match tokio::task::spawn_blocking(move || driver.check(&spec)).await {
         Ok(Ok(report)) => {
             let (by, accel) = (report.qemu_version, report.accel.as_str());
             tracing::info!(%service, by, accel, "can run the service");
             if let Some(problem) = report.boot_problem {
-                // Looked at again when it is to boot; where there is a snapshot it never is.
+                // Checked again at boot, which never happens once there is a snapshot.
                 let what = format!("this node can restore the service's VM, but cannot boot it: {problem}");
                 events.add(Happening::Problem { service: Some(service), what });
             }
             return None;
         }
-        // Memory that is short now may be there when it counts; starting the VM checks again.
+        // Memory may be available by the time of a takeover, which checks again.
         Ok(Err(error)) if error.kind() == sustain_vmdriver::ErrorKind::NoMemory => {
             tracing::warn!(%service, error = %error_chain(&error), "not enough memory for the VM now");
             return None;

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 #[derive(Debug)]
 pub(crate) struct RunDirectory {
     // Closing the file releases the lock, even if the process is killed.
-    _folder: File,
+    _directory: File,
 }
 
 impl RunDirectory {
@@ -21,9 +21,9 @@ impl RunDirectory {
     /// [`io::ErrorKind::ResourceBusy`] if another node holds it; otherwise the system's error.
     pub(crate) fn lock(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
-        let folder = File::open(path)?;
-        match rustix::fs::flock(&folder, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { _folder: folder }),
+        let directory = File::open(path)?;
+        match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => Ok(Self { _directory: directory }),
             Err(Errno::WOULDBLOCK) => {
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, "another node keeps its VMs there"))
             }
@@ -39,9 +39,9 @@ mod tests {
 
     /// A second node with the same `run` directory once removed the disk under the first node's running VM.
     #[test]
-    fn a_run_folder_belongs_to_one_node_at_a_time() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("run");
+    fn a_run_directory_belongs_to_one_node_at_a_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("run");
         let first = RunDirectory::lock(&path).unwrap();
         let source = RunDirectory::lock(&path).unwrap_err();
         let refused =

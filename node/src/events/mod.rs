@@ -357,8 +357,8 @@ impl EventLog {
     }
 
     /// Like [`EventLog::after`], but waits until there is an event or the timeout expires.
-    pub async fn wait_after(&self, number: u64, patience: std::time::Duration) -> Vec<NodeEvent> {
-        let deadline = tokio::time::Instant::now() + patience;
+    pub async fn wait_after(&self, number: u64, timeout: std::time::Duration) -> Vec<NodeEvent> {
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
             let added = self.added.notified();
             let events = self.after(number);
@@ -375,7 +375,7 @@ mod tests {
 
     /// Logs once showed events in their debug format, with braces, quotes and ten decimal places.
     #[test]
-    fn an_event_is_one_line_for_people() {
+    fn an_event_is_one_readable_line() {
         let service: ServiceName = "wiki".parse().unwrap();
         let snapshot = SnapshotId::from_bytes([7; 32]);
         let role = |to| Happening::Role {
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_is_bounded_and_numbers_go_on() {
+    fn the_ring_is_bounded_and_numbering_continues() {
         let log = EventLog::default();
         for _ in 0..limits::EVENTS_KEPT + 5 {
             log.add(Happening::Problem { service: None, what: "test".to_owned() });

@@ -7,7 +7,7 @@ use sustain_proto::human::counted;
 use sustain_proto::{Forks, Held, Lineage, ServiceName, SnapshotId};
 use sustain_store::{BadPack, SnapshotInfo, Store};
 
-use crate::ops::operations::{Failure, VERIFY_HINT, what_there_is};
+use crate::ops::operations::{Failure, VERIFY_HINT, contents_hint};
 
 /// A snapshot in a list.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -86,6 +86,6 @@ fn nothing(store: &Store, service: &ServiceName) -> Failure {
                 .with_hint(VERIFY_HINT)
         }
         None => Failure::new(10, format!("there is no snapshot of {service} here"))
-            .with_hint(what_there_is(store, None)),
+            .with_hint(contents_hint(store, None)),
     }
 }

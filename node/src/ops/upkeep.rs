@@ -140,7 +140,7 @@ fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure 
         }
         RebaseError::Read(ReadError::NotFound { .. }) => {
             Failure::new(10, format!("there is no snapshot of {service} here"))
-                .with_hint(operations::what_there_is(store, Some(service.as_str())))
+                .with_hint(operations::contents_hint(store, Some(service.as_str())))
         }
         error => Failure::of(error, error.kind()),
     }

@@ -86,7 +86,7 @@ fn scope(store: &Store, what: Option<&str>) -> Result<Scope, Failure> {
         // Neither a service nor a snapshot.
         Err(ReadError::NotFound { .. } | ReadError::Selector { .. }) if is_name => {
             Err(Failure::new(10, format!("there is no service and no snapshot {what} here"))
-                .with_hint(operations::what_there_is(store, None)))
+                .with_hint(operations::contents_hint(store, None)))
         }
         Err(_) => operations::resolve(store, what).map(Scope::Snapshot),
     }

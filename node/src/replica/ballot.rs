@@ -48,11 +48,11 @@ mod tests {
     /// A joined node without the service in its configuration refused to vote. A cold start then waited a minute for
     /// a majority, and ignored that node's snapshots.
     #[test]
-    fn who_only_holds_answers_with_what_it_holds_and_never_stands() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_storage_only_node_votes_with_its_snapshots_and_is_never_eligible() {
+        let directory = tempfile::tempdir().unwrap();
         let options =
             StoreOptions { key: KeySource::Given([7; 32]), create: true, ..StoreOptions::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
         let (service, node) = ("mail".parse().unwrap(), NodeId::from_bytes([5; 32]));
         assert_eq!(ballot(&store, &service).unwrap(), None);
         let lineage = PushLineage::ContinueNewest { node, nonce: 1 };

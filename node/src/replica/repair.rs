@@ -47,31 +47,31 @@ impl Repairer {
         };
         let mut damaged = 0;
         for pack in packs {
-            damaged += usize::from(self.set_aside_if_damaged(pack.id)?);
+            damaged += usize::from(self.quarantine_if_damaged(pack.id)?);
         }
         if damaged == 0 {
             return Ok((0, None));
         }
-        say_damaged(snapshot, damaged);
+        log_damaged(snapshot, damaged);
         let started = self.wait_for(self.cluster.gather_to_start(snapshot, lazy))?;
         Ok((damaged, started.remote))
     }
 
     /// Verifies one pack of a snapshot, and fetches it again if it is damaged.
     pub(crate) fn pack(&self, snapshot: SnapshotId, pack: PackId) -> Result<(), RepairError> {
-        if self.set_aside_if_damaged(pack)? { self.gather(snapshot) } else { Ok(()) }
+        if self.quarantine_if_damaged(pack)? { self.gather(snapshot) } else { Ok(()) }
     }
 
     /// Verifies a pack and quarantines it if it is damaged, so that the next gather fetches it. Returns whether the
     /// pack is now missing, even if it belongs to a snapshot that is still arriving and is not listed here.
-    pub(crate) fn set_aside_if_damaged(&self, pack: PackId) -> Result<bool, RepairError> {
+    pub(crate) fn quarantine_if_damaged(&self, pack: PackId) -> Result<bool, RepairError> {
         let is_lacking =
             self.store.set_aside_if_damaged(pack).map_err(|error| RepairError::Store(error.into()))?;
         Ok(is_lacking || !self.store.has_pack(&pack))
     }
 
     fn gather(&self, snapshot: SnapshotId) -> Result<(), RepairError> {
-        say_damaged(snapshot, 1);
+        log_damaged(snapshot, 1);
         self.wait_for(self.cluster.gather(snapshot, Arc::new(NoProgress))).map(drop)
     }
 
@@ -92,14 +92,14 @@ impl Repairer {
     ) -> Result<Option<Arc<dyn BlockSource>>, sustain_store::ReadError> {
         let Some(blocks) = SnapshotBlocks::new(self.store.open_snapshot(snapshot)?) else { return Ok(None) };
         let repairer = self.clone();
-        let mend = move |pack| {
-            let mended = repairer.pack(snapshot, pack);
-            mended.map_err(|error| sustain_vmdriver::disk::Unavailable::new(error_chain(&error)))
+        let repair = move |pack| {
+            let repaired = repairer.pack(snapshot, pack);
+            repaired.map_err(|error| sustain_vmdriver::disk::Unavailable::new(error_chain(&error)))
         };
-        Ok(Some(Arc::new(blocks.mended_by(mend))))
+        Ok(Some(Arc::new(blocks.mended_by(repair))))
     }
 }
 
-fn say_damaged(snapshot: SnapshotId, damaged: usize) {
+fn log_damaged(snapshot: SnapshotId, damaged: usize) {
     tracing::warn!(snapshot = %snapshot.short(), damaged, "packs are missing or damaged: fetching them from peers");
 }

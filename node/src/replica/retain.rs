@@ -17,8 +17,8 @@ use crate::logic::heads;
 /// Requests replication of the service's snapshots in this store, on the branch that follows from the newest one.
 pub(crate) async fn retain_files(cluster: &Cluster, store: &Store, service: &ServiceName) {
     let Some(newest) = newest(store, service).await else { return };
-    let lines: Vec<Term> = cluster.lines(service).await.into_iter().map(|line| line.term).collect();
-    let (term, origin) = line_after(&newest, cluster.node_id(), &lines);
+    let branches: Vec<Term> = cluster.lines(service).await.into_iter().map(|branch| branch.term).collect();
+    let (term, origin) = branch_after(&newest, cluster.node_id(), &branches);
     cluster.retain(retain(service.clone(), term, origin));
 }
 
@@ -29,8 +29,8 @@ fn retain(service: ServiceName, term: Term, origin: Option<TermOrigin>) -> Retai
 
 /// The branch on which this node publishes its snapshots: the greatest one if that is its own, else a new one. Peers
 /// release a branch's snapshots when a greater branch continues it.
-fn line_after(newest: &SnapshotInfo, me: NodeId, lines: &[Term]) -> (Term, Option<TermOrigin>) {
-    let greatest = lines.iter().copied().chain([newest.term]).max().unwrap_or(newest.term);
+fn branch_after(newest: &SnapshotInfo, me: NodeId, branches: &[Term]) -> (Term, Option<TermOrigin>) {
+    let greatest = branches.iter().copied().chain([newest.term]).max().unwrap_or(newest.term);
     let term = if greatest.node == me {
         greatest
     } else {
@@ -46,7 +46,7 @@ async fn own_heads(
     store: &Store,
     service: &ServiceName,
 ) -> BTreeMap<Term, Option<TermOrigin>> {
-    let merged = cluster.lines(service).await.into_iter().flat_map(|line| line.merged).collect();
+    let merged = cluster.lines(service).await.into_iter().flat_map(|branch| branch.merged).collect();
     let (store, service) = (store.clone(), service.clone());
     let listed = tokio::task::spawn_blocking(move || store.snapshots(Some(&service)));
     let stored: Vec<Stored> = match listed.await {
@@ -78,14 +78,14 @@ async fn newest(store: &Store, service: &ServiceName) -> Option<SnapshotInfo> {
 
 /// At startup, requests replication of the stored snapshots that no other node publishes. For configured services
 /// that covers only the branches of which this node was the primary; their next primary decides about the others.
-pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, sustained: Vec<(ServiceName, u32)>) {
+pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, configured: Vec<(ServiceName, u32)>) {
     let listed = store.clone();
     let services = tokio::task::spawn_blocking(move || listed.services().unwrap_or_default()).await;
     let services = services.unwrap_or_default();
     let mut others = Vec::new();
     for service in &services {
         let Some(newest) = newest(&store, service).await else { continue };
-        let planned = sustained.iter().find(|(name, _)| name == service);
+        let planned = configured.iter().find(|(name, _)| name == service);
         let tolerance = planned.map_or(limits::FILES_TOLERANCE, |(_, tolerance)| *tolerance);
         let own = match planned {
             Some(_) => own_heads(&cluster, &store, service).await,
@@ -103,11 +103,11 @@ pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, sustained: V
     }
     // The publishers of the other services need time to be heard. The jitter lets one node go first if several find
     // none.
-    tokio::time::sleep(limits::UNCOVERED_PATIENCE + rand_of(limits::UNCOVERED_PATIENCE)).await;
+    tokio::time::sleep(limits::UNCOVERED_PATIENCE + jitter(limits::UNCOVERED_PATIENCE)).await;
     for service in others {
         let Some(newest) = newest(&store, service).await else { continue };
-        let lines = cluster.lines(service).await;
-        if !lines.iter().any(|line| line.snapshots.iter().any(|(id, _)| *id == newest.id)) {
+        let branches = cluster.lines(service).await;
+        if !branches.iter().any(|branch| branch.snapshots.iter().any(|(id, _)| *id == newest.id)) {
             retain_files(&cluster, &store, service).await;
         }
     }
@@ -122,7 +122,7 @@ pub(crate) async fn retain_returned(
 ) {
     while let Some(service) = returned.recv().await {
         let Some(newest) = newest(&store, &service).await else { continue };
-        let greatest = cluster.lines(&service).await.into_iter().map(|line| line.term).max();
+        let greatest = cluster.lines(&service).await.into_iter().map(|branch| branch.term).max();
         if greatest.is_some_and(|term| term.node == cluster.node_id()) {
             retain_files(&cluster, &store, &service).await;
         } else if newest.term.node == cluster.node_id() {
@@ -131,6 +131,6 @@ pub(crate) async fn retain_returned(
     }
 }
 
-fn rand_of(longest: Duration) -> Duration {
+fn jitter(longest: Duration) -> Duration {
     longest.mul_f64(rand::random::<f64>())
 }

@@ -16,15 +16,15 @@ use crate::replica::follow::follow_rebase;
 pub(crate) async fn mark_spread(
     cluster: Cluster,
     store: Store,
-    sustained: BTreeSet<ServiceName>,
+    configured: BTreeSet<ServiceName>,
     returned: mpsc::Sender<ServiceName>,
 ) {
-    let mut looks = tokio::time::interval(limits::SPREAD_LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(limits::SPREAD_LOOK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         for service in store.services().unwrap_or_default() {
-            if sustained.contains(&service) || !mark_now(&cluster, &store, &service).await {
+            if configured.contains(&service) || !mark_now(&cluster, &store, &service).await {
                 continue;
             }
             let (store, returned) = (store.clone(), returned.clone());
@@ -46,9 +46,9 @@ pub(crate) async fn mark_now(cluster: &Cluster, store: &Store, service: &Service
     if unmarked(store, service).is_empty() {
         return false;
     }
-    let lines = cluster.lines(service).await;
-    let others = lines.into_iter().filter(|line| line.server != cluster.node_id());
-    let spread: BTreeSet<SnapshotId> = others.flat_map(|line| line.spread).collect();
+    let branches = cluster.lines(service).await;
+    let others = branches.into_iter().filter(|branch| branch.server != cluster.node_id());
+    let spread: BTreeSet<SnapshotId> = others.flat_map(|branch| branch.spread).collect();
     let (store, service) = (store.clone(), service.clone());
     tokio::task::spawn_blocking(move || mark(&store, &service, &spread)).await.unwrap_or(false)
 }

@@ -53,7 +53,7 @@ pub enum JoinedError {
 /// The directory of a joining node: new, or left by an incomplete attempt.
 #[derive(Debug)]
 pub struct NewNode {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The node's key.
     pub key: NodeKey,
 }
@@ -64,14 +64,14 @@ impl NewNode {
     ///
     /// # Errors
     /// If the directory holds a node, or cannot be written.
-    pub fn prepare(folder: &Path) -> Result<Self, JoinedError> {
-        let config = folder.join("config.toml");
+    pub fn prepare(directory: &Path) -> Result<Self, JoinedError> {
+        let config = directory.join("config.toml");
         if config.exists() {
             return Err(JoinedError::Exists { path: config });
         }
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.map_err(|source| JoinedError::Write { path: folder.to_owned(), source })?;
-        let path = folder.join("node.key");
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        made.map_err(|source| JoinedError::Write { path: directory.to_owned(), source })?;
+        let path = directory.join("node.key");
         let key = if path.exists() {
             NodeKey::load(&path)?
         } else {
@@ -79,7 +79,7 @@ impl NewNode {
             key.save(&path)?;
             key
         };
-        Ok(Self { folder: folder.to_owned(), key })
+        Ok(Self { directory: directory.to_owned(), key })
     }
 
     /// Writes everything that the node needs to start, the configuration last, and returns the configuration's path.
@@ -92,10 +92,10 @@ impl NewNode {
         welcome: Welcome,
         listen: Option<SocketAddr>,
     ) -> Result<PathBuf, JoinedError> {
-        let strange = |reason: String| JoinedError::Strange { reason };
+        let invalid = |reason: String| JoinedError::Strange { reason };
         let secrets = welcome.secrets.as_deref().map(Secrets::parse).transpose();
-        let secrets = secrets.map_err(|reason| strange(reason.to_owned()))?;
-        let secret_path = self.folder.join("cluster.secret");
+        let secrets = secrets.map_err(|reason| invalid(reason.to_owned()))?;
+        let secret_path = self.directory.join("cluster.secret");
         if let Some(secrets) = &secrets {
             // An earlier attempt may have left it.
             let _ = fs::remove_file(&secret_path);
@@ -105,9 +105,9 @@ impl NewNode {
         (seed.name, seed.address) = ("inviter".to_owned(), inviter.1);
         let configured = BTreeMap::from([(inviter.0, seed)]);
         let mut roster = Roster::new(self.key.clone(), welcome.details.clone(), configured)
-            .map_err(|error| strange(error.to_string()))?;
+            .map_err(|error| invalid(error.to_string()))?;
         roster.merge(welcome.facts);
-        sustain_gossip::save_roster(&self.folder.join("node.roster"), &roster)?;
+        sustain_gossip::save_roster(&self.directory.join("node.roster"), &roster)?;
         let config = Config {
             cluster: welcome.cluster,
             name: welcome.details.name.clone(),
@@ -126,13 +126,13 @@ impl NewNode {
             nodes: nodes_of(&roster),
             services: Vec::new(),
         };
-        let text = toml::to_string(&config).map_err(|error| strange(error.to_string()))?;
-        let path = self.folder.join("config.toml");
+        let text = toml::to_string(&config).map_err(|error| invalid(error.to_string()))?;
+        let path = self.directory.join("config.toml");
         let written = || {
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
             file.write_all(format!("{HEADER}{text}").as_bytes())?;
             file.sync_all()?;
-            fs::File::open(&self.folder)?.sync_all()
+            fs::File::open(&self.directory)?.sync_all()
         };
         written().map_err(|source| JoinedError::Write { path: path.clone(), source })?;
         Ok(path)

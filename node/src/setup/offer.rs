@@ -9,11 +9,11 @@ use crate::config::{NodeConfig, ServiceConfig};
 
 /// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
-    let told = ServiceConfig { secret_file: None, ..service.clone() };
+    let offer = ServiceConfig { secret_file: None, ..service.clone() };
     Offered {
         name: service.name.clone(),
         has_own_secret: service.secret_file.is_some(),
-        definition: toml::to_string(&told).ok(),
+        definition: toml::to_string(&offer).ok(),
     }
 }
 
@@ -51,16 +51,16 @@ pub fn adopt(offered: &Offered, own: &NodeConfig) -> Adoptable {
     }
     // The disk image is not checked: only the first primary reads it, when it boots the service.
     let vm = service.vm.iter().flat_map(|vm| [&vm.kernel, &vm.initramfs]).flatten();
-    problems.extend(vm.filter_map(|path| lacking(path, Path::is_file, "file")));
-    let folders = service.command.iter().map(|command| &command.folder);
-    problems.extend(folders.filter_map(|path| lacking(path, Path::is_dir, "directory")));
+    problems.extend(vm.filter_map(|path| missing(path, Path::is_file, "file")));
+    let directories = service.command.iter().map(|command| &command.folder);
+    problems.extend(directories.filter_map(|path| missing(path, Path::is_dir, "directory")));
     Adoptable { service: Some(service), problems }
 }
 
 /// Reports a required path that is missing. A relative path counts as missing, since it would mean another place
 /// here.
-fn lacking(path: &Path, is_there: fn(&Path) -> bool, what: &str) -> Option<String> {
-    if path.is_absolute() && is_there(path) {
+fn missing(path: &Path, exists: fn(&Path) -> bool, what: &str) -> Option<String> {
+    if path.is_absolute() && exists(path) {
         return None;
     }
     Some(format!("there is no {what} {} on this machine", path.display()))
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_adopted_as_it_is_but_for_its_address() {
+    fn a_service_is_adopted_unchanged_except_for_its_address() {
         let folder = tempfile::tempdir().unwrap();
         let service = service(folder.path().to_owned());
         let adopted = adopt(&offered(&service), &own());
@@ -128,24 +128,24 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_here_is_named_and_no_secret_is_told() {
+    fn missing_files_are_named_and_no_secret_is_sent() {
         let mut service = service("/nowhere/programs".into());
         service.secret_file = Some("/etc/mail.secret".into());
-        let told = offered(&service);
-        assert!(told.has_own_secret && !told.definition.as_ref().unwrap().contains("secret"));
-        let problems = adopt(&told, &own()).problems;
+        let offer = offered(&service);
+        assert!(offer.has_own_secret && !offer.definition.as_ref().unwrap().contains("secret"));
+        let problems = adopt(&offer, &own()).problems;
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert!(problems[1].contains("no directory /nowhere/programs"), "{problems:?}");
         service.command.as_mut().unwrap().folder = "programs".into();
-        assert_eq!(adopt(&offered(&service), &own()).problems.len(), 2, "not from this folder");
+        assert_eq!(adopt(&offered(&service), &own()).problems.len(), 2, "a relative path counts as missing");
     }
 
     #[test]
-    fn strange_definitions_are_refused() {
+    fn invalid_definitions_are_refused() {
         let good = offered(&service("/".into()));
         let with = |definition: &str| Offered { definition: Some(definition.to_owned()), ..good.clone() };
         let text = good.definition.clone().unwrap();
-        for strange in [
+        for invalid in [
             with(""),
             with("name = 5"),
             with(&text.replace("mail", "post")),
@@ -154,8 +154,8 @@ mod tests {
             with(&format!("{text}{}", "# more\n".repeat(1_000))),
             Offered { definition: None, ..good.clone() },
         ] {
-            let adopted = adopt(&strange, &own());
-            assert!(adopted.service.is_none() && adopted.problems.len() == 1, "{strange:?}");
+            let adopted = adopt(&invalid, &own());
+            assert!(adopted.service.is_none() && adopted.problems.len() == 1, "{invalid:?}");
         }
     }
 }

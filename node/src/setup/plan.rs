@@ -103,8 +103,9 @@ impl ClusterPlan {
         if count == 0 || count > NODES_MAX {
             return Err(PlanError::Nodes { nodes: count });
         }
-        let folders: Vec<PathBuf> = (1..=count).map(|number| dir.join(format!("node-{number}"))).collect();
-        if let Some(path) = folders.iter().find(|path| path.exists()) {
+        let directories: Vec<PathBuf> =
+            (1..=count).map(|number| dir.join(format!("node-{number}"))).collect();
+        if let Some(path) = directories.iter().find(|path| path.exists()) {
             return Err(PlanError::Exists { path: path.clone() });
         }
         let key = |_| NodeKey::generate().map_err(|error| PlanError::Key(Box::new(error)));
@@ -112,12 +113,12 @@ impl ClusterPlan {
         let secret = Secrets::one(Secret::generate().map_err(SecretError::from)?);
         let nodes: Vec<NodeConfig> = self.addresses.iter().zip(&keys).enumerate().map(planned_node).collect();
         let mut written = Vec::new();
-        for (number, (folder, key)) in folders.iter().zip(&keys).enumerate() {
-            make_private_folder(folder)?;
-            key.save(&folder.join("node.key")).map_err(|error| PlanError::Key(Box::new(error)))?;
-            save_secrets(&folder.join("cluster.secret"), &secret)?;
+        for (number, (directory, key)) in directories.iter().zip(&keys).enumerate() {
+            create_private_directory(directory)?;
+            key.save(&directory.join("node.key")).map_err(|error| PlanError::Key(Box::new(error)))?;
+            save_secrets(&directory.join("cluster.secret"), &secret)?;
             let config = self.config(&nodes, number);
-            let path = folder.join("config.toml");
+            let path = directory.join("config.toml");
             let text = format!("{HEADER}{}", toml::to_string(&config)?);
             fs::write(&path, text).map_err(|source| PlanError::Write { path: path.clone(), source })?;
             written.push(PlannedNode { node: nodes[number].clone(), config: path });
@@ -189,7 +190,7 @@ fn planned_node((number, (address, key)): (usize, (&SocketAddr, &NodeKey))) -> N
     }
 }
 
-fn make_private_folder(path: &Path) -> Result<(), PlanError> {
+fn create_private_directory(path: &Path) -> Result<(), PlanError> {
     use std::os::unix::fs::DirBuilderExt;
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|source| PlanError::Write { path: path.to_owned(), source })

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_no_list_is_refused_by_its_line() {
+    fn a_malformed_line_is_refused_with_its_number() {
         let texts =
             ["7", "1 2 3", "a b", "-1 5", "+1 5", "1.0 5", "0x10 5", "99999999999999999999 1", "ram\0 1"];
         for text in texts {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_of_the_region_is_refused() {
+    fn a_range_outside_the_region_is_refused() {
         for text in ["99 2", "101 0", "18446744073709551615 1", "0 18446744073709551615"] {
             let error = parse_changed_list(text, 100).unwrap_err();
             assert_eq!(error, ChangedListError::Outside { line: 1, region_bytes: 100 }, "{text}");

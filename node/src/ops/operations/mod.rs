@@ -21,14 +21,14 @@ use sustain_store::{
 };
 
 use self::changed_list::parse_changed_list;
-use crate::ops::operations::source::Watched;
+use self::recheck::Recheck;
+use self::source::ProgressSource;
 use crate::{clock, limits};
 
 pub(crate) use crate::failure::VERIFY_HINT;
 pub use crate::failure::{Failure, exit_code};
 pub(crate) use paths::CallerView;
 pub use paths::{identity_query, is_process_relative};
-pub(crate) use recheck::Recheck;
 
 /// A region to push: a name and the file with its bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,12 +136,12 @@ pub fn push(
         match try_push(store, files, &regions, lineage, progress) {
             // Another process has rebased the service, or pushed its first snapshot. A push with lists of changes is
             // not retried, because they refer to a snapshot that may no longer be the newest.
-            Err(Trouble::Store(PushError::Overtaken { .. }))
+            Err(AttemptError::Store(PushError::Overtaken { .. }))
                 if is_whole && tries < limits::PUSH_TRIES_MAX =>
             {
                 tries += 1;
             }
-            Err(Trouble::Store(error)) => {
+            Err(AttemptError::Store(error)) => {
                 let failure = Failure::of(&error, error.kind());
                 return Err(match error {
                     PushError::NothingToContinue { .. } => {
@@ -150,7 +150,7 @@ pub fn push(
                     _ => failure,
                 });
             }
-            Err(Trouble::Other(failure)) => return Err(failure),
+            Err(AttemptError::Other(failure)) => return Err(failure),
             Ok(pushed) => break pushed,
         }
     };
@@ -158,12 +158,12 @@ pub fn push(
 }
 
 /// Why an attempt to push failed.
-enum Trouble {
+enum AttemptError {
     Store(PushError),
     Other(Failure),
 }
 
-impl From<PushError> for Trouble {
+impl From<PushError> for AttemptError {
     fn from(error: PushError) -> Self {
         Self::Store(error)
     }
@@ -178,14 +178,14 @@ fn try_push(
     regions: &[Region<'_>],
     lineage: &PushLineage,
     progress: &dyn Progress,
-) -> Result<(PushReport, Vec<RegionName>), Trouble> {
+) -> Result<(PushReport, Vec<RegionName>), AttemptError> {
     let PushFiles { service, since, .. } = *files;
-    let since = since.map(|since| resolve(store, since)).transpose().map_err(Trouble::Other)?;
+    let since = since.map(|since| resolve(store, since)).transpose().map_err(AttemptError::Other)?;
     let request =
         PushRequest { service: service.clone(), lineage: lineage.clone(), time_ms: clock::wall_ms() };
     let mut push = store.begin_push(request)?;
     if since.is_some() && push.continued() != since {
-        return Err(Trouble::Other(
+        return Err(AttemptError::Other(
             Failure::new(
                 2,
                 format!("the lists of changes refer to a snapshot other than the newest of {service}"),
@@ -196,15 +196,18 @@ fn try_push(
     let before = push.continued().and_then(|id| store.manifest(id).ok());
     let before = before.into_iter().flat_map(|(manifest, _)| manifest.regions).map(|region| region.name);
     let left_out = before.filter(|name| !regions.iter().any(|((pushed, _), _)| *pushed == name)).collect();
-    let interrupted = || Trouble::Other(Failure::new(130, "interrupted; nothing was stored"));
+    let interrupted = || AttemptError::Other(Failure::new(130, "interrupted; nothing was stored"));
     let unchecked = |name: &RegionName, error: io::Error| {
-        Trouble::Other(Failure::new(1, format!("cannot check region {name} for concurrent writes: {error}")))
+        AttemptError::Other(Failure::new(
+            1,
+            format!("cannot check region {name} for concurrent writes: {error}"),
+        ))
     };
     let (mapped, mut checks) = (recheck::mapped_inodes(), Vec::new());
     for (((name, source), changed), file) in regions.iter().zip(files.regions) {
         let check =
             Recheck::begin(&file.path, source.bytes(), &mapped).map_err(|error| unchecked(name, error))?;
-        let source = Watched::new(source, check.as_ref(), progress);
+        let source = ProgressSource::new(source, check.as_ref(), progress);
         let ingested = match changed {
             Some(changed) => push.ingest_changes(name, &source, changed),
             None => push.ingest(name, &source),
@@ -224,7 +227,7 @@ fn try_push(
         if has_changed.map_err(|error| unchecked(name, error))? || source.has_changed().unwrap_or(true) {
             let what = format!("the file of region {name} changed while it was read; nothing was stored");
             let hint = "stop the process that writes to it, or push a stable copy, such as an LVM snapshot";
-            return Err(Trouble::Other(Failure::new(1, what).with_hint(hint)));
+            return Err(AttemptError::Other(Failure::new(1, what).with_hint(hint)));
         }
     }
     Ok((push.commit()?, left_out))
@@ -274,7 +277,7 @@ pub fn resolve(store: &Store, selector: &str) -> Result<SnapshotId, Failure> {
         let failure = Failure::of(&error, error.kind());
         match &error {
             ReadError::NotFound { .. } | ReadError::Selector { .. } => {
-                failure.with_hint(what_there_is(store, Some(selector)))
+                failure.with_hint(contents_hint(store, Some(selector)))
             }
             ReadError::Ambiguous { .. } => failure.with_hint("give more digits of the id"),
             _ => failure,
@@ -283,7 +286,7 @@ pub fn resolve(store: &Store, selector: &str) -> Result<SnapshotId, Failure> {
 }
 
 /// A hint for a service or snapshot that is not in the store.
-pub(crate) fn what_there_is(store: &Store, selector: Option<&str>) -> String {
+pub(crate) fn contents_hint(store: &Store, selector: Option<&str>) -> String {
     let services = store.services().unwrap_or_default();
     let asked = selector.map(|selector| selector.split('@').next().unwrap_or_default());
     if let Some(asked) = services.iter().find(|service| Some(service.as_str()) == asked) {
@@ -413,10 +416,10 @@ mod tests {
     /// A push once stored a state that the file never had, half old and half new.
     #[test]
     fn a_file_that_changes_while_it_is_read_is_not_stored() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let options = sustain_store::StoreOptions { create: true, ..Default::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
-        let (service, path): (ServiceName, _) = ("notes".parse().unwrap(), folder.path().join("ram"));
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
+        let (service, path): (ServiceName, _) = ("notes".parse().unwrap(), directory.path().join("ram"));
         std::fs::write(&path, "a text").unwrap();
         let regions = [RegionFile { name: "ram".parse().unwrap(), path: path.clone(), changed: None }];
         let files = PushFiles { service: &service, regions: &regions, since: None };
@@ -429,12 +432,12 @@ mod tests {
 
     /// A rebase between resolving the newest snapshot and reading it once caused exit code 10.
     #[test]
-    fn a_snapshot_that_goes_before_it_is_read_is_chosen_anew() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_selector_is_resolved_again_if_its_snapshot_is_dropped() {
+        let directory = tempfile::tempdir().unwrap();
         let options = sustain_store::StoreOptions { create: true, ..Default::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
         let service: ServiceName = "notes".parse().unwrap();
-        let path = folder.path().join("ram");
+        let path = directory.path().join("ram");
         let regions = [RegionFile { name: "ram".parse().unwrap(), path: path.clone(), changed: None }];
         let files = PushFiles { service: &service, regions: &regions, since: None };
         for text in ["one", "two"] {
@@ -442,7 +445,7 @@ mod tests {
             push(&store, &files, &from_newest(NodeId::from_bytes([7; 32])), &sustain_store::NoProgress)
                 .unwrap();
         }
-        let out = folder.path().join("out");
+        let out = directory.path().join("out");
         let mut is_first = true;
         let gathered = with_snapshot(&store, "notes@latest", |id| {
             if std::mem::take(&mut is_first) {

@@ -102,13 +102,13 @@ mod tests {
 
     #[test]
     fn process_relative_paths_are_refused_however_they_are_spelled() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for (name, target) in
             [("input", "/dev/stdin"), ("chain", "./input"), ("p", "/proc"), ("loop", "loop")]
         {
-            symlink(target, folder.path().join(name)).unwrap();
+            symlink(target, directory.path().join(name)).unwrap();
         }
-        let check = |path: &str| CallerView { identities: None }.check([&folder.path().join(path)]);
+        let check = |path: &str| CallerView { identities: None }.check([&directory.path().join(path)]);
         for path in ["/dev/fd/63", "/dev/tty", "//proc/./thread-self/cwd/x", "chain", "p/../proc/self/fd/0"] {
             assert!(check(path).unwrap_err().error.contains("in each process"), "{path}");
         }
@@ -118,9 +118,9 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_created_after_the_request_still_matches() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/out");
+    fn a_directory_created_after_the_request_still_matches() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/out");
         let view = CallerView { identities: identities(&path).next() };
         std::fs::create_dir_all(&path).unwrap();
         assert!(view.check([&path]).is_ok());

@@ -35,7 +35,7 @@ pub(super) fn mapped_inodes() -> BTreeSet<u64> {
 }
 
 /// The record of the first pass over a file or device.
-pub(crate) struct Recheck {
+pub(super) struct Recheck {
     file: File,
     bytes: u64,
     hasher: RandomState,
@@ -67,7 +67,7 @@ impl Recheck {
     }
 
     /// Records one whole chunk, the unit in which the store reads.
-    pub(crate) fn record(&self, offset: u64, chunk: &[u8]) {
+    pub(super) fn record(&self, offset: u64, chunk: &[u8]) {
         let (position, hash) = (offset / CHUNK, self.hasher.hash_one((offset, chunk)));
         let mut groups = self.groups.lock();
         let (group, bit) =

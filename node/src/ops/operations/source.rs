@@ -6,29 +6,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use sustain_store::{FileSource, Progress, RegionSource};
 
-use crate::ops::operations::Recheck;
+use super::recheck::Recheck;
 
 /// A file whose reads are reported to `progress` and recorded in `check`.
-pub(crate) struct Watched<'a> {
+pub(super) struct ProgressSource<'a> {
     file: &'a FileSource,
     check: Option<&'a Recheck>,
     progress: &'a dyn Progress,
     read: AtomicU64,
 }
 
-impl<'a> Watched<'a> {
-    pub(crate) fn new(file: &'a FileSource, check: Option<&'a Recheck>, progress: &'a dyn Progress) -> Self {
+impl<'a> ProgressSource<'a> {
+    pub(super) fn new(file: &'a FileSource, check: Option<&'a Recheck>, progress: &'a dyn Progress) -> Self {
         Self { file, check, progress, read: AtomicU64::new(0) }
     }
 
     /// Reports the file as done, including the parts that were skipped.
-    pub(crate) fn finish(&self) {
+    pub(super) fn finish(&self) {
         let read = self.read.load(Ordering::Relaxed);
         self.progress.advance(self.file.bytes().saturating_sub(read));
     }
 }
 
-impl RegionSource for Watched<'_> {
+impl RegionSource for ProgressSource<'_> {
     fn bytes(&self) -> u64 {
         self.file.bytes()
     }
@@ -80,18 +80,18 @@ mod tests {
 
     /// Cancellation and progress were once handled only between regions.
     #[test]
-    fn a_push_tells_how_far_it_is_and_ends_within_a_region() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ram");
+    fn a_push_reports_progress_and_is_cancelled_within_a_region() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ram");
         std::fs::write(&path, vec![7; 16 << 20]).unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
         let regions = [RegionFile { name: "ram".parse().unwrap(), path, changed: None }];
         let files = PushFiles { service: &"s".parse().unwrap(), regions: &regions, since: None };
         let lineage = from_newest(NodeId::from_bytes([0; 32]));
         let stop = Stop { after: 1 << 20, done: AtomicU64::new(0) };
         assert_eq!(push(&store, &files, &lineage, &stop).unwrap_err().exit_code, 130);
-        assert!(stop.done.into_inner() < 8 << 20, "it went on");
+        assert!(stop.done.into_inner() < 8 << 20, "the push was not cancelled");
         let all = Stop { after: u64::MAX, done: AtomicU64::new(0) };
         push(&store, &files, &lineage, &all).unwrap();
         assert_eq!(all.done.into_inner(), 16 << 20);

@@ -42,8 +42,8 @@ pub(crate) struct Scrubber {
 
 /// Starts both tasks. They end when the token is cancelled.
 pub(crate) fn start(scrubber: Scrubber, tasks: &TaskTracker) {
-    let mending = scrubber.clone();
-    tasks.spawn(async move { mending.mend().await });
+    let repairing = scrubber.clone();
+    tasks.spawn(async move { repairing.repair().await });
     if scrubber.config.enabled {
         tasks.spawn(async move { scrubber.passes().await });
     }
@@ -119,12 +119,12 @@ impl Scrubber {
             ..VerifyOptions::default()
         };
         let outcome = self.store.verify_with(&options, &PassProgress(self.clone()));
-        let noted = self.store.scrubbed().began_ms.is_none();
+        let is_recorded = self.store.scrubbed().began_ms.is_none();
         match outcome {
             Ok(report) => {
                 let bad = report.set_aside.len();
                 tracing::info!(packs = report.packs, bytes = report.bytes, bad, "the store was scrubbed");
-                noted
+                is_recorded
             }
             Err(VerifyError::Cancelled) => false,
             Err(error) => {
@@ -136,15 +136,15 @@ impl Scrubber {
     }
 
     /// Repairs damaged packs, whichever reader found them.
-    async fn mend(self) {
+    async fn repair(self) {
         let (mut retries, clock) = (Retries::default(), Monotonic::start());
         while !self.sleep(limits::SCRUB_MEND_LOOK).await {
             let bad = self.blocking(|scrubber| scrubber.store.bad_packs()).await;
             let ids: Vec<PackId> = bad.iter().map(|bad| bad.id).collect();
             for id in retries.due(&ids, clock.now_ms()) {
                 let Some(pack) = bad.iter().find(|bad| bad.id == id).cloned() else { continue };
-                let outcome = self.blocking(|scrubber| scrubber.mend_pack(pack)).await;
-                if let Some(Mended::Failed { what }) = outcome {
+                let outcome = self.blocking(|scrubber| scrubber.repair_pack(pack)).await;
+                if let Some(Repair::Failed { what }) = outcome {
                     if retries.failed(id, clock.now_ms()) {
                         self.events.add(what);
                     }
@@ -153,14 +153,14 @@ impl Scrubber {
         }
     }
 
-    fn mend_pack(&self, pack: BadPack) -> Option<Mended> {
+    fn repair_pack(&self, pack: BadPack) -> Option<Repair> {
         let service = pack.services.first().cloned();
         let snapshot = *pack.snapshots.iter().find(|id| self.store.manifest(**id).is_ok())?;
         let outcome = self.repairer.pack(snapshot, pack.id);
         if !self.store.bad_packs().iter().any(|bad| bad.id == pack.id) {
             self.watch.mended.fetch_add(1, Ordering::Relaxed);
             self.events.add(Happening::Mended { service, pack: pack.id, reason: pack.reason });
-            return Some(Mended::Done);
+            return Some(Repair::Done);
         }
         let cause = outcome
             .err()
@@ -169,12 +169,12 @@ impl Scrubber {
         let (short, reason) = (pack.id.short(), pack.reason);
         let what =
             format!("pack {short} is damaged ({reason}), {snapshots} it, and no peer supplies it: {cause}");
-        Some(Mended::Failed { what: Happening::Problem { service, what } })
+        Some(Repair::Failed { what: Happening::Problem { service, what } })
     }
 }
 
 /// The outcome of a repair.
-enum Mended {
+enum Repair {
     Done,
     Failed { what: Happening },
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use sustain_proto::PackId;
 
+use crate::clock::millis;
 use crate::limits;
 
 /// The times of earlier passes, in milliseconds since 1970.
@@ -45,8 +46,8 @@ impl Retries {
 
     /// Schedules a retry with exponential backoff. Returns whether this was the first failure.
     pub(super) fn failed(&mut self, id: PackId, now_ms: u64) -> bool {
-        let first = u64::try_from(limits::SCRUB_MEND_RETRY_MIN.as_millis()).unwrap_or(u64::MAX);
-        let most = u64::try_from(limits::SCRUB_MEND_RETRY_MAX.as_millis()).unwrap_or(u64::MAX);
+        let first = millis(limits::SCRUB_MEND_RETRY_MIN);
+        let most = millis(limits::SCRUB_MEND_RETRY_MAX);
         let before = self.0.get(&id).map(|(_, pause)| *pause);
         let pause = before.map_or(first, |pause| pause.saturating_mul(2).min(most));
         self.0.insert(id, (now_ms.saturating_add(pause), pause));
@@ -62,14 +63,14 @@ mod tests {
     const WEEK: (u64, u64) = (7 * DAY_MS, 8 << 20);
 
     #[test]
-    fn a_large_store_is_gone_through_in_half_the_time_and_a_small_one_at_the_slowest_pace() {
+    fn a_large_store_takes_half_a_cycle_and_a_small_one_uses_the_minimum_rate() {
         let bytes = 1 << 40;
         let even = rate(bytes, WEEK.0, WEEK.1);
         let takes_ms = bytes * 1_000 / even;
         assert!(takes_ms.abs_diff(WEEK.0 / 2) < 60_000, "{takes_ms}");
         assert_eq!(rate(1 << 20, WEEK.0, WEEK.1), limits::SCRUB_RATE_MIN);
         assert_eq!(rate(u64::MAX, WEEK.0, WEEK.1), WEEK.1, "never faster than allowed");
-        assert_eq!(rate(u64::MAX, 0, 1_000), 1_000, "also where that is slower than the slowest pace");
+        assert_eq!(rate(u64::MAX, 0, 1_000), 1_000, "even below the minimum rate");
     }
 
     #[test]
@@ -84,13 +85,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_pass_begins_at_once_and_one_that_was_cut_short_goes_on() {
+    fn the_first_pass_and_an_interrupted_one_start_at_once() {
         assert_eq!(wait_ms(Passes::default(), 5, WEEK, 1), 0);
         assert_eq!(wait_ms(Passes { began_ms: Some(5), full_ms: Some(4) }, 5, WEEK, 6), 0);
     }
 
     #[test]
-    fn what_nobody_gives_is_asked_for_less_and_less_often_until_it_is_here() {
+    fn a_failing_repair_backs_off_until_it_succeeds() {
         let (mut retries, pack) = (Retries::default(), PackId::from_bytes([1; 32]));
         assert_eq!(retries.due(&[pack], 0), [pack]);
         assert!(retries.failed(pack, 0));
@@ -106,6 +107,6 @@ mod tests {
         assert!(pauses.is_sorted());
         assert_eq!(u128::from(*pauses.last().unwrap()), limits::SCRUB_MEND_RETRY_MAX.as_millis());
         assert_eq!(retries.due(&[], now_ms), []);
-        assert_eq!(retries.due(&[pack], now_ms), [pack], "it went bad anew");
+        assert_eq!(retries.due(&[pack], now_ms), [pack], "it is damaged again");
     }
 }

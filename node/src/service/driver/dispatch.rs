@@ -91,7 +91,7 @@ impl Driver {
             }
             Command::Pinned(outcome) => self.resolver.pinned(&self.cx, &self.machine, outcome),
             Command::Pruned { term, head, seq } => {
-                drop(self.merger.finish_discard(self.cx.now_ms(), term, head, seq))
+                self.merger.finish_discard(self.cx.now_ms(), term, head, seq);
             }
             // If the queue is full, the sender sees its answer channel close.
             Command::ForVm(command) => drop(self.vm.send(command)),

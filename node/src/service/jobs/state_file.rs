@@ -1,4 +1,4 @@
-//! Small files of JSON in a service's folder, with what is to be known again after a restart.
+//! Small JSON files in a service's directory, for state that survives a restart.
 
 use std::fs;
 use std::io;
@@ -11,22 +11,21 @@ use serde::de::DeserializeOwned;
 use sustain_gossip::replace_file;
 use tokio_util::task::TaskTracker;
 
-/// One such file.
 #[derive(Debug)]
 pub(super) struct StateFile {
     path: PathBuf,
-    /// How often it was to be written.
-    asked: u64,
-    /// Which of these was the last that was done.
-    done: Arc<Mutex<u64>>,
+    /// The number of the last requested write.
+    requested: u64,
+    /// The number of the last completed write.
+    completed: Arc<Mutex<u64>>,
 }
 
 impl StateFile {
-    pub(super) fn new(folder: &Path, name: &str) -> Self {
-        Self { path: folder.join(name), asked: 0, done: Arc::default() }
+    pub(super) fn new(directory: &Path, name: &str) -> Self {
+        Self { path: directory.join(name), requested: 0, completed: Arc::default() }
     }
 
-    /// What it says; nothing if there is none, or if it cannot be read.
+    /// Returns the default value if the file is missing or unreadable.
     pub(super) fn read<T: DeserializeOwned + Default>(&self) -> T {
         let error = match fs::read(&self.path) {
             Ok(bytes) => match serde_json::from_slice(&bytes) {
@@ -40,15 +39,15 @@ impl StateFile {
         T::default()
     }
 
-    /// Writes it apart from the service's task: syncing may take longer than a heartbeat may stay out. Of several
-    /// writes at once the last one stands.
+    /// Writes in the background, because a sync may take longer than the heartbeat timeout. Of concurrent writes, the
+    /// last one requested wins.
     pub(super) fn write(&mut self, tasks: &TaskTracker, value: &impl Serialize) {
-        self.asked += 1;
-        let (asked, path, done) = (self.asked, self.path.clone(), self.done.clone());
+        self.requested += 1;
+        let (requested, path, completed) = (self.requested, self.path.clone(), self.completed.clone());
         let bytes = serde_json::to_vec(value).map_err(io::Error::from);
         tasks.spawn_blocking(move || {
-            let mut done = done.lock();
-            if *done > asked {
+            let mut completed = completed.lock();
+            if *completed > requested {
                 return;
             }
             let written = bytes.and_then(|bytes| {
@@ -56,7 +55,7 @@ impl StateFile {
                 replace_file(&path, &bytes)
             });
             match written {
-                Ok(()) => *done = asked,
+                Ok(()) => *completed = requested,
                 Err(error) => tracing::warn!(file = %path.display(), %error, "cannot write the state file"),
             }
         });
@@ -67,11 +66,11 @@ impl StateFile {
 mod tests {
     use super::*;
 
-    /// They shared a temporary file, and whichever ended last stood.
+    /// Concurrent writes once shared a temporary file, and whichever finished last won.
     #[tokio::test]
-    async fn of_many_writes_at_once_the_last_one_stands() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = StateFile::new(&folder.path().join("new"), "notes.json");
+    async fn the_last_of_concurrent_writes_wins() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = StateFile::new(&directory.path().join("new"), "notes.json");
         assert_eq!(file.read::<Vec<u32>>(), Vec::<u32>::new());
         let tasks = TaskTracker::new();
         (0..50_u32).for_each(|number| file.write(&tasks, &vec![number; 1_000]));

@@ -23,8 +23,8 @@ pub(super) async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::
     })
 }
 
-/// Serves a client that a peer forwards to this node, if the VM runs here. While this node has no server, as during
-/// its own restore, the client is held here.
+/// Serves a client that a peer forwards to this node, if the VM runs here. The client is held while there is no
+/// primary, as during this node's own restore.
 pub(crate) async fn serve_forwarded(
     mut target: watch::Receiver<Target>,
     guest_port: NonZeroU16,

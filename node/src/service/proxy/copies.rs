@@ -1,4 +1,4 @@
-//! Where a service runs besides its server, and to which of them a client goes (P22).
+//! Tracks the copies of a service, and balances clients over them and the primary.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,8 +15,8 @@ use crate::service::types::{Ports, Target, Upstream};
 /// The copies of a service that this node knows of.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
-    /// Whether there may be any: what others say of a service whose data change is not heard.
-    may_be: AtomicBool,
+    /// Whether the service may have copies. Announcements for a service whose data changes are ignored.
+    is_allowed: AtomicBool,
     known: Mutex<Known>,
     turn: AtomicUsize,
 }
@@ -24,84 +24,83 @@ pub(crate) struct Copies {
 #[derive(Debug, Default)]
 struct Known {
     here: Option<Ports>,
-    /// When each of the others last said that it has one.
+    /// When each peer last announced its copy.
     remote: BTreeMap<NodeId, Instant>,
 }
 
 impl Copies {
-    /// The service's data never change.
+    /// Enables copies, for a service whose data never changes.
     pub(crate) fn allow(&self) {
-        self.may_be.store(true, Ordering::Relaxed);
+        self.is_allowed.store(true, Ordering::Relaxed);
     }
 
-    /// That of this node has begun, or has ended.
+    /// This node's copy has started or ended.
     pub(crate) fn set_local(&self, ports: Option<Ports>) {
         self.known.lock().here = ports;
     }
 
-    /// Another node has one.
+    /// A peer has announced its copy.
     pub(crate) fn heard(&self, node: NodeId, now: Instant) {
-        if self.may_be.load(Ordering::Relaxed) {
+        if self.is_allowed.load(Ordering::Relaxed) {
             self.known.lock().remote.insert(node, now);
         }
     }
 
-    /// Another node has none, or cannot be reached.
+    /// A peer has no copy, or is unreachable.
     pub(crate) fn lost(&self, node: &NodeId) {
         self.known.lock().remote.remove(node);
     }
 
-    /// The other nodes that have one.
+    /// The peers that run a copy.
     pub(crate) fn remote(&self, now: Instant) -> Vec<NodeId> {
         let mut known = self.known.lock();
         known.remote.retain(|_, heard| now.saturating_duration_since(*heard) < limits::COPY_HEARD);
         known.remote.keys().copied().collect()
     }
 
-    /// Where this node's clients go instead of to the server: to the copy here, or to another one while there is no
-    /// server.
-    pub(crate) fn target(&self, me: NodeId, has_server: bool, now: Instant) -> Option<Target> {
+    /// The copy that takes this node's clients instead of the primary: the local one, or a remote one while there is
+    /// no primary.
+    pub(crate) fn target(&self, me: NodeId, has_primary: bool, now: Instant) -> Option<Target> {
         let here = self.known.lock().here.clone();
         if let Some(ports) = here {
             return Some(Target::Local(Upstream::copy(me), ports));
         }
-        let other = self.remote(now).first().copied().filter(|_| !has_server)?;
+        let other = self.remote(now).first().copied().filter(|_| !has_primary)?;
         Some(Target::Remote(Upstream::copy(other)))
     }
 
-    /// Whether clients are to be led anew: they are sent nowhere, or to a copy that is not there any more. A server
-    /// that hands over has sent them away itself.
+    /// Whether clients must be routed again, because they are held or are sent to a copy that is gone. A primary
+    /// holds them on purpose during a handover.
     pub(crate) fn needs_rerouting(&self, role: Role, target: &Target, now: Instant) -> bool {
-        let is_astray = match target {
+        let is_stale = match target {
             Target::Hold => true,
             Target::Remote(upstream) if upstream.is_copy() => !self.remote(now).contains(&upstream.term.node),
             _ => false,
         };
-        role != Role::Server && is_astray
+        role != Role::Server && is_stale
     }
 
-    /// To whom a client goes that is led to this server, and to whom if that one does not take it: each is the first in
-    /// turn.
-    fn in_turn(&self, server: NodeId, now: Instant) -> Vec<NodeId> {
-        let others = self.remote(now).into_iter().filter(|node| *node != server);
-        let mut all: Vec<NodeId> = std::iter::once(server).chain(others).collect();
+    /// The order in which a client tries the primary and the copies. The first place rotates.
+    fn rotation(&self, primary: NodeId, now: Instant) -> Vec<NodeId> {
+        let others = self.remote(now).into_iter().filter(|node| *node != primary);
+        let mut all: Vec<NodeId> = std::iter::once(primary).chain(others).collect();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % all.len();
         all.rotate_left(turn);
         all
     }
 
-    /// Connects a client that is led to this server, with it or a copy. Who has just died may not be missed yet: the
-    /// next one is asked at once when one cannot be reached, and soon when it is silent.
+    /// Connects a client to the primary or a copy. A node that has just failed may not be suspected yet, so the next
+    /// one is tried at once after an error, and soon after silence.
     ///
     /// # Errors
-    /// As the last one that was asked.
+    /// The error of the last node tried.
     pub(crate) async fn reach<T, E, F: Future<Output = Result<T, E>>>(
         &self,
-        server: NodeId,
+        primary: NodeId,
         connect: impl Fn(NodeId) -> F,
     ) -> Result<T, E> {
-        let mut waiting = self.in_turn(server, Instant::now()).into_iter();
-        let mut node = waiting.next().unwrap_or(server);
+        let mut waiting = self.rotation(primary, Instant::now()).into_iter();
+        let mut node = waiting.next().unwrap_or(primary);
         loop {
             let Some(next) = waiting.next() else {
                 return connect(node).await.inspect_err(|_| self.lost(&node));
@@ -121,19 +120,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_go_to_the_server_and_to_its_copies_in_turn() {
+    fn clients_rotate_over_the_primary_and_its_copies() {
         let (node, now) = (|number| NodeId::from_bytes([number; 32]), Instant::now());
         let copies = Copies::default();
         copies.heard(node(2), now);
-        assert_eq!(copies.remote(now), [], "nobody may have one");
+        assert_eq!(copies.remote(now), [], "copies are not allowed");
         copies.allow();
-        assert_eq!([copies.in_turn(node(1), now), copies.in_turn(node(1), now)], [[node(1)], [node(1)]]);
+        assert_eq!([copies.rotation(node(1), now), copies.rotation(node(1), now)], [[node(1)], [node(1)]]);
         copies.heard(node(2), now);
         copies.heard(node(3), now);
-        let mut asked: Vec<NodeId> = (0..6).map(|_| copies.in_turn(node(1), now)[0]).collect();
+        let mut asked: Vec<NodeId> = (0..6).map(|_| copies.rotation(node(1), now)[0]).collect();
         asked.sort_unstable();
         assert_eq!(asked, [1, 1, 2, 2, 3, 3].map(node));
-        // Where there is no server one of them answers; where there is one it may be any.
+        // A copy is the target only while there is no primary.
         assert_eq!(copies.target(node(4), false, now), Some(Target::Remote(Upstream::copy(node(2)))));
         assert_eq!(copies.target(node(4), true, now), None);
         copies.lost(&node(2));
@@ -146,9 +145,9 @@ mod tests {
         );
     }
 
-    /// It led them back to itself a moment after it had sent them away.
+    /// A primary once routed clients back to itself just after it had begun to hold them.
     #[test]
-    fn a_server_that_hands_over_does_not_lead_clients_back_to_itself() {
+    fn a_primary_does_not_route_clients_back_to_itself_during_a_handover() {
         let (node, now) = (NodeId::from_bytes([2; 32]), Instant::now());
         let copies = Copies::default();
         copies.allow();
@@ -161,9 +160,9 @@ mod tests {
         assert!(!copies.needs_rerouting(Role::Candidate, &copy, now));
     }
 
-    /// While there was no server, clients were led to a copy whose node had just died, until that was missed.
+    /// Without a primary, clients were once sent to a copy on a failed node until the failure was detected.
     #[tokio::test]
-    async fn a_client_goes_to_the_next_copy_when_one_can_not_be_reached_or_is_silent() {
+    async fn a_client_tries_the_next_copy_when_one_is_unreachable_or_silent() {
         let node = |number| NodeId::from_bytes([number; 32]);
         let copies = Copies::default();
         copies.allow();
@@ -178,8 +177,8 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(copies.reach(node(2), connect).await, Ok(node(4)));
         }
-        let nobody = |_| async { Err::<(), _>("unreachable") };
-        assert_eq!(copies.reach(node(2), nobody).await, Err("unreachable"));
+        let unreachable = |_| async { Err::<(), _>("unreachable") };
+        assert_eq!(copies.reach(node(2), unreachable).await, Err("unreachable"));
         assert_eq!(copies.remote(Instant::now()), []);
     }
 }

@@ -1,13 +1,13 @@
-//! Clients (P23): every node accepts the service's port and forwards to the current server.
+//! The proxy's side on the node that a client connects to: accepts the client and forwards it to the current primary.
 //!
 //! ```text
-//! accepted ─▶ held until there is a server ─▶ reached ─▶ bytes both ways ─▶ ended
-//!                 ▲          ▲                  │            │ the server is lost, and had not answered
-//!                 │          └── not reached ───┘            │
-//!                 └──────────────────────────────────────────┘ what was said is said again
+//! accepted ─▶ held until there is a primary ─▶ connected ─▶ bytes both ways ─▶ closed
+//!                 ▲          ▲                    │            │ the primary fails before it answers
+//!                 │          └── no connection ───┘            │
+//!                 └────────────────────────────────────────────┘ the request is replayed
 //! ```
-//! Nothing of what a client says is sent before the server has taken the connection, so one that is not reached
-//! can be tried again. When it may be said again to a successor is in `client.rs`.
+//! No byte is sent before the primary has accepted the connection, so a failed attempt can be repeated. `replay.rs`
+//! decides when a request may be replayed to a successor.
 
 use std::future::Future;
 use std::io;
@@ -32,24 +32,24 @@ use super::{Copies, NO_PRIMARY, Stream, WaitingClients, changed, released};
 use crate::limits;
 use crate::service::types::{NewestSnapshot, Target};
 
-/// A port of a service, as its clients know it.
+/// A port on which this node accepts a service's clients.
 #[derive(Clone)]
 pub(crate) struct ClientPort {
     pub(crate) service: ServiceName,
-    /// Its number inside the guest.
+    /// The port's number inside the guest.
     pub(crate) guest_port: NonZeroU16,
     pub(crate) cluster: Cluster,
     pub(crate) target: watch::Receiver<Target>,
     pub(crate) newest: watch::Receiver<Option<NewestSnapshot>>,
     pub(crate) copies: Arc<Copies>,
-    /// Room for the clients of all ports of the service.
-    pub(crate) places: Arc<Semaphore>,
+    /// The client limit, shared by all ports of the service.
+    pub(crate) slots: Arc<Semaphore>,
     pub(crate) waiting: WaitingClients,
-    /// How long a client waits for a server.
+    /// How long a client waits for a primary.
     pub(crate) hold: Duration,
-    /// What clients are told that are turned away; without it the port is closed then.
+    /// The text sent to refused clients. Without one, the port is closed while clients are refused.
     pub(crate) refusal: Option<Arc<str>>,
-    /// Whether what a lost server did is joined into its successor's state when it comes back.
+    /// Whether the service merges a lost primary's branch when that node returns.
     pub(crate) is_merged: bool,
 }
 
@@ -71,19 +71,19 @@ pub(crate) async fn serve_clients(
                     drop(listener);
                     listener = tokio::select! {
                         () = cancel.cancelled() => return,
-                        opened = open_again(address, &port) => opened,
+                        opened = reopen(address, &port) => opened,
                     };
                     socket::raise_backlog(&listener);
                     continue;
                 }
                 Err(_) => return,
             },
-            accepted = accept(&listener, &port.places) => accepted,
+            accepted = accept(&listener, &port.slots) => accepted,
         };
-        let (stream, place) = match accepted {
+        let (stream, slot) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of file descriptors, mostly: others' connections must end first.
+                // Usually out of file descriptors: other connections must end first.
                 tracing::warn!(%service, %error, "cannot accept a client");
                 sleep(Duration::from_millis(100)).await;
                 continue;
@@ -101,12 +101,12 @@ pub(crate) async fn serve_clients(
                     }
                 }
             }
-            drop(place);
+            drop(slot);
         });
     }
 }
 
-/// Returns when the port is to be closed.
+/// Returns when the port must be closed.
 async fn closed(port: &ClientPort) -> io::Result<()> {
     if port.refusal.is_some() {
         return std::future::pending().await;
@@ -114,9 +114,9 @@ async fn closed(port: &ClientPort) -> io::Result<()> {
     port.target.clone().wait_for(|target| *target == Target::Refuse).await.map(drop).map_err(io::Error::other)
 }
 
-/// Waits until clients are let in again.
-async fn open_again(address: SocketAddr, port: &ClientPort) -> TcpListener {
-    // It fails where the service's task has ended, and the node with it.
+/// Waits until clients are admitted again, and reopens the port.
+async fn reopen(address: SocketAddr, port: &ClientPort) -> TcpListener {
+    // Fails only if the driver has ended, and the node with it.
     let _ = port.target.clone().wait_for(|target| *target != Target::Refuse).await;
     loop {
         match TcpListener::bind(address).await {
@@ -129,25 +129,25 @@ async fn open_again(address: SocketAddr, port: &ClientPort) -> TcpListener {
 
 async fn accept(
     listener: &TcpListener,
-    places: &Arc<Semaphore>,
+    slots: &Arc<Semaphore>,
 ) -> io::Result<(TcpStream, tokio::sync::OwnedSemaphorePermit)> {
-    let place = places.clone().acquire_owned().await.map_err(io::Error::other)?;
+    let slot = slots.clone().acquire_owned().await.map_err(io::Error::other)?;
     let (client, _) = listener.accept().await?;
     socket::configure(&client)?;
-    Ok((client, place))
+    Ok((client, slot))
 }
 
-/// How a server is reached.
+/// Connects to a target. Tests substitute in-memory servers.
 pub(super) trait Connector: Sync {
-    /// A connection that the server has taken.
-    fn reach(&self, server: &Target) -> impl Future<Output = io::Result<Box<dyn Stream>>> + Send;
+    /// Returns a connection that the target has accepted.
+    fn reach(&self, upstream: &Target) -> impl Future<Output = io::Result<Box<dyn Stream>>> + Send;
 
-    /// What clients are told that are turned away.
+    /// The text sent to refused clients.
     fn refusal(&self) -> &[u8] {
         &[]
     }
 
-    /// Whether what a lost server did is joined into its successor's state when it comes back.
+    /// Whether the service merges a lost primary's branch when that node returns.
     fn is_merged(&self) -> bool {
         false
     }
@@ -159,8 +159,8 @@ pub(super) trait Connector: Sync {
 }
 
 impl Connector for ClientPort {
-    async fn reach(&self, server: &Target) -> io::Result<Box<dyn Stream>> {
-        match server {
+    async fn reach(&self, upstream: &Target) -> io::Result<Box<dyn Stream>> {
+        match upstream {
             Target::Hold | Target::Refuse => Err(io::Error::new(io::ErrorKind::NotFound, NO_PRIMARY)),
             Target::Local(_, ports) => connect_guest(ports, self.guest_port).await,
             Target::Remote(upstream) => {
@@ -184,62 +184,62 @@ impl Connector for ClientPort {
     }
 }
 
-/// Connects a client to one server after the other until one answers it, or it has been held too long. What a
-/// server that is lost had begun to say cannot be continued by another: the connection ends with it.
+/// Connects a client to successive primaries until one answers or the hold time expires. A response cannot be
+/// continued by another primary, so an answered connection ends with its primary.
 pub(super) async fn serve_client(
     client: impl Stream,
     mut target: watch::Receiver<Target>,
     newest: watch::Receiver<Option<NewestSnapshot>>,
     hold: Duration,
-    way: &impl Connector,
+    connector: &impl Connector,
 ) -> io::Result<()> {
     let lost = || io::Error::new(io::ErrorKind::ConnectionAborted, "the primary has changed");
-    let mut client = ReplayStream::new(client, newest, way.is_merged());
+    let mut client = ReplayStream::new(client, newest, connector.is_merged());
     let mut deadline = Instant::now() + hold;
     loop {
-        let waiting = way.waiting().enter();
+        let waiting = connector.waiting().enter();
         let chosen = released(&mut target, deadline).await?;
         if chosen == Target::Refuse {
-            client.write_all(way.refusal()).await?;
+            client.write_all(connector.refusal()).await?;
             return client.shutdown().await;
         }
         let upstream = chosen.upstream().ok_or_else(lost)?;
-        if !client.turn_to(upstream) {
+        if !client.switch_to(upstream) {
             return Err(lost());
         }
-        let Some(mut server) = reach(&mut target, &chosen, deadline, way).await? else { continue };
+        let Some(mut upstream) = reach(&mut target, &chosen, deadline, connector).await? else { continue };
         drop(waiting);
         tokio::select! {
             changed = changed(&mut target, &chosen) => changed?,
-            result = copy_bidirectional(&mut client, &mut server) => match result {
+            result = copy_bidirectional(&mut client, &mut upstream) => match result {
                 Ok(_) => return Ok(()),
-                // It may be the first sign that the server is lost.
-                Err(error) if client.is_repeatable() => {
+                // This may be the first sign that the primary has failed.
+                Err(error) if client.is_replayable() => {
                     let news = timeout(limits::CLIENT_DOUBT, changed(&mut target, &chosen)).await;
                     news.map_err(|_| error)??;
                 }
                 Err(error) => return Err(error),
             }
         }
-        if !client.is_repeatable() {
+        if !client.is_replayable() {
             return Err(lost());
         }
         deadline = Instant::now() + hold;
     }
 }
 
-/// Reaches a server, trying again until the deadline; none if clients are sent elsewhere meanwhile.
+/// Connects to the target, retrying until the deadline. Returns none if the target changes meanwhile.
 async fn reach(
     target: &mut watch::Receiver<Target>,
     chosen: &Target,
     deadline: Instant,
-    way: &impl Connector,
+    connector: &impl Connector,
 ) -> io::Result<Option<Box<dyn Stream>>> {
     let mut reason = io::Error::from(io::ErrorKind::TimedOut);
     let trying = async {
         loop {
-            match way.reach(chosen).await {
-                Ok(server) => return server,
+            match connector.reach(chosen).await {
+                Ok(upstream) => return upstream,
                 Err(error) => reason = error,
             }
             sleep(limits::CLIENT_RETRY).await;
@@ -248,7 +248,7 @@ async fn reach(
     tokio::select! {
         changed = changed(target, chosen) => changed.map(|()| None),
         tried = timeout_at(deadline, trying) => match tried {
-            Ok(server) => Ok(Some(server)),
+            Ok(upstream) => Ok(Some(upstream)),
             Err(_) => Err(reason),
         },
     }

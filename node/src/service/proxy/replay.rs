@@ -1,11 +1,11 @@
-//! A client's connection whose first bytes are kept, so that they can be said again to the next server.
+//! A client connection that buffers its first bytes, so that they can be replayed to the next primary.
 //!
-//! A server that is lost before it answered may have done what it was asked. Its successor goes on from a
-//! snapshot; only if that was taken before the client's first byte was passed on, it surely knows nothing of the
-//! request, and is given it. Otherwise the client is told by the end of its connection, and asks again itself.
+//! A primary that fails before it answers may have processed the request. Its successor resumes from a snapshot, and
+//! is given the request only if that snapshot was taken before the first byte was forwarded. Otherwise the connection
+//! is closed, and the client must retry.
 //!
-//! Where servers are merged that is not enough: the lost one may only be behind a cut, and what it did comes back. Then
-//! nobody is given a request that another server was.
+//! For a service that merges branches this is not enough: the lost primary may only be partitioned, and its work may
+//! return. Such a service's requests are never sent to a second primary.
 
 use std::io;
 use std::pin::Pin;
@@ -17,20 +17,20 @@ use tokio::sync::watch;
 use crate::limits::CLIENT_REPEAT_BYTES_MAX;
 use crate::service::types::{NewestSnapshot, Upstream};
 
-/// A client that is passed on to one server after the other, until one has answered.
+/// A client that can be passed from one primary to the next until one answers.
 #[derive(Debug)]
 pub(super) struct ReplayStream<S> {
     stream: S,
     newest: watch::Receiver<Option<NewestSnapshot>>,
     is_merged: bool,
-    /// What it has said.
-    said: Vec<u8>,
-    /// How many bytes of that the present server was given.
-    given: usize,
-    /// Whether `said` is all that it has said, and nothing was answered.
-    repeatable: bool,
-    present: Option<Upstream>,
-    /// The newest snapshot of the present server when it was given the first byte.
+    /// The bytes received from the client.
+    request: Vec<u8>,
+    /// How many of them the current upstream has been given.
+    forwarded: usize,
+    /// Whether `request` holds all bytes received, and nothing has been answered.
+    replayable: bool,
+    current: Option<Upstream>,
+    /// The current upstream's newest snapshot when it was given the first byte.
     since: Option<NewestSnapshot>,
 }
 
@@ -40,68 +40,69 @@ impl<S> ReplayStream<S> {
             stream,
             newest,
             is_merged,
-            said: Vec::new(),
-            given: 0,
-            repeatable: true,
-            present: None,
+            request: Vec::new(),
+            forwarded: 0,
+            replayable: true,
+            current: None,
             since: None,
         }
     }
 
-    /// Whether another server could take over from the present one.
-    pub(super) fn is_repeatable(&self) -> bool {
-        self.repeatable
+    /// Whether another upstream could take over from the current one.
+    pub(super) fn is_replayable(&self) -> bool {
+        self.replayable
     }
 
-    /// Begins anew with this server; false if it may know already what the client said to another.
-    pub(super) fn turn_to(&mut self, server: Upstream) -> bool {
-        let knows_nothing = |since| !self.is_merged && knows_nothing_after(&server, &since);
-        let safe = self.repeatable && self.since.is_none_or(knows_nothing);
+    /// Starts over with this upstream. Returns false if it may already have processed what the client sent to
+    /// another.
+    pub(super) fn switch_to(&mut self, upstream: Upstream) -> bool {
+        let is_unaffected = |since| !self.is_merged && resumes_before(&upstream, &since);
+        let safe = self.replayable && self.since.is_none_or(is_unaffected);
         if safe {
-            (self.given, self.present, self.since) = (0, Some(server), None);
+            (self.forwarded, self.current, self.since) = (0, Some(upstream), None);
         }
         safe
     }
 
-    /// The present server is about to be given the first byte.
+    /// The current upstream is about to be given the first byte.
     fn note_first(&mut self) {
         if self.since.is_none() {
             let seen = *self.newest.borrow();
-            self.since = self.present.map(|present| newest_of(&present, seen));
+            self.since = self.current.map(|current| newest_of(&current, seen));
         }
     }
 
     fn answered(&mut self) {
-        self.repeatable = false;
-        if self.given == self.said.len() {
-            (self.said, self.given) = (Vec::new(), 0);
+        self.replayable = false;
+        if self.forwarded == self.request.len() {
+            (self.request, self.forwarded) = (Vec::new(), 0);
         }
     }
 
     fn keep(&mut self, bytes: &[u8]) {
-        if !self.repeatable || bytes.is_empty() {
+        if !self.replayable || bytes.is_empty() {
             return;
         }
         self.note_first();
-        if self.said.len() + bytes.len() > CLIENT_REPEAT_BYTES_MAX {
+        if self.request.len() + bytes.len() > CLIENT_REPEAT_BYTES_MAX {
             return self.answered();
         }
-        self.said.extend_from_slice(bytes);
-        self.given = self.said.len();
+        self.request.extend_from_slice(bytes);
+        self.forwarded = self.request.len();
     }
 }
 
-/// The newest snapshot that a server has certainly taken: a lower bound.
-fn newest_of(server: &Upstream, seen: Option<NewestSnapshot>) -> NewestSnapshot {
-    let begun = server.origin.map_or(0, |origin| origin.seq);
-    let seen = seen.filter(|seen| seen.term == server.term).map_or(0, |seen| seen.seq);
-    NewestSnapshot { term: server.term, seq: begun.max(seen) }
+/// The newest snapshot that a primary has certainly taken: a lower bound.
+fn newest_of(upstream: &Upstream, seen: Option<NewestSnapshot>) -> NewestSnapshot {
+    let begun = upstream.origin.map_or(0, |origin| origin.seq);
+    let seen = seen.filter(|seen| seen.term == upstream.term).map_or(0, |seen| seen.seq);
+    NewestSnapshot { term: upstream.term, seq: begun.max(seen) }
 }
 
-/// Whether a server goes on from a state before whatever another did after this snapshot.
-fn knows_nothing_after(next: &Upstream, since: &NewestSnapshot) -> bool {
+/// Whether `next` resumes from a state that excludes all that another primary did after the snapshot `since`.
+fn resumes_before(next: &Upstream, since: &NewestSnapshot) -> bool {
     next.origin.is_some_and(|origin| {
-        // A state of an earlier term has nothing of a later one: counters rise along a lineage.
+        // A state from an earlier term contains nothing of a later one, because counters rise along a lineage.
         origin.parent.counter < since.term.counter || (origin.parent == since.term && origin.seq <= since.seq)
     })
 }
@@ -113,12 +114,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReplayStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.given < this.said.len() {
+        if this.forwarded < this.request.len() {
             this.note_first();
-            let rest = &this.said[this.given..];
+            let rest = &this.request[this.forwarded..];
             let bytes = rest.len().min(buffer.remaining());
             buffer.put_slice(&rest[..bytes]);
-            this.given += bytes;
+            this.forwarded += bytes;
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
@@ -144,7 +145,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReplayStream<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // To end without a word is an answer, too.
+        // Closing without data is also an answer.
         this.answered();
         Pin::new(&mut this.stream).poll_shutdown(context)
     }
@@ -163,78 +164,78 @@ mod tests {
         Upstream { term: term(counter), origin }
     }
 
-    /// A client that has asked the first server something after that had taken snapshot 7.
+    /// A client whose request reached the first primary after its snapshot 7.
     async fn asked(is_merged: bool) -> ReplayStream<&'static [u8]> {
         let first = upstream(1, None);
         let (_sender, newest) = watch::channel(Some(NewestSnapshot { term: first.term, seq: 7 }));
         let mut client = ReplayStream::new(&b"question"[..], newest, is_merged);
-        assert!(client.turn_to(first));
-        let mut heard = Vec::new();
-        client.read_to_end(&mut heard).await.unwrap();
-        assert_eq!(heard, b"question");
+        assert!(client.switch_to(first));
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"question");
         client
     }
 
     #[tokio::test]
-    async fn what_was_said_is_said_again_only_to_a_server_that_cannot_know_it() {
+    async fn a_request_is_replayed_only_to_a_primary_that_cannot_have_processed_it() {
         for (next, safe) in [
             (upstream(2, Some((1, 6))), true),
             (upstream(2, Some((1, 7))), true),
-            // Snapshot 8 may have been taken after the question.
+            // Snapshot 8 may have been taken after the request.
             (upstream(2, Some((1, 8))), false),
-            // Where it goes on from is not known.
+            // The successor's origin is unknown.
             (upstream(2, None), false),
         ] {
             let mut client = asked(false).await;
-            assert_eq!(client.turn_to(next), safe, "{next:?}");
-            let mut heard = Vec::new();
-            client.read_to_end(&mut heard).await.unwrap();
-            assert_eq!(heard, if safe { &b"question"[..] } else { b"" });
+            assert_eq!(client.switch_to(next), safe, "{next:?}");
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
+            assert_eq!(received, if safe { &b"question"[..] } else { b"" });
         }
     }
 
-    /// A request was passed on to the next server, while the one that had it was behind a cut. After the merge it stood
-    /// there twice, though the client had asked once.
+    /// A request was once replayed while the primary that had it was only partitioned. After the merge it had been
+    /// processed twice.
     #[tokio::test]
-    async fn nobody_else_is_given_a_request_where_servers_are_merged() {
-        assert!(!asked(true).await.turn_to(upstream(2, Some((1, 6)))));
+    async fn a_request_is_never_replayed_if_branches_are_merged() {
+        assert!(!asked(true).await.switch_to(upstream(2, Some((1, 6)))));
         let (_sender, newest) = watch::channel(None);
         let mut silent = ReplayStream::new(&b"question"[..], newest, true);
         assert!(
-            silent.turn_to(upstream(1, None)) && silent.turn_to(upstream(2, None)),
-            "it has said nothing yet"
+            silent.switch_to(upstream(1, None)) && silent.switch_to(upstream(2, None)),
+            "it has sent nothing yet"
         );
     }
 
     #[tokio::test]
-    async fn each_server_in_turn_is_measured_by_its_own_snapshots() {
+    async fn each_successive_primary_is_judged_by_its_own_snapshots() {
         let mut client = asked(false).await;
-        assert!(client.turn_to(upstream(2, Some((1, 7)))));
+        assert!(client.switch_to(upstream(2, Some((1, 7)))));
         client.read_to_end(&mut Vec::new()).await.unwrap();
-        // The second server began with 7 and was asked before any snapshot of its own that is known here.
+        // The second primary resumed from 7, and got the request before any known snapshot of its own.
         let mut same = asked(false).await;
-        assert!(same.turn_to(upstream(2, Some((1, 5)))));
-        assert!(same.turn_to(upstream(3, Some((2, 9)))), "the second was told nothing");
-        assert!(!client.turn_to(upstream(3, Some((2, 8)))));
-        assert!(client.turn_to(upstream(3, Some((1, 5)))), "nothing of the second is in it");
+        assert!(same.switch_to(upstream(2, Some((1, 5)))));
+        assert!(same.switch_to(upstream(3, Some((2, 9)))), "the second primary received nothing");
+        assert!(!client.switch_to(upstream(3, Some((2, 8)))));
+        assert!(client.switch_to(upstream(3, Some((1, 5)))), "it excludes the second primary's work");
     }
 
     #[tokio::test]
-    async fn whoever_was_answered_or_has_said_much_is_given_to_nobody_else() {
+    async fn an_answered_or_oversized_request_is_not_replayed() {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
         let (_sender, newest) = watch::channel(None);
         let mut client = ReplayStream::new(ours, newest.clone(), false);
-        assert!(client.turn_to(upstream(1, None)));
+        assert!(client.switch_to(upstream(1, None)));
         client.write_all(b"220 ready").await.unwrap();
         theirs.read_exact(&mut [0; 9]).await.unwrap();
-        assert!(!client.is_repeatable() && !client.turn_to(upstream(2, Some((1, 0)))));
+        assert!(!client.is_replayable() && !client.switch_to(upstream(2, Some((1, 0)))));
 
         let much = vec![7; CLIENT_REPEAT_BYTES_MAX + 1];
         let mut client = ReplayStream::new(&much[..], newest, false);
-        assert!(client.turn_to(upstream(1, None)));
-        let mut heard = Vec::new();
-        client.read_to_end(&mut heard).await.unwrap();
-        assert!(heard == much && !client.is_repeatable());
-        assert!(client.said.is_empty());
+        assert!(client.switch_to(upstream(1, None)));
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert!(received == much && !client.is_replayable());
+        assert!(client.request.is_empty());
     }
 }

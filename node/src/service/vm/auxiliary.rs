@@ -1,4 +1,4 @@
-//! A service that is restored from a snapshot beside the one that is sustained: nothing that it does is saved.
+//! Auxiliary VMs for drills and copies. They are restored beside the primary's VM, and their state is never saved.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,41 +11,41 @@ use sustain_vmdriver::{Vm, remove_left_behind};
 use super::restore::Restorer;
 use crate::service::types::VmSettings;
 
-/// Has a snapshot come here whole; how many bytes that took.
+/// Fetches a complete snapshot, and returns the bytes downloaded.
 pub(crate) async fn fetch(settings: &VmSettings, snapshot: SnapshotId) -> Result<u64, String> {
     match settings.cluster.gather(snapshot, Arc::new(NoProgress)).await {
         Ok(gathered) => Ok(gathered.bytes_fetched),
-        // A rebase may have given it another name here.
+        // A rebase may have renamed it here.
         Err(_) if settings.store.resolve(&snapshot.to_string()).is_ok() => Ok(0),
         Err(error) => Err(error_chain(&error)),
     }
 }
 
-/// The name that a snapshot has here now, and when it was taken, in milliseconds since 1970.
+/// A snapshot's current id in this store, and when it was taken, in milliseconds since 1970.
 pub(crate) fn find(settings: &VmSettings, snapshot: SnapshotId) -> Result<(SnapshotId, u64), String> {
     let found = settings.store.resolve(&snapshot.to_string()).map_err(|error| error_chain(&error))?;
     let (manifest, _) = settings.store.manifest(found).map_err(|error| error_chain(&error))?;
     Ok((found, manifest.time_ms))
 }
 
-/// Restores a snapshot that is here, and has it go on. The VM ends with the thread that calls this.
+/// Restores and resumes a local snapshot. The VM dies with the calling thread.
 pub(crate) fn start(
     settings: &VmSettings,
     snapshot: SnapshotId,
     cancelled: &AtomicBool,
 ) -> Result<Box<dyn Vm>, String> {
     remove_left_behind(&settings.run).map_err(|error| error.to_string())?;
-    let filler = Restorer { settings, cancelled };
-    let filled = filler.prepare_or_repair(snapshot, None, |what| tracing::warn!("{what}"));
-    filled.map_err(|error| error_chain(&error))?.vm.resume().map_err(|error| error_chain(&error))
+    let restorer = Restorer { settings, cancelled };
+    let prepared = restorer.prepare_or_repair(snapshot, None, |what| tracing::warn!("{what}"));
+    prepared.map_err(|error| error_chain(&error))?.vm.resume().map_err(|error| error_chain(&error))
 }
 
-/// Ends it, and removes what it needed.
-pub(crate) fn stop(vm: Box<dyn Vm>, folder: &Path) {
+/// Stops the VM and removes its files.
+pub(crate) fn stop(vm: Box<dyn Vm>, directory: &Path) {
     if let Err(error) = vm.stop() {
         tracing::warn!(error = error_chain(&error), "cannot stop an auxiliary VM");
     }
-    if let Err(error) = remove_left_behind(folder) {
+    if let Err(error) = remove_left_behind(directory) {
         tracing::warn!(%error, "cannot remove the files of an auxiliary VM");
     }
 }

@@ -41,14 +41,14 @@ pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
         )
 }
 
-/// Until the parent is whole, a snapshot would be a base, of all memory and all of the disk.
+/// Until the parent is complete, a snapshot would be a base that holds all of the memory and disk.
 #[derive(Debug, thiserror::Error)]
 #[error("the rest of snapshot {seq} is still being fetched")]
 pub(super) struct StillFetching {
     pub(super) seq: u64,
 }
 
-/// Whether a snapshot was put off because the VM, or the store, cannot have one taken just now.
+/// Whether a snapshot was only postponed, because the VM or the store is busy.
 pub(super) fn is_busy(error: &(dyn Error + Send + Sync + 'static)) -> bool {
     let store_busy = |error: &PushError| error.kind() == sustain_store::ErrorKind::Busy;
     error.is::<StillFetching>()

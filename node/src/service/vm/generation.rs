@@ -1,4 +1,4 @@
-//! The generation that a VM's snapshots belong to, and when it ends (P10).
+//! Decides when the generation of a running VM's snapshots ends in a rebase.
 
 use sustain_proto::SnapshotId;
 use sustain_store::{Growth, RebasePolicy, SnapshotInfo};
@@ -10,20 +10,20 @@ use crate::limits;
 pub(super) struct Generation {
     deltas: u32,
     policy: RebasePolicy,
-    /// What its deltas took when it began: those of snapshots that upstream what became its base.
+    /// The size of the deltas with which it began: those of the snapshots that followed its new base.
     delta_bytes_begun: u64,
-    /// After a rebase that failed: how many deltas there are to be before the next one.
+    /// After a failed rebase, the number of deltas at which the next is attempted.
     rebase_at: u32,
-    /// The store takes no more deltas.
+    /// The store accepts no more deltas.
     full: bool,
 }
 
 impl Generation {
-    /// With the deltas that earlier reigns left: if each began to count anew, short ones would never end a generation.
+    /// Counts the deltas of earlier primaries too, or frequent failovers would keep a generation from ever ending.
     pub(super) fn of(parent: Option<SnapshotId>, list: &[SnapshotInfo], policy: RebasePolicy) -> Self {
         let begun = list.iter().find(|info| Some(info.id) == parent);
         let base = begun.map(|info| info.base.unwrap_or(info.id));
-        // Those that a rebase has kept besides are older than the base.
+        // Snapshots that a rebase has retained are older than the base.
         let number = list.iter().find(|info| Some(info.id) == base).map_or(0, |info| info.seq);
         let is_delta = |info: &&SnapshotInfo| info.base.is_some() && info.base == base && info.seq > number;
         let deltas = u32::try_from(list.iter().filter(is_delta).count()).unwrap_or(u32::MAX);
@@ -34,14 +34,14 @@ impl Generation {
         self.deltas = self.deltas.saturating_add(1);
     }
 
-    /// The store refused a delta, since the generation has too many packs.
+    /// The store refused a delta because the generation has too many packs.
     pub(super) fn refused(&mut self) {
         self.full = true;
-        // It counts, or a rebase that fails would be tried again at once.
+        // It counts as a delta, or a failed rebase would be retried at once.
         self.taken();
     }
 
-    /// Whether it is to end, having grown so far as the store says.
+    /// Whether a rebase is due, given the growth that the store reports.
     pub(super) fn is_due(&self, growth: Option<&Growth>) -> bool {
         let grown = |growth: &Growth| {
             let delta_bytes = growth.delta_bytes.saturating_sub(self.delta_bytes_begun);
@@ -51,12 +51,12 @@ impl Generation {
         is_due && self.deltas >= self.rebase_at
     }
 
-    /// Whether a rebase waits for a durable snapshot: what the others hold should not be dropped here.
+    /// Whether a rebase can wait for a durable snapshot, which avoids dropping the snapshots that the peers hold.
     pub(super) fn can_wait(&self) -> bool {
         !self.full && self.deltas < limits::REBASE_POSTPONED_MAX
     }
 
-    /// A rebase came true, and this many deltas of so many bytes follow the new base.
+    /// A rebase was committed, and these deltas follow the new base.
     pub(super) fn rebased(&mut self, deltas: usize, delta_bytes: u64) {
         self.deltas = u32::try_from(deltas).unwrap_or(u32::MAX);
         self.delta_bytes_begun = delta_bytes;
@@ -64,7 +64,7 @@ impl Generation {
         self.full = false;
     }
 
-    /// A rebase failed. It is tried again after some more snapshots: each time it reads a whole one.
+    /// A rebase failed. It is retried only after some more snapshots, because each attempt reads a complete one.
     pub(super) fn rebase_failed(&mut self) {
         let more = (self.policy.deltas / limits::REBASE_RETRY_SHARE).saturating_add(1);
         self.rebase_at = self.deltas.saturating_add(more);
@@ -81,10 +81,10 @@ mod tests {
         RebasePolicy { deltas, ..RebasePolicy::default() }
     }
 
-    /// Snapshots that follow what became the base are described anew with it. If they were taken for growth, a
-    /// generation of a guest that changes much would be due at once, again and again.
+    /// A rebase rewrites the snapshots that follow its base. If they counted as growth, the generation of a busy
+    /// guest would always be due again at once.
     #[test]
-    fn bytes_end_a_generation_but_not_those_that_it_began_with() {
+    fn only_delta_bytes_added_since_the_rebase_end_a_generation() {
         let mut generation = Generation::of(None, &[], policy(1_000));
         generation.taken();
         let base_bytes = 50 * MIB;
@@ -99,9 +99,9 @@ mod tests {
         assert!(!generation.is_due(Some(&grown(91 * MIB))));
     }
 
-    /// A push that the store refused for its number of packs was refused for ever.
+    /// A push that the store refused for its number of packs was once refused forever.
     #[test]
-    fn a_generation_that_the_store_calls_full_ends_at_once_and_waits_for_nobody() {
+    fn a_full_generation_ends_at_once_without_waiting_for_durability() {
         let mut generation = Generation::of(None, &[], policy(1_000));
         generation.taken();
         assert!(!generation.is_due(None) && generation.can_wait());

@@ -1,4 +1,5 @@
-//! From a paused VM into the store.
+//! Feeds a VM's snapshot into the store. Ingestion runs outside the pause: the VM driver has captured the changes,
+//! and the guest has resumed unless this is its final snapshot.
 
 use std::error::Error;
 use std::ops::Range;
@@ -8,7 +9,7 @@ use sustain_proto::RegionName;
 use sustain_store::{Push, RegionSource};
 use sustain_vmdriver::SnapshotSink;
 
-/// Passes the regions of a paused VM on to the store.
+/// Passes each captured region to a push, until the flag cancels it.
 pub(super) struct Ingest<'a>(pub(super) &'a mut Push, pub(super) &'a AtomicBool);
 
 impl SnapshotSink for Ingest<'_> {

@@ -1,10 +1,10 @@
-//! The rest of a snapshot whose VM runs already: fetched whole in the background, and a chunk at once where the guest
-//! needs it.
+//! Lazy restore: a VM resumes before its disk has arrived. The rest of the snapshot is fetched in the background, and
+//! a chunk that the guest needs is fetched at once.
 //!
 //! ```text
-//! guest's disk ─▶ LazySource ─┬─ the chunk's pack is here ─▶ store
-//!                             └─ it is not yet ────────────▶ the chunk alone, from a peer
-//! Backfill: gather all packs ─▶ whole: from then on the disk reads the store's snapshot, and snapshots are taken
+//! guest's disk ─▶ LazyDisk ─┬─ the chunk's pack is here ─▶ store
+//!                           └─ it is not yet ────────────▶ that chunk alone, from a peer
+//! Backfill: gather all packs ─▶ complete: the disk reads the store's snapshot, and snapshots resume
 //! ```
 
 use std::fmt;
@@ -24,7 +24,7 @@ use super::messages::VmReport;
 use crate::limits;
 use crate::replica::repair::Repairer;
 
-/// Where a restored VM's disk comes from while its snapshot is not whole here.
+/// The source of a restored VM's disk while its snapshot is incomplete.
 pub(super) struct LazySource {
     snapshot: SnapshotId,
     remote: Arc<RemoteSnapshot>,
@@ -42,12 +42,12 @@ struct LazyDisk {
 #[derive(Clone)]
 enum Source {
     Remote(Arc<RemoteSnapshot>),
-    Whole(Arc<dyn BlockSource>),
+    Complete(Arc<dyn BlockSource>),
 }
 
-/// The fetching. Dropping it ends it.
+/// The background fetch. Dropping it cancels it.
 pub(super) struct Backfill {
-    whole: Arc<AtomicBool>,
+    complete: Arc<AtomicBool>,
     remote: Arc<RemoteSnapshot>,
     task: AbortHandle,
 }
@@ -69,15 +69,15 @@ impl LazySource {
         self.disk.clone().map(|disk| disk as Arc<dyn BlockSource>)
     }
 
-    /// All is here: the disk reads the store's snapshot from now on, as that of any restored VM does.
+    /// The snapshot is complete, so the disk reads it from the store like that of any restored VM.
     fn settle(self) {
         let Some(disk) = &self.disk else { return };
         match self.repairer.disk(self.snapshot) {
-            Ok(Some(whole)) => {
-                *disk.source.write() = Source::Whole(whole);
+            Ok(Some(complete)) => {
+                *disk.source.write() = Source::Complete(complete);
             }
             Ok(None) => {}
-            // It goes on as before, which reads what is here too.
+            // The previous source stays, and it also reads local packs.
             Err(error) => {
                 tracing::warn!(error = error_chain(&error), "cannot open the disk of the complete snapshot");
             }
@@ -86,21 +86,21 @@ impl LazySource {
 }
 
 impl Backfill {
-    /// Fetches all that is not here, for as long as it takes.
-    pub(super) fn fetch(blocks: LazySource, notes: mpsc::Sender<VmReport>) -> Self {
-        let (whole, remote) = (Arc::new(AtomicBool::new(false)), blocks.remote.clone());
+    /// Fetches the missing packs, retrying indefinitely.
+    pub(super) fn fetch(blocks: LazySource, reports: mpsc::Sender<VmReport>) -> Self {
+        let (complete, remote) = (Arc::new(AtomicBool::new(false)), blocks.remote.clone());
         let runtime = blocks.repairer.runtime.clone();
-        let task = runtime.spawn(fetch(blocks, notes, whole.clone())).abort_handle();
-        Self { whole, remote, task }
+        let task = runtime.spawn(fetch(blocks, reports, complete.clone())).abort_handle();
+        Self { complete, remote, task }
     }
 
-    /// What is fetched.
+    /// The snapshot being fetched.
     pub(super) fn remote(&self) -> Arc<RemoteSnapshot> {
         self.remote.clone()
     }
 
-    pub(super) fn is_whole(&self) -> bool {
-        self.whole.load(Ordering::Acquire)
+    pub(super) fn is_complete(&self) -> bool {
+        self.complete.load(Ordering::Acquire)
     }
 }
 
@@ -110,30 +110,30 @@ impl Drop for Backfill {
     }
 }
 
-async fn fetch(blocks: LazySource, notes: mpsc::Sender<VmReport>, whole: Arc<AtomicBool>) {
+async fn fetch(blocks: LazySource, reports: mpsc::Sender<VmReport>, complete: Arc<AtomicBool>) {
     let snapshot = blocks.snapshot;
     let cluster = blocks.repairer.cluster.clone();
-    let mut pause = limits::REST_RETRY_MIN;
+    let mut backoff = limits::REST_RETRY_MIN;
     let report = loop {
         let error = match cluster.gather(snapshot, Arc::new(NoProgress)).await {
             Ok(report) => break report,
             Err(error) => error_chain(&error),
         };
-        // Told once: what is left is in the status.
-        if pause == limits::REST_RETRY_MIN {
+        // Reported once; the status shows the remaining bytes.
+        if backoff == limits::REST_RETRY_MIN {
             let what = format!("the rest of the restored snapshot is still unavailable: {error}");
-            let _ = notes.send(VmReport::Warning(what)).await;
+            let _ = reports.send(VmReport::Warning(what)).await;
         }
         tracing::debug!(error, "the rest of a snapshot is still unavailable");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(limits::REST_RETRY_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(limits::REST_RETRY_MAX);
     };
     let on_demand = blocks.remote.bytes_on_demand();
     tracing::info!(snapshot = %snapshot.short(), on_demand, "the rest of the restored snapshot has arrived");
     let bytes_fetched = report.bytes_fetched;
-    let _ = notes.send(VmReport::Complete { snapshot, bytes_fetched }).await;
-    // A snapshot may be taken from now on, whose disk is read from either source alike.
-    whole.store(true, Ordering::Release);
+    let _ = reports.send(VmReport::Complete { snapshot, bytes_fetched }).await;
+    // Snapshots may be taken from now on, because both sources return the same disk.
+    complete.store(true, Ordering::Release);
     let settled = tokio::task::spawn_blocking(move || blocks.settle()).await;
     if settled.is_err() {
         tracing::error!("changing a disk's source failed");
@@ -164,8 +164,8 @@ impl LazyDisk {
         plain.map_err(|error| Unavailable::new(error_chain(&error)))
     }
 
-    /// Of what is here and cannot be read, a chunk that stands alone comes from whoever has it. Another comes when its
-    /// packs were gathered again.
+    /// Handles a chunk that is local but unreadable. A self-contained chunk is fetched from a peer. For any other,
+    /// the damaged packs are quarantined and the read fails until they have been fetched again.
     fn read_damaged(
         &self,
         remote: &RemoteSnapshot,
@@ -182,7 +182,7 @@ impl LazyDisk {
             return Ok(ChunkContent::Data);
         }
         for pack in remote.reader().packs_of(&self.region, chunk) {
-            let damaged = self.repairer.set_aside_if_damaged(pack.id);
+            let damaged = self.repairer.quarantine_if_damaged(pack.id);
             damaged.map_err(|error| Unavailable::new(error_chain(&error)))?;
         }
         Err(Unavailable::new(error_chain(error)))
@@ -202,14 +202,14 @@ impl BlockSource for LazyDisk {
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
         let remote = match self.source() {
-            Source::Whole(whole) => return whole.read_chunk(chunk, buffer),
+            Source::Complete(complete) => return complete.read_chunk(chunk, buffer),
             Source::Remote(remote) => remote,
         };
         let mut fetched = 0;
         loop {
             match self.read_here(&remote, chunk, buffer) {
                 Ok(content) => return Ok(content),
-                // It, or one that it is put together from, is with others.
+                // This chunk, or one that it is assembled from, is still on peers.
                 Err(ReadError::Elsewhere { pack, chunk }) if fetched < limits::CHUNKS_FETCHED_FOR_ONE => {
                     remote.reader().supply(chunk, &self.fetch(&remote, pack, chunk)?);
                     fetched += 1;
@@ -221,8 +221,8 @@ impl BlockSource for LazyDisk {
 
     fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
         match self.source() {
-            Source::Whole(whole) => whole.prefetch_chunk(chunk, buffer),
-            // Its pack comes by itself, and is mended when it is here.
+            Source::Complete(complete) => complete.prefetch_chunk(chunk, buffer),
+            // The backfill brings its pack, which is repaired once it is here.
             Source::Remote(remote) => Ok(self.read_here(&remote, chunk, buffer).ok()),
         }
     }

@@ -1,4 +1,4 @@
-//! What the thread that owns a service's VM is told, and what it says.
+//! The messages between a service's driver and its VM thread.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use crate::logic::{Event, SnapshotToken};
 use crate::service::types::{Ports, ProblemKind};
 
-/// What the thread is told.
+/// A command to the VM thread.
 pub(crate) enum VmCommand {
     Boot {
         term: Term,
@@ -19,7 +19,7 @@ pub(crate) enum VmCommand {
     Prepare {
         term: Term,
         snapshot: SnapshotId,
-        /// The snapshot, where a part of it is elsewhere.
+        /// The snapshot, if part of it is still on peers.
         remote: Option<Arc<RemoteSnapshot>>,
     },
     Resume {
@@ -31,37 +31,37 @@ pub(crate) enum VmCommand {
     Renew {
         term: Term,
     },
-    /// The guest asks for a snapshot: one that is begun from now on.
+    /// Take a snapshot that the guest requested. It begins after the request.
     Snapshot {
         token: SnapshotToken,
     },
-    /// Take a snapshot to hand the service over with. After the last one the guest stands still.
+    /// Take a snapshot now. The guest stays paused after the `last` one, and any other resumes it.
     Save {
         last: bool,
     },
-    /// What this snapshot has is in the running service: the next one continues both. Tell its number, and take it now
-    /// if that is possible.
+    /// Make `head` the second parent of the next snapshot, answer with that snapshot's number, and take it now if
+    /// possible.
     SaveMerged {
         head: SnapshotId,
         answer: oneshot::Sender<u64>,
     },
-    /// The service has given its first answer: it is worth a snapshot from now on.
+    /// The service has passed its first probe, so its state is worth saving from now on.
     Healthy,
-    /// Tell how programs are run in the guest.
+    /// Return the guest agent, which runs programs in the guest.
     Agent {
         answer: oneshot::Sender<Result<Arc<dyn GuestAgent>, GuestError>>,
     },
     Stop,
 }
 
-/// What the thread says.
+/// A report from the VM thread.
 pub(crate) enum VmReport {
     Event(Event),
     Renewed {
         term: Term,
         origin: Option<TermOrigin>,
     },
-    /// The VM could not be restored, for a reason that lies in this node.
+    /// The restore failed because of this node, not because of the snapshot.
     NodeFailed(Term, String),
     /// A snapshot failed because the disk is full.
     OutOfSpace,
@@ -73,7 +73,7 @@ pub(crate) enum VmReport {
         channel: Option<OpenChannel>,
         incomplete: Option<Arc<RemoteSnapshot>>,
     },
-    /// All of the snapshot that the VM was restored from is here now.
+    /// The restored snapshot is now complete in the store.
     Complete {
         snapshot: SnapshotId,
         bytes_fetched: u64,
@@ -82,21 +82,21 @@ pub(crate) enum VmReport {
         snapshot: SnapshotId,
         seq: u64,
     },
-    /// What a restored guest was told of where and when it is.
+    /// The adjustments made to a restored guest.
     Woken(WakeReport),
-    /// The guest of this reign's VM says something.
+    /// Input on the channel of the guest that runs in this term.
     GuestInput {
         term: Term,
         input: ChannelInput,
     },
-    /// The guest stands still by itself, since its disk cannot be used now; or no longer.
+    /// Whether the guest is paused because its disk is unavailable.
     Stalled(bool),
-    /// What became of a snapshot that the guest asked for.
+    /// The outcome of a snapshot that the guest requested.
     SnapshotDone {
         token: SnapshotToken,
         outcome: Result<u64, String>,
     },
-    /// The number of the snapshot that was to be taken for a hand-over; none if it could not be.
+    /// The number of the snapshot taken for [`VmCommand::Save`]; none if it failed.
     Saved(Option<u64>),
     Snapshot(Box<SnapshotReport>),
     Rebased {
@@ -105,15 +105,15 @@ pub(crate) enum VmReport {
         dropped: usize,
     },
     Warning(String),
-    /// A problem that lasts until something else is said.
+    /// A problem that the status shows until it is cleared.
     Problem(ProblemKind, String),
 }
 
-/// The channel of a guest that runs from now on.
+/// The channel of a guest that has just started.
 pub(crate) struct OpenChannel {
     pub(crate) term: Term,
     pub(crate) link: ChannelLink,
-    /// The number of the snapshot that it was restored from, if it had the channel open then.
+    /// The number of the restored snapshot, if the guest had the channel open in it.
     pub(crate) restored: Option<u64>,
 }
 
@@ -121,7 +121,7 @@ pub(crate) struct OpenChannel {
 pub(crate) struct SnapshotReport {
     pub(crate) push: sustain_store::PushReport,
     pub(crate) pause_ms: f64,
-    /// When the guest went on after it.
+    /// When the guest resumed.
     pub(crate) resumed_at: Instant,
     pub(crate) seconds: f64,
 }

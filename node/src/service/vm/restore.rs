@@ -1,4 +1,4 @@
-//! Making a VM ready to go on: its memory is filled from the store, and its disk knows where its blocks are to be had.
+//! Prepares a VM from a snapshot: fills its memory from the store, and attaches the source of its disk.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -14,22 +14,22 @@ use crate::config::drivers::of_pushed_files;
 use crate::replica::repair::Repairer;
 use crate::service::types::VmSettings;
 
-/// A VM with its memory, and where its disk comes from if a part of it is elsewhere.
+/// A VM that is ready to resume, and its lazy source if part of the snapshot is still on peers.
 pub(crate) struct Prepared {
     pub(crate) vm: Box<dyn PreparedVm>,
     pub(super) remote: Option<LazySource>,
 }
 
-/// Why a VM cannot be made ready to go on.
+/// Why a VM cannot be prepared.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PrepareError {
-    /// The driver refuses.
+    /// The VM driver failed.
     #[error("cannot prepare the VM")]
     Prepare(#[from] StartError),
-    /// The snapshot is none that a service has taken.
+    /// The snapshot holds pushed files, not a VM.
     #[error("{0}")]
     Files(String),
-    /// The snapshot cannot be had from the store.
+    /// The snapshot cannot be read from the store.
     #[error("cannot restore the snapshot")]
     Restore(#[from] RestoreError),
 }
@@ -40,22 +40,21 @@ impl PrepareError {
     }
 }
 
-/// What filling takes.
 pub(crate) struct Restorer<'a> {
     pub(crate) settings: &'a VmSettings,
     pub(crate) cancelled: &'a AtomicBool,
 }
 
 impl Restorer<'_> {
-    /// Makes a VM from a snapshot, which is whole here unless one is given that is not. Has a second try after what is
-    /// damaged here was sent again by the others.
+    /// Prepares a VM from a snapshot, which must be complete here unless `remote` is given. If packs are damaged,
+    /// repairs them from peers and tries once more.
     pub(crate) fn prepare_or_repair(
         &self,
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,
-        say: impl Fn(String),
+        report: impl Fn(String),
     ) -> Result<Prepared, PrepareError> {
-        let error = match self.fill(snapshot, remote.clone()) {
+        let error = match self.prepare(snapshot, remote.clone()) {
             Err(error) if error.is_damage() => error,
             other => return other,
         };
@@ -64,17 +63,17 @@ impl Restorer<'_> {
             Ok((0, _)) => Err(error),
             Ok((damaged, remote)) => {
                 let why = error_chain(&error);
-                say(format!("{damaged} damaged packs were repaired from peers: {why}"));
-                self.fill(snapshot, remote.map(Arc::new))
+                report(format!("{damaged} damaged packs were repaired from peers: {why}"));
+                self.prepare(snapshot, remote.map(Arc::new))
             }
             Err(failed) => {
-                say(error_chain(&failed));
+                report(error_chain(&failed));
                 Err(error)
             }
         }
     }
 
-    fn fill(
+    fn prepare(
         &self,
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,

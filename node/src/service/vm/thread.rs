@@ -1,6 +1,6 @@
-//! The thread that owns a service's VM. Nobody else touches it: others send commands and get notes.
+//! The thread that owns a service's VM. All other code sends it commands and receives reports.
 //!
-//! A thread, not a task: the driver blocks, and QEMU is told to die with the thread that spawned it.
+//! It is a thread and not a task, because the VM driver blocks and QEMU dies with the thread that spawned it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use super::errors::is_node_failure;
 use super::lazy::Backfill;
 use super::messages::{OpenChannel, VmCommand, VmReport};
 use super::restore::{Prepared, Restorer};
-use super::running::{NextSeq, Running, Saving};
+use super::running::{NextSeq, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Event;
 use crate::service::types::{
@@ -37,23 +37,29 @@ impl VmThread {
     /// Starts the thread, without a VM yet.
     pub(crate) fn start(settings: VmSettings) -> io::Result<(Self, mpsc::Receiver<VmReport>)> {
         let (commands, inbox) = sync_channel(limits::VM_QUEUE);
-        let (notes, outbox) = mpsc::channel(limits::VM_NOTES);
+        let (reports, outbox) = mpsc::channel(limits::VM_NOTES);
         let cancelled = Arc::new(AtomicBool::new(false));
         let next = Arc::<AtomicU64>::default();
-        let (ends, tells) = (cancelled.clone(), next.clone());
-        let owner = Owner { settings, inbox, notes, cancelled: ends, next: tells, vm: Held::Nothing };
-        let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || owner.run())?;
+        let worker = Worker {
+            settings,
+            inbox,
+            reports,
+            cancelled: cancelled.clone(),
+            next: next.clone(),
+            vm: Slot::Nothing,
+        };
+        let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
         Ok((Self { commands, cancelled, next, thread: Some(thread) }, outbox))
     }
 
-    /// The number of the first snapshot that has all that the service has done until now; none where none is going to
-    /// be. The thread need not answer: it may be taking one.
+    /// The number of the first snapshot that includes all that the service has done so far; none if no snapshot will
+    /// follow. Does not wait for the thread, which may be taking one.
     pub(crate) fn next_seq(&self) -> Option<u64> {
         Some(self.next.load(Ordering::SeqCst)).filter(|seq| *seq > 0)
     }
 
-    /// Gives a command. A full queue would be a bug in the state machine, which has one take-over under
-    /// way at a time; the command is refused then.
+    /// Queues a command, and returns false if the queue is full. That would be a bug in the state machine, which runs
+    /// one takeover at a time.
     pub(crate) fn send(&self, command: VmCommand) -> bool {
         if matches!(command, VmCommand::Stop) {
             self.cancelled.store(true, Ordering::Release);
@@ -74,97 +80,97 @@ impl VmThread {
     }
 }
 
-enum Held {
+enum Slot {
     Nothing,
-    Prepared { term: Term, filled: Prepared },
+    Prepared { term: Term, prepared: Prepared },
     Running(Box<Running>),
 }
 
-struct Owner {
+struct Worker {
     settings: VmSettings,
     inbox: Receiver<VmCommand>,
-    notes: mpsc::Sender<VmReport>,
+    reports: mpsc::Sender<VmReport>,
     cancelled: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
-    vm: Held,
+    vm: Slot,
 }
 
-impl Owner {
+impl Worker {
     fn run(mut self) {
-        // A killed node leaves its VM's disk, and that of one that it was merging, trying or copying.
+        // A killed node leaves behind the disks of its VM and of any merge, drill or copy.
         let run = &self.settings.run;
-        let others = [MERGE_DIRECTORY, DRILL_DIRECTORY, COPY_DIRECTORY].map(|folder| run.join(folder));
+        let others = [MERGE_DIRECTORY, DRILL_DIRECTORY, COPY_DIRECTORY].map(|directory| run.join(directory));
         for run in others.into_iter().chain([run.clone()]) {
             if let Err(error) = remove_left_behind(&run) {
-                self.say(VmReport::Warning(format!("cannot clean up {}: {error}", run.display())));
+                self.report(VmReport::Warning(format!("cannot clean up {}: {error}", run.display())));
             }
         }
         loop {
             let wait = match &self.vm {
-                Held::Running(running) => running.due_in().min(limits::VM_WATCH),
+                Slot::Running(running) => running.due_in().min(limits::VM_WATCH),
                 _ => limits::VM_WATCH,
             };
             match self.inbox.recv_timeout(wait) {
-                Ok(command) => self.obey(command),
+                Ok(command) => self.execute(command),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
                     self.stop();
                     return;
                 }
             }
-            self.look_after();
+            self.supervise();
         }
     }
 
-    fn say(&self, note: VmReport) {
-        // It fails only when the service's task has ended; the inbox will say so too.
-        let _ = self.notes.blocking_send(note);
+    fn report(&self, report: VmReport) {
+        // Fails only if the driver has ended, which the inbox will show too.
+        let _ = self.reports.blocking_send(report);
     }
 
-    fn obey(&mut self, command: VmCommand) {
+    fn execute(&mut self, command: VmCommand) {
         match command {
             VmCommand::Boot { term } => self.boot(term),
             VmCommand::Prepare { term, snapshot, remote } => self.prepare(term, snapshot, remote),
             VmCommand::Resume { term, origin, parent } => self.resume(term, origin, parent),
             VmCommand::Renew { term } => {
-                let Held::Running(running) = &mut self.vm else { return };
-                running.renew(term).into_iter().for_each(|note| self.say(note));
+                let Slot::Running(running) = &mut self.vm else { return };
+                running.renew(term).into_iter().for_each(|report| self.report(report));
             }
             VmCommand::Snapshot { token } => {
                 let outcome = self.take_snapshot();
-                self.say(VmReport::SnapshotDone { token, outcome });
+                self.report(VmReport::SnapshotDone { token, outcome });
             }
             VmCommand::Save { last } => {
                 let outcome = match &mut self.vm {
-                    Held::Running(running) => running.stay_after_snapshot(last),
+                    Slot::Running(running) => running.stay_after_snapshot(last),
                     _ => Ok(()),
                 };
                 let saved = match outcome {
                     Ok(()) => self.take_snapshot().ok(),
                     Err(error) => {
-                        self.say(VmReport::Warning(format!("cannot hand over: {}", error_chain(&error))));
+                        self.report(VmReport::Warning(format!("cannot hand over: {}", error_chain(&error))));
                         None
                     }
                 };
-                self.say(VmReport::Saved(saved));
+                self.report(VmReport::Saved(saved));
             }
-            // Whoever asked may have given up.
+            // The caller may have gone.
             VmCommand::SaveMerged { head, answer } => {
-                if let Held::Running(running) = &mut self.vm {
+                if let Slot::Running(running) = &mut self.vm {
                     running.merged(head);
                     let _ = answer.send(running.next_seq());
                 }
-                // Its notes tell what became of it.
+                // The reports carry the outcome.
                 let _ = self.take_snapshot();
             }
             VmCommand::Healthy => {
-                if let Held::Running(running) = &mut self.vm {
-                    running.answers();
+                if let Slot::Running(running) = &mut self.vm {
+                    running.healthy();
                 }
             }
             VmCommand::Agent { answer } => {
                 let agent = match &mut self.vm {
-                    Held::Running(running) => running.guest_agent(),
+                    Slot::Running(running) => running.guest_agent(),
                     _ => Err(GuestError::Absent),
                 };
                 drop(answer.send(agent));
@@ -172,19 +178,19 @@ impl Owner {
             VmCommand::Stop => {
                 self.stop();
                 self.cancelled.store(false, Ordering::Release);
-                self.say(VmReport::Event(Event::Stopped));
+                self.report(VmReport::Event(Event::Stopped));
             }
         }
     }
 
     fn failed(&self, term: Term, doing: &str, error: &(dyn std::error::Error + 'static)) {
-        // The machine has given up this takeover, and its `Stop` is next in the queue.
+        // The machine has abandoned this takeover, and its `Stop` is next in the queue.
         if self.cancelled.load(Ordering::Acquire) {
             return;
         }
         let what = format!("{doing}: {}", error_chain(error));
-        self.say(VmReport::Problem(ProblemKind::Start, what.clone()));
-        self.say(if is_node_failure(error) {
+        self.report(VmReport::Problem(ProblemKind::Start, what.clone()));
+        self.report(if is_node_failure(error) {
             VmReport::NodeFailed(term, what)
         } else {
             VmReport::Event(Event::StartFailed { term })
@@ -201,41 +207,41 @@ impl Owner {
 
     fn prepare(&mut self, term: Term, snapshot: SnapshotId, remote: Option<Arc<RemoteSnapshot>>) {
         self.stop();
-        let filler = Restorer { settings: &self.settings, cancelled: &self.cancelled };
-        let filled =
-            match filler.prepare_or_repair(snapshot, remote, |what| self.say(VmReport::Warning(what))) {
-                Ok(filled) => filled,
+        let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled };
+        let prepared =
+            match restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what))) {
+                Ok(prepared) => prepared,
                 Err(error) => return self.failed(term, "cannot restore the VM", &error),
             };
-        self.vm = Held::Prepared { term, filled };
-        self.say(VmReport::Event(Event::Prepared { term }));
+        self.vm = Slot::Prepared { term, prepared };
+        self.report(VmReport::Event(Event::Prepared { term }));
     }
 
     fn resume(&mut self, term: Term, origin: Option<TermOrigin>, parent: SnapshotId) {
-        match std::mem::replace(&mut self.vm, Held::Nothing) {
-            Held::Prepared { term: prepared_for, filled } if prepared_for == term => {
-                let Prepared { vm, remote } = filled;
+        match std::mem::replace(&mut self.vm, Slot::Nothing) {
+            Slot::Prepared { term: prepared_for, prepared } if prepared_for == term => {
+                let Prepared { vm, remote } = prepared;
                 match vm.resume() {
                     Ok(vm) => {
                         let seq = origin.map_or(0, |origin| origin.seq);
-                        self.say(VmReport::Restored { snapshot: parent, seq });
-                        let rest = remote.map(|blocks| Backfill::fetch(blocks, self.notes.clone()));
-                        self.started(term, origin, Some(parent), vm, rest);
+                        self.report(VmReport::Restored { snapshot: parent, seq });
+                        let backfill = remote.map(|blocks| Backfill::fetch(blocks, self.reports.clone()));
+                        self.started(term, origin, Some(parent), vm, backfill);
                     }
-                    Err(error) => self.failed(term, &self.resuming(parent), &error),
+                    Err(error) => self.failed(term, &self.resume_context(parent), &error),
                 }
             }
             other => {
                 drop(other);
-                self.say(VmReport::Warning("cannot resume a VM that was not prepared".to_owned()));
-                self.say(VmReport::Event(Event::StartFailed { term }));
+                self.report(VmReport::Warning("cannot resume a VM that was not prepared".to_owned()));
+                self.report(VmReport::Event(Event::StartFailed { term }));
             }
         }
     }
 
-    /// What failed, with what the service was to go on from: of files that were pushed under its name, the programs
-    /// that run it may say anything.
-    fn resuming(&self, parent: SnapshotId) -> String {
+    /// Describes a failed resume, with the snapshot's regions: if files were pushed under the service's name, the
+    /// error of the program that runs it may be misleading.
+    fn resume_context(&self, parent: SnapshotId) -> String {
         let Ok((manifest, _)) = self.settings.store.manifest(parent) else {
             return "cannot resume the VM".to_owned();
         };
@@ -249,76 +255,78 @@ impl Owner {
         origin: Option<TermOrigin>,
         parent: Option<SnapshotId>,
         mut vm: Box<dyn Vm>,
-        rest: Option<Backfill>,
+        backfill: Option<Backfill>,
     ) {
         let channel = self.open_channel(term, origin, &mut *vm);
-        let (ports, pid, remote) = (Ports::new(vm.forwards()), vm.pid(), rest.as_ref().map(Backfill::remote));
-        self.say(VmReport::Running { ports, pid, channel, incomplete: remote });
+        let (ports, pid, remote) =
+            (Ports::new(vm.forwards()), vm.pid(), backfill.as_ref().map(Backfill::remote));
+        self.report(VmReport::Running { ports, pid, channel, incomplete: remote });
         let VmSettings { service, store, interval, policy, retention, is_probed, .. } = &self.settings;
-        let (service, store, awaits_answer) = (service.clone(), store.clone(), *is_probed);
+        let (service, store, awaits_probe) = (service.clone(), store.clone(), *is_probed);
         let (interval, policy, retention) = (*interval, *policy, *retention);
         let cancelled = self.cancelled.clone();
         let next = NextSeq(self.next.clone());
-        let saving = Saving { service, store, interval, awaits_answer, policy, retention, cancelled, next };
-        self.vm = Held::Running(Box::new(Running::new(vm, term, origin, parent, saving, rest)));
-        self.say(VmReport::Event(Event::Running { term }));
+        let settings =
+            SnapshotSettings { service, store, interval, awaits_probe, policy, retention, cancelled, next };
+        self.vm = Slot::Running(Box::new(Running::new(vm, term, origin, parent, settings, backfill)));
+        self.report(VmReport::Event(Event::Running { term }));
     }
 
     fn open_channel(&self, term: Term, origin: Option<TermOrigin>, vm: &mut dyn Vm) -> Option<OpenChannel> {
         let end = vm.take_channel()?;
         let restored = end.waiting.then(|| origin.map_or(0, |origin| origin.seq));
-        let notes = self.notes.clone();
-        // Blocks while the service's task is behind: the guest waits then.
+        let reports = self.reports.clone();
+        // Blocks while the driver is behind, which makes the guest wait.
         let input = move |input| {
-            let _ = notes.blocking_send(VmReport::GuestInput { term, input });
+            let _ = reports.blocking_send(VmReport::GuestInput { term, input });
             thread::sleep(limits::CHANNEL_LINE_PAUSE);
         };
         match ChannelLink::start(end, input) {
             Ok(link) => Some(OpenChannel { term, link, restored }),
             Err(error) => {
-                self.say(VmReport::Warning(format!("the guest has no channel: {error}")));
+                self.report(VmReport::Warning(format!("the guest has no channel: {error}")));
                 None
             }
         }
     }
 
     fn take_snapshot(&mut self) -> Result<u64, String> {
-        let Held::Running(running) = &mut self.vm else { return Err("the VM is not running".to_owned()) };
-        let mut notes = Vec::new();
-        let outcome = running.take_snapshot(&mut notes);
-        notes.into_iter().for_each(|note| self.say(note));
+        let Slot::Running(running) = &mut self.vm else { return Err("the VM is not running".to_owned()) };
+        let mut reports = Vec::new();
+        let outcome = running.take_snapshot(&mut reports);
+        reports.into_iter().for_each(|report| self.report(report));
         outcome
     }
 
-    fn look_after(&mut self) {
-        let Held::Running(running) = &mut self.vm else { return };
+    fn supervise(&mut self) {
+        let Slot::Running(running) = &mut self.vm else { return };
         if let Some(how) = running.exited() {
             let term = running.term();
-            let lost = std::mem::replace(&mut self.vm, Held::Nothing);
-            self.say(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {how}")));
-            self.say(VmReport::Event(Event::Exited { term }));
-            // Last: a rebase beside it is waited for.
+            let lost = std::mem::replace(&mut self.vm, Slot::Nothing);
+            self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {how}")));
+            self.report(VmReport::Event(Event::Exited { term }));
+            // Dropped last, because that waits for a running rebase.
             drop(lost);
             return;
         }
         let (due, woken) = (running.due_in().is_zero(), running.wake_report());
-        let mut notes: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
-        notes.extend(running.clock_change());
-        running.finish_rebase(&mut notes);
-        notes.into_iter().for_each(|note| self.say(note));
+        let mut reports: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
+        reports.extend(running.clock_change());
+        running.finish_rebase(&mut reports);
+        reports.into_iter().for_each(|report| self.report(report));
         if let Some(report) = woken {
-            self.say(VmReport::Woken(report));
+            self.report(VmReport::Woken(report));
         }
         if due {
-            // Its notes tell what became of it.
+            // The reports carry the outcome.
             let _ = self.take_snapshot();
         }
     }
 
     fn stop(&mut self) {
-        if let Held::Running(running) = std::mem::replace(&mut self.vm, Held::Nothing) {
+        if let Slot::Running(running) = std::mem::replace(&mut self.vm, Slot::Nothing) {
             if let Err(error) = running.stop() {
-                self.say(VmReport::Warning(format!("cannot stop the VM: {}", error_chain(&*error))));
+                self.report(VmReport::Warning(format!("cannot stop the VM: {}", error_chain(&*error))));
             }
         }
     }

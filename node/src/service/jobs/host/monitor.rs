@@ -14,7 +14,7 @@ use crate::service::types::VmSettings;
 /// A file system with less free space counts as full. A guess: the delta of a quiet service is far smaller.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// Reserved in the `run` folder and freed at once for a last snapshot, which other processes write there. A guess.
+/// Reserved in the `run` directory and freed at once for a last snapshot, which other processes write there. A guess.
 const RUN_RESERVE_BYTES: u64 = 16 << 20;
 
 /// Between two checks of the free space.
@@ -26,7 +26,7 @@ const REPLICA_INTERVAL: Duration = Duration::from_secs(3);
 /// Between two checks by the VM driver, each of which starts a process.
 const DRIVER_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the service's task wants of the watcher.
+/// The driver's instructions to the monitor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Orders {
     /// The space to reserve in the store; 0 while the VM is not serving, which makes the reserve available.
@@ -46,15 +46,15 @@ pub(super) struct Findings {
     pub(super) accel: Option<Accel>,
 }
 
-/// The folders in which a service writes.
-struct Folders {
+/// The directories in which a service writes.
+struct Directories {
     disk: ReserveDisk,
     store: Arc<SpaceReserve>,
     run: SpaceReserve,
     released_bytes: u64,
 }
 
-impl Folders {
+impl Directories {
     /// Adjusts the reserves, and describes a shortage of space. Blocks.
     fn check(&mut self, Orders { reserve_bytes, has_evacuated, has_vm }: Orders) -> Option<String> {
         self.disk.allow(&self.store, reserve_bytes == 0);
@@ -69,8 +69,9 @@ impl Folders {
         let needed_bytes = FREE_BYTES_MIN + if has_evacuated { self.released_bytes } else { 0 };
         [&self.store, &self.run].into_iter().find_map(|reserve| {
             let free_bytes = reserve.free_bytes().filter(|bytes| *bytes < needed_bytes)?;
-            let (folder, free, needed) = (reserve.folder().display(), Size(free_bytes), Size(needed_bytes));
-            Some(format!("too little disk space: {folder} has {free} free, and needs {needed}"))
+            let (directory, free, needed) =
+                (reserve.folder().display(), Size(free_bytes), Size(needed_bytes));
+            Some(format!("too little disk space: {directory} has {free} free, and needs {needed}"))
         })
     }
 }
@@ -84,15 +85,15 @@ pub(super) async fn monitor_host(
 ) {
     let store = Arc::new(SpaceReserve::new(settings.store.path().to_owned()));
     let run = SpaceReserve::new(settings.run.parent().unwrap_or(&settings.run).to_owned());
-    let mut folders = Folders { disk, store, run, released_bytes: 0 };
+    let mut directories = Directories { disk, store, run, released_bytes: 0 };
     // The command driver's check is the user's program, which runs at startup only.
     let is_vm = !settings.driver.regions().is_empty();
     let (mut replica_due, mut driver_due) = (Instant::now(), Instant::now());
     loop {
         let current = *orders.borrow_and_update();
-        let checked = tokio::task::spawn_blocking(move || (folders.check(current), folders));
+        let checked = tokio::task::spawn_blocking(move || (directories.check(current), directories));
         let Ok((shortage, same)) = checked.await else { return };
-        folders = same;
+        directories = same;
         findings.send_modify(|found| found.disk_shortage = shortage);
         if Instant::now() >= replica_due {
             let error = settings.cluster.keeping().await.and_then(|status| status.trouble);

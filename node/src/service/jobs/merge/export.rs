@@ -1,5 +1,5 @@
-//! What one state of a service has that another one lacks: its snapshot is restored apart from all clients, and the
-//! service's own helper tells it (P25).
+//! Exports the changes of another branch: its head is restored in an isolated VM, where the service's helper writes
+//! them to an archive.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -25,16 +25,16 @@ const INVENTORY_VARIABLE: &str = "SUSTAIN_INVENTORY";
 /// The exit code with which `export` requests the inventory. Other helpers are never called with `inventory`.
 const NEEDS_INVENTORY: i32 = 90;
 
-/// A program of the service's own, inside its VM or beside it, that tells what a state has and takes in what another
-/// had.
+/// The service's merge program, in its VM or beside it. It exports the changes of one branch and imports them into
+/// another.
 #[derive(Debug, Clone)]
 pub(crate) struct Helper {
     pub(crate) program: String,
-    /// How long it may take for either.
+    /// The timeout of each invocation.
     pub(crate) deadline: Duration,
 }
 
-/// Why a line could not be merged.
+/// Why a branch could not be merged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MergeError {
     #[error("its snapshot cannot be restored")]
@@ -43,7 +43,7 @@ pub(super) enum MergeError {
     Start(#[from] StartError),
     #[error("the helper cannot be run")]
     Guest(#[from] GuestError),
-    #[error("`{program} {verb}` failed: {}", ending(exit))]
+    #[error("`{program} {verb}` failed: {}", describe_exit(exit))]
     Helper { program: String, verb: &'static str, exit: GuestExit },
     #[error("cannot store the export")]
     Archive(#[from] io::Error),
@@ -51,34 +51,35 @@ pub(super) enum MergeError {
     Stopped,
 }
 
-fn ending(exit: &GuestExit) -> String {
+fn describe_exit(exit: &GuestExit) -> String {
     let how = match (exit.code, exit.signal) {
         (Some(code), _) => format!("exit code {code}"),
         (None, signal) => format!("signal {}", signal.unwrap_or_default()),
     };
-    let said = exit.stderr_tail.trim();
-    if said.is_empty() { how } else { format!("{how}; stderr: {said}") }
+    let stderr = exit.stderr_tail.trim();
+    if stderr.is_empty() { how } else { format!("{how}; stderr: {stderr}") }
 }
 
 impl Helper {
-    /// Exports from `branch` what `primary` lacks, into a file in `folder`. `since_ms` is in the branch's guest time.
+    /// Exports from `branch` what `primary` lacks, into a file in `directory`. `since_ms` is in the branch's guest
+    /// time.
     fn export(
         &self,
         branch: &dyn GuestAgent,
         primary: &dyn GuestAgent,
         since_ms: u64,
-        folder: &Path,
+        directory: &Path,
     ) -> Result<File, MergeError> {
         let since = format!("{}.{:03}", since_ms / 1_000, since_ms % 1_000);
         let export = |inventory: &str, input: &mut dyn Read| {
             let environment = vec![(INVENTORY_VARIABLE.to_owned(), inventory.to_owned())];
-            Archive::capture(folder, |output| {
+            Archive::capture(directory, |output| {
                 self.run(branch, "export", vec![since.clone()], environment, input, output)
             })
         };
         match export("available", &mut io::empty()) {
             Err(MergeError::Helper { exit, .. }) if exit.code == Some(NEEDS_INVENTORY) => {
-                let mut inventory = Archive::capture(folder, |output| {
+                let mut inventory = Archive::capture(directory, |output| {
                     self.run(primary, "inventory", Vec::new(), Vec::new(), &mut io::empty(), output)
                 })?;
                 export("stdin", &mut inventory)
@@ -87,7 +88,7 @@ impl Helper {
         }
     }
 
-    /// Has it add what a state lacks.
+    /// Imports an archive into the running service.
     pub(super) fn import(&self, agent: &dyn GuestAgent, archive: &mut dyn Read) -> Result<(), MergeError> {
         self.run(agent, "import", Vec::new(), Vec::new(), archive, &mut io::sink())
     }
@@ -115,9 +116,9 @@ impl Helper {
     }
 }
 
-/// A state that is to be told.
+/// The export of one head.
 pub(super) struct Export {
-    /// Those of the service, with a folder apart.
+    /// The service's settings, isolated in a separate directory.
     pub(super) settings: VmSettings,
     pub(super) helper: Helper,
     pub(super) snapshot: SnapshotId,
@@ -126,18 +127,18 @@ pub(super) struct Export {
 }
 
 impl Export {
-    /// Restores the state, which is whole in the store, has the helper tell it, and ends it. Blocks; the thread must
-    /// live until then, as the VM ends with it. The archive is read from its beginning.
+    /// Restores the head, which must be complete in the store, runs the export, and stops the VM. Blocks, and the VM
+    /// dies with the calling thread. The archive is positioned at its start.
     pub(super) fn run(&self, primary: &dyn GuestAgent, cancelled: &AtomicBool) -> Result<File, MergeError> {
-        let folder = &self.settings.run;
-        remove_left_behind(folder)?;
-        let filler = Restorer { settings: &self.settings, cancelled };
-        let filled = filler.prepare_or_repair(self.snapshot, None, |what| tracing::warn!("{what}"))?;
-        let mut vm = filled.vm.resume()?;
-        let archive = agent_of(&mut *vm, cancelled).and_then(|branch| {
+        let directory = &self.settings.run;
+        remove_left_behind(directory)?;
+        let restorer = Restorer { settings: &self.settings, cancelled };
+        let prepared = restorer.prepare_or_repair(self.snapshot, None, |what| tracing::warn!("{what}"))?;
+        let mut vm = prepared.vm.resume()?;
+        let archive = wait_for_agent(&mut *vm, cancelled).and_then(|branch| {
             let since_ms = if self.since_ms == 0 { 0 } else { vm.guest_time_ms(self.since_ms)? };
             tracing::info!(host_since_ms = self.since_ms, guest_since_ms = since_ms, "exporting a branch");
-            self.helper.export(&*branch, primary, since_ms, folder)
+            self.helper.export(&*branch, primary, since_ms, directory)
         });
         if let Err(error) = vm.stop() {
             tracing::warn!(%error, "cannot stop the VM of an exported branch");
@@ -146,8 +147,8 @@ impl Export {
     }
 }
 
-/// The way into a guest that has just been restored: its agent may take a while to answer.
-fn agent_of(vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Arc<dyn GuestAgent>, MergeError> {
+/// Waits for the agent of a guest that has just been restored.
+fn wait_for_agent(vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Arc<dyn GuestAgent>, MergeError> {
     let deadline = Instant::now() + limits::MERGE_AGENT_PATIENCE;
     loop {
         match vm.guest_agent() {
@@ -161,7 +162,7 @@ fn agent_of(vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Arc<dyn GuestAgen
     }
 }
 
-/// What a helper tells, up to a limit.
+/// A helper's output, limited in size.
 struct Archive {
     file: File,
     left: u64,
@@ -170,10 +171,10 @@ struct Archive {
 impl Archive {
     /// Collects output in a temporary file, positioned at its start.
     fn capture(
-        folder: &Path,
+        directory: &Path,
         write: impl FnOnce(&mut Self) -> Result<(), MergeError>,
     ) -> Result<File, MergeError> {
-        let mut archive = Self { file: nameless_file(folder)?, left: limits::MERGE_BYTES_MAX };
+        let mut archive = Self { file: nameless_file(directory)?, left: limits::MERGE_BYTES_MAX };
         write(&mut archive)?;
         archive.file.rewind()?;
         Ok(archive.file)

@@ -1,4 +1,4 @@
-//! Asks a service something, and looks at the answer (P17).
+//! Sends one probe to a service and checks the response.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,49 +12,49 @@ use tokio::net::TcpStream;
 use crate::config::ProbeConfig;
 use crate::service::proxy::dial::connect_with_priority;
 
-/// Most bytes of a status line that are looked at: the version, the number, and a blank.
+/// The bytes read of an HTTP status line: the version, the code and a space.
 const STATUS_BYTES: usize = 13;
 
-/// What is asked.
+/// The kind of probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Whether a connection is taken.
+    /// The port must accept a connection.
     Connect,
-    /// This path over HTTP.
+    /// An HTTP GET of this path must succeed.
     Http(String),
-    /// What it says first, which is to begin like this.
+    /// The service's greeting must start with this text.
     Banner(String),
-    /// This program, which asks by itself.
+    /// This program must exit successfully.
     Command(PathBuf),
 }
 
-/// Why an answer is none, or not good.
+/// Why a probe failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProbeError {
-    /// No answer came in time.
+    /// No answer arrived in time.
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
     /// The connection failed, or ended before an answer.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It answered otherwise.
+    /// The answer was not the expected one.
     #[error("it answered {found:?}")]
     Wrong {
         /// The beginning of the answer.
         found: String,
     },
-    /// The program says that the service does not work.
+    /// The program reported a failure.
     #[error("{}: {status}", program.display())]
     Command {
         /// The program.
         program: PathBuf,
-        /// How it ended.
+        /// Its exit status.
         status: ExitStatus,
     },
 }
 
 impl Request {
-    /// As a service's configuration has it.
+    /// The probe that the configuration describes.
     #[must_use]
     pub(crate) fn of(config: &ProbeConfig) -> Self {
         match config {
@@ -65,13 +65,13 @@ impl Request {
         }
     }
 
-    /// Asks at this address.
+    /// Probes the service at this address.
     ///
     /// # Errors
-    /// If there is no good answer within `patience`.
-    pub(crate) async fn send(&self, address: SocketAddr, patience: Duration) -> Result<(), ProbeError> {
-        let answered = tokio::time::timeout(patience, self.answer(address)).await;
-        answered.map_err(|_| ProbeError::TimedOut(patience))?
+    /// If there is no valid answer within `timeout`.
+    pub(crate) async fn send(&self, address: SocketAddr, timeout: Duration) -> Result<(), ProbeError> {
+        let answered = tokio::time::timeout(timeout, self.answer(address)).await;
+        answered.map_err(|_| ProbeError::TimedOut(timeout))?
     }
 
     async fn answer(&self, address: SocketAddr) -> Result<(), ProbeError> {
@@ -108,7 +108,7 @@ impl Request {
     }
 }
 
-/// So many bytes, or fewer if there are no more.
+/// Reads up to `bytes`, or to the end of the stream.
 async fn beginning(stream: &mut TcpStream, bytes: usize) -> io::Result<String> {
     let mut found = Vec::new();
     stream.take(bytes as u64).read_to_end(&mut found).await?;
@@ -121,38 +121,38 @@ mod tests {
 
     use super::*;
 
-    /// What a service that says this is told of.
-    async fn probed(question: Request, said: &'static str) -> Result<(), ProbeError> {
+    /// Probes a service that sends `greeting`.
+    async fn probed(probe: Request, greeting: &'static str) -> Result<(), ProbeError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = async {
             let (mut client, _) = listener.accept().await.unwrap();
-            client.write_all(said.as_bytes()).await.unwrap();
-            // It waits for more for ever.
+            client.write_all(greeting.as_bytes()).await.unwrap();
+            // The connection stays open.
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            outcome = question.send(address, Duration::from_millis(300)) => outcome,
+            outcome = probe.send(address, Duration::from_millis(300)) => outcome,
             () = serving => unreachable!(),
         }
     }
 
     #[tokio::test]
-    async fn answers_are_good_or_say_what_is_wrong() {
+    async fn a_probe_passes_or_describes_the_wrong_answer() {
         let http = || Request::Http("/health".to_owned());
         let smtp = || Request::Banner("220 ".to_owned());
         probed(http(), "HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
         probed(http(), "HTTP/1.0 302 Found\r\n\r\n").await.unwrap();
         probed(smtp(), "220 mail.example ESMTP\r\n").await.unwrap();
         probed(Request::Connect, "").await.unwrap();
-        let wrong = async |question, said| probed(question, said).await.unwrap_err().to_string();
+        let wrong = async |probe, greeting| probed(probe, greeting).await.unwrap_err().to_string();
         assert_eq!(wrong(http(), "HTTP/1.1 503 Busy\r\n\r\n").await, "it answered \"HTTP/1.1 503 \"");
         assert_eq!(wrong(smtp(), "421 later\r\n").await, "it answered \"421 \"");
         assert_eq!(wrong(http(), "").await, "no answer within 300ms");
     }
 
     #[tokio::test]
-    async fn a_program_says_by_its_exit_code_whether_the_service_works() {
+    async fn a_command_probe_follows_the_exit_code() {
         let address = "127.0.0.1:9".parse().unwrap();
         let ask = async |program: &str| {
             Request::Command(program.into()).send(address, Duration::from_secs(60)).await

@@ -1,4 +1,4 @@
-//! A rebase beside a running VM: what takes long of it, on a thread of its own.
+//! Prepares a rebase on a separate thread, so that the running VM keeps taking snapshots.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,13 +10,13 @@ use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
 
 use super::cancel::Cancel;
 
-/// A rebase that is being prepared. Dropping it gives it up.
-pub(super) struct Rebasing {
+/// A rebase that is being prepared. Dropping it cancels it.
+pub(super) struct BackgroundRebase {
     cancelled: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<PreparedRebase, RebaseError>>>,
 }
 
-impl Rebasing {
+impl BackgroundRebase {
     pub(super) fn start(store: Store, service: ServiceName, options: RebaseOptions) -> io::Result<Self> {
         let cancelled = Arc::new(AtomicBool::new(false));
         let cancel = Cancel(cancelled.clone());
@@ -25,10 +25,10 @@ impl Rebasing {
         Ok(Self { cancelled, thread: Some(thread) })
     }
 
-    /// What came of it, once it is done, and once only.
+    /// Returns the outcome exactly once, after the thread has finished.
     pub(super) fn outcome(&mut self) -> Option<Result<PreparedRebase, RebaseError>> {
         let done = self.thread.take_if(|thread| thread.is_finished())?;
-        // A panic of the thread is a bug; it goes on as if it had happened here.
+        // A panic in the thread is a bug, and is propagated.
         Some(done.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
 
@@ -36,16 +36,16 @@ impl Rebasing {
         self.cancelled.load(Ordering::Acquire)
     }
 
-    /// Has it end soon, without waiting for that.
-    pub(super) fn give_up(&self) {
+    /// Cancels the rebase without waiting for it.
+    pub(super) fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
     }
 }
 
-impl Drop for Rebasing {
-    /// Waits for its end: the store must not be held, nor another rebase be refused, by one that nobody wants.
+impl Drop for BackgroundRebase {
+    /// Waits for the thread, so that an abandoned rebase neither holds the store nor blocks another rebase.
     fn drop(&mut self) {
-        self.give_up();
+        self.cancel();
         if let Some(thread) = self.thread.take() {
             if thread.join().is_err() {
                 tracing::error!("the rebase thread panicked");

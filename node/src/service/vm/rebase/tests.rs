@@ -1,4 +1,4 @@
-//! A rebase beside a VM that is saved, with a VM that is nothing but memory.
+//! Rebases while snapshots are taken, with a fake VM that has only memory.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,9 +13,9 @@ use sustain_vmdriver::{
 };
 
 use crate::service::vm::messages::VmReport;
-use crate::service::vm::running::{NextSeq, Running, Saving};
+use crate::service::vm::running::{NextSeq, Running, SnapshotSettings};
 
-/// What each snapshot says it took after its pause.
+/// The time that each snapshot reports to have taken after its pause.
 const AFTER: Duration = Duration::from_millis(700);
 
 /// A VM's memory, one page of which changes from snapshot to snapshot.
@@ -79,8 +79,8 @@ impl Vm for Memory {
     }
 }
 
-struct Bench {
-    folder: tempfile::TempDir,
+struct Fixture {
+    directory: tempfile::TempDir,
     store: Store,
 }
 
@@ -88,27 +88,27 @@ fn term(counter: u64) -> Term {
     Term { counter, node: NodeId::from_bytes([1; 32]), nonce: 1 }
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
-        let store = Store::open(&folder.path().join("store"), options).unwrap();
-        Self { folder, store }
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
+        Self { directory, store }
     }
 
     fn running(&self, bytes: usize, rebase_after: u32) -> Running {
-        self.reign(1, None, bytes, rebase_after)
+        self.in_term(1, None, bytes, rebase_after)
     }
 
-    /// Of this reign, and restored from a snapshot of the one before if there is one.
-    fn reign(
+    /// A VM in the term `counter`, restored from a snapshot of the previous term if one is given.
+    fn in_term(
         &self,
-        reign: u64,
+        counter: u64,
         parent: Option<(SnapshotId, u64)>,
         bytes: usize,
         rebase_after: u32,
     ) -> Running {
-        // xorshift64*, Vigna 2016, a third of it: it compresses as a guest's memory does.
+        // xorshift64* (Vigna 2016), masked to a third of its bytes so that it compresses like a guest's memory.
         let mut state = 1_u64;
         let mut word = || {
             state ^= state >> 12;
@@ -117,10 +117,10 @@ impl Bench {
             (state.wrapping_mul(0x2545_F491_4F6C_DD1D) & 0xFF_00FF_0000_FF00).to_le_bytes()
         };
         let bytes = (0..bytes / 8).flat_map(|_| word()).collect();
-        let origin = parent.map(|(_, seq)| TermOrigin { parent: term(reign - 1), seq });
+        let origin = parent.map(|(_, seq)| TermOrigin { parent: term(counter - 1), seq });
         let service = ServiceName::new("memory").unwrap();
-        let saving = Saving {
-            awaits_answer: false,
+        let settings = SnapshotSettings {
+            awaits_probe: false,
             service,
             store: self.store.clone(),
             interval: Duration::from_millis(1),
@@ -130,15 +130,15 @@ impl Bench {
             next: NextSeq::default(),
         };
         let parent = parent.map(|(parent, _)| parent);
-        Running::new(Box::new(Memory { bytes, saved: 0 }), term(reign), origin, parent, saving, None)
+        Running::new(Box::new(Memory { bytes, saved: 0 }), term(counter), origin, parent, settings, None)
     }
 
     /// Takes a snapshot, which is durable at once.
     fn save(&self, running: &mut Running) -> Result<SnapshotId, String> {
-        let mut notes = Vec::new();
-        running.take_snapshot(&mut notes)?;
-        let taken = notes.into_iter().find_map(|note| match note {
-            VmReport::Snapshot(note) => Some(note.push.snapshot),
+        let mut reports = Vec::new();
+        running.take_snapshot(&mut reports)?;
+        let taken = reports.into_iter().find_map(|report| match report {
+            VmReport::Snapshot(report) => Some(report.push.snapshot),
             _ => None,
         });
         let taken = taken.unwrap();
@@ -146,11 +146,11 @@ impl Bench {
         Ok(taken)
     }
 
-    /// Looks whether a rebase is done, and returns its base and the running VM's parent.
+    /// If a rebase has finished, returns its base and the running VM's parent.
     fn poll(&self, running: &mut Running) -> Option<(SnapshotId, SnapshotId)> {
-        let mut notes = Vec::new();
-        running.finish_rebase(&mut notes);
-        notes.into_iter().find_map(|note| match note {
+        let mut reports = Vec::new();
+        running.finish_rebase(&mut reports);
+        reports.into_iter().find_map(|report| match report {
             VmReport::Rebased { base, newest, .. } => Some((base, newest)),
             VmReport::Warning(what) => panic!("{what}"),
             _ => None,
@@ -169,141 +169,143 @@ impl Bench {
     }
 }
 
-/// A rebase read all of a snapshot on the VM's thread, which took no other snapshot meanwhile.
+/// A rebase once read an entire snapshot on the VM thread, which took no snapshots meanwhile.
 #[test]
-fn snapshots_go_on_while_a_rebase_is_prepared_and_follow_it() {
-    let bench = Bench::new();
-    let mut running = bench.running(4 << 20, 3);
-    let first = bench.save(&mut running).unwrap();
-    // The third one of all begins the rebase, when the second is durable; the others come while it goes on.
-    let taken: Vec<_> = (0..5).map(|_| bench.save(&mut running).unwrap()).collect();
-    let (base, newest) = bench.wait(&mut running);
-    assert_eq!(bench.store.resolve(&taken[0].to_string()).unwrap(), base);
-    assert_eq!(bench.store.resolve(&taken[4].to_string()).unwrap(), newest);
-    assert!(bench.store.resolve(&first.to_string()).is_err(), "its generation is gone");
-    let last = bench.save(&mut running).unwrap();
-    let info = bench.store.snapshots(None).unwrap().pop().unwrap();
+fn snapshots_continue_while_a_rebase_is_prepared_and_follow_it() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(4 << 20, 3);
+    let first = fixture.save(&mut running).unwrap();
+    // The third snapshot starts the rebase, when the second is durable; the others are taken while it runs.
+    let taken: Vec<_> = (0..5).map(|_| fixture.save(&mut running).unwrap()).collect();
+    let (base, newest) = fixture.wait(&mut running);
+    assert_eq!(fixture.store.resolve(&taken[0].to_string()).unwrap(), base);
+    assert_eq!(fixture.store.resolve(&taken[4].to_string()).unwrap(), newest);
+    assert!(fixture.store.resolve(&first.to_string()).is_err(), "its generation is gone");
+    let last = fixture.save(&mut running).unwrap();
+    let info = fixture.store.snapshots(None).unwrap().pop().unwrap();
     assert_eq!((info.id, info.base, &info.parents[..]), (last, Some(base), &[newest][..]));
-    let to = bench.folder.path().join("out");
-    bench.store.restore(last, &DirectoryTarget::new(&to), &NoProgress).unwrap();
+    let to = fixture.directory.path().join("out");
+    fixture.store.restore(last, &DirectoryTarget::new(&to), &NoProgress).unwrap();
     assert_eq!(std::fs::metadata(to.join("ram")).unwrap().len(), 4 << 20);
 }
 
-/// A rebase dropped all that was older than its base, whatever the service was to keep.
+/// A rebase once dropped everything older than its base, regardless of the retention rules.
 #[test]
 fn retention_outlives_the_generations_of_a_running_vm() {
-    let bench = Bench::new();
-    let mut running = bench.running(1 << 20, 3);
-    let first = bench.save(&mut running).unwrap();
+    let fixture = Fixture::new();
+    let mut running = fixture.running(1 << 20, 3);
+    let first = fixture.save(&mut running).unwrap();
     running.keep(Retention { keep_last: 4, ..Retention::NOTHING });
     let mut taken = vec![first];
     for _ in 0..2 {
-        taken.extend((0..3).map(|_| bench.save(&mut running).unwrap()));
-        let (base, _) = bench.wait(&mut running);
-        let list = bench.store.snapshots(None).unwrap();
+        taken.extend((0..3).map(|_| fixture.save(&mut running).unwrap()));
+        let (base, _) = fixture.wait(&mut running);
+        let list = fixture.store.snapshots(None).unwrap();
         assert!(list.iter().all(|info| info.id == base || info.base == Some(base)), "{list:?}");
     }
-    let list = bench.store.snapshots(None).unwrap();
+    let list = fixture.store.snapshots(None).unwrap();
     assert!((4..taken.len()).contains(&list.len()), "{list:?}");
     for id in taken.iter().rev().take(4) {
-        assert!(bench.store.resolve(&id.to_string()).is_ok());
+        assert!(fixture.store.resolve(&id.to_string()).is_ok());
     }
-    assert!(bench.store.resolve(&first.to_string()).is_err());
+    assert!(fixture.store.resolve(&first.to_string()).is_err());
 }
 
-/// Each take-over began to count anew: under a server that changed every few minutes no generation ever ended, until
-/// the store refused the next snapshot for its number of packs.
+/// Each takeover once restarted the count. With a failover every few minutes no generation ended, until the store
+/// refused a snapshot for its number of packs.
 #[test]
-fn a_generation_ends_though_no_reign_lasts_for_all_of_it() {
-    let bench = Bench::new();
-    let mut running = bench.running(1 << 20, 5);
+fn a_generation_ends_even_if_it_spans_several_primaries() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(1 << 20, 5);
     let mut newest = None;
-    for reign in 2..=3 {
+    for counter in 2..=3 {
         // A base and a delta, and then two deltas.
-        let taken: Vec<_> = (0..2).map(|_| bench.save(&mut running).unwrap()).collect();
-        assert_eq!(bench.poll(&mut running), None);
+        let taken: Vec<_> = (0..2).map(|_| fixture.save(&mut running).unwrap()).collect();
+        assert_eq!(fixture.poll(&mut running), None);
         running.stop().unwrap();
-        newest = Some((taken[1], 2 * (reign - 1)));
-        running = bench.reign(reign, newest, 1 << 20, 5);
+        newest = Some((taken[1], 2 * (counter - 1)));
+        running = fixture.in_term(counter, newest, 1 << 20, 5);
     }
-    // Four are there, three of which are deltas: these are the fourth and the fifth.
+    // Three of the four snapshots are deltas, so these are the fourth and fifth delta.
     for _ in 0..2 {
-        bench.save(&mut running).unwrap();
+        fixture.save(&mut running).unwrap();
     }
-    let (base, _) = bench.wait(&mut running);
+    let (base, _) = fixture.wait(&mut running);
     assert_ne!(Some(base), newest.map(|(parent, _)| parent));
 }
 
-/// The guest was told when its snapshot was stored, seconds after it was taken where much had changed.
+/// The guest was once given the time of the commit, which is seconds after the pause if much has changed.
 #[test]
 fn a_snapshot_is_as_old_as_its_pause_and_not_as_its_commit() {
-    let bench = Bench::new();
-    let mut running = bench.running(1 << 20, 100);
-    let (begun, mut notes) = (Instant::now(), Vec::new());
-    running.take_snapshot(&mut notes).unwrap();
-    let Some(VmReport::Snapshot(note)) = notes.first() else { panic!("no snapshot") };
-    assert!(note.resumed_at + AFTER >= begun && note.resumed_at + AFTER <= Instant::now());
+    let fixture = Fixture::new();
+    let mut running = fixture.running(1 << 20, 100);
+    let (begun, mut reports) = (Instant::now(), Vec::new());
+    running.take_snapshot(&mut reports).unwrap();
+    let Some(VmReport::Snapshot(report)) = reports.first() else { panic!("no snapshot") };
+    assert!(report.resumed_at + AFTER >= begun && report.resumed_at + AFTER <= Instant::now());
 }
 
-/// The VM is stopped while a rebase is under way: another one must be possible at once, and nothing be left.
+/// After a VM stops during a rebase, another rebase must be possible at once, and no temporary file may remain.
 #[test]
 fn a_rebase_ends_with_its_vm() {
-    let bench = Bench::new();
-    let mut running = bench.running(64 << 20, 2);
-    let taken: Vec<_> = (0..3).map(|_| bench.save(&mut running).unwrap()).collect();
+    let fixture = Fixture::new();
+    let mut running = fixture.running(64 << 20, 2);
+    let taken: Vec<_> = (0..3).map(|_| fixture.save(&mut running).unwrap()).collect();
     running.stop().unwrap();
-    assert_eq!(bench.store.resolve(&taken[0].to_string()).unwrap(), taken[0], "nothing was dropped");
-    // A folder for each process, and this is the only one.
-    let folders = std::fs::read_dir(bench.folder.path().join("store/tmp")).unwrap();
-    let temporaries = folders.flat_map(|folder| std::fs::read_dir(folder.unwrap().path()).unwrap());
+    assert_eq!(fixture.store.resolve(&taken[0].to_string()).unwrap(), taken[0], "nothing was dropped");
+    // Each process has a directory, and this is the only process.
+    let directories = std::fs::read_dir(fixture.directory.path().join("store/tmp")).unwrap();
+    let temporaries = directories.flat_map(|directory| std::fs::read_dir(directory.unwrap().path()).unwrap());
     assert_eq!(temporaries.count(), 0);
-    bench.store.rebase(&ServiceName::new("memory").unwrap(), None).unwrap();
+    fixture.store.rebase(&ServiceName::new("memory").unwrap(), None).unwrap();
 }
 
-/// What a rebase costs the VM that it is for: SUSTAIN_REBASE_MIB of memory, a snapshot each 100 ms. First the VM's
-/// thread waits for all of it.
+/// Measures the gaps that a rebase causes between snapshots, with SUSTAIN_REBASE_MIB of memory and a snapshot every
+/// 100 ms. In the first run the VM thread waits for the rebase.
 #[test]
 #[ignore = "a measurement"]
 #[expect(clippy::print_stdout, reason = "what it shows is its purpose")]
 fn gaps_around_a_rebase() {
     let mib: usize = std::env::var("SUSTAIN_REBASE_MIB").map_or(512, |text| text.parse().unwrap());
-    for beside in [false, true] {
-        let bench = Bench::new();
-        let mut running = bench.running(mib << 20, 10);
-        bench.save(&mut running).unwrap();
+    for in_background in [false, true] {
+        let fixture = Fixture::new();
+        let mut running = fixture.running(mib << 20, 10);
+        fixture.save(&mut running).unwrap();
         let (mut last, mut longest, mut commit) = (Instant::now(), [Duration::ZERO; 2], Duration::ZERO);
         for number in 2..40 {
-            bench.save(&mut running).unwrap();
-            // Those before it starts show what is usual.
+            fixture.save(&mut running).unwrap();
+            // The snapshots before the rebase give the baseline.
             let longest = &mut longest[usize::from(number > 10)];
             *longest = last.elapsed().max(*longest);
             last = Instant::now();
-            if number == 10 && !beside {
-                bench.wait(&mut running);
+            if number == 10 && !in_background {
+                fixture.wait(&mut running);
             }
             let polled = Instant::now();
-            if bench.poll(&mut running).is_some() {
+            if fixture.poll(&mut running).is_some() {
                 commit = polled.elapsed();
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        println!("{mib} MiB, beside: {beside}: longest gap before and after {longest:?}, commit {commit:?}");
+        println!(
+            "{mib} MiB, in background: {in_background}: longest gap before and after {longest:?}, commit {commit:?}"
+        );
     }
 }
 
 #[test]
 fn a_primary_that_steps_down_abandons_its_rebase() {
-    let bench = Bench::new();
-    let mut running = bench.running(1 << 20, 3);
-    (0..6).for_each(|_| _ = bench.save(&mut running).unwrap());
+    let fixture = Fixture::new();
+    let mut running = fixture.running(1 << 20, 3);
+    (0..6).for_each(|_| _ = fixture.save(&mut running).unwrap());
     assert!(running.is_rebasing());
     running.stay_after_snapshot(true).unwrap();
     let until = Instant::now() + Duration::from_secs(60);
     while running.is_rebasing() {
-        assert_eq!(bench.poll(&mut running), None);
+        assert_eq!(fixture.poll(&mut running), None);
         assert!(Instant::now() < until, "the rebase never ends");
         std::thread::sleep(Duration::from_millis(1));
     }
-    bench.save(&mut running).unwrap();
+    fixture.save(&mut running).unwrap();
     assert!(!running.is_rebasing());
 }

@@ -17,21 +17,21 @@ use super::generation::Generation;
 use super::ingest::Ingest;
 use super::lazy::Backfill;
 use super::messages::{SnapshotReport, VmReport};
-use super::rebase::Rebasing;
+use super::rebase::BackgroundRebase;
 use crate::clock;
 use crate::logic::Event;
 use crate::service::types::ProblemKind;
 
 /// Where a VM's snapshots go, and how often.
-pub(super) struct Saving {
+pub(super) struct SnapshotSettings {
     pub(super) service: ServiceName,
     pub(super) store: Store,
     pub(super) interval: Duration,
-    /// It has not answered yet: a state that may not work is not saved by itself.
-    pub(super) awaits_answer: bool,
+    /// The service has not passed a probe yet. A state that may not work gets no periodic snapshots.
+    pub(super) awaits_probe: bool,
     pub(super) policy: RebasePolicy,
     pub(super) retention: Retention,
-    /// Whether the VM is to end.
+    /// Set when the VM must stop.
     pub(super) cancelled: Arc<AtomicBool>,
     pub(super) next: NextSeq,
 }
@@ -47,39 +47,39 @@ impl Drop for NextSeq {
     }
 }
 
-/// A VM, and which snapshot comes next.
+/// A VM and the lineage of its next snapshot.
 pub(super) struct Running {
-    saving: Saving,
+    settings: SnapshotSettings,
     vm: Box<dyn Vm>,
     term: Term,
     origin: Option<TermOrigin>,
     parent: Option<SnapshotId>,
-    /// What was merged into the service since the last snapshot.
+    /// The head that was merged since the last snapshot.
     merged: Option<SnapshotId>,
     seq: u64,
     due: Instant,
-    /// The guest is to stand still after its next snapshot, or does: none is due.
-    stays: bool,
+    /// The guest is paused, or will stay paused after its next snapshot, so no periodic one is due.
+    stays_paused: bool,
     stall: Stall,
     clock_warning: Option<String>,
     generation: Generation,
-    /// Snapshots in a row that could not be taken because an earlier one is not done with.
+    /// Consecutive snapshots that were skipped because the VM or the store was busy.
     skipped: u64,
-    /// What is still fetched of the snapshot that it was restored from.
-    rest: Option<Backfill>,
-    rebasing: Option<Rebasing>,
+    /// The fetch of the rest of the restored snapshot.
+    backfill: Option<Backfill>,
+    rebase: Option<BackgroundRebase>,
 }
 
-/// Whether the guest stands still by itself, and whether that was told.
+/// Whether the guest is stalled, and the value last reported.
 #[derive(Debug, Default)]
 struct Stall {
     now: bool,
-    told: bool,
+    reported: bool,
 }
 
 impl Stall {
     fn change(&mut self) -> Option<bool> {
-        (std::mem::replace(&mut self.told, self.now) != self.now).then_some(self.now)
+        (std::mem::replace(&mut self.reported, self.now) != self.now).then_some(self.now)
     }
 }
 
@@ -89,15 +89,15 @@ impl Running {
         term: Term,
         origin: Option<TermOrigin>,
         parent: Option<SnapshotId>,
-        saving: Saving,
-        rest: Option<Backfill>,
+        settings: SnapshotSettings,
+        backfill: Option<Backfill>,
     ) -> Self {
         let seq = origin.map_or(0, |origin| origin.seq);
-        let list = saving.store.snapshots(Some(&saving.service)).unwrap_or_else(|error| {
+        let list = settings.store.snapshots(Some(&settings.service)).unwrap_or_else(|error| {
             tracing::warn!(error = error_chain(&error), "cannot list the store's snapshots");
             Vec::new()
         });
-        let generation = Generation::of(parent, &list, saving.policy);
+        let generation = Generation::of(parent, &list, settings.policy);
         let running = Self {
             vm,
             term,
@@ -106,24 +106,24 @@ impl Running {
             merged: None,
             seq,
             stall: Stall::default(),
-            due: Instant::now() + saving.interval,
+            due: Instant::now() + settings.interval,
             clock_warning: None,
-            stays: false,
-            saving,
+            stays_paused: false,
+            settings,
             generation,
             skipped: 0,
-            rest,
-            rebasing: None,
+            backfill,
+            rebase: None,
         };
-        running.tell_next(running.next_seq());
+        running.publish_next(running.next_seq());
         running
     }
 
-    /// Says which snapshot has all that the service has done until now.
-    fn tell_next(&self, seq: u64) {
-        // After the last one before a hand-over there is no next one.
+    /// Publishes the number of the first snapshot that includes all that the service has done so far.
+    fn publish_next(&self, seq: u64) {
+        // No snapshot follows the final one of a handover.
         let seq = if self.due_in() < Duration::MAX { seq } else { 0 };
-        self.saving.next.0.store(seq, Ordering::SeqCst);
+        self.settings.next.0.store(seq, Ordering::SeqCst);
     }
 
     pub(super) fn term(&self) -> Term {
@@ -145,41 +145,41 @@ impl Running {
 
     /// Time left until the next snapshot; zero when it is due.
     pub(super) fn due_in(&self) -> Duration {
-        if self.stays || self.saving.awaits_answer {
+        if self.stays_paused || self.settings.awaits_probe {
             Duration::MAX
         } else {
             self.due.saturating_duration_since(Instant::now())
         }
     }
 
-    /// Whether the next snapshot is the last, after which the guest stands still.
+    /// Sets whether the next snapshot is the final one, after which the guest stays paused.
     pub(super) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
-        if stay && !self.stays {
+        if stay && !self.stays_paused {
             // Its commit would block this thread while it rewrites each snapshot that the successor sends.
-            self.rebasing.iter().for_each(Rebasing::give_up);
+            self.rebase.iter().for_each(BackgroundRebase::cancel);
         }
-        self.stays = stay;
-        self.tell_next(self.next_seq());
+        self.stays_paused = stay;
+        self.publish_next(self.next_seq());
         self.vm.stay_after_snapshot(stay)
     }
 
-    /// The service has given its first answer.
-    pub(super) fn answers(&mut self) {
-        self.saving.awaits_answer = false;
-        self.tell_next(self.next_seq());
+    /// The service has passed its first probe.
+    pub(super) fn healthy(&mut self) {
+        self.settings.awaits_probe = false;
+        self.publish_next(self.next_seq());
     }
 
-    /// The next snapshot continues this one, too.
+    /// Makes `head` the second parent of the next snapshot.
     pub(super) fn merged(&mut self, head: SnapshotId) {
         self.merged = Some(head);
     }
 
-    /// The number of the next snapshot: none is being taken while this is asked.
+    /// The number of the next snapshot. None is in progress when this is called.
     pub(super) fn next_seq(&self) -> u64 {
         self.seq.saturating_add(1)
     }
 
-    /// How programs are run in the guest.
+    /// The agent that runs programs in the guest.
     pub(super) fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
         self.vm.guest_agent()
     }
@@ -195,7 +195,7 @@ impl Running {
         }
     }
 
-    /// Whether the guest stands still by itself, when that has changed since the VM was last looked at.
+    /// Whether the guest is stalled, if that has changed since the last call.
     pub(super) fn stall_change(&mut self) -> Option<bool> {
         self.stall.change()
     }
@@ -207,59 +207,59 @@ impl Running {
     }
 
     pub(super) fn stop(self) -> Result<(), Box<dyn Error + Send + Sync>> {
-        // Ends after the VM, so that the VM does not wait for it.
-        self.rebasing.iter().for_each(Rebasing::give_up);
+        // The rebase is joined after the VM has stopped, so that the VM does not wait for it.
+        self.rebase.iter().for_each(BackgroundRebase::cancel);
         Ok(self.vm.stop()?)
     }
 
-    /// What was done to a restored guest, once that is known, and once only.
+    /// Returns the adjustments made to a restored guest exactly once, when they are known.
     pub(super) fn wake_report(&mut self) -> Option<WakeReport> {
         self.vm.take_wake_report()
     }
 
-    /// Takes one snapshot, and returns its number. A failure is noted, and the guest runs on: the next one is
-    /// tried in time.
-    pub(super) fn take_snapshot(&mut self, notes: &mut Vec<VmReport>) -> Result<u64, String> {
+    /// Takes one snapshot and returns its number. After a failure, which is reported, the guest keeps running and the
+    /// next snapshot is tried on schedule.
+    pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
         let started = Instant::now();
         let outcome = self.try_snapshot();
-        self.tell_next(self.next_seq());
-        // One that fails before it is due was asked for, and must not put off the one that is due.
+        self.publish_next(self.next_seq());
+        // A snapshot that fails before one is due was requested, and must not postpone the periodic one.
         if outcome.is_ok() || started >= self.due {
-            self.due = next_due(self.due, started, Instant::now(), self.saving.interval);
+            self.due = next_due(self.due, started, Instant::now(), self.settings.interval);
         }
         match outcome {
-            Ok(mut note) => {
+            Ok(mut report) => {
                 if self.skipped > 0 {
-                    tracing::info!(service = %self.saving.service, skipped = self.skipped, "snapshots resumed");
+                    tracing::info!(service = %self.settings.service, skipped = self.skipped, "snapshots resumed");
                     self.skipped = 0;
                 }
-                note.seconds = started.elapsed().as_secs_f64();
-                let seq = note.push.seq;
-                notes.push(VmReport::Snapshot(Box::new(note)));
-                notes.push(VmReport::Event(Event::Taken { seq }));
+                report.seconds = started.elapsed().as_secs_f64();
+                let seq = report.push.seq;
+                reports.push(VmReport::Snapshot(Box::new(report)));
+                reports.push(VmReport::Event(Event::Taken { seq }));
                 // After a last snapshot a rebase would only take up space.
-                if !self.stays {
-                    self.rebase_if_due(notes);
+                if !self.stays_paused {
+                    self.rebase_if_due(reports);
                 }
                 Ok(seq)
             }
             Err(error) => {
                 let why = error_chain(&*error);
-                notes.extend(is_out_of_space(&*error).then_some(VmReport::OutOfSpace));
+                reports.extend(is_out_of_space(&*error).then_some(VmReport::OutOfSpace));
                 if is_generation_full(&*error) {
                     self.generation.refused();
-                    self.rebase_if_due(notes);
+                    self.rebase_if_due(reports);
                 }
                 if !is_busy(&*error) {
-                    notes.push(VmReport::Problem(
+                    reports.push(VmReport::Problem(
                         ProblemKind::Snapshot,
                         format!("cannot take a snapshot: {why}"),
                     ));
                     return Err(why);
                 }
-                // Told once, not at every tick: the lag is in the status.
+                // Reported once, not at every tick; the status shows the lag.
                 if self.skipped == 0 {
-                    notes.push(VmReport::Problem(
+                    reports.push(VmReport::Problem(
                         ProblemKind::Snapshot,
                         format!("snapshots are skipped: {why}"),
                     ));
@@ -271,12 +271,12 @@ impl Running {
     }
 
     fn try_snapshot(&mut self) -> Result<SnapshotReport, Box<dyn Error + Send + Sync + 'static>> {
-        if self.rest.as_ref().is_some_and(|rest| !rest.is_whole()) {
+        if self.backfill.as_ref().is_some_and(|backfill| !backfill.is_complete()) {
             return Err(StillFetching { seq: self.seq }.into());
         }
-        self.rest = None;
-        let mut push = self.saving.store.begin_push(PushRequest {
-            service: self.saving.service.clone(),
+        self.backfill = None;
+        let mut push = self.settings.store.begin_push(PushRequest {
+            service: self.settings.service.clone(),
             lineage: PushLineage::Explicit {
                 term: self.term,
                 origin: self.origin,
@@ -285,14 +285,13 @@ impl Running {
             },
             time_ms: clock::wall_ms(),
         })?;
-        // What the push finds as its parent is what the VM's changes are counted from: the last snapshot
-        // that was committed, or the one that it was restored from.
+        // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
-        // Before the guest pauses: what it does from now on may be too late for this one.
-        self.tell_next(self.next_seq().saturating_add(1));
-        let timings = self.vm.snapshot(scope, &mut Ingest(&mut push, &self.saving.cancelled))?;
+        // Published before the pause, because work from now on may miss this snapshot.
+        self.publish_next(self.next_seq().saturating_add(1));
+        let timings = self.vm.snapshot(scope, &mut Ingest(&mut push, &self.settings.cancelled))?;
         let now = Instant::now();
-        // What came of the snapshot after the pause took its time.
+        // The guest resumed before ingestion, which took this long.
         let after = Duration::try_from_secs_f64(timings.after_ms / 1e3).unwrap_or_default();
         let resumed_at = now.checked_sub(after).unwrap_or(now);
         let report = push.commit()?;
@@ -304,53 +303,53 @@ impl Running {
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
     }
 
-    /// How far the generation has grown. A store that cannot say so ends it by the number of its deltas alone.
+    /// How far the generation has grown. If the store cannot tell, only the number of deltas counts.
     fn growth(&self) -> Option<Growth> {
-        let growth = self.saving.store.growth(&self.saving.service, &self.rebase_options(None));
+        let growth = self.settings.store.growth(&self.settings.service, &self.rebase_options(None));
         growth
             .inspect_err(|error| tracing::debug!(error = error_chain(error), "cannot measure the generation"))
             .ok()
     }
 
     fn rebase_options(&self, promote: Option<SnapshotId>) -> RebaseOptions {
-        let Saving { policy, retention, .. } = self.saving;
-        // It goes on beside the VM that it is for.
+        let SnapshotSettings { policy, retention, .. } = self.settings;
+        // It runs at background priority beside the VM.
         let pace = Pace::Behind;
         RebaseOptions { promote, retention, now_ms: clock::wall_ms(), policy, pace, is_followed: true }
     }
 
-    /// P10: bounds what the deltas of a generation take, and what a manifest lists. The newest *durable*
-    /// snapshot becomes the base: what older ones the others hold must not be dropped here for the sake of
-    /// one that nobody else has. While nothing becomes durable, the rebase waits. It reads all of that snapshot,
-    /// so it is prepared on another thread, and snapshots go on.
-    fn rebase_if_due(&mut self, notes: &mut Vec<VmReport>) {
-        if self.rebasing.is_some() || !self.generation.is_due(self.growth().as_ref()) {
+    /// A rebase bounds the size of a generation's deltas and of its manifests. The newest *durable* snapshot becomes
+    /// the base, because older snapshots that peers hold must not be dropped for one that only this node has. While
+    /// nothing becomes durable, the rebase waits. It reads that entire snapshot, so it is prepared on another thread
+    /// while snapshots continue.
+    fn rebase_if_due(&mut self, reports: &mut Vec<VmReport>) {
+        if self.rebase.is_some() || !self.generation.is_due(self.growth().as_ref()) {
             return;
         }
         let promoted = match self.newest_durable() {
             Ok(None) if self.generation.can_wait() => return,
             Ok(promoted) => promoted,
-            Err(error) => return self.rebase_failed(&error, notes),
+            Err(error) => return self.rebase_failed(&error, reports),
         };
         if promoted.is_none() {
             let what = "no snapshot becomes durable and the generation is full: this node drops older snapshots, \
                         except the newest durable one";
-            notes.push(VmReport::Warning(what.to_owned()));
+            reports.push(VmReport::Warning(what.to_owned()));
         }
-        let (store, service) = (self.saving.store.clone(), self.saving.service.clone());
-        match Rebasing::start(store, service, self.rebase_options(promoted.or(self.parent))) {
-            Ok(rebasing) => self.rebasing = Some(rebasing),
-            Err(error) => self.rebase_failed(&error, notes),
+        let (store, service) = (self.settings.store.clone(), self.settings.service.clone());
+        match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent))) {
+            Ok(rebase) => self.rebase = Some(rebase),
+            Err(error) => self.rebase_failed(&error, reports),
         }
     }
 
-    /// Makes a rebase that was prepared come true, between two snapshots.
-    pub(super) fn finish_rebase(&mut self, notes: &mut Vec<VmReport>) {
-        let Some(outcome) = self.rebasing.as_mut().and_then(Rebasing::outcome) else { return };
-        if self.rebasing.take().is_some_and(|rebasing| rebasing.is_cancelled()) {
+    /// Commits a prepared rebase, between two snapshots.
+    pub(super) fn finish_rebase(&mut self, reports: &mut Vec<VmReport>) {
+        let Some(outcome) = self.rebase.as_mut().and_then(BackgroundRebase::outcome) else { return };
+        if self.rebase.take().is_some_and(|rebase| rebase.is_cancelled()) {
             return;
         }
-        // Nobody else pushes for this VM, so there is nothing to wait for.
+        // Only this thread pushes for the VM, so there is nothing to wait for.
         match outcome.and_then(|prepared| prepared.commit(Duration::ZERO)) {
             Ok(report) => {
                 let renamed = |old: SnapshotId| {
@@ -360,32 +359,32 @@ impl Running {
                 let following = report.kept.len().saturating_sub(1 + report.held.len());
                 self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
                 let newest = self.parent.unwrap_or(report.base);
-                notes.push(VmReport::Rebased { base: report.base, newest, dropped: report.dropped.len() });
+                reports.push(VmReport::Rebased { base: report.base, newest, dropped: report.dropped.len() });
             }
-            Err(error) => self.rebase_failed(&error, notes),
+            Err(error) => self.rebase_failed(&error, reports),
         }
     }
 
-    fn rebase_failed(&mut self, error: &dyn Error, notes: &mut Vec<VmReport>) {
+    fn rebase_failed(&mut self, error: &dyn Error, reports: &mut Vec<VmReport>) {
         self.generation.rebase_failed();
         let what = format!("cannot rebase: {}", error_chain(error));
-        notes.push(VmReport::Problem(ProblemKind::Rebase, what));
+        reports.push(VmReport::Problem(ProblemKind::Rebase, what));
     }
 
     fn newest_durable(&self) -> Result<Option<SnapshotId>, sustain_store::ReadError> {
-        let list = self.saving.store.snapshots(Some(&self.saving.service))?;
+        let list = self.settings.store.snapshots(Some(&self.settings.service))?;
         Ok(to_promote(&list, &self.term, self.origin))
     }
 }
 
-/// When the next snapshot is due after one that was begun at `begun` and is done `now`. One that the guest asked for
-/// comes before it is due, and the next one then at most one interval after it. Ticks that passed meanwhile are
-/// skipped, not made up for: the lag shows in the watermark.
+/// When the next snapshot is due, after one that began at `begun` and ended `now`. After an early snapshot that the
+/// guest requested, the next follows within one interval. Missed ticks are skipped, not made up for: the lag shows in
+/// the watermark.
 fn next_due(due: Instant, begun: Instant, now: Instant, interval: Duration) -> Instant {
     (due + interval).min(begun + interval).max(now)
 }
 
-/// The newest durable snapshot of a reign and of what it continues, unless it is a base already.
+/// The newest durable snapshot of a term or of the branch that it continues, unless that is already a base.
 fn to_promote(list: &[SnapshotInfo], term: &Term, origin: Option<TermOrigin>) -> Option<SnapshotId> {
     let began = |info: &SnapshotInfo| {
         origin.is_some_and(|origin| origin.parent == info.term && info.seq <= origin.seq)
@@ -398,11 +397,11 @@ fn to_promote(list: &[SnapshotInfo], term: &Term, origin: Option<TermOrigin>) ->
 #[cfg(test)]
 impl Running {
     pub(super) const fn is_rebasing(&self) -> bool {
-        self.rebasing.is_some()
+        self.rebase.is_some()
     }
 
     pub(super) fn keep(&mut self, retention: Retention) {
-        self.saving.retention = retention;
+        self.settings.retention = retention;
     }
 }
 

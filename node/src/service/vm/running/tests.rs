@@ -1,4 +1,4 @@
-//! Tests of when snapshots are due, what they are of, and what a rebase promotes.
+//! Tests of snapshot scheduling, and of the snapshot that a rebase promotes.
 
 use sustain_proto::{NodeId, RegionName};
 
@@ -28,10 +28,10 @@ fn delta(counter: u64, seq: u8, durable: bool) -> SnapshotInfo {
     }
 }
 
-/// Each snapshot that a guest asked for moved the next periodic one an interval ahead: 321 questions, and there
-/// was none for five minutes.
+/// Each snapshot that a guest requested once postponed the periodic one by an interval. After 321 requests there was
+/// none for five minutes.
 #[test]
-fn snapshots_that_the_guest_asks_for_never_put_off_the_next_one_for_more_than_an_interval() {
+fn requested_snapshots_postpone_the_periodic_one_by_at_most_an_interval() {
     let (start, interval) = (Instant::now(), Duration::from_secs(1));
     let (mut now, mut due) = (start, start + interval);
     for _ in 0..321 {
@@ -40,23 +40,23 @@ fn snapshots_that_the_guest_asks_for_never_put_off_the_next_one_for_more_than_an
         due = next_due(due, begun, now, interval);
         assert!(due > now && due <= begun + interval);
     }
-    // One that is late is not made up for, and the beat is kept otherwise.
+    // A late snapshot is not made up for, and otherwise the schedule is kept.
     assert_eq!(next_due(start, start + interval * 5, start + interval * 6, interval), start + interval * 6);
     let late = start + Duration::from_millis(20);
     assert_eq!(next_due(start, late, late, interval), start + interval);
 }
 
 #[test]
-fn a_stall_is_told_when_it_begins_and_when_it_ends() {
+fn a_stall_is_reported_when_it_begins_and_when_it_ends() {
     let mut stall = Stall::default();
-    let looks = [false, true, true, false, false].map(|now| {
+    let changes = [false, true, true, false, false].map(|now| {
         stall.now = now;
         stall.change()
     });
-    assert_eq!(looks, [None, Some(true), None, Some(false), None]);
+    assert_eq!(changes, [None, Some(true), None, Some(false), None]);
 }
 
-/// The VM's driver wraps what its sink says, and only a rebase helps.
+/// The VM driver wraps the sink's error, which only a rebase can cure.
 #[test]
 fn too_many_packs_are_seen_through_the_driver_s_own_error() {
     let service = ServiceName::new("counter").unwrap();
@@ -66,8 +66,7 @@ fn too_many_packs_are_seen_through_the_driver_s_own_error() {
     assert!(!is_generation_full(&SnapshotError::Busy));
 }
 
-/// With too few nodes left, a rebase promoted a snapshot that nobody else had, and dropped the last
-/// durable one for it.
+/// With too few nodes left, a rebase once promoted a snapshot that no peer had, and dropped the last durable one.
 #[test]
 fn a_rebase_never_promotes_past_the_newest_durable_snapshot() {
     let origin = Some(TermOrigin { parent: term(1), seq: 3 });
