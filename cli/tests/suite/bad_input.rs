@@ -114,7 +114,7 @@ fn a_directory_in_place_of_the_journal_is_reported_with_a_hint() {
     fs::create_dir(&index).unwrap();
     let reported = gather_fails(&bench, "s@latest", 13);
     assert!(
-        reported.contains("journal is damaged: this is a folder") && reported.contains("hint: move "),
+        reported.contains("journal is damaged: it is a directory") && reported.contains("hint: move "),
         "{reported}"
     );
     fs::rename(&index, bench.path("moved")).unwrap();
@@ -126,7 +126,7 @@ fn a_damaged_key_must_be_restored_from_a_copy() {
     let (bench, _, _) = two_snapshots();
     patch(&bench.store().join("keys/s"), 40, b"!");
     let reported = gather_fails(&bench, "s@latest", 13);
-    assert!(reported.contains("put the key back from a copy"), "{reported}");
+    assert!(reported.contains("restore the key from a backup"), "{reported}");
     // Other services are unaffected.
     let path = bench.write("other", &noise(7, 90_000));
     bench.push("other", &[("ram", &path)]);
@@ -137,14 +137,16 @@ fn a_damaged_key_must_be_restored_from_a_copy() {
 /// Regression: the hint claimed that these directories would be recreated.
 #[test]
 fn a_file_in_place_of_the_keys_or_packs_is_reported_as_irreplaceable() {
-    for (name, remedy) in [("keys", "from the copy that `snapctl key export` made"), ("packs", "from a copy")]
-    {
+    for (name, remedy) in [
+        ("keys", "from its `snapctl key export` backup: keys cannot be regenerated"),
+        ("packs", "from a backup: it cannot be rebuilt"),
+    ] {
         let (bench, [_, second], _) = two_snapshots();
         let (directory, moved) = (bench.store().join(name), bench.path("moved"));
         fs::rename(&directory, &moved).unwrap();
         fs::write(&directory, b"what?").unwrap();
         let reported = gather_fails(&bench, "s@latest", 13);
-        assert!(reported.contains(remedy) && reported.contains("can't be made anew"), "{reported}");
+        assert!(reported.contains(remedy), "{reported}");
         fs::remove_file(&directory).unwrap();
         fs::rename(&moved, &directory).unwrap();
         assert!(fs::read(bench.gather("s@latest", "out").join("ram")).unwrap() == second);
@@ -164,7 +166,7 @@ fn a_directory_that_is_not_a_store_is_refused_with_a_hint() {
         let reported = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(2), "{reported}");
         assert!(
-            reported.contains("is no store") && reported.contains("hint: name the folder of a store"),
+            reported.contains("is not a store") && reported.contains("hint: name the directory of a store"),
             "{reported}"
         );
     }

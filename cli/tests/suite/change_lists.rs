@@ -84,11 +84,14 @@ fn invalid_or_stale_lists_are_refused_and_store_nothing() {
     refused(&first, "without a list of changes");
     let older = bench.push("s", &[("ram", &ram)])["snapshot"].as_str().unwrap().to_owned();
     bench.push("s", &[("ram", &ram)]);
-    refused(&push_changes(&bench, &ram, "0 1", &["--since", &older]), "count from another snapshot");
+    refused(
+        &push_changes(&bench, &ram, "0 1", &["--since", &older]),
+        "refer to a snapshot other than the newest",
+    );
     refused(&push_changes(&bench, &ram, "0 1\nram", &[]), "line 2 is not an offset and a length");
     refused(&push_changes(&bench, &ram, "199999 2", &[]), "line 1 reaches beyond the region's 200000 bytes");
     let other = format!("disk0={}", ram.display());
-    refused(&push_changes(&bench, &ram, "", &["--changed", &other]), "no region of this push");
+    refused(&push_changes(&bench, &ram, "", &["--changed", &other]), "not a region of this push");
     let twice = format!("ram={}", ram.display());
     let reported = push_changes(&bench, &ram, "", &["--changed", &twice]);
     assert!(String::from_utf8_lossy(&reported.stderr).contains("--changed names ram twice"));

@@ -104,7 +104,7 @@ fn a_plain_process_survives_the_loss_of_its_node() {
         rebase.args(["rebase", "counter", "--config"]).arg(cluster.config(primary)).output().unwrap();
     let stderr = String::from_utf8_lossy(&rebase.stderr).into_owned();
     assert!(
-        rebase.status.code() == Some(2) && stderr.contains("its server rebases it by itself"),
+        rebase.status.code() == Some(2) && stderr.contains("its primary rebases it automatically"),
         "{stderr}"
     );
     assert!(stderr.contains("hint: `rebase-after`") && !stderr.contains("VM"), "{stderr}");
@@ -212,7 +212,7 @@ fn an_unrestorable_snapshot_is_skipped_for_the_previous_one() {
     let tries = logs.iter().filter(|log| log.contains("this is no state")).count();
     assert_eq!(tries, 4, "every node must try the snapshot");
     let reports_skip =
-        |log: &&String| log.contains(&format!("snapshot {garbage} (")) && log.contains("is passed over");
+        |log: &&String| log.contains(&format!("snapshot {garbage} (")) && log.contains("is skipped");
     assert_eq!(
         logs.iter().filter(reports_skip).count(),
         1,

@@ -83,13 +83,13 @@ fn a_node_survives_sighup_and_reports_what_a_restart_would_do() {
         cluster.signal(0, Signal::HUP);
         cluster.wait(what, || cluster.log(0).contains(what).then_some(()));
     };
-    expect_log("is as it was when this node started");
+    expect_log("the configuration is unchanged");
     let path = cluster.config(0);
     let config = fs::read_to_string(&path).unwrap();
     fs::write(&path, config.replace("cluster = \"test\"", "cluster = \"other\"")).unwrap();
     expect_log("the configuration has changed");
     fs::write(&path, "no configuration").unwrap();
-    expect_log("would not start again");
+    expect_log("would fail to restart");
     fs::write(&path, config).unwrap();
     cluster.wait("the node's status after SIGHUP", || cluster.status(0));
 }
@@ -117,6 +117,6 @@ fn a_snapshot_held_only_by_a_failed_node_is_reported_as_unavailable() {
     assert!(text.contains("`snapctl gather files@latest"), "{text}");
     cluster.kill(0);
     let is_missed =
-        || fails(&log, 10).contains("can't be had now: as far as is known only node-1").then_some(());
+        || fails(&log, 10).contains("currently unavailable: only node-1 had all of the data").then_some(());
     cluster.wait("the loss to be noticed", is_missed);
 }

@@ -215,7 +215,7 @@ fn latest_does_not_fall_back_when_a_pack_is_missing() {
     assert_eq!(rebase.status.code(), Some(13), "{}", String::from_utf8_lossy(&rebase.stderr));
     let log = bench.run(&["log", "s"]);
     let stderr = String::from_utf8_lossy(&log.stderr).into_owned();
-    assert!(log.status.success() && stderr.contains("warning: 1 of 2 snapshots can't be read"), "{stderr}");
+    assert!(log.status.success() && stderr.contains("warning: 1 of 2 snapshots cannot be read"), "{stderr}");
     let out = bench.gather(older["snapshot"].as_str().unwrap(), "older");
     assert_eq!(fs::read(out.join("ram")).unwrap(), before, "nothing is dropped");
 }
@@ -250,7 +250,7 @@ fn snapshots_that_lack_a_file_are_damaged_and_not_absent() {
         assert!(stderr.contains("hint: `snapctl verify`"), "{command}: {stderr}");
     }
     let stderr = String::from_utf8_lossy(&bench.run(&["log", "s"]).stderr).into_owned();
-    assert!(stderr.contains("2 snapshots of s can't be read"), "{stderr}");
+    assert!(stderr.contains("2 snapshots of s cannot be read"), "{stderr}");
 }
 
 /// Regression: an interrupted rebase printed nothing. A signal that arrives before the handler is installed or after
@@ -297,7 +297,7 @@ fn a_gather_overwrites_other_files_only_with_force() {
     let output = bench.run(&gather);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(2), "{stderr}");
-    assert!(stderr.contains("out/ram is there already") && stderr.contains("--force"), "{stderr}");
+    assert!(stderr.contains("out/ram already exists") && stderr.contains("--force"), "{stderr}");
     assert_eq!(fs::read(out.join("ram")).unwrap(), b"theirs");
     bench.gather("s@latest", "out");
     assert_eq!(fs::read(out.join("ram")).unwrap(), b"pushed");

@@ -170,7 +170,7 @@ fn the_newest_complete_snapshot_is_gathered_and_skipped_ones_are_reported() {
     assert!(fs::read(out.join("ram")).unwrap() == content);
     let stderr = snapctl().args(gather).arg("--config").arg(cluster.config(1)).output().unwrap();
     let stderr = String::from_utf8_lossy(&stderr.stderr).into_owned();
-    assert!(stderr.contains("passed over") && stderr.contains(&newest), "{stderr}");
+    assert!(stderr.contains("skipped the newer snapshot") && stderr.contains(&newest), "{stderr}");
     // An explicit ID never falls back to another snapshot.
     assert!(cluster.at(1, &["gather", &newest, "--to", out.to_str().unwrap()]).is_none());
 }

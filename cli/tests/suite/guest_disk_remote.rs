@@ -161,8 +161,8 @@ fn guest_disk_is_read_from_peers_until_it_is_local() {
     cluster.spawn(0);
     cluster.wait("the rest of the disk", || service(&cluster, 1)?["bytes_left"].is_null().then_some(()));
     check(&cluster, &payload, std::iter::once(CORRUPT_MIB));
-    let events =
-        ["can be restored", "goes on from snapshot", "is whole"].map(|event| log().find(event).unwrap());
+    let events = ["can be restored", "the VM resumed from snapshot", "is complete, "]
+        .map(|event| log().find(event).unwrap());
     assert!(events.is_sorted(), "{events:?}");
     assert_eq!(log().matches("snapshots are skipped").count(), 1, "{}", log());
 

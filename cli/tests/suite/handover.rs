@@ -35,7 +35,7 @@ fn a_stopped_primary_hands_over_all_writes() {
         let (counted, same) = cluster.wait("a response", || cluster.ask(asked, "/count"));
         assert_eq!((counted, &same), (before + 1, &id), "{}", cluster.log(primary));
         let log = cluster.log(primary);
-        assert!(log.contains("handed over with all that it did, in snapshot"), "{log}");
+        assert!(log.contains("handed over without loss at snapshot"), "{log}");
         primary = cluster.server(Some(primary));
     }
 }
@@ -81,10 +81,13 @@ fn a_service_moves_to_the_requested_node() {
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (code, stderr) = refused("nobody");
-    assert!(code == Some(10) && stderr.contains("nobody is no member"), "{stderr}");
+    assert!(code == Some(10) && stderr.contains("nobody is not a member"), "{stderr}");
     cluster.signal(2, Signal::STOP);
     let (code, stderr) = refused("node-3");
     assert!(code == Some(11) || code == Some(12), "{stderr}");
-    assert!(stderr.contains("stays on node-1") || stderr.contains("not moved from node-1"), "{stderr}");
+    assert!(
+        stderr.contains("stays on node-1") || stderr.contains("cannot move counter from node-1"),
+        "{stderr}"
+    );
     cluster.signal(2, Signal::CONT);
 }

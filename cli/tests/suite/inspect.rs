@@ -34,10 +34,10 @@ fn cat_explains_invalid_requests() {
     let store = store.to_str().unwrap();
     let stderr =
         fails(&["--store", store, "cat", "s@latest", "ram", "--offset", "900", "--length", "200"], 2);
-    assert!(stderr.contains("region ram has 1000 bytes, so it has none from 900 to 1100"), "{stderr}");
+    assert!(stderr.contains("region ram has 1000 bytes; range 900 to 1100 is out of bounds"), "{stderr}");
     assert!(stderr.contains("hint: "), "{stderr}");
     let stderr = fails(&["--store", store, "cat", "s@latest", "disk0"], 10);
-    assert!(stderr.contains("has no region disk0, but ram"), "{stderr}");
+    assert!(stderr.contains("has no region disk0 (regions: ram)"), "{stderr}");
     fails(&["--store", store, "cat", "s@-3", "ram"], 10);
     fails(&["--store", store, "cat", "s@latest", "ram", "--length", "much"], 2);
     assert!(fails(&["cat", "s@latest", "ram"], 2).contains("hint: name a store with --store DIR"));

@@ -56,7 +56,7 @@ fn a_rebase_reencrypts_with_a_changed_key_and_an_exported_key_restores_access() 
     fs::copy(bench.store().join("keys/web"), &file).unwrap();
     let (code, stderr) = code_and_stderr(&bench.run(&["gather", "mail@latest", "--to", "/nonexistent/x"]));
     assert!(code == Some(14) && stderr.contains(changed["key"].as_str().unwrap()), "{stderr}");
-    assert!(stderr.contains("docs/sealing.md"), "{stderr}");
+    assert!(stderr.contains("docs/operations/encryption.md"), "{stderr}");
     assert_eq!(bench.run(&["key", "list"]).status.code(), Some(14));
     assert_eq!(bench.run(&["verify"]).status.code(), Some(13), "verify must report the missing key");
     fs::copy(&copy, &file).unwrap();

@@ -56,11 +56,11 @@ fn an_unmergeable_branch_is_kept_until_it_is_declared_lost() {
     };
     unmerged(1);
     let (code, reported) = declare(&cluster, first, &lost);
-    assert!(code == Some(11) && reported.contains("run it there"), "{reported}");
+    assert!(code == Some(11) && reported.contains("run the command there"), "{reported}");
     let (code, reported) = declare(&cluster, second, "ffff");
     assert_eq!(code, Some(10), "{reported}");
     let (code, reported) = declare(&cluster, second, &lost[..12]);
-    assert!(code == Some(0) && reported.contains("is given up"), "{reported}");
+    assert!(code == Some(0) && reported.contains("abandoned node-1's branch"), "{reported}");
     unmerged(0);
     let recorded = losses(&cluster, second);
     assert!(recorded.len() == 1 && recorded[0]["snapshot"] == lost.as_str(), "{recorded:?}");

@@ -162,5 +162,5 @@ fn metrics_are_served_and_invalid_requests_are_refused() {
     }
     let reported = |path: &str| cluster.text_from(primary, HTTP, path).unwrap();
     assert_eq!(reported("/services/mail/mark"), "there is no service mail\n");
-    assert_eq!(reported("/services/counter/marks/7"), "no mark: it must be as `mark` gave it\n");
+    assert_eq!(reported("/services/counter/marks/7"), "invalid mark: use the text that `mark` returned\n");
 }

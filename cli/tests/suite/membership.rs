@@ -89,12 +89,18 @@ fn a_node_joins_through_any_member_and_receives_snapshots() {
     let dir = dir.to_str().unwrap();
     let again = run(&["join", &token, "--dir", dir, "--name", "fifth", "--address", "127.0.0.1:1"]);
     assert_eq!(again.status.code(), Some(1), "{}", stderr(&again));
-    assert!(stderr(&again).contains("hint: make another token with `snapctl invite`"), "{}", stderr(&again));
+    assert!(
+        stderr(&again).contains("hint: create another token with `snapctl invite`"),
+        "{}",
+        stderr(&again)
+    );
     assert!(!bench.path("second/config.toml").exists());
     let four = cluster.config(3);
     let there = run(&["join", &token, "--name", "x", "--dir", four.parent().unwrap().to_str().unwrap()]);
-    assert!(stderr(&there).contains("a node is there already"), "{}", stderr(&there));
-    for (token, code, what) in [("sustain-join-00", 2, "copy all of what"), ("hello", 2, "no invitation")] {
+    assert!(stderr(&there).contains("already contains a node"), "{}", stderr(&there));
+    for (token, code, what) in
+        [("sustain-join-00", 2, "copy the complete token"), ("hello", 2, "not an invitation")]
+    {
         let wrong = run(&["join", token, "--dir", dir, "--name", "fifth"]);
         assert_eq!(wrong.status.code(), Some(code), "{}", stderr(&wrong));
         assert!(stderr(&wrong).contains(what), "{}", stderr(&wrong));
@@ -123,10 +129,10 @@ fn a_removed_node_stops_and_is_refused_permanently() {
     let configs: Vec<String> = (0..4).map(|node| cluster.config(node).to_str().unwrap().to_owned()).collect();
     let config = |node: usize| configs[node].clone();
     let asks = run(&["remove", "node-4", "--config", &config(0)]);
-    assert!(stderr(&asks).contains("hint: `--yes` asks nothing"), "{}", stderr(&asks));
+    assert!(stderr(&asks).contains("hint: use `--yes`"), "{}", stderr(&asks));
     let itself = run(&["remove", "node-1", "--yes", "--config", &config(0)]);
     assert_eq!(itself.status.code(), Some(2), "{}", stderr(&itself));
-    assert!(stderr(&itself).contains("at another node"), "{}", stderr(&itself));
+    assert!(stderr(&itself).contains("on another node"), "{}", stderr(&itself));
     let nobody = run(&["remove", "node-9", "--yes", "--config", &config(0)]);
     assert_eq!(nobody.status.code(), Some(10), "{}", stderr(&nobody));
     let id = cluster.status(3).unwrap()["id"].as_str().unwrap().to_owned();
@@ -142,11 +148,7 @@ fn a_removed_node_stops_and_is_refused_permanently() {
     assert_eq!(status["removed"][0]["name"], "node-4");
     let again = run(&["node", "--config", &config(3)]);
     assert_eq!(again.status.code(), Some(15), "{}", stderr(&again));
-    assert!(
-        stderr(&again).contains("hint: to have the machine back, join with a new key"),
-        "{}",
-        stderr(&again)
-    );
+    assert!(stderr(&again).contains("hint: to rejoin with a new key"), "{}", stderr(&again));
     // After a restart of all nodes, the others still refuse it, even if it has lost its roster.
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.spawn(node));
@@ -157,7 +159,7 @@ fn a_removed_node_stops_and_is_refused_permanently() {
     let ended = cluster.wait("the node to exit", || process.try_wait().unwrap());
     assert_eq!(ended.code(), Some(15), "{}", cluster.log(3));
     wait_until_healthy(&cluster, &[0, 1, 2]);
-    assert!((0..3).any(|node| cluster.log(node).contains("a node that was removed calls")));
+    assert!((0..3).any(|node| cluster.log(node).contains("refused a connection from a removed node")));
     // A corrupt roster is an error.
     fs::write(&roster, b"SURf").unwrap();
     let damaged = run(&["node", "--config", cluster.config(3).to_str().unwrap()]);
@@ -240,8 +242,7 @@ fn join_lists_the_services_and_how_to_run_them() {
     };
     let (config, address, printed) = join(4, &[], &[]);
     assert!(printed.contains("service counter: this node does not run it\n"), "{printed}");
-    let command =
-        printed.lines().find_map(|line| line.split_once("to have it run here, too: snapctl ")).unwrap().1;
+    let command = printed.lines().find_map(|line| line.split_once("to run it here: snapctl ")).unwrap().1;
     let added = run(&command.split_whitespace().collect::<Vec<_>>());
     assert!(added.status.success(), "{command}: {}", stderr(&added));
     let by_hand = services(&config);
@@ -249,7 +250,7 @@ fn join_lists_the_services_and_how_to_run_them() {
     assert_eq!(by_hand[0]["forwards"][0]["listen"], format!("{address}:8080"));
 
     let (config, address, printed) = join(5, &[], &["--with-services"]);
-    assert!(printed.contains("service counter: it may run here, too\n"), "{printed}");
+    assert!(printed.contains("service counter: configured to run here\n"), "{printed}");
     let adopted = services(&config);
     assert_eq!(adopted[0]["command_folder"], programs.to_str().unwrap());
     assert_eq!(adopted[0]["forwards"][0]["listen"], format!("{address}:8080"));
@@ -257,7 +258,7 @@ fn join_lists_the_services_and_how_to_run_them() {
 
     // A storage-only node learns only the names.
     let (config, _, printed) = join(6, &["--holder"], &["--with-services"]);
-    assert!(printed.contains("service counter: this node holds its snapshots\n"), "{printed}");
+    assert!(printed.contains("service counter: this node stores its snapshots\n"), "{printed}");
     assert!(!printed.contains("service add"), "{printed}");
     assert_eq!(services(&config), serde_json::json!([]));
 
@@ -266,7 +267,7 @@ fn join_lists_the_services_and_how_to_run_them() {
     fs::rename(&programs, &elsewhere).unwrap();
     let (config, _, printed) = join(7, &[], &["--with-services"]);
     assert!(
-        printed.contains(&format!("there is no folder {} on this machine", programs.display())),
+        printed.contains(&format!("there is no directory {} on this machine", programs.display())),
         "{printed}"
     );
     assert_eq!(services(&config), serde_json::json!([]));

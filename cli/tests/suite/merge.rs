@@ -116,8 +116,8 @@ fn two_primaries_are_merged_into_one() {
     // The merge is not repeated.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let log = cluster.log(second);
-    assert_eq!(log.matches("merging what another server did").count(), 1, "{log}");
-    assert_eq!(log.matches("is durable in snapshot").count(), 1, "{log}");
+    assert_eq!(log.matches("merging another branch").count(), 1, "{log}");
+    assert_eq!(log.matches("is merged and durable in snapshot").count(), 1, "{log}");
 }
 
 /// The primary fails while the helper runs. Its successor must repeat the merge from the same snapshots.
@@ -134,8 +134,7 @@ fn an_interrupted_merge_is_repeated_by_the_next_primary() {
     let expected = [at_first, counts(&cluster, second)].concat();
     cluster.wait_for_durability(second);
     cluster.signal(first, Signal::CONT);
-    cluster
-        .wait("the merge", || cluster.log(second).contains("merging what another server did").then_some(()));
+    cluster.wait("the merge", || cluster.log(second).contains("merging another branch").then_some(()));
     cluster.kill(second);
     std::fs::remove_file(&hold).unwrap();
     let third = cluster.server(Some(second));

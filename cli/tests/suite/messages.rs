@@ -43,10 +43,10 @@ fn damaged_snapshots_are_listed_with_the_cause_and_the_path() {
     let (code, listed, warned) = run(&bench, &["log", "mail"]);
     assert_eq!(code, Some(13), "{listed}{warned}");
     assert_eq!(listed.matches("problem: pack ").count(), 2, "{listed}");
-    assert!(listed.contains("(set aside): its hash"), "{listed}");
-    assert!(warned.contains("2 snapshots of mail can't be read"), "{warned}");
+    assert!(listed.contains("(quarantined): its hash"), "{listed}");
+    assert!(warned.contains("2 snapshots of mail cannot be read"), "{warned}");
     let (code, _, error) = run(&bench, &["gc", "mail"]);
-    assert!(code == Some(13) && error.contains("no snapshot of mail can be read whole"), "{error}");
+    assert!(code == Some(13) && error.contains("no snapshot of mail can be read completely"), "{error}");
     let output = bench.run(&["log", "mail"]);
     let listed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((listed[1]["id"] == second["snapshot"], listed[1]["problem"].is_string()), (true, true));
@@ -61,7 +61,7 @@ fn the_error_for_an_unknown_name_lists_the_known_ones() {
     let (code, _, error) = run(&bench, &["verify", "nope"]);
     assert_eq!(code, Some(10), "{error}");
     assert!(error.contains("no service and no snapshot nope here"), "{error}");
-    assert!(error.contains("hint: here are snapshots of: mail, web"), "{error}");
+    assert!(error.contains("hint: the store has snapshots of: mail, web"), "{error}");
     for (arguments, expected, hint) in [
         (&["log", "nope"][..], 10, "mail, web"),
         (&["gather", "nope@latest", "--to", "/nonexistent"], 10, "mail, web"),
@@ -91,11 +91,11 @@ fn a_missing_change_list_and_a_file_given_as_a_directory_are_refused_with_a_hint
     assert!(error.contains("hint: a list is a file"), "{error}");
     let error = fails(&["--store", path.to_str().unwrap(), "log", "s"], 2);
     assert!(
-        error.contains("is no store: it is no folder") && error.contains("hint: name the folder"),
+        error.contains("is not a store: it is not a directory") && error.contains("hint: name the directory"),
         "{error}"
     );
     let error = fails(&["--store", store, "gather", "s@latest", "--to", path.to_str().unwrap()], 2);
-    assert!(error.contains("is no folder") && error.contains("hint: name a folder"), "{error}");
+    assert!(error.contains("is not a directory") && error.contains("hint: name a directory"), "{error}");
     assert_eq!(fs::read(&path).unwrap(), noise(1, 100_000));
 }
 
@@ -107,13 +107,13 @@ fn a_push_warns_of_an_omitted_region_and_refuses_a_file_that_only_seems_empty() 
     bench.push("s", &[("ram", &ram), ("disk0", &disk)]);
     let (code, _, warned) = run(&bench, &["push", "s", "--region", &region("ram", &ram)]);
     assert_eq!(code, Some(0), "{warned}");
-    assert!(warned.contains("warning: the snapshot before has a region disk0"), "{warned}");
+    assert!(warned.contains("warning: the previous snapshot has a region disk0"), "{warned}");
     let pushed = bench.push("s", &[("disk0", &disk)]);
     assert_eq!(pushed["regions_left_out"], serde_json::json!(["ram"]));
 
     let (code, _, error) = run(&bench, &["push", "s", "--region", "x=/proc/meminfo"]);
     assert_eq!(code, Some(1), "{error}");
-    assert!(error.contains("size is given as 0") && error.contains("hint: copy what it holds"), "{error}");
+    assert!(error.contains("size is given as 0") && error.contains("hint: copy its contents"), "{error}");
     let empty = bench.push("s", &[("x", &bench.write("empty", b""))]);
     assert_eq!(empty["bytes_in"], 0);
 }

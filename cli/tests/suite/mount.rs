@@ -151,7 +151,7 @@ fn a_killed_mount_without_a_watcher_fails_fast_and_can_be_remounted() {
     next.signal(Signal::INT);
     let (code, stderr) = next.end();
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(stderr.contains("taking away a mount whose process was killed"), "{stderr}");
+    assert!(stderr.contains("removing a stale mount whose process was killed"), "{stderr}");
 }
 
 #[test]
@@ -177,9 +177,9 @@ fn an_unsuitable_mount_point_is_refused_with_a_hint() {
     fs::create_dir(&full).unwrap();
     fs::write(full.join("x"), b"x").unwrap();
     for (path, reason, hint) in [
-        (bench.path("absent"), "is no folder", "hint: make an empty folder first"),
-        (full.join("x"), "is no folder", "hint: make an empty folder first"),
-        (full.clone(), "is not empty", "hint: name an empty folder"),
+        (bench.path("absent"), "is not a usable mount directory", "hint: create an empty directory first"),
+        (full.join("x"), "is not a usable mount directory", "hint: create an empty directory first"),
+        (full.clone(), "is not empty", "hint: use an empty directory"),
     ] {
         let store = bench.store();
         let arguments = ["--store", store.to_str().unwrap(), "mount", path.to_str().unwrap()];
@@ -210,7 +210,7 @@ fn a_refused_second_mount_does_not_prevent_the_cleanup_of_the_first() {
     let point = mounted.point.clone();
     let store = bench.store();
     let again = ["--store", store.to_str().unwrap(), "mount", point.to_str().unwrap()];
-    assert!(crate::usage::fails(&again, 11).contains("is mounted on"));
+    assert!(crate::usage::fails(&again, 11).contains("is already mounted on"));
     mounted.signal(Signal::KILL);
     mounted.end();
     wait_for(&point, "the watcher to unmount", |point| !is_mount_point(point));

@@ -20,7 +20,7 @@ fn a_plan_estimates_storage_traffic_and_survival() {
     let reported = plan(&["--nodes", "5"]);
     assert!(reported.contains("copies on all"), "{reported}");
     assert!(fails(&["plan", "--nodes", "1"], 2).contains("2..=1000"));
-    assert!(fails(&["plan", "--nodes", "3", "--tolerate", "3"], 2).contains("somebody has to be left"));
+    assert!(fails(&["plan", "--nodes", "3", "--tolerate", "3"], 2).contains("at least one node must remain"));
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn a_plan_estimates_the_gather_time() {
         serde_json::from_str::<serde_json::Value>(&reported).unwrap()["gather_ms"].as_u64().unwrap();
     assert!((10_000..13_000).contains(&gather_ms), "the download takes 10 s: {gather_ms} ms");
     assert!(plan(&[&lines[..], &["--nodes", "30"]].concat()).contains("gathers all data in 1"));
-    assert!(plan(&[&lines[..], &["--nodes", "5"]].concat()).contains("no time of gathering"));
+    assert!(plan(&[&lines[..], &["--nodes", "5"]].concat()).contains("no gather time"));
     assert!(fails(&["plan", "--nodes", "30", "--upload", "4MiB"], 2).contains("--data"));
     assert!(fails(&["plan", "--nodes", "30", "--data", "1GiB", "--upload", "1"], 2).contains("or more"));
 }

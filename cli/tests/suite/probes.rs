@@ -49,7 +49,8 @@ fn a_service_that_fails_its_probe_moves_to_another_node() {
     assert!(same == id && restored >= counted, "{counted} was durable, but {restored} was restored");
     let log = cluster.log(primary);
     assert!(
-        log.contains("the service does not work, and is given up here") && log.contains("exit status: 7"),
+        log.contains("the service is unhealthy and is stopped on this node")
+            && log.contains("exit status: 7"),
         "{log}"
     );
     cluster.wait("the old primary to become a standby", || {

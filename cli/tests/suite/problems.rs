@@ -62,11 +62,11 @@ fn a_missing_majority_and_failing_snapshots_are_reported_until_resolved() {
     replace(&programs, "snapshot", &script);
     let mut cluster = planned(3, &programs);
     cluster.spawn(0);
-    wait_for_problem(&cluster, 0, "1 of 3 nodes can be asked");
+    wait_for_problem(&cluster, 0, "1 of 3 nodes answer");
     (1..3).for_each(|node| cluster.spawn(node));
     assert_eq!(cluster.server(None), 0);
     wait_for_problem(&cluster, 0, "no room for it");
-    assert!(table(&cluster, 0).contains("\n  problem: can't take a snapshot: "), "{}", table(&cluster, 0));
+    assert!(table(&cluster, 0).contains("\n  problem: cannot take a snapshot: "), "{}", table(&cluster, 0));
     let log = std::fs::read_to_string(cluster.config(0).with_file_name("log")).unwrap();
     let warning = log.lines().find(|line| line.contains("no room for it")).unwrap();
     assert!(warning.contains("service") && warning.contains("counter"), "{warning}");
@@ -88,7 +88,7 @@ fn a_failed_start_is_reported_on_both_nodes() {
     (0..2).for_each(|node| cluster.spawn(node));
     wait_for_problem(&cluster, 0, "nothing to serve");
     wait_for_problem(&cluster, 0, "exit code 3");
-    wait_for_problem(&cluster, 1, "no server: there is no snapshot to go on from");
+    wait_for_problem(&cluster, 1, "no primary: there is no snapshot to restore");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_node_that_cannot_run_the_service_reports_it() {
     replace(&programs, "check", "echo a part is missing >&2\nexit 1");
     let mut cluster = planned(2, &programs);
     (0..2).for_each(|node| cluster.spawn(node));
-    wait_for_problem(&cluster, 0, "stands in no election");
+    wait_for_problem(&cluster, 0, "does not stand in elections");
     wait_for_problem(&cluster, 1, "a part is missing");
 }
 
@@ -112,7 +112,7 @@ fn a_service_on_too_few_nodes_reports_the_nodes_that_lack_it() {
     add.args(["service", "add", "counter", "--forward", "8080:80", "--command-dir"]).arg(&programs);
     assert!(add.arg("--config").arg(cluster.config(0)).output().unwrap().status.success());
     (0..3).for_each(|node| cluster.spawn(node));
-    wait_for_problem(&cluster, 0, "1 of 3 nodes can be asked");
+    wait_for_problem(&cluster, 0, "1 of 3 nodes answer");
     cluster.wait("the nodes that lack it", || {
         let status = cluster.status(0)?;
         let what = status["services"][0]["problem"]["what"].as_str()?.to_owned();

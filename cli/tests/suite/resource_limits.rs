@@ -49,7 +49,7 @@ fn the_storage_limit_is_enforced_and_reported() {
     (0..3).for_each(|node| cluster.spawn(node));
     let snapshot = push(&cluster, &bench, 400_000);
     let reason = cluster.wait("a refusal", || refusal(&cluster, "node-3"));
-    assert!(reason.contains("its limit on storage leaves no room"), "{reason}");
+    assert!(reason.contains("its storage limit is too low"), "{reason}");
     cluster.wait("the replica on the other node", || {
         let log = cluster.at(1, &["log", "files"])?;
         log.as_array()?.iter().any(|found| found["id"] == snapshot.as_str()).then_some(())
@@ -84,7 +84,7 @@ fn a_push_waits_for_durability_or_times_out() {
     let stderr = String::from_utf8_lossy(&late.stderr).into_owned();
     assert_eq!(late.status.code(), Some(3), "{stderr}");
     assert!(
-        stderr.contains("survives 0 losses besides this node's after 2 s; it is to survive 1 loss"),
+        stderr.contains("survives 0 losses besides this node's after 2 s; the target is 1 loss"),
         "{stderr}"
     );
 }
@@ -100,10 +100,10 @@ fn snapshots_that_no_peer_accepts_are_reported_as_a_problem() {
     let problem = cluster.wait("the problem", || {
         let status = cluster.status(primary)?;
         let what = status["services"][0]["problem"]["what"].as_str()?.to_owned();
-        what.contains("nothing new is durable").then_some(what)
+        what.contains("no new snapshot has become durable").then_some(what)
     });
     assert!(problem.contains("fewer than 2 other nodes have it"), "{problem}");
-    assert!(problem.contains("does not take all: its limit on storage leaves no room"), "{problem}");
+    assert!(problem.contains("refuses some replicas: its storage limit is too low"), "{problem}");
 }
 
 #[test]

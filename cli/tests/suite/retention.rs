@@ -119,7 +119,7 @@ fn packs_in_use_are_reported_as_held() {
     let gc = snapctl().arg("--store").arg(&store).args(["gc", "s", "--keep-last", "1"]).output().unwrap();
     let reported = String::from_utf8(gc.stdout).unwrap();
     assert!(
-        reported.contains("2 more packs: 1.") && reported.contains("held until its reader is done"),
+        reported.contains("2 more packs: 1.") && reported.contains("held until its reader finishes"),
         "{reported}"
     );
     drop(open);

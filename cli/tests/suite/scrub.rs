@@ -55,7 +55,7 @@ fn a_damaged_pack_is_quarantined_and_its_snapshots_are_reported() {
     let text = snapctl().arg("--store").arg(bench.store()).arg("verify").output().unwrap();
     let text = String::from_utf8_lossy(&text.stdout).into_owned();
     assert!(
-        text.contains("it is set aside") && text.contains("damaged, at least in part: mail number 1"),
+        text.contains("it is quarantined") && text.contains("damaged, at least in part: mail number 1"),
         "{text}"
     );
 
@@ -142,7 +142,7 @@ fn a_scrub_finds_and_repairs_a_damaged_pack() {
         files_below(&pack.parent().unwrap().parent().unwrap().with_file_name("aside")),
         Vec::<PathBuf>::new()
     );
-    assert!(cluster.log(1).contains("was sent again"), "{}", cluster.log(1));
+    assert!(cluster.log(1).contains("has been repaired"), "{}", cluster.log(1));
     cluster.wait("the snapshot again", || holds(1));
 
     // This node scrubs weekly, so request a check now.
@@ -159,5 +159,5 @@ fn a_scrub_finds_and_repairs_a_damaged_pack() {
     assert_eq!(fs::read(&pack).unwrap(), good);
     let shown = snapctl().args(["status", "--config"]).arg(cluster.config(2)).output().unwrap();
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    assert!(shown.contains("checked") && shown.contains("1 bad pack was sent again"), "{shown}");
+    assert!(shown.contains("checked") && shown.contains("1 bad pack was repaired"), "{shown}");
 }

@@ -59,13 +59,13 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
     let (code, reported, errors) = run(&add);
     assert_eq!(code, Some(0), "{errors}");
     for line in [
-        "type            1: a part of its data is enough and delays are acceptable",
+        "type            1: it works with part of its data and tolerates delays",
         "warning: it has no merge helper (`--merge-helper`): after a partition, the branch that had client traffic",
         "warning: all clients appear to the service to come from one local address",
-        "survives        its server and 1 more; 3 nodes needed, 3 there",
-        "memory          736.0 MiB on the node that serves",
+        "survives        the loss of its primary and 1 more; 3 nodes needed, 3 configured",
+        "memory          736.0 MiB on the primary",
         "disk            64.0 MiB for the guest",
-        "unknown until it is measured",
+        "the changes of one interval; measure them",
         "127.9.1.1:2525 to 25 in the guest: free",
         "of node node-2",
         "run the same command on node-3, with --first-server node-1",
@@ -80,7 +80,7 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
 
     let reported = fails(&add, 1);
     assert!(
-        reported.contains("has a service mail already") && reported.contains("hint: `snapctl service rm`"),
+        reported.contains("already has a service mail") && reported.contains("hint: `snapctl service rm`"),
         "{reported}"
     );
     let (_, listed, _) = run(&["--json", "service", "ls", "--config", paths[0]]);
@@ -97,7 +97,7 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
     let checked: Value = serde_json::from_str(&checked).unwrap();
     let problems = checked[0]["problems"].as_array().unwrap();
     assert_eq!((code, problems.len()), (Some(1), 1), "{problems:?}");
-    assert!(problems[0].as_str().unwrap().contains("can't read the disk image"), "{problems:?}");
+    assert!(problems[0].as_str().unwrap().contains("cannot read the disk image"), "{problems:?}");
 
     let (code, reported, errors) =
         run(&["service", "rm", "mail", "--config", paths[0], "--config", paths[1]]);
@@ -136,7 +136,7 @@ fn a_check_explains_without_changing_anything_and_fails_where_the_service_could_
     fs::remove_file(Path::new(programs).join("run-in-guest")).unwrap();
     let (code, found) = check(&merged);
     assert_eq!(code, Some(1), "{found}");
-    assert!(found[0]["problems"].to_string().contains("the helper merge can't be run"), "{found}");
+    assert!(found[0]["problems"].to_string().contains("the helper merge cannot run"), "{found}");
 
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let forward = format!("{}:80", taken.local_addr().unwrap());
@@ -171,7 +171,7 @@ fn an_invalid_definition_is_refused_with_the_reason() {
     assert!(refused(&["--disk", &image, "--forward", "25:0"], 2).contains("PORT, HOST:GUEST"));
     assert!(refused(&["--disk", &image, "--command-dir", "x"], 2).contains("cannot be used with"));
     let reported = refused(&["--disk", &image, "--first-server", "moon"], 1);
-    assert!(reported.contains("first-server `moon` is no node"), "{reported}");
+    assert!(reported.contains("first-server `moon` is not a node"), "{reported}");
     let reported = refused(&["--disk", &image, "--forward", "25", "--forward", "26:25"], 1);
     assert!(reported.contains("same guest-port"), "{reported}");
     assert!(refused(&["--disk", &image, "--interval", "1ms"], 1).contains("under 100 ms"));
@@ -218,14 +218,14 @@ fn requests_to_an_unresponsive_daemon_time_out() {
             let (code, reported, errors) = explained.join().unwrap();
             assert!(code == Some(0) && reported.contains("mail"), "{reported}{errors}");
             assert!(
-                errors.contains("warning: the daemon on") && errors.contains("gave no answer"),
+                errors.contains("warning: the daemon on") && errors.contains("did not respond"),
                 "{errors}"
             );
         }
         for refused in [remove, status] {
             let (code, reported, errors) = refused.join().unwrap();
             assert_eq!(code, Some(12), "{reported}{errors}");
-            assert!(errors.contains("gave no answer") && errors.contains("hint: "), "{errors}");
+            assert!(errors.contains("did not respond") && errors.contains("hint: "), "{errors}");
         }
     });
     let (code, _, errors) = run(&["service", "rm", "mail", "--force", "--config", path]);

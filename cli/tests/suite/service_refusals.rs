@@ -48,7 +48,7 @@ fn check_refuses_what_add_refuses() {
     let bench = Bench::new();
     let (configs, disk) = (cluster(&bench, "home", ["127.9.3.1", "127.9.3.2", "127.9.3.3"]), disk(&bench));
     for (wrong, expected) in [
-        (["--first-server", "node-9", "--forward", "2525:25"], "`node-9` is no node"),
+        (["--first-server", "node-9", "--forward", "2525:25"], "`node-9` is not a node"),
         (["--interval", "1ms", "--forward", "2525:25"], "under 100 ms"),
         (["--forward", "2525:25", "--forward", "2525:26"], "same listen address"),
     ] {
@@ -73,7 +73,7 @@ fn a_service_that_cannot_run_here_is_added_only_with_force() {
     let kernel = kernel.to_str().unwrap();
     let detour = format!("{}/../nosuch", bench.path("away").display());
     for (wrong, expected) in [
-        (["--kernel", kernel, "--memory", "64M"], "no Linux kernel for x86"),
+        (["--kernel", kernel, "--memory", "64M"], "not a Linux kernel for x86"),
         (["--kernel", kernel, "--memory", "512T"], "memory of 512.0 TiB is not possible"),
         (["--command-dir", &detour, "--memory", "64M"], "nosuch/start"),
     ] {
@@ -107,7 +107,7 @@ fn host_checks_are_skipped_for_nodes_on_other_machines() {
     configs.iter().for_each(|config| arguments.extend(["--config", config]));
     let (code, reported, errors) = run(&arguments);
     assert_eq!(code, Some(0), "{errors}");
-    assert!(reported.contains("warning: node-1 is another machine's"), "{reported}");
+    assert!(reported.contains("warning: the address of node-1 belongs to another machine"), "{reported}");
     assert_eq!(listens(&configs[2]), ["240.0.0.3:2525"]);
 }
 
@@ -164,7 +164,7 @@ fn duplicate_configurations_and_mixed_clusters_are_refused() {
     let reported = fails(&[&add[..], &["--config", again.to_str().unwrap()]].concat(), 2);
     assert!(reported.contains("is given twice") && reported.contains("hint: "), "{reported}");
     let reported = fails(&[&add[..], &["--config", &other[1]]].concat(), 1);
-    assert!(reported.contains("are of different clusters") && reported.contains("hint: "), "{reported}");
+    assert!(reported.contains("belong to different clusters") && reported.contains("hint: "), "{reported}");
 }
 
 /// Regression: the service was added, but no node could start it because its snapshots were not of a VM.

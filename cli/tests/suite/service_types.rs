@@ -78,7 +78,7 @@ fn type_2_refuses_clients_without_a_majority_and_resumes_after_removals() {
     cluster.wait("the primary's port to close", || greeting(&cluster, 0).is_none().then_some(()));
     cluster.wait("the refusal text", || greeting(&cluster, 1).filter(|text| text == "421 not now\r\n"));
     let why = problem(&cluster, 0).unwrap();
-    assert!(why.contains("clients are refused: 2 of 4 nodes can be reached"), "{why}");
+    assert!(why.contains("clients are refused: 2 of 4 nodes are reachable"), "{why}");
     [2, 3].iter().for_each(|node| cluster.signal(*node, Signal::CONT));
     let (again, same) = cluster.wait("a response", || cluster.ask(0, "/count"));
     assert!(same == id && again > counted, "{counted} {again}");
@@ -88,7 +88,7 @@ fn type_2_refuses_clients_without_a_majority_and_resumes_after_removals() {
     cluster.kill(0);
     cluster.kill(1);
     cluster.wait("refusals", || greeting(&cluster, 2).or(greeting(&cluster, 3)).is_none().then_some(()));
-    assert!(problem(&cluster, 2).unwrap().contains("2 of 4 nodes can be reached"));
+    assert!(problem(&cluster, 2).unwrap().contains("2 of 4 nodes are reachable"));
     // `--force` is needed because one of them was the primary and may still be running.
     for gone in ["node-1", "node-2"] {
         cluster.wait("its removal", || cluster.at(2, &["remove", gone, "--yes", "--force"]));
@@ -132,7 +132,10 @@ fn type_3_holds_clients_until_the_merge_is_complete() {
     let at_first = split(&cluster, first);
     let second = cluster.server(Some(first));
     cluster.signal(first, Signal::CONT);
-    let waits = || problem(&cluster, second).filter(|what| what.contains("clients wait until what another"));
+    let waits = || {
+        problem(&cluster, second)
+            .filter(|what| what.contains("clients wait until another primary's branch is merged"))
+    };
     cluster.wait("the reason", waits);
     let address = port(&cluster, second as u8);
     let client = std::thread::spawn(move || count(address));

@@ -21,7 +21,7 @@ const LOSS_PERCENT: u8 = 1;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Log text that indicates a suspected peer or a change of role.
-const ALARMS: [&str; 3] = ["reachable=false", "can't be reached", " → "];
+const ALARMS: [&str; 3] = ["reachable=false", " is unreachable", " → "];
 
 /// Keeps a core busy until the given process exits. It has the lowest priority, also under autogroup scheduling.
 const BUSY: &str = "echo 19 > /proc/self/autogroup 2> /dev/null

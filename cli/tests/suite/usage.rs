@@ -50,11 +50,11 @@ fn errors_have_hints_and_exit_codes() {
     let store = store.to_str().unwrap();
     assert!(fails(&["log", "s"], 2).contains("hint: name a store with --store DIR"));
     let stderr = fails(&["--store", store, "log", "s"], 10);
-    assert!(stderr.contains("hint: the first `snapctl push` makes the store"), "{stderr}");
+    assert!(stderr.contains("hint: the first `snapctl push` creates the store"), "{stderr}");
     fails(&["--store", store, "push", "s", "--region", "ram"], 2);
     fails(&["--store", store, "push", "No Name", "--region", "ram=x"], 2);
     let stderr = fails(&["--store", store, "push", "s", "--region", "ram=/nonexistent"], 1);
-    assert!(stderr.contains("can't read /nonexistent for region ram"), "{stderr}");
+    assert!(stderr.contains("cannot read /nonexistent for region ram"), "{stderr}");
     bench.push("s", &[("ram", &bench.write("ram", b"x"))]);
     fails(&["--store", store, "log", "other"], 10);
     fails(&["--store", store, "gather", "s@-7", "--to", "/nonexistent"], 10);
@@ -72,20 +72,20 @@ fn a_hint_names_only_what_the_command_can_use() {
         assert!(stderr.contains("no configuration given") && !stderr.contains("--store"), "{stderr}");
         let stderr = fails(&[&["--store", store], command].concat(), 2);
         assert!(
-            stderr.contains("no use for --store") && stderr.contains("hint: name the node's"),
+            stderr.contains("does not accept --store") && stderr.contains("hint: name the node's"),
             "{stderr}"
         );
     }
     let dir = bench.path("cluster");
     let init = ["init", "--nodes", "3", "--dir", dir.to_str().unwrap(), "--cluster"];
     let stderr = fails(&[&["--store", store], &init[..], &["home"]].concat(), 2);
-    assert!(stderr.contains("`init` has no use for --store"), "{stderr}");
+    assert!(stderr.contains("`init` does not accept --store"), "{stderr}");
     assert!(fails(&[&init[..], &[""]].concat(), 2).contains("needs a name"));
     assert!(!dir.exists());
     assert!(fails(&["demo", "--snapshots", "0"], 2).contains("0 is not in 1..=100"));
     let help = snapctl().args(["init", "--help"]).output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
-    assert!(help.contains("Global options:") && !help.contains("demo's"), "{help}");
+    assert!(help.contains("Global options:") && !help.contains("demo"), "{help}");
 }
 
 /// A closed pipe produces no error message.
