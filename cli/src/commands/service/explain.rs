@@ -16,7 +16,7 @@ use crate::text;
 /// Printed by every command that configures a service with a forwarded port.
 pub(crate) const CLIENT_ADDRESS_WARNING: &str = "all clients appear to the service to come from one local address \
     (10.0.2.2 in a VM, loopback otherwise): a mail server that trusts that address becomes an open relay, and bans \
-    or limits by address affect all clients at once (docs/clients.md)";
+    or limits by address affect all clients at once (docs/guide/clients.md)";
 
 /// The report on a service, for text and JSON output.
 #[derive(Debug, Serialize)]
