@@ -246,7 +246,7 @@ bench-million: ## Measure what a million chunks cost in memory, and how long the
 bench-keeping: ## Measure how long snapshots take until they are durable on five nodes (2 minutes)
 	mkdir -p $(TARGET_DIR)/bench-keeping
 	TMPDIR=$(abspath $(TARGET_DIR))/bench-keeping cargo test $(CARGO_FLAGS) -p sustain-gossip --lib -- \
-		--ignored --exact tests::keeping::measured --nocapture | grep -E 'durable|^{'
+		--ignored --exact tests::replication::measured --nocapture | grep -E 'durable|^{'
 
 # In the target folder, not in memory: what is kept is synced.
 .PHONY: bench-fragments

@@ -146,9 +146,11 @@ impl NodeKey {
             written => written.map_err(disk("write"))?,
         }
         removed.map_err(disk("write"))?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or_else(|| Path::new("."));
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(disk("sync the directory of"))
+        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+        let directory = directory.unwrap_or_else(|| Path::new("."));
+        File::open(directory)
+            .and_then(|directory| directory.sync_all())
+            .map_err(disk("sync the directory of"))
     }
 
     /// Reads a key file, which must be accessible only to its owner.
@@ -222,32 +224,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_saved_key_loads_and_is_for_its_owner_only() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.key");
+    fn a_saved_key_loads_and_only_its_owner_can_read_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node.key");
         let key = NodeKey::generate().unwrap();
         key.save(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert_eq!(NodeKey::load(&path).unwrap().node_id(), key.node_id());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file is left");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file is left");
         assert!(!format!("{key:?}").contains(&format!("{:02x}{:02x}", key.secret[0], key.secret[1])));
     }
 
     #[test]
     fn an_existing_file_is_never_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node.key");
         fs::write(&path, "precious").unwrap();
         let error = NodeKey::generate().unwrap().save(&path).unwrap_err();
         assert!(matches!(error, KeyError::Exists { .. }), "{error}");
         assert_eq!(fs::read(&path).unwrap(), b"precious");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn a_key_that_others_may_read_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node.key");
         NodeKey::generate().unwrap().save(&path).unwrap();
         for mode in [0o640, 0o604, 0o660, 0o700, 0o644] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
@@ -259,8 +261,8 @@ mod tests {
 
     #[test]
     fn a_damaged_key_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node.key");
         NodeKey::generate().unwrap().save(&path).unwrap();
         let whole = fs::read(&path).unwrap();
         for position in 0..whole.len() {
@@ -269,7 +271,11 @@ mod tests {
             fs::write(&path, &bytes).unwrap();
             assert_eq!(NodeKey::load(&path).unwrap_err().kind(), ErrorKind::Corrupt, "byte {position}");
             fs::write(&path, &whole[..position]).unwrap();
-            assert_eq!(NodeKey::load(&path).unwrap_err().kind(), ErrorKind::Corrupt, "cut at {position}");
+            assert_eq!(
+                NodeKey::load(&path).unwrap_err().kind(),
+                ErrorKind::Corrupt,
+                "truncated at {position}"
+            );
         }
         fs::remove_file(&path).unwrap();
         assert_eq!(NodeKey::load(&path).unwrap_err().kind(), ErrorKind::NotFound);

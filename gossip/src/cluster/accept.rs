@@ -15,8 +15,8 @@ use crate::limits;
 use crate::membership::driver::join_server;
 use crate::net::duplicates;
 use crate::net::forward;
-use crate::net::inbound::Call;
-use crate::net::protocol::{Spoken, spoken};
+use crate::net::inbound::InboundConnection;
+use crate::net::protocol::{Protocol, negotiated};
 use crate::net::quic;
 use crate::net::tls;
 
@@ -61,18 +61,18 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
             return;
         }
     };
-    let (Some(peer), Some(spoken)) = (caller(&connection), spoken(&connection)) else {
+    let (Some(peer), Some(negotiated)) = (caller(&connection), negotiated(&connection)) else {
         connection.close(quic::CLOSE_REFUSED, b"not in this cluster");
         return;
     };
-    if spoken == Spoken::Join {
+    if negotiated == Protocol::Join {
         drop(permit);
         return join_server::serve(&layers.membership, peer, &connection).await;
     }
     if refuse(layers, peer, &connection) {
         return;
     }
-    let Spoken::Lane(lane, version) = spoken else {
+    let Protocol::Lane(lane, version) = negotiated else {
         connection.close(quic::CLOSE_VERSION, layers.net.tuning.versions.to_text().as_bytes());
         return;
     };
@@ -82,10 +82,10 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
     // The permit is held until here, so that it also bounds the connections that wait for the duplicate check.
     drop(permit);
     tracing::debug!(peer = %peer.short(), ?lane, version, "peer connected");
-    layers.net.served.replace(peer, lane, Call { number, connection: connection.clone() });
+    layers.net.inbound.replace(peer, lane, InboundConnection { number, connection: connection.clone() });
     // The peer may have been removed or banned just before this connection was registered.
     if refuse(layers, peer, &connection) {
-        layers.net.served.remove(peer, lane, number);
+        layers.net.inbound.remove(peer, lane, number);
         return;
     }
     quic::admit(&connection, lane);
@@ -94,8 +94,8 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
         Lane::Bulk => serve::serve(layers, peer, &connection).await,
         Lane::Forward => serve_forward(layers, peer, &connection).await,
     }
-    layers.net.served.remove(peer, lane, number);
-    layers.net.look_at_end(peer, &connection);
+    layers.net.inbound.remove(peer, lane, number);
+    layers.net.inspect_close(peer, &connection);
 }
 
 /// Serves an inbound forward connection.
@@ -114,13 +114,13 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
 /// and unknown nodes while an invitation is open.
 fn refuse(layers: &Layers, peer: NodeId, connection: &Connection) -> bool {
     if !layers.net.peers.contains(&peer) {
-        layers.membership.registry.speak_of_call(peer);
+        layers.membership.registry.log_removed_caller(peer);
         let (code, reason) = layers.membership.registry.refusal(peer);
         connection.close(code, &reason);
         return true;
     }
-    if let Some(shut_out) = layers.net.shut_out(&peer) {
-        connection.close(quic::CLOSE_SHUT_OUT, shut_out.what.words().as_bytes());
+    if let Some(ban) = layers.net.ban_of(&peer) {
+        connection.close(quic::CLOSE_BANNED, ban.violation.description().as_bytes());
         return true;
     }
     false

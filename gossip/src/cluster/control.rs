@@ -13,8 +13,8 @@ use crate::membership::driver::health::HealthEvent;
 use crate::membership::driver::registry;
 use crate::net::frames;
 use crate::net::messages::send_message;
-use crate::net::peer_score::What;
-use crate::net::responder::{blame, respond, take_any};
+use crate::net::peer_score::Violation;
+use crate::net::responder::{penalize_frame_error, read_any, respond};
 use crate::util::rate_limiter::RateLimiter;
 
 const FRAME_MAX: usize = Lane::Control.frame_bytes_max();
@@ -24,10 +24,10 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
     let now_ms = layers.net.now_ms();
     let mut messages = RateLimiter::new(limits::MESSAGES_AT_ONCE, limits::MESSAGES_PER_MINUTE, now_ms);
     let mut packets = RateLimiter::new(limits::PACKETS_AT_ONCE, limits::PACKETS_PER_MINUTE, now_ms);
-    let may = |pace: &mut RateLimiter| {
-        let may = pace.take(layers.net.now_ms());
+    let may = |limiter: &mut RateLimiter| {
+        let may = limiter.take(layers.net.now_ms());
         if !may {
-            layers.net.misbehaved(peer, What::Flood);
+            layers.net.misbehaved(peer, Violation::Flood);
         }
         may
     };
@@ -46,7 +46,7 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
                 if !may(&mut packets) {
                     continue;
                 }
-                layers.membership.healths.tell(HealthEvent::Datagram { from: peer, datagram });
+                layers.membership.health_table.tell(HealthEvent::Datagram { from: peer, datagram });
             }
             streams = connection.accept_bi() => {
                 let Ok((send, receive)) = streams else { return };
@@ -67,27 +67,27 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
         // Valid replies arrive on the outbound connection that carried the probe.
         Ok(Ok(Message::ProbeReply { .. })) => {}
         Ok(Ok(Message::Roster { digest, is_reply, record })) => {
-            registry::introduced(&layers.membership, peer, record).await;
-            registry::heard(&layers.membership, peer, digest, is_reply).await;
+            registry::on_record(&layers.membership, peer, record).await;
+            registry::on_digest(&layers.membership, peer, digest, is_reply).await;
         }
         // A node may send heartbeats only for its own term.
         Ok(Ok(Message::Heartbeat(heartbeat))) if heartbeat.term.node != peer => {
-            layers.net.misbehaved(peer, What::Impostor);
+            layers.net.misbehaved(peer, Violation::Impostor);
         }
         Ok(Ok(message)) => layers.handler.message(peer, message),
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.short(), %error, "message rejected");
-            blame(&layers.net, peer, &error);
+            penalize_frame_error(&layers.net, peer, &error);
         }
         Err(_) => tracing::debug!(peer = %peer.short(), "timed out reading a message"),
     }
 }
 
 async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
-    let request = match take_any(&layers.net, peer, Lane::Control, &mut send, &mut receive).await {
+    let request = match read_any(&layers.net, peer, Lane::Control, &mut send, &mut receive).await {
         Some(AnyRequest::Request(request)) => request,
         Some(AnyRequest::Call(_, Call::Arbitrate(report))) if report.term.node != peer => {
-            return layers.net.misbehaved(peer, What::Impostor);
+            return layers.net.misbehaved(peer, Violation::Impostor);
         }
         Some(AnyRequest::Call(service, call)) => {
             let reply = layers.handler.call(service, call).await;
@@ -97,7 +97,7 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
     };
     let response = match request {
         Request::Claim { term, .. } | Request::Favour { term, .. } if term.node != peer => {
-            layers.net.misbehaved(peer, What::Impostor);
+            layers.net.misbehaved(peer, Violation::Impostor);
             Response::refused("the term belongs to another node")
         }
         Request::Roster { nonce, hashes } => layers.membership.registry.answer(nonce, hashes),

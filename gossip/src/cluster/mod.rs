@@ -142,7 +142,7 @@ impl Cluster {
         let make = move || {
             let now_ms = join_server::wall_ms();
             let secret = layers.membership.invitations.make(holder, now_ms, now_ms.saturating_add(valid_ms));
-            join_server::open_door(&layers.membership);
+            join_server::update_admission(&layers.membership);
             secret
         };
         let made = self.layers.net.tasks.blocking(make).await.map_err(|_| MembershipError::Stopped)??;
@@ -215,7 +215,7 @@ impl Cluster {
 
     /// The known branches of a service, each with the snapshots that its primary has published.
     pub async fn lines(&self, service: &ServiceName) -> Vec<BranchView> {
-        self.layers.replication.lines(service.clone()).await
+        self.layers.replication.branches(service.clone()).await
     }
 
     /// Gathers a snapshot from other nodes into the local store. Must run inside a tokio runtime. Dropping the future
@@ -295,13 +295,16 @@ impl Cluster {
 
     /// The reachable peers, neighbours first.
     fn reachable(&self) -> Vec<NodeId> {
-        let reachable = |peer: &NodeId| self.layers.net.reach.reachable(peer);
-        self.layers.membership.asking_order().into_iter().filter(reachable).collect()
+        let reachable = |peer: &NodeId| self.layers.net.reachability.reachable(peer);
+        self.layers.membership.request_order().into_iter().filter(reachable).collect()
     }
 
     /// The snapshots of a service that each reachable peer reports.
     #[cfg(test)]
-    pub(crate) async fn told_snapshots(&self, service: &ServiceName) -> Vec<(NodeId, Vec<SnapshotSummary>)> {
+    pub(crate) async fn reported_snapshots(
+        &self,
+        service: &ServiceName,
+    ) -> Vec<(NodeId, Vec<SnapshotSummary>)> {
         gather::ask_snapshots(&self.layers.transfers, self.reachable(), service.clone()).await
     }
 
@@ -381,9 +384,9 @@ impl Cluster {
     pub async fn shutdown(&self) {
         // Announce the departure through SWIM, so that peers need not detect it. The yield lets the packets leave
         // before the connections close.
-        self.layers.membership.healths.tell(HealthEvent::Leaving);
+        self.layers.membership.health_table.tell(HealthEvent::Leaving);
         tokio::task::yield_now().await;
-        let endpoint = self.say_goodbye();
+        let endpoint = self.close_connections();
         if let Some(endpoint) = &endpoint {
             endpoint.close(quic::CLOSE_LEAVING, b"leaving");
         }
@@ -394,7 +397,7 @@ impl Cluster {
             );
         }
         // Close connections that were established in the meantime.
-        self.say_goodbye();
+        self.close_connections();
         if let Some(endpoint) = endpoint {
             // Wait for the peers to acknowledge the close. Dead peers never will.
             drop(tokio::time::timeout(limits::SHUTDOWN_TIMEOUT, endpoint.wait_idle()).await);
@@ -402,16 +405,16 @@ impl Cluster {
     }
 
     /// Closes all connections and prevents new dials. Only the first call returns the endpoint.
-    pub(crate) fn say_goodbye(&self) -> Option<quinn::Endpoint> {
+    pub(crate) fn close_connections(&self) -> Option<quinn::Endpoint> {
         let endpoint = self.layers.net.links.leave();
-        self.layers.net.served.leave();
+        self.layers.net.inbound.leave();
         endpoint
     }
 
     /// Closes all connections at once, to simulate a crash.
     #[cfg(test)]
-    pub(crate) fn break_off(&self) {
-        if let Some(endpoint) = self.say_goodbye() {
+    pub(crate) fn crash(&self) {
+        if let Some(endpoint) = self.close_connections() {
             endpoint.close(quic::CLOSE_LEAVING, b"aborted");
         }
     }

@@ -39,8 +39,8 @@ pub(crate) fn all(layers: &Layers) -> Vec<PeerStatus> {
     let now_ms = layers.net.now_ms();
     let neighbours = layers.membership.neighbours();
     let status = |peer: Peer| {
-        let view = layers.net.reach.view(&peer.id);
-        let (health, since_ms) = layers.membership.healths.view(&peer.id).unwrap_or((Health::Down, 0));
+        let view = layers.net.reachability.view(&peer.id);
+        let (health, since_ms) = layers.membership.health_table.view(&peer.id).unwrap_or((Health::Down, 0));
         PeerStatus {
             reachable: view.reachable,
             for_ms: now_ms.saturating_sub(view.since_ms),
@@ -49,9 +49,9 @@ pub(crate) fn all(layers: &Layers) -> Vec<PeerStatus> {
             health,
             health_for_ms: now_ms.saturating_sub(since_ms),
             refuses: layers.replication.refusal(&peer.id),
-            shut_out: layers.net.shut_out(&peer.id).map(|it| it.status(now_ms)),
+            shut_out: layers.net.ban_of(&peer.id).map(|it| it.status(now_ms)),
             fails_audits: !layers.replication.audits.lock().counts(&peer.id),
-            obstacle: layers.net.standing.obstacle(&peer.id),
+            obstacle: layers.net.bans.obstacle(&peer.id),
             peer,
         }
     };

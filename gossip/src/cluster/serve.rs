@@ -7,7 +7,7 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::{Lane, Request, Response};
 
 use crate::cluster::Layers;
-use crate::net::responder::{respond, take_request};
+use crate::net::responder::{read_request, respond};
 use crate::replication::driver::{self, messages};
 use crate::transfer::{queries, serve};
 
@@ -29,7 +29,7 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
 }
 
 async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
-    let Some(request) = take_request(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await else {
+    let Some(request) = read_request(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await else {
         return;
     };
     // The semaphore is never closed.
@@ -45,7 +45,7 @@ async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut re
             )
             .await;
         }
-        Request::Ask(ask) => return driver::give(&layers.replication, peer, ask, &mut send).await,
+        Request::Ask(ask) => return driver::serve_ask(&layers.replication, peer, ask, &mut send).await,
         Request::GetGroups { pieces } => {
             return serve::get_groups(&layers.transfers, peer, pieces, &mut send).await;
         }

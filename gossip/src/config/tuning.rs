@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_work_and_contradictions_are_named() {
+    fn defaults_are_valid_and_invalid_settings_are_named() {
         assert_eq!(Tuning::default().check(), Ok(()));
         let late = Tuning { probe_timeout_ms: 100, ..Tuning::default() };
         assert_eq!(late.check().unwrap_err().setting, "probe-timeout-ms");

@@ -25,9 +25,9 @@ impl NeighbourView {
     /// the hold-off.
     #[must_use]
     pub fn new(me: NodeId, members: Members, degree: usize, hold_off_ms: u64, now_ms: u64) -> Self {
-        let mut circle = Self { me, degree, hold_off_ms, attendance: MembershipView::default() };
-        circle.set_members(members, now_ms);
-        circle
+        let mut view = Self { me, degree, hold_off_ms, attendance: MembershipView::default() };
+        view.set_members(members, now_ms);
+        view
     }
 
     /// Replaces the set of members. Returns true if the overlay changed.
@@ -99,85 +99,85 @@ mod tests {
     }
 
     fn alive(count: u8) -> NeighbourView {
-        let mut circle = NeighbourView::new(node(0), members(count), 4, 60_000, 0);
+        let mut view = NeighbourView::new(node(0), members(count), 4, 60_000, 0);
         for number in 1..count {
-            assert!(!circle.changed(node(number), Health::Alive, 10));
+            assert!(!view.changed(node(number), Health::Alive, 10));
         }
-        circle
+        view
     }
 
     #[test]
-    fn a_short_absence_changes_nothing_and_a_long_one_does_until_it_ends() {
-        let mut circle = alive(20);
-        let before = circle.neighbours();
+    fn only_a_long_outage_removes_a_node_from_the_overlay() {
+        let mut view = alive(20);
+        let before = view.neighbours();
         let gone = *before.first().unwrap();
-        assert!(!circle.changed(gone, Health::Suspect, 1_000));
-        assert!(!circle.changed(gone, Health::Down, 5_000));
-        assert!(!circle.changed(gone, Health::Down, 9_000), "it is down since the first time");
-        assert!(!circle.tick(64_999, lost));
-        assert_eq!(circle.neighbours(), before);
-        assert!(circle.tick(65_000, lost));
-        assert!(!circle.tick(65_001, lost), "once");
-        assert!(!circle.neighbours().contains(&gone));
-        assert_eq!(circle.neighbours().len(), before.len());
-        assert!(circle.changed(gone, Health::Alive, 70_000), "in again at once");
-        assert_eq!(circle.neighbours(), before);
+        assert!(!view.changed(gone, Health::Suspect, 1_000));
+        assert!(!view.changed(gone, Health::Down, 5_000));
+        assert!(!view.changed(gone, Health::Down, 9_000), "the hold-off runs from the first report");
+        assert!(!view.tick(64_999, lost));
+        assert_eq!(view.neighbours(), before);
+        assert!(view.tick(65_000, lost));
+        assert!(!view.tick(65_001, lost), "the change is reported once");
+        assert!(!view.neighbours().contains(&gone));
+        assert_eq!(view.neighbours().len(), before.len());
+        assert!(view.changed(gone, Health::Alive, 70_000), "a returning node is included immediately");
+        assert_eq!(view.neighbours(), before);
     }
 
     #[test]
-    fn who_comes_back_within_the_hold_off_begins_it_anew() {
-        let mut circle = alive(5);
-        circle.changed(node(1), Health::Down, 1_000);
-        circle.changed(node(1), Health::Alive, 50_000);
-        assert!(!circle.tick(61_000, lost));
-        circle.changed(node(1), Health::Down, 62_000);
-        assert!(!circle.tick(121_999, lost));
-        assert!(circle.tick(122_000, lost));
+    fn returning_within_the_hold_off_restarts_it() {
+        let mut view = alive(5);
+        view.changed(node(1), Health::Down, 1_000);
+        view.changed(node(1), Health::Alive, 50_000);
+        assert!(!view.tick(61_000, lost));
+        view.changed(node(1), Health::Down, 62_000);
+        assert!(!view.tick(121_999, lost));
+        assert!(view.tick(122_000, lost));
     }
 
     #[test]
-    fn joining_and_removal_count_at_once_and_a_newcomer_that_is_never_heard_leaves() {
-        let mut circle = alive(5);
-        assert!(circle.set_members(members(6), 1_000));
-        assert!(!circle.set_members(members(6), 1_001));
-        assert!(circle.attendance.counting().contains_key(&node(5)));
-        assert!(circle.tick(61_000, lost));
-        assert!(!circle.attendance.counting().contains_key(&node(5)));
-        assert!(circle.set_members(members(4), 62_000));
-        assert_eq!(circle.neighbours(), (1..4).map(node).collect());
-        assert!(!circle.changed(node(4), Health::Alive, 63_000), "no member any more");
+    fn joins_and_removals_apply_at_once_and_a_silent_newcomer_expires() {
+        let mut view = alive(5);
+        assert!(view.set_members(members(6), 1_000));
+        assert!(!view.set_members(members(6), 1_001));
+        assert!(view.attendance.counting().contains_key(&node(5)));
+        assert!(view.tick(61_000, lost));
+        assert!(!view.attendance.counting().contains_key(&node(5)));
+        assert!(view.set_members(members(4), 62_000));
+        assert_eq!(view.neighbours(), (1..4).map(node).collect());
+        assert!(!view.changed(node(4), Health::Alive, 63_000), "the node is no longer a member");
     }
 
     #[test]
-    fn who_is_reached_stays_though_nobody_calls_it_alive() {
-        let mut circle = alive(5);
-        circle.changed(node(1), Health::Down, 1_000);
-        assert!(!circle.tick(61_000, |it| *it == node(1)));
-        assert!(!circle.tick(120_999, lost), "it was reached until then");
-        assert!(circle.tick(121_000, lost));
-        assert!(circle.tick(122_000, |it| *it == node(1)), "and is in again");
+    fn a_reachable_node_stays_although_swim_reports_it_down() {
+        let mut view = alive(5);
+        view.changed(node(1), Health::Down, 1_000);
+        assert!(!view.tick(61_000, |it| *it == node(1)));
+        assert!(!view.tick(120_999, lost), "the hold-off restarts when the node was last reachable");
+        assert!(view.tick(121_000, lost));
+        assert!(view.tick(122_000, |it| *it == node(1)), "a reachable node is included again");
     }
 
     /// Nodes that see the same members and failures compute the same overlay.
     #[test]
-    fn two_that_see_the_same_are_neighbours_or_not_to_both() {
+    fn nodes_with_the_same_view_agree_on_being_neighbours() {
         let count = 30;
-        let circles: Vec<NeighbourView> = (0..count)
+        let views: Vec<NeighbourView> = (0..count)
             .map(|me| {
-                let mut circle = NeighbourView::new(node(me), members(count), 8, 60_000, 0);
+                let mut view = NeighbourView::new(node(me), members(count), 8, 60_000, 0);
                 for number in 0..count {
                     let health = if number % 7 == 3 { Health::Down } else { Health::Alive };
-                    circle.changed(node(number), health, 1);
+                    view.changed(node(number), health, 1);
                 }
-                circle.tick(100_000, lost);
-                circle
+                view.tick(100_000, lost);
+                view
             })
             .collect();
-        for (one, circle) in (0..).zip(&circles) {
-            for (other, theirs) in (0..).zip(&circles) {
+        for (one, view) in (0..).zip(&views) {
+            for (other, theirs) in (0..).zip(&views) {
                 let are_in = one % 7 != 3 && other % 7 != 3;
                 if are_in {
-                    let near = circle.neighbours().contains(&node(other));
+                    let near = view.neighbours().contains(&node(other));
                     assert_eq!(near, theirs.neighbours().contains(&node(one)));
                 }
             }

@@ -25,7 +25,7 @@ pub(crate) enum ProbeAction {
     /// Send a probe with this nonce.
     Probe { peer: NodeId, nonce: u64 },
     /// Report the peer as unreachable.
-    Lost { peer: NodeId },
+    Unreachable { peer: NodeId },
 }
 
 /// The probe state of one peer.
@@ -37,7 +37,7 @@ pub(crate) struct PeerState {
     pub(crate) since_ms: u64,
     /// Round-trip time of the last answered probe.
     pub(crate) rtt_ms: Option<u64>,
-    heard_ms: u64,
+    replied_ms: u64,
     probe_ms: u64,
     awaited: VecDeque<(u64, u64)>,
 }
@@ -69,7 +69,7 @@ impl ProbeTable {
                 reachable: false,
                 since_ms: now_ms,
                 rtt_ms: None,
-                heard_ms: now_ms,
+                replied_ms: now_ms,
                 probe_ms: now_ms + interval_ms * position / count,
                 awaited: VecDeque::new(),
             };
@@ -85,7 +85,7 @@ impl ProbeTable {
                 reachable: false,
                 since_ms: now_ms,
                 rtt_ms: None,
-                heard_ms: now_ms,
+                replied_ms: now_ms,
                 probe_ms: now_ms,
                 awaited: VecDeque::new(),
             });
@@ -104,11 +104,11 @@ impl ProbeTable {
         let mut actions = Vec::new();
         for (peer, state) in &mut self.peers {
             if stalled {
-                state.heard_ms = now_ms;
+                state.replied_ms = now_ms;
             }
-            if state.reachable && now_ms.saturating_sub(state.heard_ms) > self.timeout_ms {
+            if state.reachable && now_ms.saturating_sub(state.replied_ms) > self.timeout_ms {
                 state.change(false, now_ms);
-                actions.push(ProbeAction::Lost { peer: *peer });
+                actions.push(ProbeAction::Unreachable { peer: *peer });
             }
             if state.probe_ms <= now_ms {
                 self.nonce = self.nonce.wrapping_add(1);
@@ -141,7 +141,7 @@ impl ProbeTable {
         let sent_ms = state.awaited[position].1;
         state.awaited.drain(..=position);
         state.rtt_ms = Some(now_ms.saturating_sub(sent_ms));
-        state.heard_ms = now_ms;
+        state.replied_ms = now_ms;
         if state.reachable {
             return false;
         }
@@ -186,46 +186,46 @@ mod tests {
     fn probes(actions: &[ProbeAction]) -> Vec<(NodeId, u64)> {
         let probe = |action: &ProbeAction| match action {
             ProbeAction::Probe { peer, nonce } => Some((*peer, *nonce)),
-            ProbeAction::Lost { .. } => None,
+            ProbeAction::Unreachable { .. } => None,
         };
         actions.iter().filter_map(probe).collect()
     }
 
     fn lost(actions: &[ProbeAction]) -> Vec<NodeId> {
         let lost = |action: &ProbeAction| match action {
-            ProbeAction::Lost { peer } => Some(*peer),
+            ProbeAction::Unreachable { peer } => Some(*peer),
             ProbeAction::Probe { .. } => None,
         };
         actions.iter().filter_map(lost).collect()
     }
 
     #[test]
-    fn an_answer_makes_reachable_and_silence_makes_lost_and_probes_go_on() {
+    fn replies_and_timeouts_change_reachability_and_probing_continues() {
         let mut table = ProbeTable::new(100, 300, 0, 7, [node(1)]);
         let sent = probes(&table.tick(0));
         assert_eq!(sent.len(), 1);
-        assert!(!table.answered(node(1), sent[0].1 + 1, 5), "a number that was never sent");
-        assert!(!table.answered(node(2), sent[0].1, 5), "a stranger");
+        assert!(!table.answered(node(1), sent[0].1 + 1, 5), "a nonce that was never sent");
+        assert!(!table.answered(node(2), sent[0].1, 5), "an unknown peer");
         assert!(table.answered(node(1), sent[0].1, 5));
-        assert!(!table.answered(node(1), sent[0].1, 6), "the same answer again");
+        assert!(!table.answered(node(1), sent[0].1, 6), "a duplicate reply");
         assert_eq!(table.peer(&node(1)).unwrap().rtt_ms, Some(5));
         let mut lost_ms = None;
         for now_ms in (10..2_000).step_by(10) {
             let actions = table.tick(now_ms);
             if !lost(&actions).is_empty() {
-                assert_eq!(lost_ms.replace(now_ms), None, "lost once");
+                assert_eq!(lost_ms.replace(now_ms), None, "the loss is reported once");
             }
         }
         assert_eq!(lost_ms, Some(310));
         let late = (2_000..2_200).step_by(10).flat_map(|now_ms| probes(&table.tick(now_ms))).last().unwrap();
-        assert!(table.answered(node(1), late.1, 2_200), "a lost node is probed on");
+        assert!(table.answered(node(1), late.1, 2_200), "an unreachable peer is still probed");
     }
 
     #[test]
-    fn who_leaves_is_lost_at_once_and_its_late_answers_are_void() {
+    fn a_departing_peer_is_unreachable_at_once_and_late_replies_are_ignored() {
         let mut table = ProbeTable::new(100, 300, 0, 7, [node(1)]);
         let first = probes(&table.tick(0))[0];
-        assert!(!table.left(node(1), 1), "it never was reachable");
+        assert!(!table.left(node(1), 1), "the peer was never reachable");
         assert!(table.answered(node(1), first.1, 1));
         let second = probes(&table.tick(100))[0];
         assert!(table.left(node(1), 101));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_stalled_accuses_nobody() {
+    fn a_local_stall_marks_no_peer_unreachable() {
         let mut table = ProbeTable::new(100, 300, 0, 7, [node(1), node(2)]);
         for sent in (0..100).step_by(10).flat_map(|now_ms| probes(&table.tick(now_ms))).collect::<Vec<_>>() {
             assert!(table.answered(sent.0, sent.1, 100));
@@ -243,11 +243,11 @@ mod tests {
         for now_ms in (60_050..=60_300).step_by(50) {
             assert_eq!(lost(&table.tick(now_ms)), []);
         }
-        assert_eq!(lost(&table.tick(60_301)), [node(1), node(2)], "but silence after that counts");
+        assert_eq!(lost(&table.tick(60_301)), [node(1), node(2)], "silence after the stall counts");
     }
 
     #[test]
-    fn peers_come_and_go() {
+    fn peers_can_be_added_and_removed() {
         let mut table = ProbeTable::new(100, 300, 0, 7, [node(1), node(2)]);
         for sent in (0..100).step_by(10).flat_map(|now_ms| probes(&table.tick(now_ms))).collect::<Vec<_>>() {
             table.answered(sent.0, sent.1, 100);
@@ -257,7 +257,7 @@ mod tests {
         let sent: Vec<NodeId> =
             (100..200).step_by(10).flat_map(|now_ms| probes(&table.tick(now_ms))).map(|it| it.0).collect();
         assert!(sent.contains(&node(3)) && !sent.contains(&node(1)), "{sent:?}");
-        assert_eq!(table.set_peers(&BTreeSet::from([node(2)]), 200), [], "it never was reachable");
+        assert_eq!(table.set_peers(&BTreeSet::from([node(2)]), 200), [], "the peer was never reachable");
     }
 
     #[test]

@@ -108,7 +108,7 @@ pub(crate) async fn refuse(net: &Net, peer: NodeId, call: &Connection) -> bool {
     let Some(name) = caller_name(call) else { return false };
     let instance = name.strip_prefix(WITHDRAWN).unwrap_or(&name);
     // A new instance at the same address is a restart.
-    let incumbent = net.served.live(peer, Lane::Control).filter(|known| {
+    let incumbent = net.inbound.live(peer, Lane::Control).filter(|known| {
         caller_name(known).as_deref() != Some(instance) && known.remote_address() != call.remote_address()
     });
     if let Some(incumbent) = incumbent {
@@ -143,7 +143,7 @@ async fn responds(net: &Net, peer: NodeId, connection: &Connection) -> bool {
     let lost = async {
         let interval = Duration::from_millis(net.tuning.probe_interval_ms);
         sleep(interval + 2 * connection.rtt()).await;
-        while net.reach.reachable(&peer) {
+        while net.reachability.reachable(&peer) {
             sleep(interval).await;
         }
     };
@@ -159,7 +159,7 @@ async fn responds(net: &Net, peer: NodeId, connection: &Connection) -> bool {
 pub(crate) fn refused(net: &Net, by: NodeId, reason: &[u8]) {
     let Some(duplicate) = Duplicate::decode(reason) else { return };
     let peers = net.peers.ids();
-    let accepting = peers.iter().copied().filter(|peer| net.reach.reachable(peer)).collect();
+    let accepting = peers.iter().copied().filter(|peer| net.reachability.reachable(peer)).collect();
     let now_ms = net.duplicates.now_ms();
     if !net.duplicates.findings.lock().refused(by, duplicate, accepting, now_ms) {
         return;
@@ -168,7 +168,7 @@ pub(crate) fn refused(net: &Net, by: NodeId, reason: &[u8]) {
     // Peers that admitted this process can then admit the other one.
     net.links.close_all(quic::CLOSE_REFUSED, WITHDRAWN_REASON);
     for peer in peers {
-        net.served.close(peer, quic::CLOSE_REFUSED, WITHDRAWN_REASON);
+        net.inbound.close(peer, quic::CLOSE_REFUSED, WITHDRAWN_REASON);
     }
 }
 

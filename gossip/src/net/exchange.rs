@@ -11,7 +11,7 @@ use sustain_proto::wire::{AnyRequest, Request, Response};
 use crate::error::RequestError;
 use crate::net::Net;
 use crate::net::frames::{self, StreamError};
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::net::protocol;
 
 /// The name of a request in error messages.
@@ -97,7 +97,7 @@ impl Exchange {
     ) -> Result<T, RequestError> {
         frames::read(receive, frame_bytes_max).await.map_err(|error| match error {
             StreamError::Frame(error) => {
-                What::of_frame(&error).into_iter().for_each(|what| net.misbehaved(self.to, what));
+                Violation::of_frame(&error).into_iter().for_each(|what| net.misbehaved(self.to, what));
                 self.improper(error.to_string())
             }
             error => self.broken(sustain_store::error_chain(&error)),
@@ -114,7 +114,7 @@ impl Exchange {
     ) -> Result<Response, RequestError> {
         let response: Response = self.read(net, receive, frame_bytes_max).await?;
         response.check().map_err(|error| {
-            net.misbehaved(self.to, What::Limit);
+            net.misbehaved(self.to, Violation::Limit);
             self.improper(error.to_string())
         })?;
         match response {
@@ -130,8 +130,8 @@ impl Exchange {
     }
 
     /// Records that the response has the wrong type, and returns the error.
-    pub(crate) fn other_answer(self, net: &Net) -> RequestError {
-        net.misbehaved(self.to, What::Improper);
+    pub(crate) fn unexpected_response(self, net: &Net) -> RequestError {
+        net.misbehaved(self.to, Violation::Improper);
         self.improper("unexpected response type")
     }
 
@@ -175,15 +175,18 @@ impl Net {
 
     /// Sends an idempotent request. Load or packet loss can break the connection to a live peer, so the request is
     /// retried once if the peer still answers probes.
-    pub(crate) async fn question(&self, to: NodeId, question: &Request) -> Result<Response, RequestError> {
-        let first = self.request(to, question, self.request_timeout()).await;
+    pub(crate) async fn query(&self, to: NodeId, request: &Request) -> Result<Response, RequestError> {
+        let first = self.request(to, request, self.request_timeout()).await;
         let has_failed = matches!(first, Err(RequestError::Unreachable { .. } | RequestError::Broken { .. }));
-        let pause = self.links.pause(to, question.lane());
+        let pause = self.links.pause(to, request.lane());
         // A longer delay means that the peer is banned.
-        if !has_failed || !self.reach.reachable(&to) || pause.as_millis() > self.tuning.retry_ms_max.into() {
+        if !has_failed
+            || !self.reachability.reachable(&to)
+            || pause.as_millis() > self.tuning.retry_ms_max.into()
+        {
             return first;
         }
         tokio::time::sleep(pause).await;
-        self.request(to, question, self.request_timeout()).await
+        self.request(to, request, self.request_timeout()).await
     }
 }

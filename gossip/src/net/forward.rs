@@ -17,7 +17,7 @@ use crate::net::Net;
 use crate::net::exchange::Exchange;
 use crate::net::frames;
 use crate::net::quic::STREAM_ABANDONED;
-use crate::net::responder::{respond, take_any};
+use crate::net::responder::{read_any, respond};
 
 /// A client's bidirectional byte stream. `shutdown` closes only the sending side. Dropping the stream before that
 /// resets it, so that the other side cannot mistake truncated data for a clean end.
@@ -150,7 +150,7 @@ pub(crate) async fn open(
         let mut stream = ForwardStream::new(send, receive);
         match exchange.answer(net, &mut stream.receive, Lane::Forward.frame_bytes_max()).await? {
             Response::Connected => Ok(stream),
-            _ => Err(exchange.other_answer(net)),
+            _ => Err(exchange.unexpected_response(net)),
         }
     };
     exchange.within(net.request_timeout(), work).await
@@ -163,7 +163,7 @@ pub(crate) async fn receive(
     (mut send, mut receive): (SendStream, RecvStream),
 ) -> Option<(ServiceName, NonZeroU16, IncomingForward)> {
     let (service, guest_port, is_probe) =
-        match take_any(net, peer, Lane::Forward, &mut send, &mut receive).await? {
+        match read_any(net, peer, Lane::Forward, &mut send, &mut receive).await? {
             AnyRequest::Request(Request::Connect { service, guest_port }) => (service, guest_port, false),
             AnyRequest::Call(service, Call::Probe { guest_port }) => (service, guest_port, true),
             // No other request belongs on this lane.

@@ -11,20 +11,20 @@ use super::quic;
 
 /// The newest inbound connection for each peer and lane.
 #[derive(Default)]
-pub(crate) struct Served {
-    connections: Mutex<BTreeMap<(NodeId, Lane), Call>>,
+pub(crate) struct Inbound {
+    connections: Mutex<BTreeMap<(NodeId, Lane), InboundConnection>>,
 }
 
 /// An inbound connection, numbered in order of arrival.
-pub(crate) struct Call {
+pub(crate) struct InboundConnection {
     pub(crate) number: u64,
     pub(crate) connection: Connection,
 }
 
-impl Served {
+impl Inbound {
     /// Registers a connection and closes the older of the two. A peer that dials again has abandoned its old
     /// connection, even if this side has not noticed. The old one may be admitted after the new one.
-    pub(crate) fn replace(&self, peer: NodeId, lane: Lane, call: Call) {
+    pub(crate) fn replace(&self, peer: NodeId, lane: Lane, call: InboundConnection) {
         let mut connections = self.connections.lock();
         let old = match connections.get(&(peer, lane)) {
             Some(newer) if newer.number > call.number => Some(call),

@@ -18,7 +18,7 @@ use crate::config::tuning::Tuning;
 use crate::error::{RequestError, StartError};
 use crate::identity::NodeKey;
 use crate::net::duplicates::Duplicates;
-use crate::net::protocol::{Spoken, spoken};
+use crate::net::protocol::{Protocol, negotiated};
 use crate::net::quic;
 use crate::util::backoff::Backoff;
 
@@ -161,7 +161,7 @@ impl Links {
                     // The peer was removed or changed its address during the dial.
                     link.close(quic::CLOSE_REPLACED, b"the peer moved or was removed");
                 } else if let Some((_, reason)) = self.barred(peer) {
-                    link.close(quic::CLOSE_SHUT_OUT, reason.as_bytes());
+                    link.close(quic::CLOSE_BANNED, reason.as_bytes());
                 }
                 Ok(connection)
             }
@@ -248,8 +248,8 @@ impl Links {
             .map_err(|error| failed(error.to_string()))?;
         let work = async {
             let connection = connecting.await.map_err(|error| failed(error.to_string()))?;
-            match spoken(&connection) {
-                Some(Spoken::Nothing) => Err(no_common_version(&connection.closed().await)),
+            match negotiated(&connection) {
+                Some(Protocol::NoCommonVersion) => Err(no_common_version(&connection.closed().await)),
                 _ => Ok(connection),
             }
         };

@@ -41,12 +41,12 @@ use crate::error::StartError;
 use crate::identity::random;
 use crate::limits;
 use crate::util::tasks::Tasks;
-use bans::Standing;
+use bans::Bans;
 use duplicates::Duplicates;
-use inbound::Served;
+use inbound::Inbound;
 use links::Links;
 use peers::Peers;
-use reachability::Reach;
+use reachability::Reachability;
 use tls::Pinned;
 use uplink::Uplink;
 
@@ -66,10 +66,10 @@ pub(crate) struct Net {
     pub(crate) peers: Peers,
     pub(crate) pinned: Arc<Pinned>,
     pub(crate) links: Links,
-    pub(crate) served: Served,
+    pub(crate) inbound: Inbound,
     pub(crate) duplicates: Arc<Duplicates>,
-    pub(crate) reach: Reach,
-    pub(crate) standing: Standing,
+    pub(crate) reachability: Reachability,
+    pub(crate) bans: Bans,
     pub(crate) uplink: Uplink,
     observer: Arc<dyn NetObserver>,
     requests: AtomicU64,
@@ -95,10 +95,10 @@ impl Net {
             peers: Peers::default(),
             pinned,
             links: Links::new(endpoint.clone(), config, duplicates.clone(), random()?),
-            served: Served::default(),
+            inbound: Inbound::default(),
             duplicates,
-            reach: Reach::default(),
-            standing: Standing::default(),
+            reachability: Reachability::default(),
+            bans: Bans::default(),
             uplink: Uplink::new(&config.share),
             observer,
             requests: AtomicU64::new(0),
@@ -111,7 +111,7 @@ impl Net {
     pub(crate) fn add_peer(self: &Arc<Self>, peer: Peer) -> Result<(), StartError> {
         let id = peer.id;
         self.links.set(id, peer.address)?;
-        self.reach.add(id);
+        self.reachability.add(id);
         let (outbox, queued) = mpsc::channel(limits::OUTBOX_MESSAGES_MAX);
         self.peers.add(peer, outbox);
         self.spawn_for(id, messages::send_messages(self.clone(), id, queued));
@@ -122,10 +122,10 @@ impl Net {
     /// Removes a peer, cancels its tasks and closes its connections.
     pub(crate) fn remove_peer(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
         self.peers.remove(&peer);
-        self.served.close(peer, code, reason);
+        self.inbound.close(peer, code, reason);
         self.links.remove(peer, code, reason);
-        self.reach.remove(&peer);
-        self.standing.forget(&peer);
+        self.reachability.remove(&peer);
+        self.bans.forget(&peer);
     }
 
     /// Starts a task that ends when the peer is removed. Drops the task if the peer is unknown.

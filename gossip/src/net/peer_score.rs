@@ -27,10 +27,10 @@ const LEAK_PER_S: u64 = 1;
 const DISK_MAX: u64 = LIMIT / 2;
 
 /// Duration of the first ban.
-pub(crate) const SHUT_OUT_MS_MIN: u64 = 60_000;
+pub(crate) const BAN_MS_MIN: u64 = 60_000;
 
 /// Maximum duration of a ban.
-const SHUT_OUT_MS_MAX: u64 = 3_600_000;
+const BAN_MS_MAX: u64 = 3_600_000;
 
 /// A node's history is cleared after this long without a violation.
 const FORGIVEN_MS: u64 = 4 * 3_600_000;
@@ -40,7 +40,7 @@ const NODES_MAX: usize = 2 * crate::limits::PEERS_MAX;
 
 /// A protocol violation. A correct node never commits one, whatever the network does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum What {
+pub(crate) enum Violation {
     /// A malformed frame or message.
     Frame,
     /// A request on the wrong lane.
@@ -50,9 +50,9 @@ pub(crate) enum What {
     /// An invalid request, or a response to a different request.
     Improper,
     /// A group list or fragment manifest that does not match its hash.
-    FalseList,
+    InvalidList,
     /// Data that does not match its hash. The peer's disk may be damaged.
-    WrongBytes,
+    CorruptData,
     /// A message in the name of another node.
     Impostor,
     /// A forwarded statement with an invalid signature.
@@ -65,16 +65,16 @@ pub(crate) enum What {
     Flood,
 }
 
-impl What {
+impl Violation {
     /// The amount that the violation adds to the score.
     const fn weight(self) -> u64 {
         match self {
             // A correct QUIC implementation never does this by accident.
             Self::Transport => LIMIT,
-            Self::Impostor | Self::Forgery | Self::FalseList => 34,
+            Self::Impostor | Self::Forgery | Self::InvalidList => 34,
             Self::Frame | Self::Lane | Self::Limit | Self::Datagram => 20,
             Self::Improper => 10,
-            Self::WrongBytes => 5,
+            Self::CorruptData => 5,
             Self::Flood => 1,
         }
     }
@@ -89,14 +89,14 @@ impl What {
     }
 
     /// The description used in logs and in the status.
-    pub(crate) const fn words(self) -> &'static str {
+    pub(crate) const fn description(self) -> &'static str {
         match self {
             Self::Frame => "it sends malformed messages",
             Self::Lane => "it sends requests on the wrong lane",
             Self::Limit => "it exceeds the protocol limits",
             Self::Improper => "it sends invalid requests or responses",
-            Self::FalseList => "it sends invalid group lists",
-            Self::WrongBytes => "it sends corrupt data",
+            Self::InvalidList => "it sends invalid group lists",
+            Self::CorruptData => "it sends corrupt data",
             Self::Impostor => "it impersonates other nodes",
             Self::Forgery => "it forwards forged statements",
             Self::Datagram => "it sends malformed datagrams",
@@ -106,38 +106,38 @@ impl What {
     }
 
     /// Whether a damaged disk on an honest node can cause it.
-    const fn may_be_a_disk(self) -> bool {
-        matches!(self, Self::WrongBytes)
+    const fn may_be_disk_fault(self) -> bool {
+        matches!(self, Self::CorruptData)
     }
 }
 
 /// A temporary ban.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ShutOut {
+pub(crate) struct Ban {
     /// The violation that triggered the ban.
-    pub(crate) what: What,
+    pub(crate) violation: Violation,
     /// The time at which the ban expires.
     pub(crate) until_ms: u64,
     /// The number of bans so far, including this one.
     pub(crate) times: u32,
 }
 
-impl ShutOut {
+impl Ban {
     /// The reason and the remaining milliseconds.
     pub(crate) fn status(&self, now_ms: u64) -> (String, u64) {
-        (self.what.words().to_owned(), self.until_ms.saturating_sub(now_ms))
+        (self.violation.description().to_owned(), self.until_ms.saturating_sub(now_ms))
     }
 }
 
 /// A score that decays over time.
 #[derive(Debug, Clone, Copy, Default)]
-struct Level {
+struct Score {
     /// Stored in thousandths, so that short intervals also decay it.
     thousandths: u64,
     at_ms: u64,
 }
 
-impl Level {
+impl Score {
     fn now(&self, now_ms: u64) -> u64 {
         self.thousandths.saturating_sub(now_ms.saturating_sub(self.at_ms).saturating_mul(LEAK_PER_S))
     }
@@ -150,10 +150,10 @@ impl Level {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Record {
-    wilful: Level,
-    disk: Level,
+    deliberate: Score,
+    disk: Score,
     last_ms: u64,
-    shut_out: Option<ShutOut>,
+    ban: Option<Ban>,
 }
 
 /// The scores of all peers that have committed a violation.
@@ -164,32 +164,32 @@ pub(crate) struct PeerScores {
 
 impl PeerScores {
     /// Records a violation. Returns the ban if this violation starts one.
-    pub(crate) fn misbehaved(&mut self, node: NodeId, what: What, now_ms: u64) -> Option<ShutOut> {
+    pub(crate) fn misbehaved(&mut self, node: NodeId, violation: Violation, now_ms: u64) -> Option<Ban> {
         self.make_room(node, now_ms);
         let record = self.nodes.entry(node).or_default();
         if now_ms.saturating_sub(record.last_ms) >= FORGIVEN_MS {
             *record = Record::default();
         }
         record.last_ms = now_ms;
-        let level = if what.may_be_a_disk() { &mut record.disk } else { &mut record.wilful };
-        let max = if what.may_be_a_disk() { DISK_MAX } else { LIMIT };
-        level.add(what.weight(), now_ms, max);
-        let is_out = record.shut_out.is_some_and(|it| it.until_ms > now_ms);
-        let sum = record.wilful.now(now_ms) + record.disk.now(now_ms);
+        let level = if violation.may_be_disk_fault() { &mut record.disk } else { &mut record.deliberate };
+        let max = if violation.may_be_disk_fault() { DISK_MAX } else { LIMIT };
+        level.add(violation.weight(), now_ms, max);
+        let is_out = record.ban.is_some_and(|it| it.until_ms > now_ms);
+        let sum = record.deliberate.now(now_ms) + record.disk.now(now_ms);
         // Violations that were in flight when a ban started do not extend it.
         if is_out || sum < LIMIT * 1_000 {
             return None;
         }
-        let times = record.shut_out.map_or(0, |it| it.times).saturating_add(1);
-        let doubled = SHUT_OUT_MS_MIN.checked_shl(times - 1).unwrap_or(SHUT_OUT_MS_MAX);
-        let shut_out = ShutOut { what, until_ms: now_ms.saturating_add(doubled.min(SHUT_OUT_MS_MAX)), times };
-        *record = Record { last_ms: now_ms, shut_out: Some(shut_out), ..Record::default() };
-        Some(shut_out)
+        let times = record.ban.map_or(0, |it| it.times).saturating_add(1);
+        let doubled = BAN_MS_MIN.checked_shl(times - 1).unwrap_or(BAN_MS_MAX);
+        let ban = Ban { violation, until_ms: now_ms.saturating_add(doubled.min(BAN_MS_MAX)), times };
+        *record = Record { last_ms: now_ms, ban: Some(ban), ..Record::default() };
+        Some(ban)
     }
 
     /// The node's current ban, if any.
-    pub(crate) fn shut_out(&self, node: &NodeId, now_ms: u64) -> Option<ShutOut> {
-        self.nodes.get(node)?.shut_out.filter(|it| it.until_ms > now_ms)
+    pub(crate) fn ban_of(&self, node: &NodeId, now_ms: u64) -> Option<Ban> {
+        self.nodes.get(node)?.ban.filter(|it| it.until_ms > now_ms)
     }
 
     /// Forgets a node.
@@ -220,79 +220,79 @@ mod tests {
         NodeId::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
     }
 
-    const WILFUL: [What; 10] = [
-        What::Frame,
-        What::Lane,
-        What::Limit,
-        What::Improper,
-        What::FalseList,
-        What::Impostor,
-        What::Forgery,
-        What::Datagram,
-        What::Transport,
-        What::Flood,
+    const DELIBERATE: [Violation; 10] = [
+        Violation::Frame,
+        Violation::Lane,
+        Violation::Limit,
+        Violation::Improper,
+        Violation::InvalidList,
+        Violation::Impostor,
+        Violation::Forgery,
+        Violation::Datagram,
+        Violation::Transport,
+        Violation::Flood,
     ];
 
     #[test]
-    fn who_goes_on_misbehaving_is_shut_out_once_and_served_again_later() {
-        for what in WILFUL {
-            let mut conduct = PeerScores::default();
-            let news: Vec<ShutOut> =
-                (0..200).filter_map(|second| conduct.misbehaved(node(1), what, second)).collect();
-            let [first] = news[..] else { panic!("{what:?}: {news:?}") };
-            assert_eq!((first.what, first.times), (what, 1));
-            assert!(conduct.shut_out(&node(1), first.until_ms - 1).is_some());
-            assert!(conduct.shut_out(&node(1), first.until_ms).is_none());
-            assert!(conduct.shut_out(&node(2), 100).is_none(), "nobody else is");
+    fn repeated_violations_cause_one_ban_that_expires() {
+        for violation in DELIBERATE {
+            let mut scores = PeerScores::default();
+            let news: Vec<Ban> =
+                (0..200).filter_map(|second| scores.misbehaved(node(1), violation, second)).collect();
+            let [first] = news[..] else { panic!("{violation:?}: {news:?}") };
+            assert_eq!((first.violation, first.times), (violation, 1));
+            assert!(scores.ban_of(&node(1), first.until_ms - 1).is_some());
+            assert!(scores.ban_of(&node(1), first.until_ms).is_none());
+            assert!(scores.ban_of(&node(2), 100).is_none(), "other nodes are not banned");
         }
     }
 
     #[test]
-    fn what_happens_now_and_then_never_counts() {
-        let mut conduct = PeerScores::default();
+    fn occasional_violations_never_cause_a_ban() {
+        let mut scores = PeerScores::default();
         for minute in 0..10_000 {
-            assert_eq!(conduct.misbehaved(node(1), What::Frame, minute * 60_000), None);
+            assert_eq!(scores.misbehaved(node(1), Violation::Frame, minute * 60_000), None);
         }
     }
 
     /// Otherwise every heavy user of a node with a bad disk would ban it and lose access to its intact data.
     #[test]
-    fn wrong_bytes_alone_shut_nobody_out_however_many() {
-        let mut conduct = PeerScores::default();
+    fn corrupt_data_alone_never_causes_a_ban() {
+        let mut scores = PeerScores::default();
         for ms in 0..100_000 {
-            assert_eq!(conduct.misbehaved(node(1), What::WrongBytes, ms), None);
+            assert_eq!(scores.misbehaved(node(1), Violation::CorruptData, ms), None);
         }
         // Together with other violations, corrupt data does count.
-        let mut wrong = (0..3).map(|ms| conduct.misbehaved(node(1), What::Frame, 100_000 + ms));
+        let mut wrong = (0..3).map(|ms| scores.misbehaved(node(1), Violation::Frame, 100_000 + ms));
         assert!(wrong.any(|news| news.is_some()));
     }
 
     #[test]
-    fn each_time_is_longer_up_to_a_bound_and_good_conduct_is_forgotten_about() {
-        let mut conduct = PeerScores::default();
+    fn bans_double_up_to_a_limit_and_the_history_expires() {
+        let mut scores = PeerScores::default();
         let (mut now_ms, mut lengths) = (0, Vec::new());
         for _ in 0..40 {
-            let news = conduct.misbehaved(node(1), What::Transport, now_ms).unwrap();
+            let news = scores.misbehaved(node(1), Violation::Transport, now_ms).unwrap();
             lengths.push(news.until_ms - now_ms);
             now_ms = news.until_ms;
         }
         assert_eq!(lengths[..3], [60_000, 120_000, 240_000]);
-        assert!(lengths[10..].iter().all(|length| *length == SHUT_OUT_MS_MAX));
-        let news = conduct.misbehaved(node(1), What::Transport, now_ms + FORGIVEN_MS).unwrap();
+        assert!(lengths[10..].iter().all(|length| *length == BAN_MS_MAX));
+        let news = scores.misbehaved(node(1), Violation::Transport, now_ms + FORGIVEN_MS).unwrap();
         assert_eq!((news.until_ms - now_ms - FORGIVEN_MS, news.times), (60_000, 1));
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
-        let mut conduct = PeerScores::default();
+    fn the_score_table_is_bounded() {
+        let mut scores = PeerScores::default();
         for number in 0..(NODES_MAX as u16 + 100) {
-            conduct.misbehaved(node(number), What::Transport, u64::from(number));
+            scores.misbehaved(node(number), Violation::Transport, u64::from(number));
         }
-        assert_eq!(conduct.nodes.len(), NODES_MAX);
-        assert!(conduct.shut_out(&node(NODES_MAX as u16), 5_000).is_some());
-        conduct.misbehaved(node(0), What::Frame, 2 * FORGIVEN_MS);
-        assert_eq!(conduct.nodes.len(), 1);
-        conduct.forget(&node(0));
-        assert!(conduct.nodes.is_empty());
+        assert_eq!(scores.nodes.len(), NODES_MAX);
+        assert!(scores.ban_of(&node(NODES_MAX as u16), 5_000).is_some());
+        scores.misbehaved(node(0), Violation::Frame, 2 * FORGIVEN_MS);
+        assert_eq!(scores.nodes.len(), 1);
+        scores.forget(&node(0));
+        assert!(scores.nodes.is_empty());
     }
 }

@@ -7,32 +7,32 @@ use sustain_proto::wire::{Lane, VERSIONS_ALPN};
 
 /// A negotiated protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Spoken {
+pub(crate) enum Protocol {
     /// A lane and its wire version.
     Lane(Lane, u16),
     /// The join protocol.
     Join,
     /// The two nodes have no wire version in common.
-    Nothing,
+    NoCommonVersion,
 }
 
 /// The protocol of a connection, or `None` if it is unknown.
-pub(crate) fn spoken(connection: &Connection) -> Option<Spoken> {
+pub(crate) fn negotiated(connection: &Connection) -> Option<Protocol> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let protocol = data.protocol?;
     if protocol == JOIN_ALPN {
-        return Some(Spoken::Join);
+        return Some(Protocol::Join);
     }
     if protocol == VERSIONS_ALPN {
-        return Some(Spoken::Nothing);
+        return Some(Protocol::NoCommonVersion);
     }
-    Lane::of_alpn(&protocol).map(|(lane, version)| Spoken::Lane(lane, version))
+    Lane::of_alpn(&protocol).map(|(lane, version)| Protocol::Lane(lane, version))
 }
 
 /// The wire version of a connection, or 0 if it does not carry a lane.
 pub(crate) fn version(connection: &Connection) -> u16 {
-    match spoken(connection) {
-        Some(Spoken::Lane(_, version)) => version,
+    match negotiated(connection) {
+        Some(Protocol::Lane(_, version)) => version,
         _ => 0,
     }
 }

@@ -30,7 +30,7 @@ pub(crate) const CLOSE_REMOVED: VarInt = VarInt::from_u32(5);
 /// Close code: no common wire version. The reason lists the versions of the closing node.
 pub(crate) const CLOSE_VERSION: VarInt = VarInt::from_u32(6);
 /// Close code: the peer is temporarily banned. The reason is a description of the violation.
-pub(crate) const CLOSE_SHUT_OUT: VarInt = VarInt::from_u32(7);
+pub(crate) const CLOSE_BANNED: VarInt = VarInt::from_u32(7);
 /// Close code: another running process has the caller's key. The reason names the addresses of both.
 pub(crate) const CLOSE_DUPLICATE: VarInt = VarInt::from_u32(8);
 /// Stream code: the sender or the receiver aborted the stream.
@@ -52,7 +52,7 @@ pub(crate) fn endpoint(
     let mut server =
         ServerConfig::with_crypto(Arc::new(tls::server(&config.key, pinned, config.tuning.versions)?));
     server
-        .transport_config(Arc::new(served_transport(&config.tuning)))
+        .transport_config(Arc::new(inbound_transport(&config.tuning)))
         .max_incoming(limits::HANDSHAKES_MAX)
         .incoming_buffer_size_total(limits::INCOMING_BUFFER_BYTES_MAX);
     socket.set_nonblocking(true).map_err(listen)?;
@@ -77,15 +77,15 @@ pub(crate) fn client_config(
     tuning: &Tuning,
 ) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::new(Arc::new(tls::client(key, peer, lane, tuning.versions)?));
-    config.transport_config(Arc::new(dialled_transport(lane, tuning)));
+    config.transport_config(Arc::new(outbound_transport(lane, tuning)));
     Ok(config)
 }
 
 /// Settings for joining through a node that does not know this one yet.
 pub(crate) fn join_config(key: &NodeKey, inviter: NodeId, tuning: &Tuning) -> Result<ClientConfig, TlsError> {
     let mut config =
-        ClientConfig::new(Arc::new(tls::client_speaking(key, inviter, vec![JOIN_ALPN.to_vec()])?));
-    config.transport_config(Arc::new(dialled_transport(Lane::Bulk, tuning)));
+        ClientConfig::new(Arc::new(tls::client_with_alpn(key, inviter, vec![JOIN_ALPN.to_vec()])?));
+    config.transport_config(Arc::new(outbound_transport(Lane::Bulk, tuning)));
     Ok(config)
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn admit_one(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
 }
 
-fn dialled_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
+fn outbound_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
     let mut transport = common_transport(tuning);
     // The only streams that the peer may open carry probe replies.
     let messages = if lane == Lane::Control { limits::CONTROL_STREAMS_MAX } else { 0 };
@@ -111,7 +111,7 @@ fn dialled_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
 /// Before the handshake the lane isn't known, so a caller may open nothing; [`admit`] then opens the lane.
 /// The stream window cannot change later, so all lanes get that of the forward lane. Packs are unaffected: they
 /// travel towards the caller.
-fn served_transport(tuning: &Tuning) -> TransportConfig {
+fn inbound_transport(tuning: &Tuning) -> TransportConfig {
     let mut transport = common_transport(tuning);
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(0))

@@ -16,11 +16,11 @@ pub(crate) struct PeerView {
 
 /// The reachability of all peers. The prober updates it.
 #[derive(Debug, Default)]
-pub(crate) struct Reach {
+pub(crate) struct Reachability {
     views: Mutex<BTreeMap<NodeId, watch::Sender<PeerView>>>,
 }
 
-impl Reach {
+impl Reachability {
     /// Adds a peer, initially unreachable.
     pub(crate) fn add(&self, peer: NodeId) {
         self.views.lock().entry(peer).or_insert_with(|| watch::Sender::new(PeerView::default()));

@@ -9,24 +9,24 @@ use tokio::time::timeout;
 use crate::limits;
 use crate::net::Net;
 use crate::net::frames::{self, StreamError};
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 
 /// Reads a request, and refuses it if it does not belong on this lane.
-pub(crate) async fn take_request(
+pub(crate) async fn read_request(
     net: &Net,
     peer: NodeId,
     lane: Lane,
     send: &mut SendStream,
     receive: &mut RecvStream,
 ) -> Option<Request> {
-    match take_any(net, peer, lane, send, receive).await? {
+    match read_any(net, peer, lane, send, receive).await? {
         AnyRequest::Request(request) => Some(request),
         _ => None,
     }
 }
 
-/// As [`take_request`], on a lane that also carries calls.
-pub(crate) async fn take_any(
+/// As [`read_request`], on a lane that also carries calls.
+pub(crate) async fn read_any(
     net: &Net,
     peer: NodeId,
     lane: Lane,
@@ -37,7 +37,7 @@ pub(crate) async fn take_any(
     let read = async { Ok(AnyRequest::decode(&frames::read_body(receive, bytes_max).await?, bytes_max)?) };
     let refusal = match timeout(limits::FRAME_TIMEOUT, read).await {
         Ok(Ok(request)) if request.lane() != lane => {
-            net.misbehaved(peer, What::Lane);
+            net.misbehaved(peer, Violation::Lane);
             let name = match &request {
                 AnyRequest::Request(request) => crate::net::exchange::name(request),
                 _ => "the call",
@@ -47,13 +47,13 @@ pub(crate) async fn take_any(
         Ok(Ok(AnyRequest::Request(request))) => match request.check() {
             Ok(()) => return Some(request.into()),
             Err(error) => {
-                net.misbehaved(peer, What::Limit);
+                net.misbehaved(peer, Violation::Limit);
                 error.to_string()
             }
         },
         Ok(Ok(call)) => return Some(call),
         Ok(Err(error)) => {
-            blame(net, peer, &error);
+            penalize_frame_error(net, peer, &error);
             error.to_string()
         }
         Err(_) => "timed out reading the request".to_owned(),
@@ -64,9 +64,9 @@ pub(crate) async fn take_any(
 }
 
 /// Counts a malformed frame as a violation. A broken stream is not the peer's fault.
-pub(crate) fn blame(net: &Net, peer: NodeId, error: &StreamError) {
+pub(crate) fn penalize_frame_error(net: &Net, peer: NodeId, error: &StreamError) {
     if let StreamError::Frame(error) = error {
-        What::of_frame(error).into_iter().for_each(|what| net.misbehaved(peer, what));
+        Violation::of_frame(error).into_iter().for_each(|what| net.misbehaved(peer, what));
     }
 }
 

@@ -55,7 +55,7 @@ impl Pinned {
     }
 
     /// Sets whether unpinned keys are accepted too.
-    pub(crate) fn let_strangers(&self, pass: bool) {
+    pub(crate) fn accept_unknown(&self, pass: bool) {
         self.strangers.store(pass, Ordering::Release);
     }
 
@@ -200,7 +200,7 @@ pub(crate) fn client(
     lane: Lane,
     versions: Versions,
 ) -> Result<QuicClientConfig, TlsError> {
-    client_speaking(key, node, versions.alpns(lane).chain([VERSIONS_ALPN.to_vec()]).collect())
+    client_with_alpn(key, node, versions.alpns(lane).chain([VERSIONS_ALPN.to_vec()]).collect())
 }
 
 fn only(node: NodeId) -> Arc<Pinned> {
@@ -210,7 +210,7 @@ fn only(node: NodeId) -> Arc<Pinned> {
 }
 
 /// As [`client`], with arbitrary ALPN names.
-pub(crate) fn client_speaking(
+pub(crate) fn client_with_alpn(
     key: &NodeKey,
     node: NodeId,
     protocols: Vec<Vec<u8>>,

@@ -68,17 +68,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn transfers_share_the_uplink_and_keep_to_its_rate() {
+    async fn transfers_share_the_uplink_within_its_rate() {
         let share = Share { upload_bytes_per_second: Some(1 << 20), ..Share::default() };
         let uplink = Uplink::new(&share);
         // The bucket starts with one second's worth; the rest takes a quarter of a second.
         let (large, small) = tokio::join!(send(&uplink, 5 << 18), send(&uplink, 64 << 10));
-        assert!(small < large, "it waited for the other to end");
+        assert!(small < large, "the small transfer waited for the large one");
         assert!(large >= Duration::from_millis(250), "{large:?}");
     }
 
     #[tokio::test]
-    async fn without_a_limit_nothing_waits() {
+    async fn an_unlimited_uplink_never_waits() {
         let uplink = Uplink::new(&Share::default());
         assert_eq!(uplink.part(1 << 20), 1 << 20);
         uplink.pass(usize::MAX).await;

@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 use crate::error::{ErrorKind, GatherError, RequestError};
 use crate::limits;
-use crate::net::peer_score::What;
-use crate::recovery::pack_download::Gathering;
+use crate::net::peer_score::Violation;
+use crate::recovery::pack_download::PackDownload;
 use crate::recovery::rebuild;
 use crate::replication::driver::{BranchView, Replication};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
-use crate::transfer::fan_out::{FanOut, Ring, Search};
+use crate::transfer::fan_out::{FanOut, Scope, Search};
 use crate::transfer::queries::known_manifest;
 
 /// Packs by id.
@@ -78,7 +78,7 @@ pub(crate) async fn lacking(
 }
 
 /// The subset of `packs` that is missing locally.
-pub(crate) async fn not_here(
+pub(crate) async fn missing_locally(
     transfers: &Transfers,
     id: SnapshotId,
     mut packs: Packs,
@@ -104,13 +104,13 @@ pub(crate) async fn fetch_packs(
         return Ok(());
     }
     let _gathers = transfers.in_flight.begin(wanted.keys().copied());
-    let mut search = Search::new(Ring::Near);
+    let mut search = Search::new(Scope::Near);
     let near = match fetch_in(&mut search, transfers, id, wanted.clone(), progress.clone(), report).await {
-        Err(error) if search.is_partial && is_lack(&error) => error,
+        Err(error) if search.is_partial && is_shortage(&error) => error,
         outcome => return outcome,
     };
-    let left = not_here(transfers, id, wanted).await?;
-    let outcome = fetch_in(&mut Search::new(Ring::All), transfers, id, left, progress, report).await;
+    let left = missing_locally(transfers, id, wanted).await?;
+    let outcome = fetch_in(&mut Search::new(Scope::All), transfers, id, left, progress, report).await;
     outcome.map_err(|all| match (near, all) {
         // The failure of the earlier holders is more informative than the pack's absence afterwards.
         (near @ GatherError::Damaged { .. }, GatherError::Missing { .. })
@@ -123,7 +123,7 @@ pub(crate) async fn fetch_packs(
 }
 
 /// Whether querying more peers might resolve the error.
-fn is_lack(error: &GatherError) -> bool {
+fn is_shortage(error: &GatherError) -> bool {
     use GatherError::{Damaged, Missing, NoPeers, TooFew, Unreachable};
     matches!(error, NoPeers { .. } | Missing { .. } | Unreachable { .. } | Damaged { .. } | TooFew { .. })
 }
@@ -137,20 +137,20 @@ async fn fetch_in(
     progress: SharedProgress,
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
-    let whole =
-        Gathering::new(transfers.clone(), id, wanted.clone(), progress.clone()).run(search, report).await;
-    match whole {
+    let complete =
+        PackDownload::new(transfers.clone(), id, wanted.clone(), progress.clone()).run(search, report).await;
+    match complete {
         Err(
             error @ (GatherError::Missing { .. }
             | GatherError::Unreachable { .. }
             | GatherError::Damaged { .. }),
-        ) => make_packs(search, transfers, id, (wanted, error), progress, report).await,
-        outcome => tidied(transfers, outcome).await,
+        ) => rebuild_packs(search, transfers, id, (wanted, error), progress, report).await,
+        outcome => clean_up_if_full(transfers, outcome).await,
     }
 }
 
 /// Rebuilds the missing packs from fragments. `reason` is why they could not be fetched complete.
-pub(crate) async fn make_packs(
+pub(crate) async fn rebuild_packs(
     search: &mut Search,
     transfers: &Arc<Transfers>,
     id: SnapshotId,
@@ -158,13 +158,16 @@ pub(crate) async fn make_packs(
     progress: SharedProgress,
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
-    let left = not_here(transfers, id, wanted).await?;
+    let left = missing_locally(transfers, id, wanted).await?;
     let made = rebuild::rebuild(transfers, search, id, left, progress, report).await;
-    tidied(transfers, made.map_err(|other| clearer(reason, other))).await
+    clean_up_if_full(transfers, made.map_err(|other| more_informative(reason, other))).await
 }
 
 /// Removes partial downloads if the disk is full.
-async fn tidied(transfers: &Transfers, outcome: Result<(), GatherError>) -> Result<(), GatherError> {
+async fn clean_up_if_full(
+    transfers: &Transfers,
+    outcome: Result<(), GatherError>,
+) -> Result<(), GatherError> {
     if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace) {
         remove_incoming(transfers).await;
     }
@@ -172,9 +175,9 @@ async fn tidied(transfers: &Transfers, outcome: Result<(), GatherError>) -> Resu
 }
 
 /// Picks the more informative error. If no fragment exists at all, that is the one about complete packs.
-fn clearer(whole: GatherError, fragments: GatherError) -> GatherError {
+fn more_informative(complete: GatherError, fragments: GatherError) -> GatherError {
     match fragments {
-        GatherError::TooFew { found: 0, .. } => whole,
+        GatherError::TooFew { found: 0, .. } => complete,
         other => other,
     }
 }
@@ -247,16 +250,16 @@ async fn manifest(transfers: &Arc<Transfers>, id: SnapshotId) -> Result<Vec<u8>,
     if let Ok(Some(bytes)) = transfers.net.tasks.blocking(move || known_manifest(&store, id)).await {
         return Ok(bytes);
     }
-    let mut canvass = FanOut::of_all(transfers, Request::GetManifest { id });
+    let mut query = FanOut::of_all(transfers, Request::GetManifest { id });
     let mut asked = 0;
-    while let Some((peer, answer)) = canvass.next(Ring::All).await {
+    while let Some((peer, answer)) = query.next(Scope::All).await {
         match answer {
             Ok(Response::Manifest { bytes }) => {
                 asked += 1;
                 if Manifest::decode(&bytes).is_ok_and(|(found, _)| found == id) {
                     return Ok(bytes);
                 }
-                transfers.net.misbehaved(peer, What::WrongBytes);
+                transfers.net.misbehaved(peer, Violation::CorruptData);
             }
             Ok(_) | Err(RequestError::Refused { .. } | RequestError::Improper { .. }) => asked += 1,
             Err(_) => {}
@@ -272,22 +275,25 @@ pub(crate) async fn signed_snapshots(
     peers: Vec<NodeId>,
     service: &ServiceName,
 ) -> Vec<(SnapshotId, Held)> {
-    let told = ask_snapshots(&replication.transfers, peers, service.clone()).await;
+    let reported = ask_snapshots(&replication.transfers, peers, service.clone()).await;
     let held = |summary: &SnapshotSummary| Held { term: summary.term, seq: summary.seq };
-    let newest_told = told.iter().flat_map(|(peer, list)| list.iter().map(|it| (held(it), *peer))).max();
+    let newest_reported =
+        reported.iter().flat_map(|(peer, list)| list.iter().map(|it| (held(it), *peer))).max();
     let mut ask_again = Instant::now();
     let until = ask_again + limits::SIGNED_PATIENCE;
     loop {
-        let lines = replication.lines(service.clone()).await;
+        let branches = replication.branches(service.clone()).await;
         // If a rebase has rewritten a snapshot, prefer the new form, because the old one may no longer exist. Until
         // the new form has spread, prefer the old one.
-        let kept = lines.into_iter().flat_map(|BranchView { snapshots, replaced, .. }| {
+        let kept = branches.into_iter().flat_map(|BranchView { snapshots, replaced, .. }| {
             snapshots.into_iter().map(move |(id, held)| (held, !replaced.contains(&id), id))
         });
         let kept: BTreeSet<(Held, bool, SnapshotId)> = kept.collect();
         let signed: Vec<(SnapshotId, Held)> = kept.into_iter().map(|(held, _, id)| (id, held)).collect();
         let newest = signed.last().map(|(_, held)| *held);
-        let Some((_, peer)) = newest_told.filter(|(told, _)| Some(*told) > newest) else { return signed };
+        let Some((_, peer)) = newest_reported.filter(|(reported, _)| Some(*reported) > newest) else {
+            return signed;
+        };
         let now = Instant::now();
         if now >= until {
             tracing::warn!(peer = %peer.short(), %service, "a peer reports a snapshot that no primary has signed");
@@ -321,9 +327,9 @@ pub(crate) async fn ask_all(
     peers: Vec<NodeId>,
     request: &Request,
 ) -> Vec<(NodeId, Response)> {
-    let mut canvass = FanOut::new(transfers, peers, request.clone());
+    let mut query = FanOut::new(transfers, peers, request.clone());
     let mut found = Vec::new();
-    while let Some((peer, answer)) = canvass.next(Ring::All).await {
+    while let Some((peer, answer)) = query.next(Scope::All).await {
         found.extend(answer.ok().map(|answer| (peer, answer)));
     }
     found.sort_unstable_by_key(|(peer, _)| *peer);

@@ -18,10 +18,10 @@ use crate::recovery::plan::{Order, OrderId, Plan, PlanLimits, Step, Stuck, Verdi
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::download::{Downloader, Event, Target, Wanted};
-use crate::transfer::fan_out::{FanOut, Reply, Ring, Search};
+use crate::transfer::fan_out::{FanOut, Reply, Scope, Search};
 
 /// Interval between checks for slow peers and for cancellation.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const PLAN_LIMITS: PlanLimits = PlanLimits {
     orders: limits::ORDERS_PER_PEER,
@@ -34,7 +34,7 @@ const PLAN_LIMITS: PlanLimits = PlanLimits {
 };
 
 /// A download of complete packs. Dropping it cancels all transfers.
-pub(crate) struct Gathering {
+pub(crate) struct PackDownload {
     id: SnapshotId,
     wanted: BTreeMap<PackId, PackRef>,
     downloader: Downloader,
@@ -47,9 +47,9 @@ pub(crate) struct Gathering {
     opening: usize,
     receivers: BTreeMap<Piece, Arc<GroupReceiver>>,
     /// Complete packs that wait to be synced.
-    whole: Vec<Arc<GroupReceiver>>,
-    keeping: usize,
-    canvass: FanOut,
+    complete: Vec<Arc<GroupReceiver>>,
+    syncing: usize,
+    query: FanOut,
     /// The peers that did not respond. `None` once they have been queried again.
     silent: Option<Vec<NodeId>>,
     answers: usize,
@@ -57,7 +57,7 @@ pub(crate) struct Gathering {
     started: Instant,
 }
 
-impl Gathering {
+impl PackDownload {
     pub(crate) fn new(
         transfers: Arc<Transfers>,
         id: SnapshotId,
@@ -68,7 +68,7 @@ impl Gathering {
         let sizes = wanted.values().map(|pack| (Piece::Pack(pack.id), pack.bytes));
         Self {
             plan: Plan::new(PLAN_LIMITS, sizes),
-            canvass: FanOut::of_all(&transfers, Request::HavePacks { ids: wanted.keys().copied().collect() }),
+            query: FanOut::of_all(&transfers, Request::HavePacks { ids: wanted.keys().copied().collect() }),
             downloader: Downloader { transfers, events: sender, progress },
             id,
             wanted,
@@ -78,8 +78,8 @@ impl Gathering {
             to_open: Vec::new(),
             opening: 0,
             receivers: BTreeMap::new(),
-            whole: Vec::new(),
-            keeping: 0,
+            complete: Vec::new(),
+            syncing: 0,
             silent: Some(Vec::new()),
             answers: 0,
             last_failure: String::new(),
@@ -92,16 +92,16 @@ impl Gathering {
         search: &mut Search,
         report: &mut GatherReport,
     ) -> Result<(), GatherError> {
-        let outcome = self.fetch(search.ring, report).await;
-        search.close(&self.canvass);
+        let outcome = self.fetch(search.scope, report).await;
+        search.close(&self.query);
         report.liars.extend(self.plan.liars());
         outcome
     }
 
-    async fn fetch(&mut self, ring: Ring, report: &mut GatherReport) -> Result<(), GatherError> {
+    async fn fetch(&mut self, scope: Scope, report: &mut GatherReport) -> Result<(), GatherError> {
         let id = self.id;
         self.downloader.progress.total(self.wanted.values().map(|pack| pack.bytes).sum());
-        let mut look = tokio::time::interval(LOOK);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
         loop {
             if self.downloader.progress.cancelled() || self.downloader.transfers.net.tasks.stopping() {
                 return Err(GatherError::Cancelled { id });
@@ -112,16 +112,16 @@ impl Gathering {
             self.open();
             match self.plan.verdict() {
                 Verdict::Finished => return Ok(()),
-                Verdict::Stuck(stuck) if !self.canvass.awaits(ring) && !self.ask_again(ring) => {
-                    return Err(self.hopeless(stuck));
+                Verdict::Stuck(stuck) if !self.query.awaits(scope) && !self.ask_again(scope) => {
+                    return Err(self.give_up(stuck));
                 }
-                Verdict::Going | Verdict::Stuck(_) => {}
+                Verdict::InProgress | Verdict::Stuck(_) => {}
             }
             tokio::select! {
-                _ = look.tick() => while self.tasks.try_join_next().is_some() {},
-                Some(reply) = self.canvass.next(Ring::All) => self.hear(reply),
+                _ = poll.tick() => while self.tasks.try_join_next().is_some() {},
+                Some(reply) = self.query.next(Scope::All) => self.handle(reply),
                 event = self.events.recv() => match event {
-                    Some(event) => self.happened(event, report)?,
+                    Some(event) => self.handle_event(event, report)?,
                     None => return Err(GatherError::Cancelled { id }),
                 },
             }
@@ -133,7 +133,7 @@ impl Gathering {
     }
 
     /// Handles a peer's response to the pack query, or its failure.
-    fn hear(&mut self, (peer, answer): Reply) {
+    fn handle(&mut self, (peer, answer): Reply) {
         if let Ok(Response::Having { packs }) = answer {
             self.answers += 1;
             self.plan.holds(peer, packs.into_iter().map(Piece::Pack));
@@ -144,9 +144,9 @@ impl Gathering {
 
     /// Queries the silent peers once more: one that was briefly busy may have what the failed peers had. Returns true
     /// if there are any.
-    fn ask_again(&mut self, ring: Ring) -> bool {
-        self.canvass.again(self.silent.take().unwrap_or_default());
-        self.canvass.awaits(ring)
+    fn ask_again(&mut self, scope: Scope) -> bool {
+        self.query.again(self.silent.take().unwrap_or_default());
+        self.query.awaits(scope)
     }
 
     fn take(&mut self, step: Step) {
@@ -223,7 +223,7 @@ impl Gathering {
         }));
     }
 
-    fn happened(&mut self, event: Event, report: &mut GatherReport) -> Result<(), GatherError> {
+    fn handle_event(&mut self, event: Event, report: &mut GatherReport) -> Result<(), GatherError> {
         match event {
             Event::Listed(id, piece, list) => {
                 if self.plan.listed(id, piece, self.now_ms()) {
@@ -240,14 +240,14 @@ impl Gathering {
                 }
                 receivers.into_iter().for_each(|receiver| self.opened(receiver, report));
             }
-            Event::Came(id, groups) => self.came(id, &groups, report),
+            Event::Received(id, groups) => self.came(id, &groups, report),
             Event::Absent(id, peer, piece) => {
                 let peer = peer.short();
                 tracing::debug!(%peer, ?piece, "a peer lacks a piece that it advertised, or its copy is damaged");
                 self.plan.absent(id, piece);
             }
-            Event::Wrong(peer, piece, what) => {
-                let reason = what.words();
+            Event::Invalid(peer, piece, what) => {
+                let reason = what.description();
                 let node = peer.short();
                 tracing::warn!(node, ?piece, reason, "a peer sent invalid data");
                 self.downloader.transfers.net.misbehaved(peer, what);
@@ -261,11 +261,11 @@ impl Gathering {
                 }
                 self.plan.ended(id, self.now_ms());
             }
-            Event::Kept(pieces) => {
-                self.keeping -= 1;
+            Event::Stored(pieces) => {
+                self.syncing -= 1;
                 report.packs_fetched += pieces.len();
                 pieces.into_iter().for_each(|piece| self.plan.kept(piece));
-                self.keep();
+                self.sync_complete();
             }
             Event::Store(kind, source) => {
                 return Err(GatherError::Store { id: self.id, action: "store a pack", source, kind });
@@ -283,7 +283,7 @@ impl Gathering {
         self.downloader.progress.advance(resumed);
         self.receivers.insert(piece, receiver);
         if self.plan.opened(piece, here) {
-            self.whole(piece);
+            self.complete(piece);
         }
     }
 
@@ -295,7 +295,7 @@ impl Gathering {
         let before = self.plan.came_bytes();
         for group in groups {
             if let Some(piece) = self.plan.came(id, *group, self.now_ms()) {
-                self.whole(piece);
+                self.complete(piece);
             }
         }
         // An earlier gather may have written some of the data in the meantime. Progress counts what this one waited
@@ -304,22 +304,24 @@ impl Gathering {
     }
 
     /// Queues a complete piece for syncing.
-    fn whole(&mut self, piece: Piece) {
-        self.whole.extend(self.receivers.remove(&piece));
-        self.keep();
+    fn complete(&mut self, piece: Piece) {
+        self.complete.extend(self.receivers.remove(&piece));
+        self.sync_complete();
     }
 
     /// Syncs all complete packs in one batch, which is cheaper per pack.
-    fn keep(&mut self) {
-        if self.whole.is_empty() || self.keeping == limits::KEPT_AT_ONCE {
+    fn sync_complete(&mut self) {
+        if self.complete.is_empty() || self.syncing == limits::KEPT_AT_ONCE {
             return;
         }
-        self.keeping += 1;
-        let whole = std::mem::take(&mut self.whole);
+        self.syncing += 1;
+        let complete = std::mem::take(&mut self.complete);
         let downloader = self.downloader.clone();
         drop(self.downloader.transfers.net.tasks.blocking(move || {
-            let event = match downloader.transfers.store.keep_received(&whole) {
-                Ok(()) => Event::Kept(whole.iter().map(|receiver| Piece::Pack(receiver.pack().id)).collect()),
+            let event = match downloader.transfers.store.keep_received(&complete) {
+                Ok(()) => {
+                    Event::Stored(complete.iter().map(|receiver| Piece::Pack(receiver.pack().id)).collect())
+                }
                 Err(error) => Event::store_failure(error),
             };
             let _ = downloader.events.blocking_send(event);
@@ -327,7 +329,7 @@ impl Gathering {
     }
 
     /// The error for a plan that has no sources left.
-    fn hopeless(&mut self, stuck: Stuck) -> GatherError {
+    fn give_up(&mut self, stuck: Stuck) -> GatherError {
         let (id, asked) = (self.id, self.answers);
         let packs = |pieces: Vec<Piece>| -> Vec<PackId> { pieces.into_iter().filter_map(pack_of).collect() };
         if asked == 0 {

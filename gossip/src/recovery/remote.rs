@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::error::{ChunkError, RequestError};
 use crate::limits;
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::recovery::sources::Sources;
 use crate::transfer::Transfers;
 use crate::transfer::fetch::read_part;
@@ -123,8 +123,8 @@ pub(crate) async fn fetch_chunk(
     // The semaphore is never closed.
     let _place = snapshot.places.acquire().await;
     let mut reason = "there is no other node".to_owned();
-    let is_lost = |peer: &NodeId| !transfers.net.reach.reachable(peer);
-    let peers = snapshot.sources.lock().order(transfers.membership.asking_order(), is_lost);
+    let is_lost = |peer: &NodeId| !transfers.net.reachability.reachable(peer);
+    let peers = snapshot.sources.lock().order(transfers.membership.request_order(), is_lost);
     for peer in peers {
         // Read-ahead for an earlier chunk may have fetched it in the meantime.
         if let Some(plain) = snapshot.take_ahead(chunk) {
@@ -148,7 +148,7 @@ pub(crate) async fn fetch_chunk(
                 if matches!(error, PartError::Foreign(ForeignError::Wrong { .. })) {
                     tracing::warn!(peer = %peer.short(), pack = %pack.id.short(), reason, "received a corrupt chunk");
                     sources.lied(peer);
-                    transfers.net.misbehaved(peer, What::WrongBytes);
+                    transfers.net.misbehaved(peer, Violation::CorruptData);
                 } else {
                     tracing::debug!(peer = %peer.short(), pack = %pack.id.short(), reason, "cannot fetch a chunk");
                     sources.failed(peer);
@@ -190,13 +190,13 @@ pub(crate) async fn read_directory(
     transfers: &Transfers,
     peer: NodeId,
     pack: PackRef,
-    patience: Duration,
+    stall_timeout: Duration,
 ) -> Result<ForeignDirectory, PartError> {
     let tail = |bytes: u64| pack.bytes.saturating_sub(bytes)..pack.bytes;
-    let end = read_part(transfers, peer, pack, tail(limits::DIRECTORY_TAIL_BYTES), patience).await?;
+    let end = read_part(transfers, peer, pack, tail(limits::DIRECTORY_TAIL_BYTES), stall_timeout).await?;
     match transfers.store.open_directory(pack, &end) {
         Err(ForeignError::Short { bytes }) if bytes <= pack.bytes => {
-            let end = read_part(transfers, peer, pack, tail(bytes), patience).await?;
+            let end = read_part(transfers, peer, pack, tail(bytes), stall_timeout).await?;
             Ok(transfers.store.open_directory(pack, &end)?)
         }
         decoded => Ok(decoded?),

@@ -19,17 +19,18 @@ pub(crate) async fn renamed(
     peers: Vec<NodeId>,
     former: SnapshotId,
 ) -> Option<SnapshotId> {
-    let mut said: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut votes: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
     for (peer, answer) in ask_all(&replication.transfers, peers, &Request::Renamed { id: former }).await {
         if let Response::Renamed(service, id) = answer {
-            said.entry((service, id)).or_default().insert(peer);
+            votes.entry((service, id)).or_default().insert(peer);
         }
     }
     let mut best = None;
-    for ((service, id), by) in said {
-        let lines = replication.lines(service).await;
-        let mut listing = lines.iter().filter(|line| line.snapshots.iter().any(|(listed, _)| *listed == id));
-        let weight = (listing.any(|line| by.contains(&line.server)), by.len());
+    for ((service, id), by) in votes {
+        let branches = replication.branches(service).await;
+        let mut listing =
+            branches.iter().filter(|branch| branch.snapshots.iter().any(|(listed, _)| *listed == id));
+        let weight = (listing.any(|branch| by.contains(&branch.server)), by.len());
         if weight.0 || weight.1 >= WITNESSES {
             best = best.max(Some((weight, id)));
         }

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_and_steady_come_first_and_liars_last() {
+    fn fast_reliable_peers_come_first_and_liars_last() {
         let all: Vec<NodeId> = (0..5).map(node).collect();
         let mut sources = Sources::default();
         let order = |sources: &Sources, lost: Option<u8>| {
@@ -77,6 +77,10 @@ mod tests {
         sources.answered(node(3), 400);
         sources.answered(node(0), 1);
         sources.lied(node(1));
-        assert_eq!(order(&sources, None), [0, 2, 3, 4, 1], "210 ms now, and what failed has answered since");
+        assert_eq!(
+            order(&sources, None),
+            [0, 2, 3, 4, 1],
+            "the latency is now 210 ms, and the failed peer has recovered"
+        );
     }
 }

@@ -24,7 +24,7 @@ use crate::recovery::gather::{self, GatherReport, Packs, boxed};
 use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
-use crate::transfer::fan_out::{FanOut, Ring, Search};
+use crate::transfer::fan_out::{FanOut, Scope, Search};
 use sustain_store::error_chain;
 
 /// A snapshot that is ready for a VM to start from.
@@ -49,11 +49,11 @@ pub(crate) async fn gather_to_start(
     let (mut lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;
     if !lacking.is_empty() && !lazy.is_empty() {
         // Query all reachable peers: a pack that a distant peer has complete need not be rebuilt before the start.
-        let mut search = Search::new(Ring::Reachable);
+        let mut search = Search::new(Scope::Reachable);
         let (holders, lost) = match ask_holders(&mut search, &transfers, id, &mut lacking, &mut report).await
         {
             Ok((_, Some(_))) | Err(GatherError::NoPeers { .. }) if search.is_partial => {
-                ask_holders(&mut Search::new(Ring::All), &transfers, id, &mut lacking, &mut report).await?
+                ask_holders(&mut Search::new(Scope::All), &transfers, id, &mut lacking, &mut report).await?
             }
             found => found?,
         };
@@ -111,7 +111,9 @@ pub(crate) async fn open_ahead(
     if lacking.values().map(|pack| pack.bytes).sum::<u64>() < limits::OPENED_AHEAD_BYTES_MIN {
         return;
     }
-    let Ok((holders, _)) = ask_all(&mut Search::new(Ring::All), transfers, id, lacking).await else { return };
+    let Ok((holders, _)) = ask_all(&mut Search::new(Scope::All), transfers, id, lacking).await else {
+        return;
+    };
     if holders.len() < lacking.len() {
         return;
     }
@@ -139,7 +141,7 @@ pub(crate) async fn open_ahead(
         };
         while !awaited.is_empty() {
             tokio::time::sleep(limits::OPENED_AHEAD_LOOK).await;
-            let Ok(left) = gather::not_here(transfers, id, awaited).await else { return };
+            let Ok(left) = gather::missing_locally(transfers, id, awaited).await else { return };
             awaited = left;
         }
     }
@@ -168,8 +170,8 @@ async fn ask_holders(
     }
     let reason = GatherError::Missing { id, missing: missing.keys().copied().collect(), asked };
     let made =
-        gather::make_packs(search, transfers, id, (missing, reason), Arc::new(NoProgress), report).await;
-    *lacking = gather::not_here(transfers, id, std::mem::take(lacking)).await?;
+        gather::rebuild_packs(search, transfers, id, (missing, reason), Arc::new(NoProgress), report).await;
+    *lacking = gather::missing_locally(transfers, id, std::mem::take(lacking)).await?;
     match made {
         Ok(()) => Ok((holders, None)),
         Err(error @ (GatherError::Missing { .. } | GatherError::TooFew { .. })) => Ok((holders, Some(error))),
@@ -241,12 +243,12 @@ async fn ask_all(
     id: SnapshotId,
     packs: &Packs,
 ) -> Result<(Holders, usize), GatherError> {
-    let mut canvass = FanOut::of_all(transfers, Request::HavePacks { ids: packs.keys().copied().collect() });
+    let mut query = FanOut::of_all(transfers, Request::HavePacks { ids: packs.keys().copied().collect() });
     let mut holders = Holders::new();
     let mut asked = 0;
     while holders.len() < packs.len() {
-        let Some((peer, answer)) = canvass.next(search.ring).await else {
-            search.close(&canvass);
+        let Some((peer, answer)) = query.next(search.scope).await else {
+            search.close(&query);
             return if asked == 0 { Err(GatherError::NoPeers { id }) } else { Ok((holders, asked)) };
         };
         if let Ok(Response::Having { packs: having }) = answer {
@@ -275,10 +277,10 @@ async fn directories(
         while asking.len() < limits::DIRECTORIES_AT_ONCE {
             let Some(pack) = waiting.pop_front() else { break };
             let holds = |peer: &NodeId| holders.get(&pack.id).is_some_and(|holders| holders.contains(peer));
-            let mut peers = transfers.membership.asking_order();
+            let mut peers = transfers.membership.request_order();
             peers.retain(|peer| !suspects.contains(peer));
             // Peers that have not responded yet may also have the pack.
-            peers.sort_by_key(|peer| (!transfers.net.reach.reachable(peer), !holds(peer)));
+            peers.sort_by_key(|peer| (!transfers.net.reachability.reachable(peer), !holds(peer)));
             let transfers = transfers.clone();
             asking.spawn(async move { directory(&transfers, pack, peers).await });
         }

@@ -24,7 +24,7 @@ fn start_elsewhere(config: &ClusterConfig) -> TestNode {
 async fn a_copy_is_refused_and_reported_everywhere_until_it_stops() {
     let nodes = harness::start(3, &tuning()).await;
     let (peer, original) = (&nodes[0].cluster.layers().net, nodes[2].id());
-    let connections = [peer.served.live(original, Lane::Control), peer.links.live(original, Lane::Control)];
+    let connections = [peer.inbound.live(original, Lane::Control), peer.links.live(original, Lane::Control)];
     let copy = start_elsewhere(&nodes[2].config);
     until("the refusal", || copy.cluster.is_refused_as_duplicate()).await;
     let names = |node: &TestNode, other: &TestNode| {
@@ -46,10 +46,10 @@ async fn a_copy_stays_out_during_a_restart_and_takes_over_when_the_original_is_g
     let copy = start_elsewhere(&nodes[1].config);
     until("the refusal", || copy.cluster.is_refused_as_duplicate()).await;
     nodes[1].cluster.shutdown().await;
-    // The copy calls several times meanwhile.
+    // The copy dials several times meanwhile.
     tokio::time::sleep(Duration::from_millis(400)).await;
     nodes[1].recorder.forget();
-    let restarted = nodes[1].again().await;
+    let restarted = nodes[1].restart().await;
     nodes[1].wait_reachable(&[nodes[0].id()]).await;
     assert_eq!(copy.recorder.events(), []);
     restarted.shutdown().await;
@@ -58,14 +58,14 @@ async fn a_copy_stays_out_during_a_restart_and_takes_over_when_the_original_is_g
     let address = || nodes[0].cluster.peers()[0].peer.address;
     until("the copy's address", || address() == copy.address()).await;
     copy.cluster.shutdown().await;
-    let returned = nodes[1].again().await;
+    let returned = nodes[1].restart().await;
     until("the original's address", || address() == nodes[1].address()).await;
     returned.shutdown().await;
     nodes[0].cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_crashes_and_starts_elsewhere_is_no_duplicate() {
+async fn a_node_that_crashes_and_restarts_elsewhere_is_not_a_duplicate() {
     // The old connection outlives the test, so admission cannot rely on its timeout.
     let mut configs = harness::configs(2, &Tuning { idle_timeout_ms: 60_000, ..Tuning::default() });
     let (socket, config) = configs.pop().unwrap();

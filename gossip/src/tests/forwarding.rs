@@ -1,4 +1,4 @@
-//! Clients' connections through the cluster.
+//! Forwarding of client connections.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -6,26 +6,26 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::harness::{self, ECHO_PORT, PATIENCE, service_name};
+use super::harness::{self, ECHO_PORT, TIMEOUT, service_name};
 use crate::{ErrorKind, Tuning, limits};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_go_both_ways_and_each_way_ends_by_itself() {
+async fn each_direction_carries_bytes_and_closes_independently() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let mut stream = nodes[0].cluster.forward(nodes[1].id(), service_name("echo"), ECHO_PORT).await.unwrap();
     stream.write_all(b"hello").await.unwrap();
     let mut answer = [0; 5];
     stream.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"hello", "it comes back while the stream is open");
+    assert_eq!(&answer, b"hello", "the echo arrives while the stream is open");
     stream.shutdown().await.unwrap();
     let mut rest = String::new();
     stream.read_to_string(&mut rest).await.unwrap();
-    assert_eq!(rest, "5 bytes", "the other way is still open");
+    assert_eq!(rest, "5 bytes", "the other direction is still open");
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn much_data_both_ways_at_once() {
+async fn large_transfers_run_in_both_directions_at_once() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let stream = nodes[0].cluster.forward(nodes[1].id(), service_name("echo"), ECHO_PORT).await.unwrap();
     let sent = harness::noise(1, 6 << 20);
@@ -43,7 +43,7 @@ async fn much_data_both_ways_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_says_why_and_a_broken_stream_is_no_clean_end() {
+async fn a_refusal_has_a_reason_and_a_broken_stream_is_an_error() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let error = nodes[0].cluster.forward(nodes[1].id(), service_name("shop"), ECHO_PORT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Refused);
@@ -73,13 +73,13 @@ async fn a_hundred_stalled_streams_do_not_block_another() {
     for _ in 0..100 {
         let mut stream = open().await.unwrap();
         // Credit is returned in steps, so the last part of the windows may stay unused.
-        timeout(PATIENCE, stream.write_all(&windows[..windows.len() / 8 * 7])).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.write_all(&windows[..windows.len() / 8 * 7])).await.unwrap().unwrap();
         stalled.push(stream);
     }
     let more = timeout(Duration::from_millis(200), stalled[0].write_all(&windows)).await;
     assert!(more.is_err(), "a stalled stream buffers more than its windows");
     let mut stream = open().await.unwrap();
     stream.write_u8(42).await.unwrap();
-    assert_eq!(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap(), 42);
+    assert_eq!(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap(), 42);
     harness::stop(&nodes).await;
 }

@@ -1,4 +1,4 @@
-//! Snapshots from several nodes to one.
+//! Gathering snapshots from complete packs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,33 +13,33 @@ use crate::net::quic;
 use crate::transfer::SharedProgress;
 use crate::{Cluster, ErrorKind, Tuning};
 
-/// Breaks clusters off, without a word to their tasks, once so many bytes have come.
-struct Breaker {
+/// Crashes the given nodes once enough bytes have arrived.
+struct Crasher {
     victims: Vec<Cluster>,
     after_bytes: u64,
     bytes: AtomicU64,
     total: AtomicU64,
 }
 
-impl Breaker {
+impl Crasher {
     fn new(victims: Vec<Cluster>, after_bytes: u64) -> Arc<Self> {
         Arc::new(Self { victims, after_bytes, bytes: AtomicU64::new(0), total: AtomicU64::new(0) })
     }
 }
 
-impl Progress for Breaker {
+impl Progress for Crasher {
     fn total(&self, bytes: u64) {
         self.total.store(bytes, Ordering::SeqCst);
     }
 
     fn advance(&self, bytes: u64) {
         if self.bytes.fetch_add(bytes, Ordering::SeqCst) + bytes >= self.after_bytes {
-            self.victims.iter().for_each(Cluster::break_off);
+            self.victims.iter().for_each(Cluster::crash);
         }
     }
 }
 
-/// Gives the other nodes the first one's snapshot, store to store.
+/// Copies a snapshot directly between stores.
 pub(super) fn copy(from: &TestNode, to: &[TestNode], id: SnapshotId) {
     let manifests = from.store.manifests_for(id).unwrap();
     for node in to {
@@ -65,50 +65,50 @@ pub(super) fn silent() -> SharedProgress {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_base_and_its_delta_come_from_the_others() {
+async fn a_base_and_its_delta_are_gathered_from_peers() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let mut bytes = harness::noise(1, 2_000_000);
     nodes[0].push("mail", &bytes);
     bytes[1_000_000..1_000_100].fill(1);
     let id = nodes[0].push("mail", &bytes).snapshot;
     copy(&nodes[0], &nodes[1..2], id);
-    let counter = Breaker::new(vec![], u64::MAX);
+    let counter = Crasher::new(vec![], u64::MAX);
     let report = nodes[2].cluster.gather(id, counter.clone()).await.unwrap();
     assert_eq!(nodes[2].restored(id), bytes);
     let sizes: u64 = packs(&nodes[0], id).iter().map(|pack| pack.bytes).sum();
     assert!(report.bytes_fetched >= sizes && report.bytes_fetched <= 2 * sizes, "{report:?}");
-    assert_eq!(counter.bytes.load(Ordering::SeqCst), sizes, "progress tells of every byte");
+    assert_eq!(counter.bytes.load(Ordering::SeqCst), sizes, "progress counts every byte");
     assert_eq!(counter.total.load(Ordering::SeqCst), sizes);
     assert_eq!(report.snapshots.last(), Some(&id));
     let again = nodes[2].cluster.gather(id, silent()).await.unwrap();
-    assert_eq!((again.bytes_fetched, again.packs_fetched), (0, 0), "what is here is not fetched again");
+    assert_eq!((again.bytes_fetched, again.packs_fetched), (0, 0), "local packs are not fetched again");
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gathering_survives_peers_that_die_on_the_way() {
+async fn a_gather_survives_peers_that_crash() {
     let nodes = harness::start(4, &Tuning::default()).await;
     let bytes = harness::noise(2, 40 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
     copy(&nodes[0], &nodes[1..3], id);
     let victims = vec![nodes[0].cluster.clone(), nodes[1].cluster.clone()];
-    let breaker = Breaker::new(victims, 1 << 20);
-    let report = nodes[3].cluster.gather(id, breaker.clone()).await.unwrap();
+    let crasher = Crasher::new(victims, 1 << 20);
+    let report = nodes[3].cluster.gather(id, crasher.clone()).await.unwrap();
     assert_eq!(nodes[3].restored(id), bytes);
     let sizes: u64 = packs(&nodes[2], id).iter().map(|pack| pack.bytes).sum();
     assert!(report.bytes_fetched >= sizes && report.bytes_fetched < sizes + sizes / 10, "{report:?}");
-    assert_eq!(breaker.bytes.load(Ordering::SeqCst), sizes);
+    assert_eq!(crasher.bytes.load(Ordering::SeqCst), sizes);
     assert!(report.transfers_broken > 0, "{report:?}");
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gathering_goes_on_where_an_earlier_one_stopped() {
+async fn a_gather_resumes_an_interrupted_one() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let bytes = harness::noise(3, 40 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
     copy(&nodes[0], &nodes[1..2], id);
-    let counter = Breaker::new(vec![], u64::MAX);
+    let counter = Crasher::new(vec![], u64::MAX);
     {
         let gathering = nodes[2].cluster.gather(id, counter.clone());
         tokio::pin!(gathering);
@@ -117,24 +117,24 @@ async fn a_gathering_goes_on_where_an_earlier_one_stopped() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::select! { biased; () = half => {}, _ = &mut gathering => panic!("it should have taken longer") }
+        tokio::select! { biased; () = half => {}, _ = &mut gathering => panic!("the gather finished too early") }
     }
-    let again = Breaker::new(vec![], u64::MAX);
+    let again = Crasher::new(vec![], u64::MAX);
     let report = nodes[2].cluster.gather(id, again.clone()).await.unwrap();
     let sizes: u64 = packs(&nodes[0], id).iter().map(|pack| pack.bytes).sum();
     let total = again.total.load(Ordering::SeqCst);
     assert!(total < sizes || report.bytes_resumed > 0, "{report:?}");
-    assert_eq!(again.bytes.load(Ordering::SeqCst), total, "what is resumed is progress, too");
+    assert_eq!(again.bytes.load(Ordering::SeqCst), total, "resumed bytes count as progress");
     let kept = sizes - total + report.bytes_resumed;
     assert!(kept >= 20 << 20, "{report:?}");
     assert!(report.bytes_fetched < sizes - kept + (4 << 20), "{report:?}");
     assert_eq!(nodes[2].restored(id), bytes);
-    let incoming = nodes[2].folder.path().join("store").join("incoming");
-    assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0, "nothing is left of it");
+    let incoming = nodes[2].directory.path().join("store").join("incoming");
+    assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0, "no partial download remains");
     harness::stop(&nodes).await;
 }
 
-/// Has a node take this for the true lists of its packs, whatever its files hold.
+/// Caches a node's correct group lists, so that it serves them even after its packs are damaged.
 fn remember_lists(node: &TestNode, id: SnapshotId) {
     for pack in packs(node, id) {
         let values = node.store.pack_groups(pack.id).unwrap();
@@ -143,7 +143,7 @@ fn remember_lists(node: &TestNode, id: SnapshotId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lying_peer_is_named_and_its_groups_come_from_another() {
+async fn a_lying_peer_is_reported_and_its_groups_come_from_another() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let bytes = harness::noise(4, 20 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
@@ -157,12 +157,12 @@ async fn a_lying_peer_is_named_and_its_groups_come_from_another() {
     let report = nodes[2].cluster.gather(id, silent()).await.unwrap();
     assert_eq!(nodes[2].restored(id), bytes);
     assert_eq!(report.liars, [nodes[0].id()].into());
-    assert!(!report.peers.contains_key(&nodes[0].id()), "none of its groups counts: {report:?}");
+    assert!(!report.peers.contains_key(&nodes[0].id()), "no group from the liar is accepted: {report:?}");
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_packs_of_a_peer_cost_time_at_most() {
+async fn damaged_packs_on_one_peer_do_not_fail_a_gather() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let bytes = harness::noise(4, 2 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
@@ -173,44 +173,44 @@ async fn damaged_packs_of_a_peer_cost_time_at_most() {
     let report = nodes[2].cluster.gather(id, silent()).await.unwrap();
     assert_eq!(nodes[2].restored(id), bytes);
     assert!(report.liars.iter().all(|peer| *peer == nodes[0].id()), "{report:?}");
-    let error = nodes[2].cluster.request(nodes[0].id(), ask, harness::PATIENCE).await.unwrap_err();
-    assert!(error.to_string().contains("group list request"), "raw bytes follow: {error}");
+    let error = nodes[2].cluster.request(nodes[0].id(), ask, harness::TIMEOUT).await.unwrap_err();
+    assert!(error.to_string().contains("group list request"), "the request carries raw bytes: {error}");
     harness::stop(&nodes).await;
 }
 
-/// On a busy machine the one node that had a snapshot was not reached in time when it was asked for it, and was then
-/// left out of the gathering, though its heartbeats came.
+/// Regression: on a busy machine, a dial to the only holder timed out, and the gather ignored that node although it
+/// still answered probes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_there_is_asked_again() {
+async fn a_reachable_node_is_queried_again_after_a_failed_dial() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let bytes = harness::noise(5, 1 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
     let (layers, moment) = (nodes[1].cluster.layers(), Duration::from_millis(300));
-    layers.net.links.bar(nodes[0].id(), moment, quic::CLOSE_REPLACED, "not for a moment");
+    layers.net.links.bar(nodes[0].id(), moment, quic::CLOSE_REPLACED, "briefly barred");
     nodes[1].cluster.gather(id, silent()).await.unwrap();
     assert_eq!(nodes[1].restored(id), bytes);
     harness::stop(&nodes).await;
 }
 
-/// On a busy machine the one node that outlived the others gave no answer when it was asked what it has. Once they were
-/// gone, the gathering gave up.
+/// Regression: on a busy machine, the only surviving holder missed the first query, and the gather failed once the
+/// other holders were gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_gave_no_answer_is_asked_again_once_the_others_are_gone() {
+async fn a_silent_node_is_queried_again_once_the_others_are_gone() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let bytes = harness::noise(6, 40 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
     copy(&nodes[0], &nodes[1..2], id);
     let (layers, moment) = (nodes[2].cluster.layers(), Duration::from_millis(1_500));
-    layers.net.links.bar(nodes[1].id(), moment, quic::CLOSE_REPLACED, "not for a moment");
-    let breaker = Breaker::new(vec![nodes[0].cluster.clone()], 1 << 20);
-    let report = nodes[2].cluster.gather(id, breaker).await.unwrap();
+    layers.net.links.bar(nodes[1].id(), moment, quic::CLOSE_REPLACED, "briefly barred");
+    let crasher = Crasher::new(vec![nodes[0].cluster.clone()], 1 << 20);
+    let report = nodes[2].cluster.gather(id, crasher).await.unwrap();
     assert_eq!(nodes[2].restored(id), bytes);
     assert!(report.peers.contains_key(&nodes[1].id()), "{report:?}");
     harness::stop(&nodes).await;
 }
 
-/// Each pack was a request of its own, with a sync of its own: 300 small deltas took many times as long as one of
-/// their size.
+/// Regression: each pack took its own request and sync, so 300 small deltas were many times slower than one delta of
+/// the same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
     let mut requests = Vec::new();
@@ -238,7 +238,7 @@ async fn three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_had_is_named() {
+async fn errors_name_the_unavailable_data() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let unknown = SnapshotId::from_bytes([5; 32]);
     let error = nodes[2].cluster.gather(unknown, silent()).await.unwrap_err();
@@ -257,10 +257,10 @@ async fn what_cannot_be_had_is_named() {
     harness::stop(&nodes).await;
 }
 
-/// Says stop at once.
-struct Impatient(AtomicBool);
+/// Cancels as soon as the download starts.
+struct Canceller(AtomicBool);
 
-impl Progress for Impatient {
+impl Progress for Canceller {
     fn total(&self, _bytes: u64) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -273,14 +273,14 @@ impl Progress for Impatient {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_or_dropped_gathering_leaves_nothing() {
+async fn a_cancelled_or_dropped_gather_leaves_no_temporary_files() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let bytes = harness::noise(6, 4 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
-    let impatient = Arc::new(Impatient(AtomicBool::new(false)));
-    let error = nodes[1].cluster.gather(id, impatient).await.unwrap_err();
+    let canceller = Arc::new(Canceller(AtomicBool::new(false)));
+    let error = nodes[1].cluster.gather(id, canceller).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Cancelled);
-    let started = Breaker::new(vec![], u64::MAX);
+    let started = Crasher::new(vec![], u64::MAX);
     {
         let gathering = nodes[1].cluster.gather(id, started.clone());
         tokio::pin!(gathering);
@@ -295,8 +295,8 @@ async fn a_cancelled_or_dropped_gathering_leaves_nothing() {
     nodes[1].cluster.gather(id, silent()).await.unwrap();
     assert_eq!(nodes[1].restored(id), bytes);
     nodes[1].cluster.shutdown().await;
-    // A folder for each process, with its files.
-    let processes = std::fs::read_dir(nodes[1].folder.path().join("store").join("tmp")).unwrap();
+    // Each process has its own temporary directory.
+    let processes = std::fs::read_dir(nodes[1].directory.path().join("store").join("tmp")).unwrap();
     let left: usize = processes.map(|own| std::fs::read_dir(own.unwrap().path()).unwrap().count()).sum();
     assert_eq!(left, 0, "no temporary file is left");
     harness::stop(&nodes).await;

@@ -1,4 +1,4 @@
-//! Nodes for tests, and waiting for what they tell.
+//! Test nodes, and helpers that wait for their events.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
@@ -19,24 +19,24 @@ use tokio::sync::Notify;
 
 use crate::*;
 
-/// Longest wait for anything that must happen. The machine may be busy.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout for anything that must happen. It allows for a busy machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The one port of the service `echo`.
+/// The only port of the `echo` service.
 pub(super) const ECHO_PORT: NonZeroU16 = NonZeroU16::MAX;
 
-/// What a node was told.
+/// A callback that a node received.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Event {
     Message(NodeId, Message),
     Changed(NodeId, bool),
     Imported(Vec<SnapshotId>),
     Level(SnapshotId, Option<u32>),
-    ShutOut(NodeId, String),
+    Ban(NodeId, String),
 }
 
-/// Writes down what it is told. Answers polls with its number as priority, echoes what is forwarded to the
-/// service `echo`, and refuses every other service.
+/// A handler that records its callbacks. It answers polls with its number as the priority, echoes connections to the
+/// `echo` service, and refuses all other services.
 pub(super) struct Recorder {
     number: u32,
     events: Mutex<Vec<Event>>,
@@ -57,9 +57,9 @@ impl Recorder {
         self.events.lock().clear();
     }
 
-    /// Waits until the events are such.
+    /// Waits until the recorded events satisfy `reached`.
     pub(super) async fn wait(&self, what: &str, reached: impl Fn(&[Event]) -> bool) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             let news = self.news.notified();
             if reached(&self.events.lock()) {
@@ -125,7 +125,7 @@ impl Handler for Recorder {
                     }
                 }
             }
-            // Shows that this side can still send after the other has ended.
+            // Shows that this side can still send after the other side has finished.
             stream.write_all(format!("{count} bytes").as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
         })
@@ -136,7 +136,7 @@ impl Handler for Recorder {
     }
 
     fn shut_out(&self, peer: NodeId, reason: &str, _time: Duration) {
-        self.note(Event::ShutOut(peer, reason.to_owned()));
+        self.note(Event::Ban(peer, reason.to_owned()));
     }
 
     fn imported(&self, snapshots: Vec<SnapshotId>) {
@@ -154,7 +154,7 @@ pub(super) struct TestNode {
     pub(super) store: Store,
     pub(super) recorder: Arc<Recorder>,
     pub(super) config: ClusterConfig,
-    pub(super) folder: TempDir,
+    pub(super) directory: TempDir,
 }
 
 impl TestNode {
@@ -166,19 +166,19 @@ impl TestNode {
         self.config.listen
     }
 
-    /// Starts it on a bound socket.
+    /// Starts a node on a bound socket.
     pub(super) fn start(number: u32, socket: UdpSocket, config: ClusterConfig) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let store = store_in(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let store = store_in(&directory);
         let recorder = Arc::new(Recorder { number, events: Mutex::default(), news: Notify::new() });
         let handler = recorder.clone();
         let cluster = Cluster::start_on(socket, config.clone(), store.clone(), handler).unwrap();
-        Self { cluster, store, recorder, config, folder }
+        Self { cluster, store, recorder, config, directory }
     }
 
-    /// Starts it again after it was shut down, with its store.
-    pub(super) async fn again(&self) -> Cluster {
-        again(&self.config, &self.store, &self.recorder).await
+    /// Restarts the node, with the same store, after a shutdown.
+    pub(super) async fn restart(&self) -> Cluster {
+        restart(&self.config, &self.store, &self.recorder).await
     }
 
     /// Pushes a region `ram` into this node's store.
@@ -191,12 +191,12 @@ impl TestNode {
         push_to(&self.store, service, PushLineage::ContinueNewest { node: self.id(), nonce: 1 }, regions)
     }
 
-    /// Has this node be the server of the line that its newest snapshot is of.
+    /// Makes this node the primary of the branch of its newest snapshot.
     pub(super) fn retain(&self, service: &str, tolerance: u32) {
         self.retain_warm(service, tolerance, Vec::new());
     }
 
-    /// The same, and these nodes are to hold everything.
+    /// As `retain`, with nodes that must hold all data.
     pub(super) fn retain_warm(&self, service: &str, tolerance: u32, warm: Vec<NodeId>) {
         let service = service_name(service);
         let newest = self.store.snapshots(Some(&service)).unwrap().pop().unwrap();
@@ -204,7 +204,7 @@ impl TestNode {
         self.cluster.retain(Retain { service, term, origin, tolerance, warm, merged: Default::default() });
     }
 
-    /// Waits until a snapshot survives so many losses.
+    /// Waits until a snapshot survives `level` node losses.
     pub(super) async fn wait_level(&self, snapshot: SnapshotId, level: u32) {
         let reached = |events: &[Event]| {
             let mut last = events.iter().rev().filter_map(|event| match event {
@@ -216,30 +216,30 @@ impl TestNode {
         self.recorder.wait(&format!("level {level}"), reached).await;
     }
 
-    /// Whether this node's store says that a snapshot is durable.
+    /// Whether this node's store marks a snapshot as durable.
     pub(super) fn is_marked(&self, snapshot: SnapshotId) -> bool {
         self.store.snapshots(None).unwrap().iter().any(|info| info.id == snapshot && info.durable)
     }
 
-    /// Waits until it does.
+    /// Waits until the store marks a snapshot as durable.
     pub(super) async fn wait_marked(&self, snapshot: SnapshotId) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !self.is_marked(snapshot) {
             assert!(Instant::now() < until, "{snapshot} is not marked as durable");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// What this node's store restores.
+    /// Restores the `ram` region of a snapshot from this node's store.
     pub(super) fn restored(&self, snapshot: SnapshotId) -> Vec<u8> {
-        let folder = tempfile::tempdir().unwrap();
-        self.store.restore(snapshot, &DirectoryTarget::new(folder.path()), &NoProgress).unwrap();
-        std::fs::read(folder.path().join("ram")).unwrap()
+        let directory = tempfile::tempdir().unwrap();
+        self.store.restore(snapshot, &DirectoryTarget::new(directory.path()), &NoProgress).unwrap();
+        std::fs::read(directory.path().join("ram")).unwrap()
     }
 
-    /// Waits until its keeper stands like this.
+    /// Waits until the replication status satisfies `reached`.
     pub(super) async fn wait_status(&self, what: &str, reached: impl Fn(&ReplicationStatus) -> bool) {
-        let until = Instant::now() + 3 * PATIENCE;
+        let until = Instant::now() + 3 * TIMEOUT;
         loop {
             let status = self.cluster.keeping().await;
             if status.as_ref().is_some_and(&reached) {
@@ -247,16 +247,16 @@ impl TestNode {
             }
             assert!(
                 Instant::now() < until,
-                "node {}: {what} did not come: {status:#?}",
+                "node {}: timed out waiting for {what}: {status:#?}",
                 self.recorder.number
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Writes over all that its fragments' files have.
+    /// Corrupts all of the node's fragment files throughout.
     pub(super) fn damage_fragments(&self) {
-        let segments = files(self.folder.path().join("store").join("fragments"));
+        let segments = files(self.directory.path().join("store").join("fragments"));
         for path in segments.iter().filter(|path| path.extension().is_some_and(|it| it == "segment")) {
             let bytes = std::fs::metadata(path).unwrap().len();
             let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
@@ -271,7 +271,7 @@ impl TestNode {
         self.damage_packs_if(|_| true)
     }
 
-    /// The same, of some packs.
+    /// As `damage_packs`, for the selected packs.
     pub(super) fn damage_packs_if(&self, is_meant: impl Fn(&PackId) -> bool) -> usize {
         let id = |path: &PathBuf| path.file_stem().and_then(|name| name.to_str()?.parse().ok());
         let mut packs = self.pack_files();
@@ -285,9 +285,9 @@ impl TestNode {
         packs.len()
     }
 
-    /// The pack files of its store.
+    /// The pack files of the node's store.
     pub(super) fn pack_files(&self) -> Vec<PathBuf> {
-        files(self.folder.path().join("store").join("packs"))
+        files(self.directory.path().join("store").join("packs"))
     }
 
     pub(super) async fn wait_reachable(&self, peers: &[NodeId]) {
@@ -303,10 +303,10 @@ impl TestNode {
     }
 }
 
-/// A new store in a folder, with the key that all of them have.
-pub(super) fn store_in(folder: &TempDir) -> Store {
+/// Creates a store with the key that all test nodes share.
+pub(super) fn store_in(directory: &TempDir) -> Store {
     let options = StoreOptions { key: KeySource::Given([7; 32]), create: true, ..StoreOptions::default() };
-    Store::open(&folder.path().join("store"), options).unwrap()
+    Store::open(&directory.path().join("store"), options).unwrap()
 }
 
 /// Pushes regions into a store.
@@ -324,20 +324,20 @@ pub(super) fn push_to(
     push.commit().unwrap()
 }
 
-/// Starts a node again on the port that it had.
-pub(super) async fn again(config: &ClusterConfig, store: &Store, recorder: &Arc<Recorder>) -> Cluster {
+/// Restarts a node on its previous port.
+pub(super) async fn restart(config: &ClusterConfig, store: &Store, recorder: &Arc<Recorder>) -> Cluster {
     let socket = bind_again(config.listen).await;
     let (config, store, handler) = (config.clone(), store.clone(), recorder.clone());
     Cluster::start_on(socket, config, store, handler).unwrap()
 }
 
-/// All files in a folder and those in it.
-fn files(folder: PathBuf) -> Vec<PathBuf> {
-    let (mut found, mut folders) = (Vec::new(), vec![folder]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+/// All files under a directory, recursively.
+fn files(directory: PathBuf) -> Vec<PathBuf> {
+    let (mut found, mut directories) = (Vec::new(), vec![directory]);
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let path: PathBuf = entry.unwrap().path();
-            if path.is_dir() { folders.push(path) } else { found.push(path) }
+            if path.is_dir() { directories.push(path) } else { found.push(path) }
         }
     }
     found
@@ -365,9 +365,9 @@ pub(super) fn bind() -> UdpSocket {
     UdpSocket::bind("127.0.0.1:0").unwrap()
 }
 
-/// Binds a port that was used a moment ago.
+/// Binds a port that was in use a moment ago.
 pub(super) async fn bind_again(address: SocketAddr) -> UdpSocket {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         match UdpSocket::bind(address) {
             Ok(socket) => return socket,
@@ -377,7 +377,7 @@ pub(super) async fn bind_again(address: SocketAddr) -> UdpSocket {
     }
 }
 
-/// Configurations of a cluster with this many nodes, and their sockets.
+/// The sockets and configurations of a cluster of `count` nodes.
 pub(super) fn configs(count: usize, tuning: &Tuning) -> Vec<(UdpSocket, ClusterConfig)> {
     let sockets: Vec<UdpSocket> = (0..count).map(|_| bind()).collect();
     let keys: Vec<NodeKey> = (0..count).map(|_| NodeKey::generate().unwrap()).collect();
@@ -402,7 +402,7 @@ pub(super) fn configs(count: usize, tuning: &Tuning) -> Vec<(UdpSocket, ClusterC
     sockets.into_iter().zip(configs).collect()
 }
 
-/// Starts a cluster and waits until everyone reaches everyone.
+/// Starts a cluster and waits until all nodes reach one another.
 pub(super) async fn start(count: usize, tuning: &Tuning) -> Vec<TestNode> {
     start_with(configs(count, tuning)).await
 }
@@ -434,7 +434,7 @@ pub(super) async fn stop(nodes: &[TestNode]) {
     }
 }
 
-/// Bytes that don't compress, the same for the same seed.
+/// Deterministic, incompressible bytes.
 pub(super) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
     let mut hasher = blake3::Hasher::new();

@@ -1,4 +1,4 @@
-//! Members that answer with something else than what they are asked for.
+//! Members that send false responses.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use sustain_proto::{NodeId, Piece, SnapshotId, Term, group_count};
 use sustain_store::{PushLineage, Store};
 use tokio_util::task::TaskTracker;
 
+use super::bans::others_are_served;
 use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
-use super::misconduct::others_are_served;
 use crate::Tuning;
 use crate::net::frames;
 use crate::net::tls;
@@ -18,22 +18,22 @@ use crate::net::tls::Pinned;
 use crate::recovery::gather::{ask_snapshots, signed_snapshots};
 use crate::transfer::queries::{known_manifest, summaries};
 
-/// What it lies about.
+/// The subject of the lie.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Lie {
-    /// Lists of groups.
+    /// Group lists.
     Lists,
-    /// Bytes of groups, as from a damaged disk. Its lists are true.
+    /// The bytes of groups, as from a damaged disk. The lists are correct.
     Bytes,
-    /// Snapshots that it says it has, and what they are.
+    /// The list of snapshots and their manifests.
     Metadata,
-    /// It has a snapshot that nobody took, and which is whole and sound for all that can be seen of it.
+    /// A snapshot that no primary took, but that is complete and consistent.
     Forgery,
-    /// It answers with what is no message.
+    /// Responses that are not valid frames.
     Frames,
 }
 
-/// A member's key and address, with a program of ours behind it. It has what this store has.
+/// A fake node with a member's key and address, which serves from `store`.
 struct Liar {
     lie: Lie,
     store: Store,
@@ -77,7 +77,7 @@ impl Liar {
 
     async fn answer(&self, request: Request, send: &mut SendStream) {
         if self.lie == Lie::Frames {
-            // It fails where the other side has had enough.
+            // Fails if the other side has closed the stream.
             let _ = send.write_all(&[7; 1_000]).await;
             return;
         }
@@ -141,12 +141,12 @@ fn first(store: &Store) -> SnapshotId {
     store.snapshots(None).unwrap().first().unwrap().id
 }
 
-/// Two honest nodes, and the configuration of a third one whose place a liar takes, with the second one's store.
+/// Starts two honest nodes, and a liar as the third member with the second node's store.
 async fn two_and(lie: Lie) -> Vec<TestNode> {
     two_and_with(lie, None).await
 }
 
-/// The same, but it has another store.
+/// As `two_and`, with another store for the liar.
 async fn two_and_with(lie: Lie, store: Option<Store>) -> Vec<TestNode> {
     let mut configs = harness::configs(3, &Tuning::default());
     let third = configs.pop().unwrap();
@@ -161,55 +161,55 @@ fn liar(nodes: &[TestNode]) -> NodeId {
     nodes[0].config.peers[1].id
 }
 
-fn shut_out(nodes: &[TestNode]) -> Option<String> {
+fn ban_reason(nodes: &[TestNode]) -> Option<String> {
     nodes[0].recorder.events().into_iter().find_map(|event| match event {
-        Event::ShutOut(_, reason) => Some(reason),
+        Event::Ban(_, reason) => Some(reason),
         _ => None,
     })
 }
 
-/// Gathers new snapshots, one after the other, from the honest node and the liar.
+/// Gathers new snapshots in turn from the honest node and the liar.
 async fn gather_some(nodes: &[TestNode], count: u64) -> usize {
     let mut lied = 0;
     for seed in 0..count {
         let bytes = harness::noise(seed, 1_500_000);
         let id = nodes[1].push(&format!("s{seed}"), &bytes).snapshot;
         let report = nodes[0].cluster.gather(id, silent()).await.unwrap();
-        assert!(nodes[0].restored(id) == bytes, "what is kept is what was pushed");
+        assert!(nodes[0].restored(id) == bytes, "the restored data equals the pushed data");
         lied += usize::from(report.liars.contains(&liar(nodes)));
     }
     lied
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn false_lists_are_not_used_and_shut_out_who_gives_them() {
+async fn false_lists_are_rejected_and_their_sender_is_banned() {
     let nodes = two_and(Lie::Lists).await;
     let lied = gather_some(&nodes, 12).await;
-    assert!(lied >= 3, "it was asked and found out: {lied}");
-    assert_eq!(shut_out(&nodes).as_deref(), Some("it sends invalid group lists"));
+    assert!(lied >= 3, "the liar was asked and detected: {lied}");
+    assert_eq!(ban_reason(&nodes).as_deref(), Some("it sends invalid group lists"));
     harness::stop(&nodes).await;
 }
 
-/// Every node whose disk goes bad would be shut out, with all the good bytes that it has.
+/// Otherwise every node with a failing disk would be banned, along with its intact data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_bytes_are_not_used_and_alone_shut_nobody_out() {
+async fn corrupt_data_is_rejected_without_a_ban() {
     let nodes = two_and(Lie::Bytes).await;
     let lied = gather_some(&nodes, 24).await;
-    assert!(lied > 10, "it was asked and found out: {lied}");
-    assert_eq!(shut_out(&nodes), None);
+    assert!(lied > 10, "the liar was asked and detected: {lied}");
+    assert_eq!(ban_reason(&nodes), None);
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_are_no_message_shut_out_who_gives_them() {
+async fn malformed_responses_cause_a_ban() {
     let nodes = two_and(Lie::Frames).await;
     gather_some(&nodes, 6).await;
-    assert_eq!(shut_out(&nodes).as_deref(), Some("it sends malformed messages"));
+    assert_eq!(ban_reason(&nodes).as_deref(), Some("it sends malformed messages"));
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_false_metadata_nothing_is_kept() {
+async fn false_metadata_is_not_stored() {
     let nodes = two_and(Lie::Metadata).await;
     nodes[1].push("mail", b"true");
     let id = SnapshotId::from_bytes([9; 32]);
@@ -220,18 +220,18 @@ async fn of_false_metadata_nothing_is_kept() {
     harness::stop(&nodes).await;
 }
 
-/// Whoever belongs to the cluster could have said what the newest state of a service is.
+/// Regression: any member could dictate the newest state of a service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_server_has_signed_is_not_the_newest() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = harness::store_in(&folder);
+async fn an_unsigned_snapshot_is_never_the_newest() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = harness::store_in(&directory);
     let term = Term { counter: 99, node: NodeId::from_bytes([1; 32]), nonce: 0 };
     let lineage = PushLineage::Explicit { term, origin: None, parents: Vec::new(), seq: 1 };
     harness::push_to(&store, "mail", lineage, &[("ram", b"forged")]);
     let nodes = two_and_with(Lie::Forgery, Some(store)).await;
     let (layers, service) = (nodes[0].cluster.layers(), harness::service_name("mail"));
     let told = ask_snapshots(&layers.transfers, vec![liar(&nodes)], service.clone()).await;
-    assert_eq!(told[0].1[0].term, term, "it lies");
+    assert_eq!(told[0].1[0].term, term, "the liar reports the forged snapshot");
     let id = nodes[1].push("mail", b"true").snapshot;
     nodes[1].retain("mail", 0);
     nodes[1].wait_level(id, 0).await;
@@ -240,19 +240,19 @@ async fn what_no_server_has_signed_is_not_the_newest() {
     harness::stop(&nodes).await;
 }
 
-/// An old id is a hash, but what it is called now is only said.
+/// An old id is a hash, but its mapping to the new id cannot be verified.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_old_id_leads_to_is_the_servers_word_and_not_that_of_one_other_node() {
+async fn an_old_id_resolves_by_the_primary_and_not_by_a_single_other_node() {
     let nodes = two_and(Lie::Metadata).await;
-    let server = &nodes[1];
-    server.push("mail", b"first");
-    let old = server.push("mail", b"second").snapshot;
-    server.store.rebase(&harness::service_name("mail"), None).unwrap();
-    let newest = server.push("mail", b"third").snapshot;
-    server.retain("mail", 0);
-    server.wait_level(newest, 0).await;
+    let primary = &nodes[1];
+    primary.push("mail", b"first");
+    let old = primary.push("mail", b"second").snapshot;
+    primary.store.rebase(&harness::service_name("mail"), None).unwrap();
+    let newest = primary.push("mail", b"third").snapshot;
+    primary.retain("mail", 0);
+    primary.wait_level(newest, 0).await;
     let renamed = |id| nodes[0].cluster.renamed(id);
-    let now = server.store.resolve(&old.to_string()).unwrap();
+    let now = primary.store.resolve(&old.to_string()).unwrap();
     assert_ne!(now, old);
     assert_eq!(renamed(old).await, Some(now));
     assert_eq!(renamed(SnapshotId::from_bytes([9; 32])).await, None, "only the liar has an answer");

@@ -10,8 +10,8 @@ use sustain_proto::join::{JOIN_ALPN, JoinRefusal, JoinRequest, Token};
 use sustain_proto::wire::{Lane, WIRE_VERSION};
 use sustain_proto::{NodeId, encode_frame};
 
-use super::harness::{self, Event, PATIENCE, TestNode};
-use super::trust::call;
+use super::authentication::call;
+use super::harness::{self, Event, TIMEOUT, TestNode};
 use crate::membership::Health;
 use crate::membership::driver::startup;
 use crate::net::tls;
@@ -19,22 +19,22 @@ use crate::{ClusterConfig, JoinError, NodeKey, Peer, StartError, Tuning, join, l
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Waits until something holds.
+/// Waits until a condition holds.
 pub(super) async fn until(what: &str, holds: impl Fn() -> bool) {
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(tokio::time::Instant::now() < end, "{what} did not come");
+        assert!(tokio::time::Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-fn keep_rosters(nodes: &mut [(UdpSocket, ClusterConfig)], folder: &Path) {
+fn keep_rosters(nodes: &mut [(UdpSocket, ClusterConfig)], directory: &Path) {
     for (number, (_, config)) in nodes.iter_mut().enumerate() {
-        config.roster = Some(folder.join(format!("{number}.roster")));
+        config.roster = Some(directory.join(format!("{number}.roster")));
     }
 }
 
-/// A configuration of a node that joins, as `snapctl join` writes it: it names the inviter only.
+/// Joins, and returns the configuration that `snapctl join` would write: it lists only the inviter.
 async fn join_by(
     inviter: &TestNode,
     token: &Token,
@@ -67,7 +67,7 @@ fn knows(node: &TestNode, other: NodeId) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_joins_by_any_member_and_all_know_it() {
+async fn a_node_joins_through_any_member_and_all_learn_of_it() {
     let mut nodes = harness::start(3, &Tuning::default()).await;
     let bytes = harness::noise(1, 100_000);
     nodes[0].push("mail", &bytes);
@@ -75,7 +75,7 @@ async fn a_node_joins_by_any_member_and_all_know_it() {
     let (socket, config) = join_by(&nodes[2], &token, "fourth").await.unwrap();
     let joined = TestNode::start(3, socket, config);
     let others: Vec<NodeId> = nodes.iter().map(TestNode::id).collect();
-    // It was told of one, and hears of the others.
+    // The node is configured with one peer and learns of the others.
     joined.wait_reachable(&others).await;
     for node in &nodes {
         node.wait_reachable(&[joined.id()]).await;
@@ -89,7 +89,7 @@ async fn a_node_joins_by_any_member_and_all_know_it() {
         })
     })
     .await;
-    // And it takes part: what is retained now reaches it, too.
+    // The new node takes part in replication.
     let snapshot = nodes[0].push("mail", &bytes).snapshot;
     nodes[0].retain("mail", 2);
     nodes[0].wait_level(snapshot, 2).await;
@@ -98,7 +98,7 @@ async fn a_node_joins_by_any_member_and_all_know_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invitation_works_once_and_only_at_its_maker() {
+async fn an_invitation_works_once_and_only_at_its_issuer() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let stranger = NodeKey::generate().unwrap();
     let own = Peer::of(stranger.node_id(), &nodes[0].config.own);
@@ -107,7 +107,7 @@ async fn an_invitation_works_once_and_only_at_its_maker() {
     own.address = "0.0.0.0:9".parse().unwrap();
     let forged = Token { inviter: nodes[0].id(), addresses: vec![nodes[0].address()], secret: [1; 16] };
     let error = join(&stranger, &forged, own.clone()).await.unwrap_err();
-    assert!(matches!(error, JoinError::NoInvitation { .. }), "no stranger passes TLS: {error:?}");
+    assert!(matches!(error, JoinError::NoInvitation { .. }), "TLS rejects unknown keys: {error:?}");
     let token = nodes[0].cluster.invite(false, DAY).await.unwrap();
     let error = join(&stranger, &forged, own.clone()).await.unwrap_err();
     assert!(matches!(error, JoinError::Refused(JoinRefusal::Unknown)), "{error:?}");
@@ -121,15 +121,19 @@ async fn an_invitation_works_once_and_only_at_its_maker() {
     taken.name = "node1".to_owned();
     let error = join(&stranger, &token, taken).await.unwrap_err();
     assert!(matches!(error, JoinError::Refused(JoinRefusal::NameTaken { .. })), "{error:?}");
-    // None of that has used it up.
+    // None of these attempts has consumed the invitation.
     let welcome = join(&stranger, &token, own.clone()).await.unwrap();
-    assert_eq!(welcome.details.address, "127.0.0.1:9".parse().unwrap(), "where it calls from");
+    assert_eq!(
+        welcome.details.address,
+        "127.0.0.1:9".parse().unwrap(),
+        "the caller's address replaces the unspecified one"
+    );
     join(&stranger, &token, own.clone()).await.expect("the same node may ask again");
     let other = NodeKey::generate().unwrap();
     own.name = "fourth".to_owned();
     own.address.set_port(10);
     let error = join(&other, &token, own.clone()).await.unwrap_err();
-    assert!(matches!(error, JoinError::NoInvitation { .. }), "the door is closed: {error:?}");
+    assert!(matches!(error, JoinError::NoInvitation { .. }), "no invitation is open: {error:?}");
     nodes[0].cluster.invite(false, DAY).await.unwrap();
     let error = join(&other, &token, own).await.unwrap_err();
     assert!(matches!(error, JoinError::Refused(JoinRefusal::Used)), "{error:?}");
@@ -137,17 +141,17 @@ async fn an_invitation_works_once_and_only_at_its_maker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_is_told_and_refused_also_after_restarts() {
-    let folder = tempfile::tempdir().unwrap();
+async fn a_removed_node_is_told_and_refused_even_after_restarts() {
+    let directory = tempfile::tempdir().unwrap();
     let mut configs = harness::configs(3, &Tuning::default());
-    keep_rosters(&mut configs, folder.path());
+    keep_rosters(&mut configs, directory.path());
     let nodes = harness::start_with(configs).await;
     let removed = nodes[1].id();
     nodes[0].cluster.remove(removed).await.unwrap();
     assert!(!knows(&nodes[0], removed));
-    until("the other hears of it", || !knows(&nodes[2], removed)).await;
-    // It is shown the removal, and knows by whom.
-    until("the removed one hears of it", || !nodes[1].cluster.removed().is_empty()).await;
+    until("the removal at the other member", || !knows(&nodes[2], removed)).await;
+    // The removed node receives its signed removal.
+    until("the removal at the removed node", || !nodes[1].cluster.removed().is_empty()).await;
     nodes[1].cluster.shutdown().await;
     let socket = harness::bind_again(nodes[1].address()).await;
     let error = crate::Cluster::start_on(
@@ -157,21 +161,21 @@ async fn a_removed_node_is_told_and_refused_also_after_restarts() {
         nodes[1].recorder.clone(),
     );
     assert!(matches!(error, Err(StartError::Removed { .. })), "{error:?}");
-    // With its roster lost, and all others started again: it is refused by what they have kept.
+    // Even after the removed node has lost its roster and all others have restarted, their saved rosters refuse it.
     for node in [&nodes[0], &nodes[2]] {
         node.cluster.shutdown().await;
         node.recorder.forget();
     }
-    let again = [nodes[0].again().await, nodes[2].again().await];
+    let again = [nodes[0].restart().await, nodes[2].restart().await];
     std::fs::remove_file(nodes[1].config.roster.as_ref().unwrap()).unwrap();
     nodes[1].recorder.forget();
-    let outcast = nodes[1].again().await;
-    until("it is told anew", || !outcast.removed().is_empty()).await;
+    let outcast = nodes[1].restart().await;
+    until("the removal after the restart", || !outcast.removed().is_empty()).await;
     for cluster in &again {
         assert!(cluster.peers().iter().all(|peer| peer.peer.id != removed));
     }
     for event in nodes[0].recorder.events() {
-        assert!(event != Event::Changed(removed, true), "it was reached");
+        assert!(event != Event::Changed(removed, true), "the removed node became reachable");
     }
     outcast.shutdown().await;
     for cluster in again {
@@ -181,9 +185,9 @@ async fn a_removed_node_is_told_and_refused_also_after_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_moves_is_found_by_all() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut configs = harness::configs(3, &Tuning::default());
-    keep_rosters(&mut configs, folder.path());
+    keep_rosters(&mut configs, directory.path());
     let nodes = harness::start_with(configs).await;
     let (id, old) = (nodes[2].id(), nodes[2].address());
     nodes[2].cluster.shutdown().await;
@@ -201,20 +205,20 @@ async fn a_node_that_moves_is_found_by_all() {
         node.wait_reachable(&[id]).await;
         assert!(node.cluster.peers().iter().any(|peer| peer.peer.address == address));
     }
-    // Those that were told keep it, also when they start again.
+    // The new address survives a restart of the nodes that learned it.
     nodes[0].cluster.shutdown().await;
-    let again = nodes[0].again().await;
-    until("the moved one", || again.peers().iter().all(|peer| peer.reachable)).await;
+    let again = nodes[0].restart().await;
+    until("the moved node", || again.peers().iter().all(|peer| peer.reachable)).await;
     again.shutdown().await;
     moved.cluster.shutdown().await;
     nodes[1].cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_roster_is_named_and_not_guessed() {
-    let folder = tempfile::tempdir().unwrap();
+async fn a_damaged_roster_file_is_reported() {
+    let directory = tempfile::tempdir().unwrap();
     let mut configs = harness::configs(1, &Tuning::default());
-    keep_rosters(&mut configs, folder.path());
+    keep_rosters(&mut configs, directory.path());
     let (_, config) = &configs[0];
     let path = config.roster.clone().unwrap();
     std::fs::write(&path, b"SURf\x01\x00 something else").unwrap();
@@ -223,29 +227,29 @@ async fn a_damaged_roster_is_named_and_not_guessed() {
     std::fs::remove_file(&path).unwrap();
     startup::roster(config, config.listen).unwrap();
     startup::roster(config, config.listen).unwrap();
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left there");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file is left");
 }
 
-/// While an invitation is open TLS lets anybody through. All that a stranger can do then is to ask to join.
+/// While an invitation is open, TLS accepts any key. An unknown node can then send a join request and nothing else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_gets_one_question_and_only_while_somebody_is_invited() {
+async fn an_unknown_node_gets_one_request_and_only_while_an_invitation_is_open() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (target, stranger) = (&nodes[0], NodeKey::generate().unwrap());
-    assert!(call(target, &stranger, target.id(), JOIN_ALPN).await.is_some(), "nobody is invited");
+    assert!(call(target, &stranger, target.id(), JOIN_ALPN).await.is_some(), "no invitation is open");
     let token = target.cluster.invite(false, DAY).await.unwrap();
     for lane in Lane::ALL {
         let refused = call(target, &stranger, target.id(), &lane.alpn(WIRE_VERSION))
             .await
-            .expect("no lane is for strangers");
+            .expect("unknown nodes may use no lane");
         assert!(refused.contains("not in this cluster"), "{refused}");
     }
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let connect = async || {
-        let crypto = tls::client_speaking(&stranger, target.id(), vec![JOIN_ALPN.to_vec()]).unwrap();
+        let crypto = tls::client_with_alpn(&stranger, target.id(), vec![JOIN_ALPN.to_vec()]).unwrap();
         let config = ClientConfig::new(Arc::new(crypto));
         endpoint.connect_with(config, target.address(), tls::SERVER_NAME).unwrap().await.unwrap()
     };
-    // What is no request, or too long for one, ends it.
+    // A malformed or oversized request closes the connection.
     let details = target.config.own.clone();
     let proper = encode_frame(&JoinRequest { secret: [1; 16], details }, 1_024).unwrap();
     let mut long = proper.clone();
@@ -255,25 +259,25 @@ async fn a_stranger_gets_one_question_and_only_while_somebody_is_invited() {
         let (mut send, _receive) = connection.open_bi().await.unwrap();
         send.write_all(bytes).await.unwrap();
         send.finish().unwrap();
-        tokio::time::timeout(PATIENCE, connection.closed()).await.expect("it is closed");
+        tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("the connection is closed");
     }
-    // Streams that never end: one each, four connections at once, and no more.
+    // Endless streams are limited to one per connection, and to four connections.
     let mut open = Vec::new();
     for _ in 0..limits::JOINS_AT_ONCE {
         let connection = connect().await;
         let streams = connection.open_bi().await.unwrap();
         let second = tokio::time::timeout(Duration::from_millis(100), connection.open_bi()).await;
-        assert!(second.is_err(), "one question");
+        assert!(second.is_err(), "only one request stream is allowed");
         let unasked = tokio::time::timeout(Duration::from_millis(50), connection.open_uni()).await;
-        assert!(unasked.is_err(), "and nothing else");
+        assert!(unasked.is_err(), "no message stream is allowed");
         open.push((connection, streams));
     }
-    let reason = tokio::time::timeout(PATIENCE, connect().await.closed()).await.unwrap().to_string();
+    let reason = tokio::time::timeout(TIMEOUT, connect().await.closed()).await.unwrap().to_string();
     assert!(reason.contains("too many"), "{reason}");
-    // They are dropped after a while, and who is invited comes in.
+    // They time out, after which an invited node can join.
     let begun = tokio::time::Instant::now();
     for (connection, _streams) in &open {
-        tokio::time::timeout(PATIENCE, connection.closed()).await.expect("it is closed");
+        tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("the connection is closed");
     }
     assert!(begun.elapsed() <= limits::JOIN_TIMEOUT + Duration::from_secs(3));
     join_by(target, &token, "third").await.unwrap();

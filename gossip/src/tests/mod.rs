@@ -1,21 +1,21 @@
-//! Whole clusters in one process: real sockets on the loopback device, real stores.
+//! Tests of complete clusters in one process, with real loopback sockets and real stores.
 
 mod auditing;
-mod calling;
+mod authentication;
+mod bans;
+mod connections;
 mod duplicates;
 mod forwarding;
 mod gathering;
 mod harness;
-mod hoarding;
-mod hostility;
-mod keeping;
 mod liars;
+mod malformed_input;
 mod membership;
-mod misconduct;
+mod memory;
 mod probing;
 mod rebuilding;
+mod replication;
 mod spreading;
 mod starting;
 mod statements;
-mod trust;
 mod versions;

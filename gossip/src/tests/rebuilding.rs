@@ -1,4 +1,4 @@
-//! Snapshots whose packs nobody has whole, from nodes with a fragment of each.
+//! Gathering snapshots from fragments, when no node has the complete packs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,13 +13,13 @@ use crate::{Cluster, ErrorKind, GatherError, Share, Tuning};
 
 const CUT: Cut = Cut { needed: 3, total: 8, extent_bytes: 3 * 65_536 };
 
-/// A snapshot as its fragments.
-struct Cutting {
+/// The fragments of a snapshot.
+struct Encoding {
     manifests: Vec<Vec<u8>>,
     packs: Vec<(StoredSheet, Vec<Vec<u8>>)>,
 }
 
-impl Cutting {
+impl Encoding {
     fn of(node: &TestNode, id: SnapshotId) -> Self {
         let manifests = node.store.manifests_for(id).unwrap();
         let packs = manifests.iter().flat_map(|bytes| Manifest::decode(bytes).unwrap().1.packs);
@@ -41,7 +41,7 @@ impl Cutting {
         Self { manifests, packs: cuts }
     }
 
-    /// Has a node hold one fragment of each pack.
+    /// Stores one fragment of each pack on a node.
     fn give(&self, node: &TestNode, index: u8) {
         self.give_to(&node.store, index);
     }
@@ -65,41 +65,41 @@ impl Cutting {
     }
 }
 
-/// Nodes of which the first has pushed something and is gone, those after it hold fragments 0, 1, 2 and so on, and the
-/// last one has nothing.
+/// Starts a cluster whose first node has pushed a snapshot and left. The following nodes hold fragments 0, 1, 2 and
+/// so on, and the last node holds nothing.
 async fn cluster(
     count: usize,
     shares: &[(usize, Share)],
     bytes: &[u8],
-) -> (Vec<TestNode>, SnapshotId, Cutting) {
+) -> (Vec<TestNode>, SnapshotId, Encoding) {
     let mut configs = harness::configs(count, &Tuning::default());
     shares.iter().for_each(|(node, share)| configs[*node].1.share = *share);
     let nodes = harness::start_with(configs).await;
     let id = nodes[0].push("mail", bytes).snapshot;
-    let cutting = Cutting::of(&nodes[0], id);
+    let encoding = Encoding::of(&nodes[0], id);
     for (index, node) in nodes[1..count - 1].iter().enumerate() {
-        cutting.give(node, index as u8);
+        encoding.give(node, index as u8);
     }
     nodes[0].cluster.shutdown().await;
-    (nodes, id, cutting)
+    (nodes, id, encoding)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn packs_that_nobody_has_are_made_of_fragments() {
+async fn packs_without_a_holder_are_rebuilt_from_fragments() {
     let bytes = harness::noise(1, 5_000_000);
-    let (nodes, id, cutting) = cluster(6, &[], &bytes).await;
+    let (nodes, id, encoding) = cluster(6, &[], &bytes).await;
     let last = &nodes[5];
     let report = last.cluster.gather(id, silent()).await.unwrap();
     assert_eq!(last.restored(id), bytes);
-    assert_eq!((report.packs_fetched, report.packs_rebuilt), (cutting.packs.len(), cutting.packs.len()));
-    assert!(report.bytes_fetched < cutting.bytes() + cutting.bytes() / 2 + 500_000, "{report:?}");
+    assert_eq!((report.packs_fetched, report.packs_rebuilt), (encoding.packs.len(), encoding.packs.len()));
+    assert!(report.bytes_fetched < encoding.bytes() + encoding.bytes() / 2 + 500_000, "{report:?}");
     assert!(report.peers.len() >= 3 && report.liars.is_empty(), "{report:?}");
-    let known = last.cluster.told_snapshots(&service_name("mail")).await;
+    let known = last.cluster.reported_snapshots(&service_name("mail")).await;
     assert!(known.iter().any(|(_, list)| list.iter().any(|summary| summary.id == id && !summary.whole)));
     harness::stop(&nodes).await;
 }
 
-/// A restore that leaves a region for later asks for whole packs, and ended where nobody had any.
+/// Regression: a restore with a lazy region asked only for complete packs, and failed if no node had any.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_from_fragments_gathers_everything() {
     let bytes = harness::noise(8, 500_000);
@@ -111,10 +111,10 @@ async fn a_start_from_fragments_gathers_everything() {
     harness::stop(&nodes).await;
 }
 
-/// Fragments were asked for only after every peer had said that it has no whole packs, and fetched only after every
-/// peer had named its own: the lost ones, too, which is when there is something to gather.
+/// Regression: each phase waited for every peer, including the unreachable ones, which exist precisely when a gather
+/// is needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_nodes_are_not_waited_for_where_the_others_have_enough() {
+async fn unreachable_nodes_are_not_awaited_if_the_others_have_enough() {
     let for_ever = Tuning {
         dial_timeout_ms: 3_600_000,
         request_timeout_ms: 3_600_000,
@@ -126,8 +126,8 @@ async fn lost_nodes_are_not_waited_for_where_the_others_have_enough() {
     let nodes = harness::start_with(configs).await;
     let bytes = harness::noise(9, 500_000);
     let id = nodes[0].push("mail", &bytes).snapshot;
-    let cutting = Cutting::of(&nodes[0], id);
-    (1..4).for_each(|node| cutting.give(&nodes[node], node as u8));
+    let encoding = Encoding::of(&nodes[0], id);
+    (1..4).for_each(|node| encoding.give(&nodes[node], node as u8));
     nodes[0].cluster.shutdown().await;
     let both = async {
         nodes[4].cluster.gather(id, silent()).await.unwrap();
@@ -135,15 +135,18 @@ async fn lost_nodes_are_not_waited_for_where_the_others_have_enough() {
         let lazy = vec![sustain_proto::RegionName::new("ram").unwrap()];
         nodes[5].cluster.gather_to_start(id, lazy).await.unwrap();
     };
-    tokio::time::timeout(Duration::from_secs(60), both).await.expect("a lost node is waited for");
+    tokio::time::timeout(Duration::from_secs(60), both)
+        .await
+        .expect("the gather does not wait for an unreachable node");
     assert!(nodes[4].restored(id) == bytes && nodes[5].restored(id) == bytes);
     harness::stop(&nodes).await;
 }
 
-/// The third of three fragments is at a node that answers only once the gathering has found the others to be too few.
+/// The last of the three needed fragments is on a node that responds only after the gather has found the others
+/// insufficient.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_nodes_are_waited_for_where_the_others_have_too_little() {
-    /// Hears of each attempt.
+async fn unreachable_nodes_are_awaited_if_the_others_have_too_little() {
+    /// Counts download attempts.
     struct Attempts(tokio::sync::Semaphore);
     impl Progress for Attempts {
         fn total(&self, _bytes: u64) {
@@ -161,19 +164,19 @@ async fn lost_nodes_are_waited_for_where_the_others_have_too_little() {
     let (socket, config) = configs.pop().unwrap();
     let nodes = harness::start_with(configs).await;
     let bytes = harness::noise(10, 500_000);
-    // What is pushed and cut here is known to no node.
+    // Push and encode on a separate cluster, so that no node knows the snapshot.
     let apart = harness::start(1, &Tuning::default()).await;
     let id = apart[0].push("mail", &bytes).snapshot;
-    let cutting = Cutting::of(&apart[0], id);
-    (0..2).for_each(|node| cutting.give(&nodes[node], node as u8));
-    let folder = tempfile::tempdir().unwrap();
-    let store = harness::store_in(&folder);
-    cutting.give_to(&store, 2);
+    let encoding = Encoding::of(&apart[0], id);
+    (0..2).for_each(|node| encoding.give(&nodes[node], node as u8));
+    let directory = tempfile::tempdir().unwrap();
+    let store = harness::store_in(&directory);
+    encoding.give_to(&store, 2);
     let attempts = Arc::new(Attempts(tokio::sync::Semaphore::new(0)));
     let returning = async {
         attempts.0.acquire_many(2).await.unwrap().forget();
         drop(socket);
-        harness::again(&config, &store, &apart[0].recorder).await
+        harness::restart(&config, &store, &apart[0].recorder).await
     };
     let gathering = async { nodes[2].cluster.gather(id, attempts.clone()).await.unwrap() };
     let (report, returned) = tokio::join!(gathering, returning);
@@ -185,12 +188,12 @@ async fn lost_nodes_are_waited_for_where_the_others_have_too_little() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_lies_is_named_and_who_is_gone_is_left() {
+async fn a_rebuild_avoids_lying_and_crashed_holders() {
     let bytes = harness::noise(2, 3_000_000);
-    let (nodes, id, cutting) = cluster(7, &[], &bytes).await;
-    // Of five holders one is gone and one gives false lists.
-    nodes[2].cluster.break_off();
-    for (sheet, fragments) in &cutting.packs {
+    let (nodes, id, encoding) = cluster(7, &[], &bytes).await;
+    // Of the five holders, one is gone and one serves false lists.
+    nodes[2].cluster.crash();
+    for (sheet, fragments) in &encoding.packs {
         let groups = fragments[0].len().div_ceil(65_536);
         let piece = Piece::Fragment(sheet.sheet.fragments[0]);
         nodes[1].cluster.layers().transfers.lists.put(piece, Arc::new(vec![[9; 32]; groups]));
@@ -203,13 +206,13 @@ async fn who_lies_is_named_and_who_is_gone_is_left() {
     harness::stop(&nodes).await;
 }
 
-/// A node that goes by a sheet of its own: what it holds is what that sheet names, and makes another pack.
+/// One node uses its own fragment manifest. Its fragments match that manifest, but produce the wrong pack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_false_sheet_costs_time_at_most() {
+async fn a_false_fragment_manifest_does_not_fail_a_rebuild() {
     let bytes = harness::noise(3, 2_000_000);
-    let (nodes, id, cutting) = cluster(5, &[], &bytes).await;
+    let (nodes, id, encoding) = cluster(5, &[], &bytes).await;
     let last = &nodes[4];
-    for (sheet, fragments) in &cutting.packs {
+    for (sheet, fragments) in &encoding.packs {
         let mut other = sheet.sheet.clone();
         let wrong: Vec<Vec<u8>> =
             fragments.iter().map(|fragment| fragment.iter().map(|byte| byte ^ 1).collect()).collect();
@@ -222,94 +225,94 @@ async fn a_false_sheet_costs_time_at_most() {
     }
     let report = last.cluster.gather(id, silent()).await.unwrap();
     assert_eq!(last.restored(id), bytes);
-    assert_eq!(report.liars, [].into(), "nobody had to believe it");
-    // Now there is only the false one.
-    let alone = cluster_of_liars(&nodes, &cutting).await;
+    assert_eq!(report.liars, [].into(), "the false manifest was never used");
+    // Now the correct manifest has too few holders.
+    let alone = cluster_of_liars(&nodes, &encoding).await;
     assert!(matches!(alone, GatherError::TooFew { .. }), "{alone}");
     harness::stop(&nodes).await;
 }
 
-/// What the second node is told when only the fourth one is left, which has one good fragment and four false ones.
-async fn cluster_of_liars(nodes: &[TestNode], cutting: &Cutting) -> GatherError {
+/// The error that the second holder gets when the only other node has one good fragment and four false ones.
+async fn cluster_of_liars(nodes: &[TestNode], encoding: &Encoding) -> GatherError {
     nodes[4].cluster.shutdown().await;
     nodes[1].cluster.shutdown().await;
-    let (id, _) = Manifest::decode(cutting.manifests.last().unwrap()).unwrap();
+    let (id, _) = Manifest::decode(encoding.manifests.last().unwrap()).unwrap();
     nodes[2].cluster.gather(id, silent()).await.unwrap_err()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_too_few_fragments_the_pack_and_their_number_are_named() {
-    let (nodes, id, cutting) = cluster(4, &[], &harness::noise(4, 300_000)).await;
+async fn too_few_fragments_are_reported_with_the_pack_and_their_number() {
+    let (nodes, id, encoding) = cluster(4, &[], &harness::noise(4, 300_000)).await;
     let error = nodes[3].cluster.gather(id, silent()).await.unwrap_err();
     let GatherError::TooFew { pack, found, needed, asked, .. } = &error else { panic!("{error}") };
-    assert!(cutting.ids().contains(pack));
+    assert!(encoding.ids().contains(pack));
     assert_eq!((*found, *needed, *asked), (2, Some(3), 2));
     assert_eq!(error.kind(), ErrorKind::Unreachable);
     assert!(error.to_string().contains("found 2 distinct fragments, need 3"), "{error}");
-    // The third one is its own.
-    cutting.give(&nodes[3], 6);
+    // The gathering node itself holds the third fragment.
+    encoding.give(&nodes[3], 6);
     let report = nodes[3].cluster.gather(id, silent()).await.unwrap();
-    assert!(report.bytes_fetched < cutting.bytes(), "{report:?}");
+    assert!(report.bytes_fetched < encoding.bytes(), "{report:?}");
     harness::stop(&nodes).await;
 }
 
-/// Breaks clusters off when so many bytes are here.
-struct Breaker(Vec<Cluster>, u64, AtomicU64);
+/// Crashes the given nodes once enough bytes have arrived.
+struct Crasher(Vec<Cluster>, u64, AtomicU64);
 
-impl Progress for Breaker {
+impl Progress for Crasher {
     fn total(&self, _bytes: u64) {}
 
     fn advance(&self, bytes: u64) {
         if self.2.fetch_add(bytes, Ordering::SeqCst) + bytes >= self.1 {
-            self.0.iter().for_each(Cluster::break_off);
+            self.0.iter().for_each(Cluster::crash);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holders_may_die_on_the_way_as_long_as_enough_are_left() {
+async fn holders_may_crash_as_long_as_enough_remain() {
     let bytes = harness::noise(5, 60 << 20);
-    let (nodes, id, cutting) = cluster(7, &[], &bytes).await;
-    assert!(cutting.packs.len() > 2);
+    let (nodes, id, encoding) = cluster(7, &[], &bytes).await;
+    assert!(encoding.packs.len() > 2);
     let victims = vec![nodes[1].cluster.clone(), nodes[2].cluster.clone()];
-    let breaker = Arc::new(Breaker(victims, 1, AtomicU64::new(0)));
-    let report = nodes[6].cluster.gather(id, breaker.clone()).await.unwrap();
+    let crasher = Arc::new(Crasher(victims, 1, AtomicU64::new(0)));
+    let report = nodes[6].cluster.gather(id, crasher.clone()).await.unwrap();
     assert_eq!(nodes[6].restored(id), bytes);
-    assert_eq!(breaker.2.load(Ordering::SeqCst), cutting.bytes(), "progress tells of every byte");
-    assert_eq!(report.packs_rebuilt, cutting.packs.len());
+    assert_eq!(crasher.2.load(Ordering::SeqCst), encoding.bytes(), "progress counts every byte");
+    assert_eq!(report.packs_rebuilt, encoding.packs.len());
     harness::stop(&nodes).await;
 }
 
-/// A holder whose uplink is a thousandth of the others' was waited for.
+/// Regression: the rebuild waited for a holder with a thousandth of the others' bandwidth.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_holder_is_not_waited_for() {
+async fn a_slow_holder_is_not_awaited() {
     let slow = Share { upload_bytes_per_second: Some(64 << 10), ..Share::default() };
     let bytes = harness::noise(6, 30 << 20);
     let (nodes, id, _) = cluster(7, &[(1, slow), (2, slow)], &bytes).await;
     let started = Instant::now();
     nodes[6].cluster.gather(id, silent()).await.unwrap();
     let took = started.elapsed();
-    // A fragment of each pack by the slow ones would take 80 seconds.
+    // The slow holders would need 80 seconds for one fragment of each pack.
     assert!(took < Duration::from_secs(25), "{took:?}");
     assert_eq!(nodes[6].restored(id), bytes);
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rebuilding_goes_on_where_an_earlier_one_stopped() {
+async fn a_rebuild_resumes_an_interrupted_one() {
     let bytes = harness::noise(7, 30 << 20);
     let slow = Share { upload_bytes_per_second: Some(2 << 20), ..Share::default() };
-    let (nodes, id, cutting) = cluster(5, &[(1, slow), (2, slow), (3, slow)], &bytes).await;
+    let (nodes, id, encoding) = cluster(5, &[(1, slow), (2, slow), (3, slow)], &bytes).await;
     {
         let gathering = nodes[4].cluster.gather(id, silent());
         tokio::pin!(gathering);
         let some = tokio::time::sleep(Duration::from_secs(4));
-        tokio::select! { () = some => {}, _ = &mut gathering => panic!("it should have taken longer") }
+        tokio::select! { () = some => {}, _ = &mut gathering => panic!("the gather finished too early") }
     }
     let report = nodes[4].cluster.gather(id, silent()).await.unwrap();
     assert_eq!(nodes[4].restored(id), bytes);
     assert!(report.bytes_resumed > 4 << 20, "{report:?}");
-    assert!(report.bytes_fetched < cutting.bytes() - (4 << 20), "{report:?}");
+    assert!(report.bytes_fetched < encoding.bytes() - (4 << 20), "{report:?}");
     harness::stop(&nodes).await;
 }
 
@@ -324,9 +327,9 @@ async fn a_hundred_small_packs_take_few_requests() {
         id = Some(nodes[0].push("mail", &bytes).snapshot);
     }
     let id = id.unwrap();
-    let cutting = Cutting::of(&nodes[0], id);
-    assert!(cutting.packs.len() >= 100);
-    (1..4).for_each(|node| cutting.give(&nodes[node], node as u8));
+    let encoding = Encoding::of(&nodes[0], id);
+    assert!(encoding.packs.len() >= 100);
+    (1..4).for_each(|node| encoding.give(&nodes[node], node as u8));
     nodes[0].cluster.shutdown().await;
     let before = nodes[4].cluster.layers().net.requests_sent();
     nodes[4].cluster.gather(id, silent()).await.unwrap();

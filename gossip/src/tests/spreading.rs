@@ -1,4 +1,4 @@
-//! Snapshots from one node to the others.
+//! Replication from one node to the others.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::harness::{self, Event, TestNode};
 use crate::Tuning;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_reach_all_peers_and_restore_there_bit_by_bit() {
+async fn snapshots_reach_all_peers_and_restore_identically() {
     let nodes = harness::start(5, &Tuning::default()).await;
     let mut bytes = harness::noise(1, 3_000_000);
     for round in 0..3_u8 {
@@ -20,7 +20,7 @@ async fn snapshots_reach_all_peers_and_restore_there_bit_by_bit() {
             assert_eq!(node.restored(snapshot), bytes, "round {round}");
         }
     }
-    let known = nodes[1].cluster.told_snapshots(&harness::service_name("mail")).await;
+    let known = nodes[1].cluster.reported_snapshots(&harness::service_name("mail")).await;
     assert_eq!(known.len(), 4);
     assert!(known.iter().all(|(_, list)| list.len() == 3 && list[2].seq > list[0].seq), "{known:?}");
     harness::stop(&nodes).await;
@@ -31,36 +31,36 @@ fn imported(events: &[Event], snapshot: sustain_proto::SnapshotId) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn too_few_peers_never_make_durable_until_more_come() {
+async fn a_snapshot_becomes_durable_only_once_enough_peers_exist() {
     let mut configs = harness::configs(3, &Tuning::default()).into_iter().zip(0..);
     let mut start =
         || configs.next().map(|((socket, config), n)| TestNode::start(n, socket, config)).unwrap();
-    let (server, peer) = (start(), start());
-    server.wait_reachable(&[peer.id()]).await;
+    let (primary, peer) = (start(), start());
+    primary.wait_reachable(&[peer.id()]).await;
     let bytes = harness::noise(1, 300_000);
-    let first = server.push("mail", &bytes).snapshot;
-    server.retain("mail", 1);
-    server.wait_level(first, 0).await;
+    let first = primary.push("mail", &bytes).snapshot;
+    primary.retain("mail", 1);
+    primary.wait_level(first, 0).await;
     assert_eq!(peer.restored(first), bytes);
-    // Two copies with the server's own, but only one other node.
+    // There are two copies including the primary's, but only one on another node.
     tokio::time::sleep(Duration::from_millis(700)).await;
-    assert!(!server.is_marked(first));
+    assert!(!primary.is_marked(first));
     let mut changed = bytes.clone();
     changed[5] ^= 1;
-    let second = server.push("mail", &changed).snapshot;
-    server.retain("mail", 1);
-    server.wait_level(second, 0).await;
+    let second = primary.push("mail", &changed).snapshot;
+    primary.retain("mail", 1);
+    primary.wait_level(second, 0).await;
     let third = start();
-    server.wait_level(second, 1).await;
+    primary.wait_level(second, 1).await;
     assert_eq!(third.restored(second), changed);
-    server.wait_level(first, 1).await;
-    server.wait_marked(first).await;
-    server.wait_marked(second).await;
-    harness::stop(&[server, peer, third]).await;
+    primary.wait_level(first, 1).await;
+    primary.wait_marked(first).await;
+    primary.wait_marked(second).await;
+    harness::stop(&[primary, peer, third]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_was_away_gets_what_is_retained() {
+async fn a_returning_peer_fetches_the_retained_snapshots() {
     let nodes = harness::start(3, &Tuning::default()).await;
     nodes[2].cluster.shutdown().await;
     let mut bytes = harness::noise(1, 400_000);
@@ -73,7 +73,7 @@ async fn a_peer_that_was_away_gets_what_is_retained() {
         last = Some(snapshot);
     }
     let last = last.unwrap();
-    let again = nodes[2].again().await;
+    let again = nodes[2].restart().await;
     nodes[2].recorder.wait("import", |events| imported(events, last)).await;
     assert_eq!(nodes[2].restored(last), bytes);
     let has = nodes[2].store.snapshots(None).unwrap();
@@ -82,9 +82,10 @@ async fn a_peer_that_was_away_gets_what_is_retained() {
     harness::stop(&nodes).await;
 }
 
-/// Only the newest snapshot was sent: what a rebase had kept besides stayed on its server alone.
+/// Regression: only the newest snapshot was replicated, so older ones that a rebase had kept existed only on the
+/// primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_rebase_has_kept_reaches_peers_too_also_one_that_was_away() {
+async fn snapshots_kept_by_a_rebase_reach_all_peers_including_a_returning_one() {
     let nodes = harness::start(3, &Tuning::default()).await;
     nodes[2].cluster.shutdown().await;
     let mut states = vec![harness::noise(1, 400_000)];
@@ -101,7 +102,7 @@ async fn what_a_rebase_has_kept_reaches_peers_too_also_one_that_was_away() {
     let report = prepared.commit(Duration::from_secs(5)).unwrap();
     assert_eq!(report.held.len(), 2);
     nodes[0].retain("mail", 0);
-    let again = nodes[2].again().await;
+    let again = nodes[2].restart().await;
     for node in &nodes[1..] {
         for (held, state) in report.held.iter().zip([&states[2], &states[1]]) {
             node.recorder.wait("import", |events| imported(events, *held)).await;
@@ -114,7 +115,7 @@ async fn what_a_rebase_has_kept_reaches_peers_too_also_one_that_was_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_line_without_snapshots_harms_nothing() {
+async fn a_branch_without_snapshots_is_harmless() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (origin, warm, merged) = (None, Vec::new(), std::collections::BTreeSet::new());
     let term = sustain_proto::Term { counter: 1, node: nodes[0].id(), nonce: 1 };

@@ -1,4 +1,4 @@
-//! Starting from a snapshot of which only a part is here.
+//! Starting from a partially gathered snapshot.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ fn disk_name() -> RegionName {
     RegionName::new("disk0").unwrap()
 }
 
-/// A base and a delta of a service whose disk fills packs of its own.
+/// Pushes a base and a delta of a service whose disk fills packs of its own.
 fn push(node: &TestNode, seed: u64) -> (SnapshotId, Vec<u8>) {
     let (mut ram, mut disk) = (harness::noise(seed, 2 << 20), harness::noise(seed + 1, 40 << 20));
     node.push_regions("mail", &[("ram", &ram), ("disk0", &disk)]);
@@ -31,7 +31,7 @@ async fn start(cluster: &Cluster, id: SnapshotId) -> Result<Started, crate::Gath
     cluster.gather_to_start(id, vec![disk_name()]).await
 }
 
-/// The chunks of the disk that are not here: position, pack and id.
+/// The disk's chunks that are still remote: position, pack and id.
 fn elsewhere(snapshot: &RemoteSnapshot) -> Vec<(usize, PackRef, ChunkId)> {
     let reader = snapshot.reader();
     let mut buffer = vec![0; CHUNK];
@@ -55,7 +55,7 @@ async fn fetch_all(cluster: &Cluster, snapshot: &RemoteSnapshot, disk: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_restore_needs_is_fetched_and_the_rest_comes_by_chunks_or_whole() {
+async fn a_start_fetches_the_eager_packs_and_the_rest_follows_on_demand_or_by_gather() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 1);
     copy(&nodes[0], &nodes[1..2], id);
@@ -67,38 +67,46 @@ async fn what_a_restore_needs_is_fetched_and_the_rest_comes_by_chunks_or_whole()
     assert!(report.bytes_fetched >= fetched && report.bytes_fetched <= 2 * fetched, "{report:?}");
     assert_eq!(report.snapshots.len(), 0);
     assert!(remote.bytes_left() >= 16 << 20, "{report:?}");
-    assert!(store.manifest(id).is_err(), "nobody is told that it is here");
+    assert!(store.manifest(id).is_err(), "the store does not list a partial snapshot");
 
     fetch_all(cluster, &remote, &disk).await;
     let on_demand = remote.bytes_on_demand();
-    assert!(on_demand > 0 && on_demand <= 4 * remote.bytes_left(), "{on_demand}: four chunks come with one");
-    assert_eq!(start(cluster, id).await.unwrap().report.bytes_fetched, 0, "what came whole is still here");
+    assert!(
+        on_demand > 0 && on_demand <= 4 * remote.bytes_left(),
+        "{on_demand}: read-ahead fetches about four chunks at a time"
+    );
+    assert_eq!(
+        start(cluster, id).await.unwrap().report.bytes_fetched,
+        0,
+        "complete packs are not fetched again"
+    );
 
     let whole = cluster.gather(id, silent()).await.unwrap();
     assert!(whole.bytes_fetched >= needed - fetched && whole.bytes_fetched < needed, "{whole:?}");
-    assert_eq!((remote.bytes_left(), elsewhere(&remote).len()), (0, 0), "an open reader reads what came");
+    assert_eq!((remote.bytes_left(), elsewhere(&remote).len()), (0, 0), "an open reader sees new packs");
     let again = start(cluster, id).await.unwrap();
     assert!(again.remote.is_none() && again.report.bytes_fetched == 0, "{again:?}");
     harness::stop(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_regions_that_can_wait_all_is_gathered() {
+async fn without_lazy_regions_everything_is_gathered() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (id, _) = push(&nodes[0], 5);
     let started = nodes[1].cluster.gather_to_start(id, Vec::new()).await.unwrap();
     assert!(started.remote.is_none());
     assert_eq!(started.report.snapshots.last(), Some(&id));
-    // Of another service all is eager too: its packs have memory in them.
+    // A service without the lazy region is gathered completely, because all of its packs contain memory.
     let small = nodes[0].push("web", &harness::noise(7, 1 << 20)).snapshot;
     assert!(start(&nodes[1].cluster, small).await.unwrap().remote.is_none());
     assert!(nodes[1].store.manifest(small).is_ok());
     harness::stop(&nodes).await;
 }
 
-/// A guest waits for them, and nobody else may have them. What was set aside once could not be had at all.
+/// A guest waits for these chunks, and no other node may have them. Regression: a quarantined pack could not be read
+/// at all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sound_chunks_of_a_pack_that_was_set_aside_are_given() {
+async fn intact_chunks_of_a_quarantined_pack_are_served() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 12);
     let remote = start(&nodes[1].cluster, id).await.unwrap().remote.unwrap();
@@ -117,8 +125,8 @@ async fn sound_chunks_of_a_pack_that_was_set_aside_are_given() {
             Err(_) => lacking += 1,
         }
     }
-    assert!(sound > 100 && (1..20).contains(&lacking), "{sound} sound ones, {lacking} are lacking");
-    // Who starts only now gets as much, unless what is damaged can't wait.
+    assert!(sound > 100 && (1..20).contains(&lacking), "{sound} chunks are intact, {lacking} are missing");
+    // A node that starts only now gets the same, unless the damaged data is needed at once.
     match start(&nodes[1].cluster, id).await {
         Ok(Started { remote: Some(_), .. }) => {}
         other => panic!("{other:?}"),
@@ -127,7 +135,7 @@ async fn sound_chunks_of_a_pack_that_was_set_aside_are_given() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_bytes_are_refused_and_another_peer_gives_the_chunk() {
+async fn a_corrupt_chunk_is_rejected_and_fetched_from_another_peer() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 10);
     copy(&nodes[0], &nodes[1..2], id);
@@ -141,12 +149,12 @@ async fn wrong_bytes_are_refused_and_another_peer_gives_the_chunk() {
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(lies > 0, "no damaged byte was met");
+    assert!(lies > 0, "no damaged byte was read");
     fetch_all(&nodes[2].cluster, &remote, &disk).await;
     harness::stop(&nodes).await;
 }
 
-/// Puts the packs of another service in the place of packs of the same size: proper ones, with false directories.
+/// Overwrites packs with valid packs of the same size from another service, which gives them false directories.
 fn exchange_packs(liar: &TestNode) -> usize {
     let sized = |path: &PathBuf| (std::fs::metadata(path).unwrap().len(), path.clone());
     let mut files: Vec<_> = liar.pack_files().iter().map(sized).collect();
@@ -161,9 +169,9 @@ fn exchange_packs(liar: &TestNode) -> usize {
     exchanged
 }
 
-/// Where no honest peer has the directories, all packs are fetched whole, and the lie is named.
+/// If no honest peer has the directories, all packs are fetched completely and the corruption is reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn false_directories_harm_only_who_gives_them() {
+async fn false_directories_are_detected_and_an_honest_peer_is_used() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 20);
     copy(&nodes[0], &nodes[1..2], id);
@@ -174,7 +182,7 @@ async fn false_directories_harm_only_who_gives_them() {
     let error = start(&nodes[2].cluster, id).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
 
-    let honest = nodes[1].again().await;
+    let honest = nodes[1].restart().await;
     nodes[2].recorder.forget();
     nodes[2].wait_reachable(&[nodes[1].id()]).await;
     let started = start(&nodes[2].cluster, id).await.unwrap();
@@ -187,20 +195,20 @@ async fn false_directories_harm_only_who_gives_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_that_are_lost_on_the_way_are_replaced_and_their_return_is_noticed() {
+async fn unreachable_peers_are_replaced_and_used_again_when_they_return() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 40);
     copy(&nodes[0], &nodes[1..2], id);
     let cluster = &nodes[2].cluster;
     let remote = start(cluster, id).await.unwrap().remote.unwrap();
-    nodes[0].cluster.break_off();
+    nodes[0].cluster.crash();
     fetch_all(cluster, &remote, &disk).await;
     nodes[1].cluster.shutdown().await;
-    // Not the first: that one may have come along with another.
+    // Use a chunk that read-ahead has not cached.
     let (_, pack, chunk) = elsewhere(&remote)[0];
     let error = cluster.fetch_chunk(&remote, pack, chunk).await.unwrap_err();
     assert!(error.to_string().contains("no peer supplied chunk"), "{error}");
-    let back = nodes[1].again().await;
+    let back = nodes[1].restart().await;
     nodes[2].recorder.forget();
     nodes[2].wait_reachable(&[nodes[1].id()]).await;
     fetch_all(cluster, &remote, &disk).await;
@@ -208,10 +216,10 @@ async fn peers_that_are_lost_on_the_way_are_replaced_and_their_return_is_noticed
     harness::stop(&nodes).await;
 }
 
-/// An election goes to an older snapshot when one can't be had (P14): a VM must not be started that lacks a part of its
-/// disk for good.
+/// An election falls back to an older snapshot if one is unavailable, so a VM must not start with part of its disk
+/// permanently missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_started_while_nobody_has_a_part_of_the_rest() {
+async fn a_start_fails_if_a_lazy_pack_has_no_holder() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (id, _) = push(&nodes[0], 50);
     let pack = nodes[0].store.packs_needed(id).unwrap().into_iter().max_by_key(|pack| pack.bytes).unwrap();
@@ -225,9 +233,9 @@ async fn nothing_is_started_while_nobody_has_a_part_of_the_rest() {
     harness::stop(&nodes).await;
 }
 
-/// The attempt with what others had set aside failed at another pack, and that one alone was named.
+/// Regression: the fallback to quarantined copies failed on another pack, and the error named only that one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_has_is_named_though_more_is_damaged() {
+async fn the_missing_pack_is_reported_even_if_another_is_damaged() {
     let nodes = harness::start(3, &Tuning::default()).await;
     let (id, _) = push(&nodes[0], 60);
     let remote = start(&nodes[2].cluster, id).await.unwrap().remote.unwrap();
@@ -245,18 +253,18 @@ async fn what_nobody_has_is_named_though_more_is_damaged() {
     harness::stop(&nodes).await;
 }
 
-/// It could be read only when all of it was here.
+/// Regression: a snapshot could be read only once it was complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_opened_while_somebody_fetches_its_packs() {
+async fn a_snapshot_is_opened_while_its_packs_are_being_fetched() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (id, disk) = push(&nodes[0], 8);
     let (transfers, store) = (&nodes[1].cluster.layers().transfers, &nodes[1].store);
     let manifests = gather::manifests(transfers, id).await.unwrap();
     let (lacking, _) = gather::lacking(transfers, id, &manifests).await.unwrap();
     let (sender, opened) = tokio::sync::oneshot::channel();
-    let handed_over = Box::new(move |reader| sender.send(reader).unwrap());
-    let opening = start::open_ahead(transfers, id, (&manifests, &lacking), handed_over);
-    // The last ones, which have the indexes, and none of the disk's.
+    let on_opened = Box::new(move |reader| sender.send(reader).unwrap());
+    let opening = start::open_ahead(transfers, id, (&manifests, &lacking), on_opened);
+    // Fetch only the last packs, which contain the indexes and none of the disk.
     let lists = manifests.iter().map(|bytes| Manifest::decode(bytes).unwrap().1.packs);
     let last: gather::Packs = lists.map(|packs| *packs.last().unwrap()).map(|pack| (pack.id, pack)).collect();
     let fetching = async {

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use crate::error::ErrorKind;
 use crate::limits;
 use crate::net::exchange::Exchange;
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::net::pump;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
@@ -34,15 +34,15 @@ pub(crate) enum Event {
         here: Vec<PackRef>,
     },
     /// The next groups of an order, with these sizes, were verified and written.
-    Came(OrderId, Vec<u64>),
+    Received(OrderId, Vec<u64>),
     /// The peer lacks the piece, or its copy is damaged.
     Absent(OrderId, NodeId, Piece),
     /// The peer sent invalid data.
-    Wrong(NodeId, Piece, What),
+    Invalid(NodeId, Piece, Violation),
     /// An order ended, with the reason if it failed.
     Ended(OrderId, Option<String>),
     /// These pieces were synced to disk.
-    Kept(Vec<Piece>),
+    Stored(Vec<Piece>),
     /// The local store failed.
     Store(ErrorKind, Box<dyn Error + Send + Sync>),
 }
@@ -76,14 +76,14 @@ pub(crate) enum Target {
         list: Arc<GroupList>,
     },
     /// None: the groups are only verified against this list.
-    Nowhere(Arc<GroupList>),
+    VerifyOnly(Arc<GroupList>),
 }
 
 impl Target {
     fn group_bytes(&self, group: usize) -> usize {
         match self {
             Self::Pack(receiver) => receiver.group_bytes(group),
-            Self::Fragment { list, .. } | Self::Nowhere(list) => {
+            Self::Fragment { list, .. } | Self::VerifyOnly(list) => {
                 let range = list.range(group);
                 (range.end - range.start) as usize
             }
@@ -97,8 +97,8 @@ impl Target {
                 let written = builder.write(*index, group, bytes);
                 written.map_err(|error| Event::Store(error.kind().into(), Box::new(error)))
             }
-            Self::Nowhere(list) if list.verify(group, bytes) => Ok(Received::New),
-            Self::Nowhere(_) => Ok(Received::Wrong),
+            Self::VerifyOnly(list) if list.verify(group, bytes) => Ok(Received::New),
+            Self::VerifyOnly(_) => Ok(Received::Wrong),
         }
     }
 }
@@ -122,7 +122,7 @@ impl Wanted {
 }
 
 /// A batch of received groups, on its way to the writer.
-struct Load {
+struct Batch {
     wanted: usize,
     first: usize,
     bytes: Vec<u8>,
@@ -130,14 +130,14 @@ struct Load {
 
 impl Downloader {
     /// Reports an event. Drops it if the receiver has finished.
-    pub(crate) async fn tell(&self, event: Event) {
+    pub(crate) async fn report_event(&self, event: Event) {
         let _ = self.events.send(event).await;
     }
 
     /// Requests group lists. Reports each list, then the end of the order.
     pub(crate) async fn lists(self, id: OrderId, peer: NodeId, pieces: Vec<(Piece, u64)>) {
         let outcome = self.fetch_lists(id, peer, &pieces).await;
-        self.tell(Event::Ended(id, outcome.err())).await;
+        self.report_event(Event::Ended(id, outcome.err())).await;
     }
 
     async fn fetch_lists(&self, id: OrderId, peer: NodeId, pieces: &[(Piece, u64)]) -> Result<(), String> {
@@ -145,16 +145,20 @@ impl Downloader {
         let (answer, mut stream) = self.ask(peer, &request).await?;
         let counts = match answer {
             Response::Groups { counts } if counts.len() == pieces.len() => counts,
-            _ => return Err(Exchange::new(peer, &request).other_answer(&self.transfers.net).to_string()),
+            _ => {
+                return Err(Exchange::new(peer, &request)
+                    .unexpected_response(&self.transfers.net)
+                    .to_string());
+            }
         };
         for ((piece, bytes), count) in pieces.iter().zip(counts) {
             if count == 0 {
-                self.tell(Event::Absent(id, peer, *piece)).await;
+                self.report_event(Event::Absent(id, peer, *piece)).await;
                 continue;
             }
             if count as usize != group_count(*bytes) {
                 // The peer's pack may be truncated on its disk.
-                self.tell(Event::Wrong(peer, *piece, What::WrongBytes)).await;
+                self.report_event(Event::Invalid(peer, *piece, Violation::CorruptData)).await;
                 return Ok(());
             }
             let room = count as usize * GROUP_VALUE_BYTES;
@@ -163,9 +167,9 @@ impl Downloader {
             let values =
                 raw.chunks_exact(GROUP_VALUE_BYTES).filter_map(|value| GroupValue::try_from(value).ok());
             match GroupList::check(*piece.root(), *bytes, values.collect()) {
-                Ok(list) => self.tell(Event::Listed(id, *piece, list)).await,
+                Ok(list) => self.report_event(Event::Listed(id, *piece, list)).await,
                 Err(_) => {
-                    self.tell(Event::Wrong(peer, *piece, What::FalseList)).await;
+                    self.report_event(Event::Invalid(peer, *piece, Violation::InvalidList)).await;
                     return Ok(());
                 }
             }
@@ -176,7 +180,7 @@ impl Downloader {
     /// Requests groups. Reports them as they arrive, then the end of the order.
     pub(crate) async fn groups(self, id: OrderId, peer: NodeId, wanted: Vec<Wanted>) {
         let outcome = self.fetch_groups(id, peer, wanted).await;
-        self.tell(Event::Ended(id, outcome.err())).await;
+        self.report_event(Event::Ended(id, outcome.err())).await;
     }
 
     async fn fetch_groups(&self, id: OrderId, peer: NodeId, wanted: Vec<Wanted>) -> Result<(), String> {
@@ -184,20 +188,24 @@ impl Downloader {
         let (answer, mut stream) = self.ask(peer, &request).await?;
         let here = match answer {
             Response::Ranges { here } if here.len() == wanted.len() => here,
-            _ => return Err(Exchange::new(peer, &request).other_answer(&self.transfers.net).to_string()),
+            _ => {
+                return Err(Exchange::new(peer, &request)
+                    .unexpected_response(&self.transfers.net)
+                    .to_string());
+            }
         };
         for (wanted, _) in wanted.iter().zip(&here).filter(|(_, here)| !**here) {
-            self.tell(Event::Absent(id, peer, wanted.piece)).await;
+            self.report_event(Event::Absent(id, peer, wanted.piece)).await;
         }
         // The plan removes all groups of an absent piece from the order, so they must not be reported.
         let absent: Vec<Piece> =
             wanted.iter().zip(&here).filter(|(_, here)| !**here).map(|(wanted, _)| wanted.piece).collect();
         let wanted = Arc::new(wanted);
-        let (loads, filled) = mpsc::channel(limits::PACK_BUFFERS);
+        let (batches, filled) = mpsc::channel(limits::PACK_BUFFERS);
         let (writer, targets) = (self.clone(), wanted.clone());
         let writing =
             self.transfers.net.tasks.blocking(move || writer.write(id, peer, &targets, &absent, filled));
-        let outcome = self.read(&mut stream, &wanted, &here, loads).await;
+        let outcome = self.read(&mut stream, &wanted, &here, batches).await;
         writing.await.map_err(|_| "the store operation was interrupted".to_owned())?;
         outcome
     }
@@ -208,7 +216,7 @@ impl Downloader {
         stream: &mut RecvStream,
         wanted: &[Wanted],
         here: &[bool],
-        loads: mpsc::Sender<Load>,
+        batches: mpsc::Sender<Batch>,
     ) -> Result<(), String> {
         let stall = self.transfers.net.stall_timeout();
         for (number, target) in wanted.iter().enumerate().filter(|(number, _)| here[*number]) {
@@ -218,7 +226,7 @@ impl Downloader {
                 let room = (first..last).map(|group| target.target.group_bytes(group)).sum();
                 let (bytes, end) = pump::fill(stream, room, stall).await;
                 // Sending fails if the writer has stopped on an error, which it has reported.
-                if loads.send(Load { wanted: number, first, bytes }).await.is_err() {
+                if batches.send(Batch { wanted: number, first, bytes }).await.is_err() {
                     return Ok(());
                 }
                 end.map_err(|error| error_chain(&error))?;
@@ -235,19 +243,20 @@ impl Downloader {
         peer: NodeId,
         wanted: &[Wanted],
         absent: &[Piece],
-        mut loads: mpsc::Receiver<Load>,
+        mut batches: mpsc::Receiver<Batch>,
     ) {
-        while let Some(load) = loads.blocking_recv() {
-            let Wanted { piece, target, .. } = &wanted[load.wanted];
+        while let Some(batch) = batches.blocking_recv() {
+            let Wanted { piece, target, .. } = &wanted[batch.wanted];
             let group_bytes = |group| target.group_bytes(group);
-            let (came, rejected) =
-                write_groups(load.first, &load.bytes, group_bytes, |group, bytes| target.write(group, bytes));
+            let (came, rejected) = write_groups(batch.first, &batch.bytes, group_bytes, |group, bytes| {
+                target.write(group, bytes)
+            });
             if !absent.contains(piece) && !came.is_empty() {
-                let _ = self.events.blocking_send(Event::Came(id, came));
+                let _ = self.events.blocking_send(Event::Received(id, came));
             }
             if let Some(rejected) = rejected {
                 let _ = self.events.blocking_send(match rejected {
-                    Rejected::Mismatch => Event::Wrong(peer, *piece, What::WrongBytes),
+                    Rejected::Mismatch => Event::Invalid(peer, *piece, Violation::CorruptData),
                     Rejected::Store(failure) => failure,
                 });
                 return;

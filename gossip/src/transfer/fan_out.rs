@@ -13,12 +13,12 @@ use crate::limits;
 use crate::transfer::Transfers;
 
 /// Interval between checks whether the awaited peers have become unreachable.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The peers whose responses are awaited. The others are queried too, and their responses count if they arrive in
 /// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ring {
+pub(crate) enum Scope {
     /// The reachable peers that are queried first. They include the neighbours, which together hold all data.
     Near,
     /// All reachable peers.
@@ -27,15 +27,15 @@ pub(crate) enum Ring {
     All,
 }
 
-impl Ring {
+impl Scope {
     /// Whether the scope includes the peer at position `place` in the query order.
     fn has(self, transfers: &Transfers, peer: &NodeId, place: usize) -> bool {
         match self {
             Self::Near => {
                 place < limits::near_peers(transfers.net.tuning.neighbours)
-                    && transfers.net.reach.reachable(peer)
+                    && transfers.net.reachability.reachable(peer)
             }
-            Self::Reachable => transfers.net.reach.reachable(peer),
+            Self::Reachable => transfers.net.reachability.reachable(peer),
             Self::All => true,
         }
     }
@@ -44,19 +44,19 @@ impl Ring {
 /// One attempt to locate data, which may span several queries.
 #[derive(Debug)]
 pub(crate) struct Search {
-    pub(crate) ring: Ring,
+    pub(crate) scope: Scope,
     /// Whether some response was not awaited, so that the missing data may still exist.
     pub(crate) is_partial: bool,
 }
 
 impl Search {
-    pub(crate) fn new(ring: Ring) -> Self {
-        Self { ring, is_partial: false }
+    pub(crate) fn new(scope: Scope) -> Self {
+        Self { scope, is_partial: false }
     }
 
     /// Records that no more responses to this query will be read.
-    pub(crate) fn close(&mut self, canvass: &FanOut) {
-        self.is_partial |= canvass.awaits(Ring::All);
+    pub(crate) fn close(&mut self, query: &FanOut) {
+        self.is_partial |= query.awaits(Scope::All);
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) type Reply = (NodeId, Result<Response, RequestError>);
 /// A query in progress. Dropping it cancels all requests.
 pub(crate) struct FanOut {
     transfers: Arc<Transfers>,
-    question: Arc<Request>,
+    request: Arc<Request>,
     waiting: VecDeque<NodeId>,
     asking: JoinSet<Reply>,
     /// The peers that have not responded, each with its position in the query order.
@@ -75,15 +75,15 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     /// Queries these peers, in this order.
-    pub(crate) fn new(transfers: &Arc<Transfers>, peers: Vec<NodeId>, question: Request) -> Self {
+    pub(crate) fn new(transfers: &Arc<Transfers>, peers: Vec<NodeId>, request: Request) -> Self {
         let open = peers.iter().copied().zip(0..).collect();
-        let (transfers, question) = (transfers.clone(), Arc::new(question));
-        Self { transfers, question, waiting: peers.into(), asking: JoinSet::new(), open }
+        let (transfers, request) = (transfers.clone(), Arc::new(request));
+        Self { transfers, request, waiting: peers.into(), asking: JoinSet::new(), open }
     }
 
     /// Queries all peers: neighbours first, unreachable peers last.
-    pub(crate) fn of_all(transfers: &Arc<Transfers>, question: Request) -> Self {
-        Self::new(transfers, transfers.membership.asking_order(), question)
+    pub(crate) fn of_all(transfers: &Arc<Transfers>, request: Request) -> Self {
+        Self::new(transfers, transfers.membership.request_order(), request)
     }
 
     /// Queries these peers again, ahead of all others.
@@ -95,15 +95,15 @@ impl FanOut {
     }
 
     /// Whether any peer in the scope has yet to respond.
-    pub(crate) fn awaits(&self, ring: Ring) -> bool {
-        self.open.iter().any(|(peer, place)| ring.has(&self.transfers, peer, *place))
+    pub(crate) fn awaits(&self, scope: Scope) -> bool {
+        self.open.iter().any(|(peer, place)| scope.has(&self.transfers, peer, *place))
     }
 
     /// Returns the next response from any peer, or `None` once no peer in the scope is outstanding. Cancel-safe.
-    pub(crate) async fn next(&mut self, ring: Ring) -> Option<Reply> {
-        while self.awaits(ring) {
+    pub(crate) async fn next(&mut self, scope: Scope) -> Option<Reply> {
+        while self.awaits(scope) {
             self.ask();
-            match tokio::time::timeout(LOOK, self.asking.join_next()).await {
+            match tokio::time::timeout(POLL_INTERVAL, self.asking.join_next()).await {
                 Ok(Some(Ok(reply))) => {
                     self.open.remove(&reply.0);
                     return Some(reply);
@@ -119,9 +119,9 @@ impl FanOut {
     fn ask(&mut self) {
         while self.asking.len() < limits::PEERS_ASKED_AT_ONCE {
             let Some(peer) = self.waiting.pop_front() else { return };
-            let (transfers, question) = (self.transfers.clone(), self.question.clone());
+            let (transfers, request) = (self.transfers.clone(), self.request.clone());
             self.asking.spawn(async move {
-                let answer = transfers.net.question(peer, &question).await;
+                let answer = transfers.net.query(peer, &request).await;
                 if let Err(error) = &answer {
                     tracing::debug!(error = sustain_store::error_chain(error), "peer did not respond");
                 }

@@ -8,22 +8,22 @@ use sustain_proto::PackId;
 
 /// The number of gathers that want each pack.
 #[derive(Debug, Default)]
-pub(crate) struct Gathered(Mutex<BTreeMap<PackId, usize>>);
+pub(crate) struct InFlight(Mutex<BTreeMap<PackId, usize>>);
 
 /// Keeps packs in the table until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Gathers<'a> {
-    all: &'a Gathered,
+pub(crate) struct InFlightGuard<'a> {
+    all: &'a InFlight,
     packs: Vec<PackId>,
 }
 
-impl Gathered {
+impl InFlight {
     /// Adds packs to the table.
-    pub(crate) fn begin(&self, packs: impl IntoIterator<Item = PackId>) -> Gathers<'_> {
+    pub(crate) fn begin(&self, packs: impl IntoIterator<Item = PackId>) -> InFlightGuard<'_> {
         let packs: Vec<PackId> = packs.into_iter().collect();
         let mut all = self.0.lock();
         packs.iter().for_each(|pack| *all.entry(*pack).or_default() += 1);
-        Gathers { all: self, packs }
+        InFlightGuard { all: self, packs }
     }
 
     pub(crate) fn has(&self, pack: &PackId) -> bool {
@@ -31,7 +31,7 @@ impl Gathered {
     }
 }
 
-impl Drop for Gathers<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         let mut all = self.all.0.lock();
         for pack in &self.packs {
@@ -50,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pack_is_left_alone_until_the_last_gathering_of_it_has_ended() {
+    fn a_pack_stays_in_flight_until_its_last_gather_ends() {
         let (one, two) = (PackId::from_bytes([1; 32]), PackId::from_bytes([2; 32]));
-        let gathered = Gathered::default();
+        let gathered = InFlight::default();
         let first = gathered.begin([one, two]);
         let second = gathered.begin([one]);
         drop(first);

@@ -13,11 +13,11 @@ pub(crate) type GroupValues = Arc<Vec<GroupValue>>;
 /// Group lists by key. The oldest are evicted once the total exceeds [`limits::GROUPS_KEPT_MAX`] groups.
 #[derive(Debug)]
 pub(crate) struct ListCache<K> {
-    kept: Mutex<Kept<K>>,
+    entries: Mutex<Entries<K>>,
 }
 
 #[derive(Debug)]
-struct Kept<K> {
+struct Entries<K> {
     lists: BTreeMap<K, GroupValues>,
     /// The keys in insertion order.
     order: VecDeque<K>,
@@ -31,35 +31,35 @@ fn weight(values: &GroupValues) -> usize {
 
 impl<K> Default for ListCache<K> {
     fn default() -> Self {
-        Self { kept: Mutex::new(Kept { lists: BTreeMap::new(), order: VecDeque::new(), groups: 0 }) }
+        Self { entries: Mutex::new(Entries { lists: BTreeMap::new(), order: VecDeque::new(), groups: 0 }) }
     }
 }
 
 impl<K: Copy + Ord> ListCache<K> {
     pub(crate) fn get(&self, key: &K) -> Option<GroupValues> {
-        self.kept.lock().lists.get(key).cloned()
+        self.entries.lock().lists.get(key).cloned()
     }
 
     pub(crate) fn put(&self, key: K, values: GroupValues) {
-        let mut kept = self.kept.lock();
-        kept.groups += weight(&values);
-        match kept.lists.insert(key, values) {
-            Some(before) => kept.groups -= weight(&before),
-            None => kept.order.push_back(key),
+        let mut entries = self.entries.lock();
+        entries.groups += weight(&values);
+        match entries.lists.insert(key, values) {
+            Some(before) => entries.groups -= weight(&before),
+            None => entries.order.push_back(key),
         }
-        while kept.groups > limits::GROUPS_KEPT_MAX {
-            let Some(oldest) = kept.order.pop_front() else { break };
-            let gone = kept.lists.remove(&oldest);
-            kept.groups -= gone.map_or(0, |gone| weight(&gone));
+        while entries.groups > limits::GROUPS_KEPT_MAX {
+            let Some(oldest) = entries.order.pop_front() else { break };
+            let gone = entries.lists.remove(&oldest);
+            entries.groups -= gone.map_or(0, |gone| weight(&gone));
         }
     }
 
     /// Removes the list of a piece that no longer exists.
     pub(crate) fn forget(&self, key: &K) {
-        let mut kept = self.kept.lock();
-        if let Some(gone) = kept.lists.remove(key) {
-            kept.groups -= weight(&gone);
-            kept.order.retain(|other| other != key);
+        let mut entries = self.entries.lock();
+        if let Some(gone) = entries.lists.remove(key) {
+            entries.groups -= weight(&gone);
+            entries.order.retain(|other| other != key);
         }
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use crate::limits;
 use crate::membership::driver::Membership;
 use crate::net::Net;
-use in_flight::Gathered;
+use in_flight::InFlight;
 use list_cache::ListCache;
 
 /// A shared progress observer for a gather.
@@ -33,7 +33,7 @@ pub(crate) struct Transfers {
     pub(crate) net: Arc<Net>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) store: Store,
-    pub(crate) in_flight: Gathered,
+    pub(crate) in_flight: InFlight,
     pub(crate) lists: ListCache<Piece>,
     /// Limits the bulk requests that are served concurrently.
     pub(crate) bulk_served: Semaphore,
@@ -45,7 +45,7 @@ impl Transfers {
             net: membership.net.clone(),
             membership,
             store,
-            in_flight: Gathered::default(),
+            in_flight: InFlight::default(),
             lists: ListCache::default(),
             bulk_served: Semaphore::new(limits::BULK_SERVED_MAX),
         })

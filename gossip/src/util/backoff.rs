@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_the_cap_and_begin_anew() {
+    fn delays_grow_to_the_cap_and_reset() {
         let mut random = StdRng::seed_from_u64(1);
         let mut backoff = Backoff::new(50, 1_000);
         let mut expected = 50;
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_differ_between_nodes() {
+    fn delays_differ_between_nodes() {
         let pauses: std::collections::BTreeSet<u64> =
             (0..50).map(|seed| Backoff::new(1_000, 1_000).failed(&mut StdRng::seed_from_u64(seed))).collect();
         assert!(pauses.len() > 25, "{pauses:?}");

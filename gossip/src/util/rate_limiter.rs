@@ -42,13 +42,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_passes_and_then_so_many_a_minute() {
-        let mut pace = RateLimiter::new(4, 6, 1_000);
-        assert_eq!((0..10).filter(|_| pace.take(1_000)).count(), 4);
-        assert!(!pace.is_full(1_000));
-        let hour = (0..3_600).filter(|second| pace.take(1_000 + second * 1_000)).count();
+    fn a_burst_passes_and_then_the_sustained_rate() {
+        let mut limiter = RateLimiter::new(4, 6, 1_000);
+        assert_eq!((0..10).filter(|_| limiter.take(1_000)).count(), 4);
+        assert!(!limiter.is_full(1_000));
+        let hour = (0..3_600).filter(|second| limiter.take(1_000 + second * 1_000)).count();
         assert_eq!(hour, 6 * 60 - 1);
-        assert!(pace.is_full(10_000_000) && pace.take(10_000_000));
-        assert!(pace.take(0), "a clock that goes back takes nothing away");
+        assert!(limiter.is_full(10_000_000) && limiter.take(10_000_000));
+        assert!(limiter.take(0), "a clock that goes back removes no tokens");
     }
 }

@@ -14,19 +14,19 @@ use super::registry;
 use crate::limits;
 use crate::membership::driver::Membership;
 use crate::net::frames;
-use crate::net::peer_score::What;
-use crate::net::responder::blame;
+use crate::net::peer_score::Violation;
+use crate::net::responder::penalize_frame_error;
 
 /// Dials a peer's control connection, receives probe replies on it, and redials whenever it closes.
-pub(crate) async fn keep_connection(membership: Arc<Membership>, peer: NodeId) {
+pub(crate) async fn maintain_connection(membership: Arc<Membership>, peer: NodeId) {
     loop {
         match membership.net.links.get(peer, Lane::Control).await {
             Ok(connection) => {
-                membership.healths.tell(HealthEvent::Connected { peer });
+                membership.health_table.tell(HealthEvent::Connected { peer });
                 membership.net.send(peer, membership.registry.greeting());
                 take_answers(&membership, peer, &connection).await;
-                registry::heed_removal(&membership, peer, &connection);
-                membership.net.look_at_end(peer, &connection);
+                registry::check_removal(&membership, peer, &connection);
+                membership.net.inspect_close(peer, &connection);
                 if left(&connection) {
                     let gone = ProbeEvent::Left { peer };
                     if membership.probe_events.send(gone).await.is_err() {
@@ -50,14 +50,14 @@ async fn take_answers(membership: &Arc<Membership>, peer: NodeId, connection: &C
         let read = frames::read::<Message>(&mut stream, Lane::Control.frame_bytes_max());
         match timeout(limits::FRAME_TIMEOUT, read).await {
             Ok(Ok(Message::ProbeReply { nonce })) => {
-                membership.net.standing.talks(&peer);
+                membership.net.bans.clear_obstacle(&peer);
                 let event = ProbeEvent::Answered { peer, nonce, at_ms: membership.net.now_ms() };
                 if membership.probe_events.send(event).await.is_err() {
                     return;
                 }
             }
-            Ok(Ok(_)) => membership.net.misbehaved(peer, What::Improper),
-            Ok(Err(error)) => blame(&membership.net, peer, &error),
+            Ok(Ok(_)) => membership.net.misbehaved(peer, Violation::Improper),
+            Ok(Err(error)) => penalize_frame_error(&membership.net, peer, &error),
             Err(_) => {}
         }
     }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::membership::driver::Membership;
 use crate::membership::{self, Fault, Health, NeighbourView, Swim, SwimAction};
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::placement::overlay::Members;
 
 /// An input of the SWIM task.
@@ -36,12 +36,12 @@ pub(crate) enum HealthEvent {
 }
 
 /// The published health of all members, and the queue of the SWIM task.
-pub(crate) struct Healths {
+pub(crate) struct HealthTable {
     views: Mutex<BTreeMap<NodeId, (Health, u64)>>,
     events: mpsc::Sender<HealthEvent>,
 }
 
-impl Healths {
+impl HealthTable {
     pub(crate) fn new(events: mpsc::Sender<HealthEvent>) -> Self {
         Self { views: Mutex::default(), events }
     }
@@ -53,7 +53,7 @@ impl Healths {
     }
 
     /// Queues an event that must not be lost.
-    pub(crate) async fn insist(&self, event: HealthEvent) {
+    pub(crate) async fn send_reliably(&self, event: HealthEvent) {
         // Fails only if the node is stopping.
         let _ = self.events.send(event).await;
     }
@@ -74,25 +74,25 @@ pub(crate) async fn run(
     membership: Arc<Membership>,
     mut events: mpsc::Receiver<HealthEvent>,
     mut swim: Swim,
-    mut circle: NeighbourView,
+    mut view: NeighbourView,
 ) {
-    publish_neighbours(&membership, &circle);
+    publish_neighbours(&membership, &view);
     loop {
         // SWIM wakes every second or two, which is often enough for the neighbour view.
         let pause = Duration::from_millis(swim.wake_ms().saturating_sub(membership.net.now_ms()));
         let (actions, is_new) = tokio::select! {
             () = tokio::time::sleep(pause) => {
-                let is_new = circle.tick(membership.net.now_ms(), |node| membership.keeps_place(node));
+                let is_new = view.tick(membership.net.now_ms(), |node| membership.keeps_place(node));
                 (swim.tick(membership.net.now_ms()), is_new)
             }
             event = events.recv() => {
                 let Some(event) = event else { return };
-                take(&membership, event, &mut swim, &mut circle)
+                take(&membership, event, &mut swim, &mut view)
             }
         };
-        let is_new = act(&membership, actions, &mut circle) || is_new;
+        let is_new = act(&membership, actions, &mut view) || is_new;
         if is_new {
-            publish_neighbours(&membership, &circle);
+            publish_neighbours(&membership, &view);
         }
     }
 }
@@ -101,14 +101,14 @@ fn take(
     membership: &Membership,
     event: HealthEvent,
     swim: &mut Swim,
-    circle: &mut NeighbourView,
+    view: &mut NeighbourView,
 ) -> (Vec<SwimAction>, bool) {
     let now_ms = membership.net.now_ms();
     match event {
         HealthEvent::Datagram { from, datagram } => {
             let what = membership::fault(membership.net.id, from, &datagram).map(|fault| match fault {
-                Fault::Strange => What::Datagram,
-                Fault::Impostor => What::Impostor,
+                Fault::Malformed => Violation::Datagram,
+                Fault::Impostor => Violation::Impostor,
             });
             if let Some(what) = what {
                 membership.net.misbehaved(from, what);
@@ -121,14 +121,14 @@ fn take(
         HealthEvent::Members => {
             let members = members_of(membership);
             let actions = swim.set_members(&members.keys().copied().collect(), now_ms);
-            membership.healths.views.lock().retain(|node, _| members.contains_key(node));
+            membership.health_table.views.lock().retain(|node, _| members.contains_key(node));
             membership.changed.notify_one();
-            (actions, circle.set_members(members, now_ms))
+            (actions, view.set_members(members, now_ms))
         }
     }
 }
 
-fn act(membership: &Membership, actions: Vec<SwimAction>, circle: &mut NeighbourView) -> bool {
+fn act(membership: &Membership, actions: Vec<SwimAction>, view: &mut NeighbourView) -> bool {
     let mut is_new = false;
     for action in actions {
         match action {
@@ -142,17 +142,17 @@ fn act(membership: &Membership, actions: Vec<SwimAction>, circle: &mut Neighbour
                 let now_ms = membership.net.now_ms();
                 let (short, state) = (node.short(), health.as_str());
                 tracing::debug!(node = short, state, "member health changed");
-                membership.healths.views.lock().insert(node, (health, now_ms));
+                membership.health_table.views.lock().insert(node, (health, now_ms));
                 membership.changed.notify_one();
-                is_new |= circle.changed(node, health, now_ms);
+                is_new |= view.changed(node, health, now_ms);
             }
         }
     }
     is_new
 }
 
-fn publish_neighbours(membership: &Membership, circle: &NeighbourView) {
-    let now = circle.neighbours();
+fn publish_neighbours(membership: &Membership, view: &NeighbourView) {
+    let now = view.neighbours();
     let before = std::mem::replace(&mut *membership.near.lock(), now.clone());
     if before != now {
         tracing::debug!(cluster = membership.net.cluster, neighbours = now.len(), "neighbours changed");

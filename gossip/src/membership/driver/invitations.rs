@@ -74,7 +74,7 @@ impl Invitations {
     }
 
     /// Checks that `node` may join with `secret`, without redeeming it.
-    pub(crate) fn look(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<(), JoinRefusal> {
+    pub(crate) fn check(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<(), JoinRefusal> {
         let hash = hash(secret);
         let list = self.list.lock();
         let found = list.iter().find(|it| it.hash == hash && it.expires_ms > now_ms);
@@ -122,30 +122,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invitation_works_once_for_one_node_also_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = Some(folder.path().join("node.invitations"));
+    fn an_invitation_admits_one_node_even_across_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = Some(directory.path().join("node.invitations"));
         let (one, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let invitations = Invitations::load(file.clone()).unwrap();
         assert!(!invitations.any_open(0));
         let secret = invitations.make(true, 0, 1_000).unwrap();
         let bytes = std::fs::read(file.as_ref().unwrap()).unwrap();
-        assert!(!bytes.windows(16).any(|window| window == secret), "the file does not let anybody join");
+        assert!(!bytes.windows(16).any(|window| window == secret), "the file contains no usable secret");
         assert_eq!(invitations.redeem(&[0; 16], one, 5), Err(JoinRefusal::Unknown));
         let again = Invitations::load(file.clone()).unwrap();
         assert!(again.any_open(5));
-        assert_eq!(again.look(&secret, other, 5), Ok(()));
+        assert_eq!(again.check(&secret, other, 5), Ok(()));
         assert_eq!(again.redeem(&secret, one, 5), Ok(true));
-        assert_eq!(again.look(&secret, other, 5), Err(JoinRefusal::Used));
+        assert_eq!(again.check(&secret, other, 5), Err(JoinRefusal::Used));
         assert!(!again.any_open(5));
         let again = Invitations::load(file).unwrap();
         assert_eq!(again.redeem(&secret, other, 6), Err(JoinRefusal::Used));
-        assert_eq!(again.redeem(&secret, one, 6), Ok(true), "whose answer was lost");
+        assert_eq!(again.redeem(&secret, one, 6), Ok(true), "the same node may retry");
         assert_eq!(again.redeem(&secret, one, 1_000), Err(JoinRefusal::Unknown), "expired");
     }
 
     #[test]
-    fn there_are_only_so_many() {
+    fn open_invitations_are_bounded() {
         let invitations = Invitations::load(None).unwrap();
         for _ in 0..limits::INVITATIONS_MAX {
             invitations.make(false, 0, 1_000).unwrap();

@@ -25,8 +25,8 @@ pub(crate) fn wall_ms() -> u64 {
 }
 
 /// Makes TLS accept unknown keys if, and only if, an invitation is open.
-pub(crate) fn open_door(membership: &Membership) {
-    membership.net.pinned.let_strangers(membership.invitations.any_open(wall_ms()));
+pub(crate) fn update_admission(membership: &Membership) {
+    membership.net.pinned.accept_unknown(membership.invitations.any_open(wall_ms()));
 }
 
 /// Serves the connection of a joining node.
@@ -85,14 +85,14 @@ async fn admit(
         details.address.set_ip(from.ip());
     }
     // Check the invitation first, so that an uninvited node learns nothing about the members.
-    membership.invitations.look(&secret, node, wall_ms())?;
+    membership.invitations.check(&secret, node, wall_ms())?;
     check(membership, node, &details)?;
     let known = membership.clone();
     let redeemed =
         membership.net.tasks.blocking(move || known.invitations.redeem(&secret, node, wall_ms())).await;
     let holder =
         redeemed.map_err(|_| JoinRefusal::Other { reason: "this node is stopping".to_owned() })??;
-    open_door(membership);
+    update_admission(membership);
     registry::admit(membership, node, details.clone()).await.map_err(|error| match error {
         MembershipError::Roster(RosterError::Removed { .. }) => JoinRefusal::Removed,
         error => JoinRefusal::Other { reason: error_chain(&error) },

@@ -29,7 +29,7 @@ use crate::identity::random;
 use crate::limits;
 use crate::net::Net;
 use crate::placement::overlay::asking_rank;
-use health::Healths;
+use health::HealthTable;
 use invitations::Invitations;
 use prober::ProbeEvent;
 use registry::Registry;
@@ -52,7 +52,7 @@ pub(crate) trait MembershipObserver: Send + Sync {
 pub(crate) struct Membership {
     pub(crate) net: Arc<Net>,
     pub(crate) registry: Registry,
-    pub(crate) healths: Healths,
+    pub(crate) health_table: HealthTable,
     pub(crate) invitations: Invitations,
     /// Notified when the roster, or the health or reachability of a member, changes. Has a single waiter.
     pub(crate) changed: Notify,
@@ -76,7 +76,7 @@ impl Membership {
         let membership = Arc::new(Self {
             net: net.clone(),
             registry: Registry::new(roster, roster_file),
-            healths: Healths::new(health_events),
+            health_table: HealthTable::new(health_events),
             invitations,
             changed: Notify::new(),
             near: Mutex::default(),
@@ -99,7 +99,7 @@ impl Membership {
             registry::join(&membership, Peer::of(*id, details))?;
         }
         registry::pin(&membership);
-        join_server::open_door(&membership);
+        join_server::update_admission(&membership);
         net.tasks.spawn(prober::run(membership.clone(), probe_inbox, table));
         net.tasks.spawn(health::run(membership.clone(), health_inbox, swim, view));
         net.tasks.spawn(registry::compare(membership.clone()));
@@ -110,15 +110,15 @@ impl Membership {
     /// Whether the replicator may count on a member: SWIM has not declared it down, or it answers this node's probes.
     pub(crate) fn is_alive(&self, node: &NodeId) -> bool {
         *node == self.net.id
-            || self.healths.view(node).is_some_and(|(health, _)| health != Health::Down)
-            || self.net.reach.reachable(node)
+            || self.health_table.view(node).is_some_and(|(health, _)| health != Health::Down)
+            || self.net.reachability.reachable(node)
     }
 
     /// Whether a member that SWIM has declared down keeps its place among the neighbours.
     ///
     /// Unlike [`is_alive`](Self::is_alive), this includes banned peers: they are silent, but not dead.
     fn keeps_place(&self, node: &NodeId) -> bool {
-        self.net.reach.reachable(node) || self.net.shut_out(node).is_some()
+        self.net.reachability.reachable(node) || self.net.ban_of(node).is_some()
     }
 
     /// This node's current overlay neighbours.
@@ -127,11 +127,11 @@ impl Membership {
     }
 
     /// The peers in the order in which to request data: neighbours first, unreachable peers last.
-    pub(crate) fn asking_order(&self) -> Vec<NodeId> {
+    pub(crate) fn request_order(&self) -> Vec<NodeId> {
         let neighbours = self.neighbours();
         let mut order: Vec<NodeId> = self.net.peers.ids().into_iter().collect();
         order.sort_by_cached_key(|peer| {
-            (!self.net.reach.reachable(peer), asking_rank(&self.net.id, &neighbours, peer))
+            (!self.net.reachability.reachable(peer), asking_rank(&self.net.id, &neighbours, peer))
         });
         order
     }

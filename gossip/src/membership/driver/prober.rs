@@ -53,7 +53,7 @@ fn act(membership: &Membership, table: &ProbeTable, action: ProbeAction) {
             // A probe to an unconnected peer is dropped and counts as unanswered.
             membership.net.send(peer, Message::Probe { nonce });
         }
-        ProbeAction::Lost { peer } => changed(membership, table, peer),
+        ProbeAction::Unreachable { peer } => changed(membership, table, peer),
     }
 }
 
@@ -79,7 +79,7 @@ fn take(membership: &Membership, table: &mut ProbeTable, event: ProbeEvent) {
 
 fn changed(membership: &Membership, table: &ProbeTable, peer: NodeId) {
     publish(membership, table, peer);
-    tell(membership, peer, membership.net.reach.reachable(&peer));
+    tell(membership, peer, membership.net.reachability.reachable(&peer));
 }
 
 fn tell(membership: &Membership, peer: NodeId, reachable: bool) {
@@ -92,6 +92,6 @@ fn tell(membership: &Membership, peer: NodeId, reachable: bool) {
 fn publish(membership: &Membership, table: &ProbeTable, peer: NodeId) {
     if let Some(state) = table.peer(&peer) {
         let &PeerState { reachable, since_ms, rtt_ms, .. } = state;
-        membership.net.reach.publish(&peer, PeerView { reachable, since_ms, rtt_ms });
+        membership.net.reachability.publish(&peer, PeerView { reachable, since_ms, rtt_ms });
     }
 }

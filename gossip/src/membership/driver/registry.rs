@@ -18,8 +18,8 @@ use crate::limits;
 use crate::membership::driver::Membership;
 use crate::membership::driver::health::HealthEvent;
 use crate::membership::roster::file;
-use crate::membership::{Merged, Outline, RemovedNode, Roster, Waiting};
-use crate::net::peer_score::What;
+use crate::membership::{DeferredFacts, Merged, Outline, RemovedNode, Roster};
+use crate::net::peer_score::Violation;
 use crate::net::quic;
 
 use sustain_store::error_chain;
@@ -29,13 +29,13 @@ pub(crate) struct Registry {
     roster: Mutex<Roster>,
     file: Option<PathBuf>,
     /// Held while the roster is saved and applied, so that the newest state is applied last.
-    fitting: tokio::sync::Mutex<()>,
+    applying: tokio::sync::Mutex<()>,
     /// Peers with a fact request in progress.
     asked: Mutex<BTreeSet<NodeId>>,
     /// Facts deferred by the rate limit.
-    waiting: Mutex<Waiting>,
+    deferred: Mutex<DeferredFacts>,
     /// Removed nodes whose connection attempts have been logged.
-    spoken_of: Mutex<BTreeSet<NodeId>>,
+    logged_callers: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Registry {
@@ -43,10 +43,10 @@ impl Registry {
         Self {
             roster: Mutex::new(roster),
             file,
-            fitting: tokio::sync::Mutex::default(),
+            applying: tokio::sync::Mutex::default(),
             asked: Mutex::default(),
-            waiting: Mutex::default(),
-            spoken_of: Mutex::default(),
+            deferred: Mutex::default(),
+            logged_callers: Mutex::default(),
         }
     }
 
@@ -100,9 +100,9 @@ impl Registry {
     }
 
     /// Logs the first connection attempt of a removed node, which may retry indefinitely.
-    pub(crate) fn speak_of_call(&self, node: NodeId) {
+    pub(crate) fn log_removed_caller(&self, node: NodeId) {
         if let Some(removed) = self.removed(&node) {
-            if self.spoken_of.lock().insert(node) {
+            if self.logged_callers.lock().insert(node) {
                 let name = removed.name.unwrap_or_default();
                 tracing::info!(node = %node.short(), name, "refused a connection from a removed node");
             }
@@ -113,14 +113,14 @@ impl Registry {
     /// were deferred.
     fn merge(&self, from: NodeId, facts: Vec<Fact>, now_ms: u64) -> (Merged, usize) {
         let mut roster = self.roster.lock();
-        let sifted = self.waiting.lock().sift(from, facts, roster.facts(), now_ms);
-        (roster.merge(sifted.now), sifted.own_held)
+        let filtered = self.deferred.lock().defer_excess(from, facts, roster.facts(), now_ms);
+        (roster.merge(filtered.now), filtered.own_held)
     }
 
     /// Merges deferred facts that are now due. Returns true if the roster changed.
     fn merge_due(&self, now_ms: u64) -> bool {
         let mut roster = self.roster.lock();
-        let due = self.waiting.lock().due(roster.facts(), now_ms);
+        let due = self.deferred.lock().due(roster.facts(), now_ms);
         roster.merge(due).is_news
     }
 }
@@ -132,17 +132,17 @@ pub(crate) async fn admit(
     details: Details,
 ) -> Result<(), MembershipError> {
     membership.registry.roster.lock().admit(node, details)?;
-    fit(membership).await
+    apply(membership).await
 }
 
 /// Permanently removes a node, then saves and announces the change.
 pub(crate) async fn remove(membership: &Arc<Membership>, node: NodeId) -> Result<(), MembershipError> {
     membership.registry.roster.lock().remove(node)?;
-    fit(membership).await
+    apply(membership).await
 }
 
 /// Merges the record in a greeting. Only its subject can have signed it, but any peer may send it.
-pub(crate) async fn introduced(
+pub(crate) async fn on_record(
     membership: &Arc<Membership>,
     from: NodeId,
     record: Option<Box<Signed<Record>>>,
@@ -153,7 +153,7 @@ pub(crate) async fn introduced(
 }
 
 /// Handles a peer's roster digest, and synchronises if it differs.
-pub(crate) async fn heard(membership: &Arc<Membership>, from: NodeId, digest: [u8; 32], is_reply: bool) {
+pub(crate) async fn on_digest(membership: &Arc<Membership>, from: NodeId, digest: [u8; 32], is_reply: bool) {
     let differs = || *membership.registry.roster.lock().digest() != digest;
     if !differs() || !membership.registry.asked.lock().insert(from) {
         return;
@@ -174,7 +174,7 @@ async fn pull(membership: &Arc<Membership>, from: NodeId) {
         let request = Request::Roster { nonce, hashes };
         let facts = match membership.net.request(from, &request, membership.net.request_timeout()).await {
             Ok(Response::Facts { facts }) => facts,
-            Ok(_) => return membership.net.misbehaved(from, What::Improper),
+            Ok(_) => return membership.net.misbehaved(from, Violation::Improper),
             Err(error) => {
                 tracing::debug!(peer = %from.short(), error = error_chain(&error), "cannot compare rosters");
                 return;
@@ -192,30 +192,30 @@ async fn pull(membership: &Arc<Membership>, from: NodeId) {
 async fn take(membership: &Arc<Membership>, from: NodeId, facts: Vec<Fact>) -> bool {
     let (merged, own_held) = membership.registry.merge(from, facts, membership.net.now_ms());
     for _ in 0..own_held {
-        membership.net.misbehaved(from, What::Flood);
+        membership.net.misbehaved(from, Violation::Flood);
     }
     if let Some(why) = &merged.why {
         let (count, why) = (merged.refused, error_chain(why));
         tracing::debug!(peer = %from.short(), count, why, "rejected roster facts");
         if merged.is_forged {
-            membership.net.misbehaved(from, What::Forgery);
+            membership.net.misbehaved(from, Violation::Forgery);
         }
     }
     if merged.is_news {
-        fit_news(membership).await;
+        apply_or_warn(membership).await;
     }
     merged.is_news
 }
 
-async fn fit_news(membership: &Arc<Membership>) {
-    if let Err(error) = fit(membership).await {
+async fn apply_or_warn(membership: &Arc<Membership>) {
+    if let Err(error) = apply(membership).await {
         // Other nodes have the facts and will send them again.
         tracing::warn!(error = error_chain(&error), "cannot apply the roster update");
     }
 }
 
 /// If the peer closed the connection because this node was removed, merges the signed removal from the close reason.
-pub(crate) fn heed_removal(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
+pub(crate) fn check_removal(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
     let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else { return };
     if close.error_code != quic::CLOSE_REMOVED {
         return;
@@ -230,8 +230,8 @@ pub(crate) fn heed_removal(membership: &Arc<Membership>, peer: NodeId, connectio
 }
 
 /// Saves the roster, adds and removes peers to match it, and notifies the neighbours.
-pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipError> {
-    let _fitting = membership.registry.fitting.lock().await;
+pub(crate) async fn apply(membership: &Arc<Membership>) -> Result<(), MembershipError> {
+    let _fitting = membership.registry.applying.lock().await;
     let (mut members, facts): (_, Vec<Fact>) = {
         let roster = membership.registry.roster.lock();
         (roster.members().clone(), roster.facts().iter().collect())
@@ -267,7 +267,7 @@ pub(crate) async fn fit(membership: &Arc<Membership>) -> Result<(), MembershipEr
         }
     }
     pin(membership);
-    membership.healths.insist(HealthEvent::Members).await;
+    membership.health_table.send_reliably(HealthEvent::Members).await;
     membership.observer.members_changed(membership.net.peers.list());
     for neighbour in membership.neighbours() {
         membership.net.send(neighbour, membership.registry.summary(false));
@@ -291,14 +291,14 @@ pub(crate) async fn compare(membership: Arc<Membership>) {
     loop {
         tokio::time::sleep(limits::ROSTER_INTERVAL).await;
         // Invitations may have expired.
-        crate::membership::driver::join_server::open_door(&membership);
+        crate::membership::driver::join_server::update_admission(&membership);
         if membership.registry.merge_due(membership.net.now_ms()) {
-            fit_news(&membership).await;
+            apply_or_warn(&membership).await;
         }
         let reachable =
-            membership.net.peers.ids().into_iter().filter(|peer| membership.net.reach.reachable(peer));
+            membership.net.peers.ids().into_iter().filter(|peer| membership.net.reachability.reachable(peer));
         let Some(peer) = reachable.choose(&mut rand::rng()) else { continue };
-        if membership.net.served.live(peer, Lane::Control).is_some() {
+        if membership.net.inbound.live(peer, Lane::Control).is_some() {
             membership.net.send(peer, membership.registry.summary(false));
         } else {
             // The peer does not call back. It may hold a newer record with the address of a copy of this node.
@@ -313,6 +313,6 @@ pub(crate) async fn compare(membership: Arc<Membership>) {
 pub(crate) fn join(membership: &Arc<Membership>, peer: Peer) -> Result<(), StartError> {
     let id = peer.id;
     membership.net.add_peer(peer)?;
-    membership.net.spawn_for(id, connection::keep_connection(membership.clone(), id));
+    membership.net.spawn_for(id, connection::maintain_connection(membership.clone(), id));
     Ok(())
 }

@@ -9,42 +9,48 @@ use std::collections::BTreeMap;
 use sustain_proto::{Fact, NodeId};
 
 use super::facts::Facts;
-use super::trust::{believable, signer};
+use super::trust::{signer, validate};
 use crate::limits;
 use crate::util::rate_limiter::RateLimiter;
 
 /// The deferred facts and the rate limits.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting {
+pub(crate) struct DeferredFacts {
     /// The newest deferred fact for each key. None of them has been merged.
     held: Facts,
-    paces: BTreeMap<NodeId, RateLimiter>,
+    limiters: BTreeMap<NodeId, RateLimiter>,
 }
 
 /// The result of filtering a batch of facts.
 #[derive(Debug, Default)]
-pub(crate) struct Sifted {
+pub(crate) struct Filtered {
     /// The facts to merge now.
     pub(crate) now: Vec<Fact>,
     /// The number of newly deferred facts that the sender itself signed.
     pub(crate) own_held: usize,
 }
 
-impl Waiting {
+impl DeferredFacts {
     /// Defers the facts that exceed their signer's rate. Invalid facts pass through, to be rejected by the merge.
-    pub(crate) fn sift(&mut self, from: NodeId, facts: Vec<Fact>, known: &Facts, now_ms: u64) -> Sifted {
-        let mut sifted = Sifted::default();
+    pub(crate) fn defer_excess(
+        &mut self,
+        from: NodeId,
+        facts: Vec<Fact>,
+        known: &Facts,
+        now_ms: u64,
+    ) -> Filtered {
+        let mut filtered = Filtered::default();
         for fact in facts {
-            if !known.is_replaced_by(&fact) || believable(&fact).is_err() || self.may(&fact, now_ms) {
-                sifted.now.push(fact);
+            if !known.is_replaced_by(&fact) || validate(&fact).is_err() || self.may(&fact, now_ms) {
+                filtered.now.push(fact);
                 continue;
             }
             let is_own = signer(&fact) == from;
             if self.held.add(fact) && is_own {
-                sifted.own_held += 1;
+                filtered.own_held += 1;
             }
         }
-        sifted
+        filtered
     }
 
     /// Returns the deferred facts that the rate now allows and that are still new.
@@ -58,14 +64,14 @@ impl Waiting {
                 self.held.add(fact);
             }
         }
-        self.paces.retain(|_, pace| !pace.is_full(now_ms));
+        self.limiters.retain(|_, limiter| !limiter.is_full(now_ms));
         due
     }
 
     fn may(&mut self, fact: &Fact, now_ms: u64) -> bool {
         let new =
             || RateLimiter::new(limits::FACTS_REPLACED_AT_ONCE, limits::FACTS_REPLACED_PER_MINUTE, now_ms);
-        self.paces.entry(signer(fact)).or_insert_with(new).take(now_ms)
+        self.limiters.entry(signer(fact)).or_insert_with(new).take(now_ms)
     }
 }
 
@@ -90,9 +96,9 @@ mod tests {
 
     /// A node re-signs its record a hundred times per second.
     #[test]
-    fn of_a_flood_a_few_versions_pass_a_minute_and_the_newest_at_last() {
+    fn a_flood_of_versions_is_rate_limited_and_the_newest_passes_eventually() {
         let (key, calm) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
-        let (mut waiting, mut known) = (Waiting::default(), Facts::default());
+        let (mut deferred, mut known) = (DeferredFacts::default(), Facts::default());
         known.add(record(&calm, 1));
         let (mut passed, mut held) = (0, 0);
         let mut take = |known: &mut Facts, now: Vec<Fact>| {
@@ -103,30 +109,33 @@ mod tests {
         };
         for number in 1..=2_000_u64 {
             let now_ms = number * 10;
-            let sifted = waiting.sift(key.node_id(), vec![record(&key, number)], &known, now_ms);
-            held += sifted.own_held;
-            take(&mut known, sifted.now);
+            let filtered = deferred.defer_excess(key.node_id(), vec![record(&key, number)], &known, now_ms);
+            held += filtered.own_held;
+            take(&mut known, filtered.now);
             if number % 300 == 0 {
-                let due = waiting.due(&known, now_ms);
+                let due = deferred.due(&known, now_ms);
                 take(&mut known, due);
             }
-            assert!(waiting.held.len() <= 1 && waiting.paces.len() <= 1, "one waits, the newest");
+            assert!(
+                deferred.held.len() <= 1 && deferred.limiters.len() <= 1,
+                "only the newest fact is deferred"
+            );
         }
         // Other signers are not affected.
-        let sifted = waiting.sift(key.node_id(), vec![record(&calm, 2)], &known, 20_000);
-        assert_eq!((sifted.now.len(), sifted.own_held), (1, 0));
-        let due = waiting.due(&known, 80_000);
+        let filtered = deferred.defer_excess(key.node_id(), vec![record(&calm, 2)], &known, 20_000);
+        assert_eq!((filtered.now.len(), filtered.own_held), (1, 0));
+        let due = deferred.due(&known, 80_000);
         take(&mut known, due);
         assert_eq!(known.record(&key.node_id()).unwrap().version, 2_000);
         assert!(passed <= 9, "{passed} versions in 20 s");
         assert!(held > 1_900, "{held}");
-        assert!(waiting.due(&known, 10_000_000).is_empty() && waiting.paces.is_empty());
+        assert!(deferred.due(&known, 10_000_000).is_empty() && deferred.limiters.is_empty());
     }
 
     #[test]
-    fn what_is_forged_or_known_takes_nobodys_turn() {
+    fn forged_and_known_facts_do_not_consume_the_rate() {
         let key = NodeKey::generate().unwrap();
-        let (mut waiting, mut known) = (Waiting::default(), Facts::default());
+        let (mut deferred, mut known) = (DeferredFacts::default(), Facts::default());
         known.add(record(&key, 5));
         let forged = |version| {
             let Fact::Record(mut forged) = record(&key, 1) else { panic!() };
@@ -134,9 +143,9 @@ mod tests {
             Fact::Record(forged)
         };
         let facts = (10..110).map(forged).chain((0..100).map(|_| record(&key, 5))).collect();
-        let sifted = waiting.sift(key.node_id(), facts, &known, 0);
-        assert_eq!((sifted.now.len(), sifted.own_held), (200, 0), "left to be refused, or ignored");
-        let sifted = waiting.sift(key.node_id(), vec![record(&key, 6)], &known, 0);
-        assert_eq!(sifted.now.iter().map(version).collect::<Vec<_>>(), [6]);
+        let filtered = deferred.defer_excess(key.node_id(), facts, &known, 0);
+        assert_eq!((filtered.now.len(), filtered.own_held), (200, 0), "the merge rejects or ignores them");
+        let filtered = deferred.defer_excess(key.node_id(), vec![record(&key, 6)], &known, 0);
+        assert_eq!(filtered.now.iter().map(version).collect::<Vec<_>>(), [6]);
     }
 }

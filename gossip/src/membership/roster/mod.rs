@@ -27,7 +27,7 @@ use crate::error::{RosterError, StatementError};
 use crate::identity::NodeKey;
 use crate::limits;
 use facts::{Digest, Facts};
-use trust::{believable, closure, named, signer};
+use trust::{closure, named, signer, validate};
 
 /// The result of a merge.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ impl Roster {
         let digest = Facts::default().digest();
         let (facts, members) = (Facts::default(), BTreeMap::new());
         let mut roster = Self { key, own, configured, facts, members, digest };
-        roster.say_own(0)?;
+        roster.sign_own_record(0)?;
         roster.refresh();
         Ok(roster)
     }
@@ -143,7 +143,7 @@ impl Roster {
         let mut waiting: Vec<Fact> = Vec::new();
         for fact in facts {
             if self.facts.is_news(&fact) {
-                match believable(&fact) {
+                match validate(&fact) {
                     Ok(()) => waiting.push(fact),
                     Err(error) => merged.refuse(error),
                 }
@@ -163,7 +163,7 @@ impl Roster {
                 if let Fact::Removal(removal) = &fact {
                     removers.insert(removal.body.by);
                 }
-                match self.has_room(&fact) {
+                match self.check_capacity(&fact) {
                     Ok(()) => merged.is_news |= self.facts.add(fact),
                     Err(error) => merged.refuse(error),
                 }
@@ -218,7 +218,7 @@ impl Roster {
         let before = self.members.clone();
         let removal = statement::sign(&self.key, Removal { node, by: self.me() })?;
         let removal = Fact::Removal(removal);
-        self.has_room(&removal)?;
+        self.check_capacity(&removal)?;
         self.facts.add(removal);
         self.vouch_for(before)?;
         self.refresh();
@@ -258,7 +258,7 @@ impl Roster {
     fn vouch(&mut self, node: NodeId, details: Details) -> Result<(), RosterError> {
         let admission = statement::sign(&self.key, Admission { node, by: self.me(), details })?;
         let admission = Fact::Admission(admission);
-        self.has_room(&admission)?;
+        self.check_capacity(&admission)?;
         self.facts.add(admission);
         Ok(())
     }
@@ -273,7 +273,7 @@ impl Roster {
         let lost: Vec<(NodeId, Details)> = before
             .iter()
             .filter(|(node, _)| !self.members.contains_key(node) && self.facts.removal(node).is_none())
-            .filter(|(node, _)| removers.contains(node) || self.lost_by_me(node))
+            .filter(|(node, _)| removers.contains(node) || self.admitter_removed_by_me(node))
             .map(|(node, details)| (*node, details.clone()))
             .collect();
         for (node, details) in lost {
@@ -285,20 +285,20 @@ impl Roster {
         // Supersede a record that this node signed before a restart and has since lost.
         let said = self.facts.record(&me).map(|record| (record.version, record.details == self.own));
         if let Some((version, false)) = said {
-            self.say_own(version)?;
+            self.sign_own_record(version)?;
         }
         self.refresh();
         Ok(())
     }
 
     /// Whether `node` was admitted by a node that this node has removed.
-    fn lost_by_me(&self, node: &NodeId) -> bool {
+    fn admitter_removed_by_me(&self, node: &NodeId) -> bool {
         let mut admitted_by = self.facts.admissions().filter(|it| it.node == *node).map(|it| it.by);
         admitted_by.any(|by| self.facts.removal(&by).is_some_and(|removal| removal.by == self.me()))
     }
 
     /// Signs this node's own record, with the version after `version`.
-    fn say_own(&mut self, version: u64) -> Result<(), RosterError> {
+    fn sign_own_record(&mut self, version: u64) -> Result<(), RosterError> {
         let record =
             Record { node: self.me(), version: version.saturating_add(1), details: self.own.clone() };
         self.facts.add(Fact::Record(statement::sign(&self.key, record)?));
@@ -338,7 +338,7 @@ impl Roster {
         })
     }
 
-    fn has_room(&self, fact: &Fact) -> Result<(), RosterError> {
+    fn check_capacity(&self, fact: &Fact) -> Result<(), RosterError> {
         let full = |what, count| Err(RosterError::Full { what, count });
         let Fact::Admission(admission) = fact else { return Ok(()) };
         let (count, nodes) = (self.facts.admission_count(), self.facts.admitted_count());

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_signer_can_sign_and_nothing_can_be_changed() {
+    fn only_the_signer_can_sign_and_changes_are_detected() {
         let (key, other) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
         let removal = Removal { node: other.node_id(), by: key.node_id() };
         assert!(matches!(sign(&other, removal.clone()), Err(StatementError::Key)));

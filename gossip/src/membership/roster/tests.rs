@@ -1,4 +1,4 @@
-//! Rosters that are told things in every order.
+//! Rosters that receive facts in every order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ fn found(count: usize) -> Vec<Roster> {
         .collect()
 }
 
-/// As `snapctl join` does it: the new node is told who the members are.
+/// Joins as `snapctl join` does: the new node receives the inviter's facts.
 fn join(inviter: &mut Roster) -> Roster {
     let key = NodeKey::generate().unwrap();
     inviter.admit(key.node_id(), details("joined")).unwrap();
@@ -46,7 +46,7 @@ fn are_peers(all: &[Roster], one: usize, other: usize) -> bool {
         && all[other].members().contains_key(&all[one].me())
 }
 
-/// Everyone talks to whoever talks to it, until nobody has news.
+/// Exchanges facts between all mutual peers until nothing changes.
 fn settle_all(all: &mut [Roster]) {
     for _ in 0..50 {
         let mut is_news = false;
@@ -61,7 +61,7 @@ fn settle_all(all: &mut [Roster]) {
             return;
         }
     }
-    panic!("the rosters don't settle");
+    panic!("the rosters do not converge");
 }
 
 fn ids(roster: &Roster) -> BTreeSet<NodeId> {
@@ -69,7 +69,7 @@ fn ids(roster: &Roster) -> BTreeSet<NodeId> {
 }
 
 #[test]
-fn who_is_admitted_by_one_is_known_to_all_and_who_is_removed_is_out_for_ever() {
+fn admissions_reach_all_nodes_and_removals_are_permanent() {
     let mut all = found(3);
     let joined = join(&mut all[1]);
     all.push(joined);
@@ -85,7 +85,7 @@ fn who_is_admitted_by_one_is_known_to_all_and_who_is_removed_is_out_for_ever() {
     }
     let error = all[1].admit(out, details("again")).unwrap_err();
     assert!(matches!(error, RosterError::Removed { .. }), "{error}");
-    // It heard of it, or not: what it says from now on reaches nobody who refuses to talk to it.
+    // Whether or not the removed node knows of its removal, no member accepts its facts any more.
     assert!(!are_peers(&all, 0, 1));
 }
 
@@ -96,7 +96,7 @@ fn a_new_address_is_known_to_all_and_survives_the_loss_of_the_file() {
     let moved = Details { address: "198.51.100.9:7411".parse().unwrap(), ..details("founder") };
     let configured = all[0].configured().clone();
     let key = all[0].key().clone();
-    // Twice, so that the version that the others know is above what a new roster begins with.
+    // Move twice, so that the version that the others know exceeds that of a new roster.
     for address in ["198.51.100.8:7411", "198.51.100.9:7411"] {
         let own = Details { address: address.parse().unwrap(), ..details("founder") };
         let mut again = Roster::new(key.clone(), own, configured.clone()).unwrap();
@@ -112,7 +112,7 @@ fn a_new_address_is_known_to_all_and_survives_the_loss_of_the_file() {
 }
 
 #[test]
-fn what_a_stolen_key_admits_after_its_removal_is_out_with_it_and_what_it_had_admitted_before_stays() {
+fn removing_a_stolen_key_voids_its_later_admissions_but_not_earlier_ones() {
     let mut all = found(3);
     let honest = join(&mut all[0]);
     all.push(honest);
@@ -122,11 +122,11 @@ fn what_a_stolen_key_admits_after_its_removal_is_out_with_it_and_what_it_had_adm
     let late = join(&mut all[0]);
     let accomplice = join(&mut all.iter_mut().next().unwrap().clone());
     let late = late.me();
-    // The removed one's facts reach the others through one that has not heard yet.
+    // The removed node's facts spread through a node that has not heard of the removal yet.
     pull(&mut all, 2, 0);
     settle_all(&mut all);
     for roster in &all[1..] {
-        assert!(roster.members().contains_key(&member), "known to the one who removed");
+        assert!(roster.members().contains_key(&member), "the remover re-admits the nodes that it knows");
         assert!(!roster.members().contains_key(&late));
         assert!(!roster.members().contains_key(&accomplice.me()));
         assert_eq!(ids(roster), ids(&all[1]));
@@ -134,7 +134,7 @@ fn what_a_stolen_key_admits_after_its_removal_is_out_with_it_and_what_it_had_adm
 }
 
 #[test]
-fn who_removes_the_only_one_that_admitted_it_is_vouched_for() {
+fn a_node_that_removes_its_only_admitter_is_readmitted() {
     let mut all = found(3);
     let joined = join(&mut all[0]);
     all.push(joined);
@@ -145,9 +145,9 @@ fn who_removes_the_only_one_that_admitted_it_is_vouched_for() {
     assert!(all[1..].iter().all(|roster| roster.members().len() == 3));
 }
 
-/// Else whoever steals a key could bring other removed keys back by removing their remover.
+/// Otherwise the holder of a stolen key could restore other removed keys by removing their remover.
 #[test]
-fn a_removal_stays_when_the_one_that_signed_it_is_removed_since() {
+fn a_removal_survives_the_removal_of_its_signer() {
     let mut all = found(4);
     settle_all(&mut all);
     let (first, second) = (all[0].me(), all[1].me());
@@ -162,7 +162,7 @@ fn a_removal_stays_when_the_one_that_signed_it_is_removed_since() {
 }
 
 #[test]
-fn lies_and_strangers_are_refused() {
+fn forged_facts_and_unknown_signers_are_rejected() {
     let mut all = found(2);
     let stranger = found(1).remove(0);
     let told = all[0].merge(stranger.facts().iter().collect::<Vec<_>>());
@@ -203,10 +203,10 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Members that remove one another at once, and others: whoever hears of it in whatever order and in whatever
-    /// parts has the same members, and whoever was removed by anybody is out.
+    /// Members remove one another concurrently. Every order and batching of the facts gives the same members, and
+    /// every removed node is out.
     #[test]
-    fn removals_count_the_same_in_any_order(
+    fn removals_have_the_same_effect_in_any_order(
         pairs in prop::collection::vec((0_usize..6, 0_usize..6), 1..12),
         order in any::<u64>(),
         part in 1_usize..5,
@@ -215,7 +215,7 @@ proptest! {
         let before: Vec<Roster> = all.clone();
         for (by, node) in pairs {
             let node = before[node].me();
-            // Itself is refused, and so is one that it has removed before.
+            // Removing itself or a non-member fails.
             let _ = all[by].remove(node);
         }
         let mut facts: Vec<Fact> = all.iter().flat_map(|roster| roster.facts().iter()).collect();
@@ -223,7 +223,7 @@ proptest! {
         told.merge(facts.clone());
         facts.sort_by_key(|fact| blake3::hash(format!("{order} {fact:?}").as_bytes()).to_hex().to_string());
         let mut other = before[0].clone();
-        // Twice, as who is admitted by what comes later is believed then.
+        // Merge twice, because a fact is accepted only after its signer's admission has arrived.
         for _ in 0..2 {
             for part in facts.chunks(part) {
                 other.merge(part.to_vec());
@@ -237,10 +237,10 @@ proptest! {
         }
     }
 
-    /// Whoever joins and removes whom in whatever order: nodes that take one another for members have the same
-    /// facts in the end, and the same members.
+    /// After any sequence of joins and removals, nodes that consider each other members converge on the same facts
+    /// and members.
     #[test]
-    fn nodes_that_talk_agree(steps in prop::collection::vec(step(), 1..40)) {
+    fn mutual_peers_converge(steps in prop::collection::vec(step(), 1..40)) {
         let mut all = found(3);
         for step in steps {
             let count = all.len();
@@ -252,7 +252,7 @@ proptest! {
                 Step::Remove(by, node) => {
                     let members: Vec<NodeId> = ids(&all[by % count]).into_iter().collect();
                     if let Some(node) = members.get(node % members.len().max(1)) {
-                        // Itself is refused.
+                        // Removing itself fails.
                         let _ = all[by % count].remove(*node);
                     }
                 }

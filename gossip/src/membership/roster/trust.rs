@@ -48,7 +48,7 @@ pub(super) fn named(fact: &Fact) -> Vec<NodeId> {
 }
 
 /// Checks the fact in isolation: its details and its signature.
-pub(super) fn believable(fact: &Fact) -> Result<(), RosterError> {
+pub(super) fn validate(fact: &Fact) -> Result<(), RosterError> {
     match fact {
         Fact::Record(it) => it.body.details.check()?,
         Fact::Admission(it) => it.body.details.check()?,

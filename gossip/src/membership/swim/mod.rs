@@ -88,13 +88,13 @@ pub enum SwimAction {
 
 /// Collects the output of `foca`.
 #[derive(Default)]
-struct Wishes {
+struct Output {
     sends: Vec<(Incarnation, Vec<u8>)>,
     timers: Vec<(Duration, Timer<Incarnation>)>,
     renewed: bool,
 }
 
-impl Runtime<Incarnation> for Wishes {
+impl Runtime<Incarnation> for Output {
     fn notify(&mut self, notification: Notification<'_, Incarnation>) {
         self.renewed |= matches!(notification, Notification::Rejoin(_));
     }
@@ -122,7 +122,7 @@ pub struct Swim {
 /// The last known state of a member.
 #[derive(Debug, Clone, Copy)]
 struct Known {
-    life: u64,
+    incarnation: u64,
     health: Health,
     since_ms: u64,
 }
@@ -134,8 +134,8 @@ impl Swim {
     pub fn new(me: NodeId, members: &BTreeSet<NodeId>, config: SwimConfig, now_ms: u64, seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let own = StdRng::seed_from_u64(random.random());
-        let life = Incarnation { node: me, number: 0 };
-        let foca = Foca::new(life, config.foca(members.len()), own, PostcardCodec);
+        let incarnation = Incarnation { node: me, number: 0 };
+        let foca = Foca::new(incarnation, config.foca(members.len()), own, PostcardCodec);
         let call_ms = now_ms + random.random_range(0..=config.call_ms);
         let (members_known, timers) = (BTreeMap::new(), BTreeMap::new());
         let mut swim = Self { foca, config, random, members: members_known, timers, timers_made: 0, call_ms };
@@ -148,31 +148,31 @@ impl Swim {
     pub fn set_members(&mut self, members: &BTreeSet<NodeId>, now_ms: u64) -> Vec<SwimAction> {
         let me = self.me();
         let gone: Vec<NodeId> = self.members.keys().filter(|node| !members.contains(node)).copied().collect();
-        let mut wishes = Wishes::default();
+        let mut output = Output::default();
         for node in gone {
             if let Some(known) = self.members.remove(&node) {
-                let down = Member::new(Incarnation { node, number: known.life }, 0, State::Down);
+                let down = Member::new(Incarnation { node, number: known.incarnation }, 0, State::Down);
                 // Fails only if encoding fails.
-                let _ = self.foca.apply_many(std::iter::once(down), false, &mut wishes);
+                let _ = self.foca.apply_many(std::iter::once(down), false, &mut output);
             }
         }
         for node in members.iter().filter(|node| **node != me) {
-            let unheard = Known { life: 0, health: Health::Down, since_ms: now_ms };
+            let unheard = Known { incarnation: 0, health: Health::Down, since_ms: now_ms };
             self.members.entry(*node).or_insert(unheard);
         }
         // Fails only if the intervals change.
         let _ = self.foca.set_config(self.config.foca(self.members.len() + 1));
-        self.act(wishes, now_ms)
+        self.act(output, now_ms)
     }
 
     /// Handles a new connection to a member. A member that is down is contacted immediately.
     pub fn connected(&mut self, node: NodeId, now_ms: u64) -> Vec<SwimAction> {
         match self.members.get(&node) {
             Some(known) if known.health == Health::Down => {
-                let life = Incarnation { node, number: known.life };
-                let mut wishes = Wishes::default();
-                let _ = self.foca.announce(life, &mut wishes);
-                self.act(wishes, now_ms)
+                let incarnation = Incarnation { node, number: known.incarnation };
+                let mut output = Output::default();
+                let _ = self.foca.announce(incarnation, &mut output);
+                self.act(output, now_ms)
             }
             _ => Vec::new(),
         }
@@ -186,43 +186,44 @@ impl Swim {
         let (src, dst, me) = (packet.header.src, packet.header.dst, self.me());
         let third_belongs = packet.third().is_none_or(|node| node == me || self.members.contains_key(&node));
         let Some(known) = self.members.get(&from).copied() else { return Vec::new() };
-        if src.node != from || dst.node != me || !third_belongs || !src.is_plausible(known.life) {
+        if src.node != from || dst.node != me || !third_belongs || !src.is_plausible(known.incarnation) {
             return Vec::new();
         }
-        let mut wishes = Wishes::default();
+        let mut output = Output::default();
         let updates = packet.updates.take();
-        let about_me = updates.iter().flatten().map(|update| *update.id()).filter(|life| life.node == me);
+        let about_me =
+            updates.iter().flatten().map(|update| *update.id()).filter(|incarnation| incarnation.node == me);
         let newest = about_me.chain([dst]).max().unwrap_or(dst);
-        self.outlive(newest, &mut wishes);
-        if src.number < known.life {
+        self.supersede(newest, &mut output);
+        if src.number < known.incarnation {
             // The sender has restarted and lost its incarnation. The announcement tells it the known one.
-            let _ = self.foca.announce(Incarnation { node: from, number: known.life }, &mut wishes);
-            return self.act(wishes, now_ms);
+            let _ = self.foca.announce(Incarnation { node: from, number: known.incarnation }, &mut output);
+            return self.act(output, now_ms);
         }
         let has_updates = updates.as_ref().is_some_and(|updates| !updates.is_empty());
         packet.updates = updates.map(|updates| updates.into_iter().filter(|it| self.counts(it)).collect());
         let seen = packet.updates.iter().flatten().map(|update| *update.id()).chain([src]);
-        for life in seen.collect::<Vec<_>>() {
-            if let Some(known) = self.members.get_mut(&life.node) {
-                known.life = known.life.max(life.number);
+        for incarnation in seen.collect::<Vec<_>>() {
+            if let Some(known) = self.members.get_mut(&incarnation.node) {
+                known.incarnation = known.incarnation.max(incarnation.number);
             }
         }
         if let Some(bytes) = packet.encode() {
             // An error means that the sender violates the protocol.
-            let _ = self.foca.handle_data(&bytes, &mut wishes);
+            let _ = self.foca.handle_data(&bytes, &mut output);
         }
-        if !has_updates && known.health == Health::Alive && !wishes.renewed {
-            return self.take(wishes, now_ms);
+        if !has_updates && known.health == Health::Alive && !output.renewed {
+            return self.take(output, now_ms);
         }
-        let mut actions = self.act(wishes, now_ms);
-        actions.extend(self.tell_if_dead(src).or_else(|| self.tell_if_suspect(src)));
+        let mut actions = self.act(output, now_ms);
+        actions.extend(self.notify_if_down(src).or_else(|| self.notify_if_suspect(src)));
         actions
     }
 
     /// Tells a node that it is considered down, so that it takes a new incarnation.
-    fn tell_if_dead(&self, node: Incarnation) -> Option<SwimAction> {
+    fn notify_if_down(&self, node: Incarnation) -> Option<SwimAction> {
         let known = self.members.get(&node.node)?;
-        if known.health != Health::Down || known.life != node.number {
+        if known.health != Health::Down || known.incarnation != node.number {
             return None;
         }
         let src = *self.foca.identity();
@@ -234,7 +235,7 @@ impl Swim {
 
     /// Tells a suspected node of the suspicion, so that it refutes it. The gossip may have reached every other node
     /// instead, and the suspicion never expires if the node that raised it has since changed its own incarnation.
-    fn tell_if_suspect(&self, node: Incarnation) -> Option<SwimAction> {
+    fn notify_if_suspect(&self, node: Incarnation) -> Option<SwimAction> {
         let mut members = self.foca.iter_membership_state();
         let doubt = members.find(|member| *member.id() == node && member.state() == State::Suspect)?.clone();
         let header = Header {
@@ -250,19 +251,19 @@ impl Swim {
 
     /// Returns the actions that are due.
     pub fn tick(&mut self, now_ms: u64) -> Vec<SwimAction> {
-        self.excuse(now_ms);
-        let mut wishes = Wishes::default();
+        self.postpone_after_stall(now_ms);
+        let mut output = Output::default();
         let mut actions = Vec::new();
         while let Some(timer) = self.timers.first_entry().filter(|entry| entry.key().0 <= now_ms) {
             // Errors concern late timers, from which `foca` recovers.
-            let _ = self.foca.handle_timer(timer.remove(), &mut wishes);
-            actions.extend(self.take(std::mem::take(&mut wishes), now_ms));
+            let _ = self.foca.handle_timer(timer.remove(), &mut output);
+            actions.extend(self.take(std::mem::take(&mut output), now_ms));
         }
         if self.call_ms <= now_ms {
             self.call_ms = now_ms + self.config.call_ms;
-            self.call(&mut wishes);
+            self.call(&mut output);
         }
-        actions.extend(self.act(wishes, now_ms));
+        actions.extend(self.act(output, now_ms));
         actions
     }
 
@@ -274,9 +275,9 @@ impl Swim {
 
     /// Announces this node's shutdown to a few members, which gossip it.
     pub fn leave(&mut self, now_ms: u64) -> Vec<SwimAction> {
-        let mut wishes = Wishes::default();
-        let _ = self.foca.leave_cluster(&mut wishes);
-        self.take(wishes, now_ms)
+        let mut output = Output::default();
+        let _ = self.foca.leave_cluster(&mut output);
+        self.take(output, now_ms)
     }
 
     /// A member's health, and the time of its last change.
@@ -290,36 +291,36 @@ impl Swim {
     }
 
     /// Moves past an incarnation of this node that others remember from before its restart.
-    fn outlive(&mut self, known: Incarnation, wishes: &mut Wishes) {
+    fn supersede(&mut self, known: Incarnation, output: &mut Output) {
         let own = *self.foca.identity();
         if known.number > own.number && known.is_plausible(own.number) {
             let next = Incarnation { node: own.node, number: known.number.saturating_add(1) };
             // Fails only if the identity is unchanged.
-            let _ = self.foca.change_identity(next, &mut *wishes);
-            wishes.renewed = true;
+            let _ = self.foca.change_identity(next, &mut *output);
+            output.renewed = true;
         }
     }
 
     /// Whether an update concerns a member and has a plausible incarnation.
     fn counts(&self, update: &Member<Incarnation>) -> bool {
-        let life = update.id();
-        if life.node == self.me() {
-            return life == self.foca.identity();
+        let incarnation = update.id();
+        if incarnation.node == self.me() {
+            return incarnation == self.foca.identity();
         }
-        self.members.get(&life.node).is_some_and(|known| life.is_plausible(known.life))
+        self.members.get(&incarnation.node).is_some_and(|known| incarnation.is_plausible(known.incarnation))
     }
 
     /// Contacts a random sample of the members that are down.
-    fn call(&mut self, wishes: &mut Wishes) {
+    fn call(&mut self, output: &mut Output) {
         let down = self.members.iter().filter(|(_, known)| known.health == Health::Down);
-        let lives = down.map(|(node, known)| Incarnation { node: *node, number: known.life });
-        for life in lives.choose_multiple(&mut self.random, CALLED_MAX) {
-            let _ = self.foca.announce(life, &mut *wishes);
+        let incarnations = down.map(|(node, known)| Incarnation { node: *node, number: known.incarnation });
+        for incarnation in incarnations.choose_multiple(&mut self.random, CALLED_MAX) {
+            let _ = self.foca.announce(incarnation, &mut *output);
         }
     }
 
     /// Postpones all timers by the length of a local stall, during which replies may have been missed.
-    fn excuse(&mut self, now_ms: u64) {
+    fn postpone_after_stall(&mut self, now_ms: u64) {
         let late_ms = now_ms.saturating_sub(self.wake_ms());
         if late_ms > self.config.direct_ms / 2 {
             let timers = std::mem::take(&mut self.timers);
@@ -329,29 +330,29 @@ impl Swim {
     }
 
     /// Schedules the timers and returns the packets that `foca` has produced.
-    fn take(&mut self, mut wishes: Wishes, now_ms: u64) -> Vec<SwimAction> {
-        if wishes.renewed {
+    fn take(&mut self, mut output: Output, now_ms: u64) -> Vec<SwimAction> {
+        if output.renewed {
             // Activate the new incarnation now. Otherwise it stays idle until a peer responds, and every packet that
             // names it may be lost.
-            let _ = self.foca.apply_many(std::iter::empty(), false, &mut wishes);
+            let _ = self.foca.apply_many(std::iter::empty(), false, &mut output);
         }
-        for (after, timer) in wishes.timers {
+        for (after, timer) in output.timers {
             self.timers_made += 1;
             let after_ms = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
             self.timers.insert((now_ms.saturating_add(after_ms), self.timers_made), timer);
         }
-        if wishes.renewed {
+        if output.renewed {
             // Announce the new incarnation soon.
             self.call_ms = self.call_ms.min(now_ms + self.config.gossip_ms);
         }
         let belongs = |(to, _): &(Incarnation, _)| self.members.contains_key(&to.node);
-        let sends = wishes.sends.into_iter().filter(belongs);
+        let sends = output.sends.into_iter().filter(belongs);
         sends.map(|(to, datagram)| SwimAction::Send { to: to.node, datagram }).collect()
     }
 
     /// As `take`, and also reports the members whose health has changed.
-    fn act(&mut self, wishes: Wishes, now_ms: u64) -> Vec<SwimAction> {
-        let mut actions = self.take(wishes, now_ms);
+    fn act(&mut self, output: Output, now_ms: u64) -> Vec<SwimAction> {
+        let mut actions = self.take(output, now_ms);
         let mut found: BTreeMap<NodeId, Health> = BTreeMap::new();
         for member in self.foca.iter_membership_state() {
             let health = match member.state() {

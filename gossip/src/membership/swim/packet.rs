@@ -12,7 +12,7 @@ use super::incarnation::Incarnation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The packet is malformed or too large.
-    Strange,
+    Malformed,
     /// The packet's source is not its sender, or its destination is not its receiver.
     Impostor,
 }
@@ -20,7 +20,7 @@ pub(crate) enum Fault {
 /// Checks a packet that `from` sent to `me`.
 pub(crate) fn fault(me: NodeId, from: NodeId, bytes: &[u8]) -> Option<Fault> {
     match Packet::decode(bytes).filter(|_| bytes.len() <= PACKET_BYTES_MAX) {
-        None => Some(Fault::Strange),
+        None => Some(Fault::Malformed),
         Some(Packet { header, .. }) if header.src.node != from || header.dst.node != me => {
             Some(Fault::Impostor)
         }
@@ -79,14 +79,19 @@ mod tests {
 
     use super::*;
 
-    fn life(node: u8) -> Incarnation {
+    fn incarnation(node: u8) -> Incarnation {
         Incarnation { node: NodeId::from_bytes([node; 32]), number: 300 }
     }
 
     #[test]
-    fn a_packet_is_read_as_it_was_written_and_no_byte_may_be_over() {
-        let header = Header { src: life(1), src_incarnation: 7, dst: life(2), message: Message::Ping(9) };
-        for updates in [None, Some(vec![]), Some(vec![Member::new(life(3), 4, State::Suspect)])] {
+    fn packets_round_trip_and_trailing_bytes_are_rejected() {
+        let header = Header {
+            src: incarnation(1),
+            src_incarnation: 7,
+            dst: incarnation(2),
+            message: Message::Ping(9),
+        };
+        for updates in [None, Some(vec![]), Some(vec![Member::new(incarnation(3), 4, State::Suspect)])] {
             let packet = Packet { header: header.clone(), updates };
             let mut bytes = packet.encode().unwrap();
             let read = Packet::decode(&bytes).unwrap();

@@ -1,4 +1,4 @@
-//! Many nodes in one process, in virtual time from a seed.
+//! Many SWIM nodes in one process, in virtual time from a seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +9,19 @@ use sustain_proto::NodeId;
 use super::config::{PACKET_BYTES_MAX, SwimConfig};
 use super::{Health, Swim, SwimAction};
 
-/// A network with delay and loss, and the nodes on it.
+/// A network with delay and loss, and its nodes.
 struct World {
     nodes: BTreeMap<NodeId, Swim>,
     members: BTreeSet<NodeId>,
-    /// Packets on their way.
+    /// Packets in transit.
     packets: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
     number: u64,
     now_ms: u64,
     random: StdRng,
     loss_percent: u32,
-    /// Those that can talk to one another only.
+    /// The nodes on one side of a partition.
     island: BTreeSet<NodeId>,
-    /// Every change that a node has seen.
+    /// Every health change that a node has seen.
     changes: Vec<(u64, NodeId, NodeId, Health)>,
 }
 
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// Pairs of which the first does not see the second so.
+    /// The number of pairs in which the first node does not see the second with this health.
     fn unlike(&self, health: Health, seen: impl Fn(&NodeId) -> bool) -> usize {
         let mut count = 0;
         for (by, swim) in &self.nodes {
@@ -104,13 +104,13 @@ impl World {
         count
     }
 
-    fn until_all_alive(&mut self, patience_ms: u64) -> u64 {
+    fn until_all_alive(&mut self, timeout_ms: u64) -> u64 {
         let begun_ms = self.now_ms;
         while self.unlike(Health::Alive, |_| true) > 0 {
             self.run(100);
             let took_ms = self.now_ms - begun_ms;
             let left = self.unlike(Health::Alive, |_| true);
-            assert!(took_ms <= patience_ms, "{left} pairs are not well after {took_ms} ms");
+            assert!(took_ms <= timeout_ms, "{left} pairs are not alive after {took_ms} ms");
         }
         self.now_ms - begun_ms
     }
@@ -127,22 +127,22 @@ fn fifty_nodes_find_one_another_agree_on_a_crash_and_on_a_return() {
         world.until_all_alive(6_000);
         let (settled_ms, crashed) = (world.now_ms, node(7));
         world.run(60_000);
-        assert_eq!(world.deaths_since(settled_ms), 0, "seed {seed}: nobody is dead");
+        assert_eq!(world.deaths_since(settled_ms), 0, "seed {seed}: no node is declared down");
         world.nodes.remove(&crashed);
         let crashed_ms = world.now_ms;
         while world.unlike(Health::Down, |node| *node == crashed) > 0 {
             world.run(100);
-            assert!(world.now_ms < crashed_ms + 15_000, "seed {seed}: it is not agreed that it is dead");
+            assert!(world.now_ms < crashed_ms + 15_000, "seed {seed}: the nodes do not agree on the crash");
         }
-        assert_eq!(world.deaths_since(settled_ms), 49, "seed {seed}: and nobody else");
+        assert_eq!(world.deaths_since(settled_ms), 49, "seed {seed}: only the crashed node is declared down");
         world.start(crashed);
         world.until_all_alive(6_000);
     }
 }
 
-/// A node that is started again at once, with nothing remembered, is the same node in a new life.
+/// A node that restarts immediately, without any state, is the same node with a new incarnation.
 #[test]
-fn a_quick_restart_is_noticed_by_nobody() {
+fn a_quick_restart_goes_unnoticed() {
     let mut world = World::new(20, 4);
     world.until_all_alive(6_000);
     world.run(5_000);
@@ -157,7 +157,7 @@ fn a_quick_restart_is_noticed_by_nobody() {
 }
 
 #[test]
-fn halves_that_meet_again_are_one_cluster_within_ten_seconds() {
+fn a_healed_partition_converges_within_ten_seconds() {
     for seed in 0..3 {
         let mut world = World::new(50, seed);
         world.until_all_alive(6_000);
@@ -175,14 +175,19 @@ fn halves_that_meet_again_are_one_cluster_within_ten_seconds() {
         world.until_all_alive(10_000);
         let healed_ms = world.now_ms;
         world.run(60_000);
-        assert_eq!(world.deaths_since(healed_ms), 0, "seed {seed}: and it stays so");
+        assert_eq!(
+            world.deaths_since(healed_ms),
+            0,
+            "seed {seed}: no node is declared down after the partition heals"
+        );
     }
 }
 
-/// With the first seed a node once fell silent for good: it was told that it is dead (every suspect was, even one that
-/// had denied it in time), took a new life, told three others, and those three packets were lost.
+/// Regression, with the first seed: a node fell silent permanently. It was told that it was down (as was every
+/// suspect, even after a timely refutation), took a new incarnation, and told three others, but all three packets
+/// were lost.
 #[test]
-fn lost_packets_kill_nobody() {
+fn packet_loss_declares_no_node_down() {
     for (seed, loss_percent, minutes) in [(103, 10, 10), (7, 20, 2)] {
         let mut world = World::new(50, seed);
         world.loss_percent = loss_percent;
@@ -194,7 +199,7 @@ fn lost_packets_kill_nobody() {
 }
 
 #[test]
-fn a_node_that_was_stalled_accuses_nobody() {
+fn a_local_stall_declares_no_node_down() {
     let mut world = World::new(10, 5);
     world.until_all_alive(6_000);
     let stalled = node(3);
@@ -211,7 +216,7 @@ fn a_node_that_was_stalled_accuses_nobody() {
 }
 
 #[test]
-fn who_does_not_belong_is_not_heard_and_who_was_removed_is_forgotten() {
+fn non_members_are_ignored_and_removed_nodes_are_forgotten() {
     let mut world = World::new(5, 6);
     world.until_all_alive(6_000);
     let (removed, stranger) = (node(4), node(99));
@@ -221,7 +226,7 @@ fn who_does_not_belong_is_not_heard_and_who_was_removed_is_forgotten() {
         let actions = world.nodes.get_mut(&node(number)).map(|swim| swim.set_members(&members, now_ms));
         world.act(node(number), actions.unwrap());
     }
-    // They still talk: the removed node does not know it, and the stranger tries.
+    // Both keep sending: the removed node is unaware of its removal, and the stranger tries to get in.
     let all = members.iter().copied().chain([stranger, removed]).collect();
     world.nodes.insert(stranger, Swim::new(stranger, &all, SwimConfig::default(), now_ms, 1));
     world.run(30_000);
@@ -241,9 +246,9 @@ fn who_does_not_belong_is_not_heard_and_who_was_removed_is_forgotten() {
     }));
 }
 
-/// Garbage, and a life so great that its owner could never outlive it, are ignored.
+/// Garbage is ignored, and so is an incarnation so high that its owner could never exceed it.
 #[test]
-fn lies_about_lives_are_ignored() {
+fn implausible_incarnations_are_ignored() {
     use foca::{Header, Member, Message, State};
 
     use super::incarnation::Incarnation;
@@ -273,10 +278,10 @@ fn lies_about_lives_are_ignored() {
     world.until_all_alive(1_000);
 }
 
-/// Who suspects a node and is told to be dead itself begins another life, in which the suspicion has no end; and the
-/// node did not hear of it. So it was suspected for ever, by all of a half.
+/// Regression: a node that suspected another was itself declared down, and took a new incarnation in which the
+/// suspicion never expired. The suspect never heard of it, so one side of the partition suspected it permanently.
 #[test]
-fn nobody_who_answers_stays_suspect_after_a_cut() {
+fn no_live_node_stays_suspect_after_a_partition() {
     for seed in 0..60 {
         let mut world = World::new(6, seed);
         world.until_all_alive(5_000);

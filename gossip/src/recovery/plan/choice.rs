@@ -8,13 +8,13 @@ use sustain_proto::{NodeId, Piece};
 use super::{Order, OrderId, PieceState, Placed, PlacedKind, Plan, Run, Stage, Step};
 
 /// The assumed overhead of a request, when deciding whether to ask a second peer.
-const ASKING_MS: f64 = 40.0;
+const REQUEST_OVERHEAD_MS: f64 = 40.0;
 
 /// A list that takes longer than this is also requested elsewhere. That is enough time for a peer to read its pack.
 const LATE_MS: f64 = 150.0;
 
 /// A second peer is asked if it would be at least this many times faster than the first.
-const TIMES_QUICKER: f64 = 2.0;
+const SPEEDUP_MIN: f64 = 2.0;
 
 /// Maximum peers asked for one group at once.
 const ASKED_MAX: u8 = 2;
@@ -218,7 +218,7 @@ impl Plan {
             let open: Vec<(Piece, usize)> = left.iter().filter(may).copied().collect();
             let count = open.len().div_ceil(2).min(quick.groups(self.limits.groups)).min(self.limits.ranges);
             let Some(needs_ms) = quick.needs_ms(count as u64 * GROUP_BYTES) else { continue };
-            if count > 0 && takes_ms > TIMES_QUICKER * needs_ms + ASKING_MS {
+            if count > 0 && takes_ms > SPEEDUP_MIN * needs_ms + REQUEST_OVERHEAD_MS {
                 best = Some((takes_ms, open[open.len() - count..].to_vec()));
             }
         }

@@ -76,7 +76,7 @@ pub(crate) enum Step {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Work is in progress, or can start.
-    Going,
+    InProgress,
     /// Every piece is stored.
     Finished,
     /// Nothing more can be fetched from the peers known so far.
@@ -100,8 +100,8 @@ enum Stage {
     Listing,
     Opening,
     Open,
-    Whole,
-    Kept,
+    Complete,
+    Stored,
 }
 
 /// The history of requests to one peer for one piece.
@@ -228,7 +228,7 @@ impl Plan {
             }
         }
         state.here = here;
-        state.stage = if state.left == 0 { Stage::Whole } else { Stage::Open };
+        state.stage = if state.left == 0 { Stage::Complete } else { Stage::Open };
         state.left == 0
     }
 
@@ -250,14 +250,14 @@ impl Plan {
         }
         state.left -= 1;
         self.came_bytes += bytes;
-        let whole = state.left == 0;
-        if whole {
-            state.stage = Stage::Whole;
+        let complete = state.left == 0;
+        if complete {
+            state.stage = Stage::Complete;
         }
         if state.asked[group] > 0 {
             self.cancel_unneeded();
         }
-        whole.then_some(piece)
+        complete.then_some(piece)
     }
 
     /// Total bytes of the received groups, without duplicates.
@@ -268,8 +268,8 @@ impl Plan {
     /// Records that a complete piece is durably stored.
     pub(crate) fn kept(&mut self, piece: Piece) {
         if let Some(state) = self.pieces.get_mut(&piece) {
-            if state.stage != Stage::Kept {
-                state.stage = Stage::Kept;
+            if state.stage != Stage::Stored {
+                state.stage = Stage::Stored;
                 self.unfinished -= 1;
             }
         }
@@ -284,9 +284,9 @@ impl Plan {
         let mut stuck = Stuck::default();
         for (piece, state) in &self.pieces {
             match state.stage {
-                Stage::Kept => continue,
-                Stage::Opening | Stage::Whole => return Verdict::Going,
-                _ if !self.orders.is_empty() || self.has_source(state) => return Verdict::Going,
+                Stage::Stored => continue,
+                Stage::Opening | Stage::Complete => return Verdict::InProgress,
+                _ if !self.orders.is_empty() || self.has_source(state) => return Verdict::InProgress,
                 _ if state.holders.is_empty() => stuck.missing.push(*piece),
                 _ if state.holders.values().all(|holder| holder.unfit) => stuck.damaged.push(*piece),
                 _ => stuck.unreachable.push(*piece),

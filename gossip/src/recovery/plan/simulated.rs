@@ -94,7 +94,7 @@ impl Simulation {
         let peers: BTreeMap<NodeId, Peer> = (0..).map(node).zip(peers).collect();
         let mut plan = Plan::new(LIMITS, sizes.clone());
         peers.iter().for_each(|(id, peer)| plan.holds(*id, peer.pieces.iter().copied()));
-        let verdict = Verdict::Going;
+        let verdict = Verdict::InProgress;
         Self {
             plan,
             sizes,
@@ -120,16 +120,16 @@ impl Simulation {
             }
             self.check();
             self.outcome.verdict = self.plan.verdict();
-            if self.outcome.verdict != Verdict::Going {
+            if self.outcome.verdict != Verdict::InProgress {
                 break;
             }
-            assert!(self.now_ms < 3_600_000, "it ends: {:?}", self.plan);
+            assert!(self.now_ms < 3_600_000, "the plan does not terminate: {:?}", self.plan);
         }
         self.outcome.took_ms = self.now_ms;
         self.outcome.liars = self.plan.liars();
         if self.outcome.verdict == Verdict::Finished {
             let all: usize = self.sizes.values().map(|bytes| group_count(*bytes)).sum();
-            assert_eq!(self.got.len(), all, "finished means that all of it is here");
+            assert_eq!(self.got.len(), all, "a finished plan has all groups");
         }
         self.outcome
     }
@@ -143,7 +143,10 @@ impl Simulation {
         for (peer, state) in &self.plan.peers {
             let placed = orders.get(peer).copied().unwrap_or(0);
             assert_eq!(state.orders, placed);
-            assert!(placed <= LIMITS.orders + 1, "one of lists beside those of groups");
+            assert!(
+                placed <= LIMITS.orders + 1,
+                "at most one order for lists in addition to those for groups"
+            );
         }
         assert!(self.plan.begun.len() <= LIMITS.pieces);
     }
@@ -218,7 +221,7 @@ impl Simulation {
             return self.after(STALL_MS, Happening::Ended(id));
         }
         for piece in pieces {
-            assert!(peer.pieces.contains(&piece), "asked only for what it has");
+            assert!(peer.pieces.contains(&piece), "a peer is asked only for pieces that it has");
             self.after(2 * peer.delay_ms, Happening::Listed(id, piece));
         }
         self.after(2 * peer.delay_ms, Happening::Ended(id));
@@ -227,7 +230,7 @@ impl Simulation {
     fn groups(&mut self, id: OrderId, peer: NodeId, known: &Peer, groups: Vec<(Piece, usize)>) {
         let mut at = self.busy_until[&peer].max((self.now_ms + 2 * known.delay_ms) as f64);
         for (piece, group) in groups {
-            assert!(known.pieces.contains(&piece), "asked only for what it has");
+            assert!(known.pieces.contains(&piece), "a peer is asked only for pieces that it has");
             at += GROUP_BYTES as f64 / known.bytes_per_ms;
             let at_ms = at.ceil() as u64;
             if known.freezes_ms.is_some_and(|freezes_ms| at_ms >= freezes_ms) {

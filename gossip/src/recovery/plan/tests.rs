@@ -1,4 +1,4 @@
-//! What plans come to, with peers that are simulated.
+//! Download plans against simulated peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use sustain_proto::Piece;
 use super::simulated::{Outcome, Peer, Simulation, node, piece};
 use super::{Stuck, Verdict};
 
-/// A hundredth of a gigabit a second.
+/// 10 Mbit/s, in bytes per millisecond.
 const SLOW: f64 = 1_250.0;
 const FAST: f64 = 125_000.0;
 const PACK: u64 = 16 << 20;
@@ -30,14 +30,14 @@ fn total(sizes: &BTreeMap<Piece, u64>) -> f64 {
 }
 
 #[test]
-fn peers_together_are_as_quick_as_the_sum_of_them_also_for_a_single_pack() {
+fn the_speeds_of_peers_add_up_even_for_a_single_pack() {
     for sizes in [packs(20, PACK), packs(1, 10 * PACK)] {
         for speeds in [vec![FAST; 4], vec![FAST, FAST / 2.0, FAST / 4.0]] {
             let best_ms = total(&sizes) / speeds.iter().sum::<f64>();
             let outcome = gather(&sizes, speeds.iter().map(|speed| all(&sizes, *speed)).collect());
             assert_eq!(outcome.verdict, Verdict::Finished);
             assert!((outcome.took_ms as f64) < 1.15 * best_ms + 30.0, "{outcome:?}, at best {best_ms} ms");
-            assert!((outcome.bytes as f64) < 1.02 * total(&sizes), "little comes twice: {outcome:?}");
+            assert!((outcome.bytes as f64) < 1.02 * total(&sizes), "few bytes arrive twice: {outcome:?}");
         }
     }
 }
@@ -54,7 +54,7 @@ fn one_peer_at_a_hundredth_of_the_speed_costs_little() {
             let most_ms = 1.2 * without.took_ms as f64 + 40.0;
             assert!(
                 (with.took_ms as f64) < most_ms,
-                "{fast} fast ones: {} ms and {} ms",
+                "{fast} fast peers: {} ms and {} ms",
                 without.took_ms,
                 with.took_ms
             );
@@ -63,7 +63,7 @@ fn one_peer_at_a_hundredth_of_the_speed_costs_little() {
 }
 
 #[test]
-fn who_freezes_or_dies_is_left_at_once() {
+fn frozen_and_dead_peers_are_abandoned_quickly() {
     let sizes = packs(20, PACK);
     let alone = gather(&sizes, vec![all(&sizes, FAST), all(&sizes, FAST)]);
     let frozen = Peer { freezes_ms: Some(300), ..all(&sizes, FAST) };
@@ -75,7 +75,7 @@ fn who_freezes_or_dies_is_left_at_once() {
 }
 
 #[test]
-fn liars_are_named_and_left_and_what_only_they_have_is_taken_from_them() {
+fn liars_are_reported_and_used_only_as_a_last_resort() {
     let sizes = packs(10, PACK);
     let liar = Peer { lies: Some(20), ..all(&sizes, FAST) };
     let outcome = gather(&sizes, vec![liar.clone(), all(&sizes, FAST)]);
@@ -83,7 +83,7 @@ fn liars_are_named_and_left_and_what_only_they_have_is_taken_from_them() {
     let outcome = gather(&sizes, vec![liar.clone(), liar]);
     let Verdict::Stuck(stuck) = outcome.verdict else { panic!("{:?}", outcome.verdict) };
     assert_eq!(stuck.damaged.len(), 10);
-    // A disk with a bad sector, say: the others of its packs are good.
+    // For example, a disk with a bad sector whose other packs are intact.
     let sizes = packs(2, 1 << 20);
     let mostly = Peer { lies: Some(17), ..all(&sizes, FAST) };
     let good = Peer::with([piece(0), piece(1)], SLOW);
@@ -91,7 +91,7 @@ fn liars_are_named_and_left_and_what_only_they_have_is_taken_from_them() {
 }
 
 #[test]
-fn reasons_are_told_apart() {
+fn the_causes_of_unavailability_are_distinguished() {
     let sizes = packs(3, PACK);
     let liar = Peer { lies: Some(1), ..Peer::with([piece(1)], FAST) };
     let dead = Peer { dies_ms: Some(0), ..Peer::with([piece(2)], FAST) };
@@ -100,7 +100,8 @@ fn reasons_are_told_apart() {
     assert_eq!(gather(&BTreeMap::new(), vec![]).verdict, Verdict::Finished);
 }
 
-/// Each delta's pack was asked for by itself: with 300 of them the round trips took longer than the bytes.
+/// Regression: each delta's pack was requested separately, so with 300 deltas the round trips took longer than the
+/// data.
 #[test]
 fn many_small_packs_take_no_longer_than_a_large_one_of_their_size() {
     let one = packs(19, PACK);
@@ -138,10 +139,10 @@ fn any_peer(pieces: u16) -> impl Strategy<Value = Peer> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Peers that are honest, lie, freeze and die as chance wills: it always ends, everything comes that an honest
-    /// and steady peer has, and nobody else is called a liar.
+    /// With any mix of honest, lying, frozen and dead peers, the plan ends, fetches everything that a reliable peer
+    /// has, and never reports an honest peer as a liar.
     #[test]
-    fn honest_steady_holders_are_enough(
+    fn honest_reliable_holders_are_sufficient(
         sizes in prop::collection::vec(prop::sample::select(vec![0, 1, 65_536, 65_537, 1 << 20, 5 << 20]), 1..12),
         peers in prop::collection::vec(any_peer(11), 1..6),
         seed in any::<u64>(),
@@ -153,7 +154,7 @@ proptest! {
         let stuck = match outcome.verdict {
             Verdict::Finished => Stuck::default(),
             Verdict::Stuck(stuck) => stuck,
-            Verdict::Going => return Err(TestCaseError::fail("nothing is under way")),
+            Verdict::InProgress => return Err(TestCaseError::fail("the plan stopped with work remaining")),
         };
         let left: BTreeSet<Piece> =
             stuck.missing.iter().chain(&stuck.unreachable).chain(&stuck.damaged).copied().collect();

@@ -3,34 +3,35 @@
 use sustain_proto::{PackId, PackRef};
 use sustain_store::{FragmentError, PackBuilder, error_chain};
 
-use super::Rebuilding;
-use super::round::{Outcomes, Told};
+use super::Rebuild;
+use super::round::{Outcomes, RebuildEvent};
 use crate::error::GatherError;
 use crate::limits;
 
-impl Rebuilding<'_> {
-    pub(super) fn finish_if_whole(&mut self, pack: PackId) {
+impl Rebuild<'_> {
+    pub(super) fn finish_if_ready(&mut self, pack: PackId) {
         let Some(work) = self.schedule.works.get_mut(&pack) else { return };
         if work.is_finishing || !work.is_enough() {
             return;
         }
         work.is_finishing = true;
-        self.whole.extend(self.makings.get(&pack).cloned());
+        self.complete.extend(self.partials.get(&pack).cloned());
         self.finish_next();
     }
 
     /// Finishes the ready packs in one batch. Packs that become ready in the meantime form the next batch.
     fn finish_next(&mut self) {
-        if self.finishing >= limits::KEPT_AT_ONCE || self.whole.is_empty() {
+        if self.finishing >= limits::KEPT_AT_ONCE || self.complete.is_empty() {
             return;
         }
         self.finishing += 1;
-        let (whole, told) = (std::mem::take(&mut self.whole), self.told.clone());
+        let (complete, sender) = (std::mem::take(&mut self.complete), self.sender.clone());
         drop(self.transfers.net.tasks.blocking(move || {
-            let builders: Vec<&PackBuilder> = whole.iter().map(|making| &*making.builder).collect();
+            let builders: Vec<&PackBuilder> = complete.iter().map(|partial| &*partial.builder).collect();
             let outcomes = PackBuilder::finish_all(&builders);
-            let packs = whole.iter().map(|making| making.sheet.pack.id);
-            let _ = told.blocking_send(Told::Made(outcomes.map(|outcomes| packs.zip(outcomes).collect())));
+            let packs = complete.iter().map(|partial| partial.sheet.pack.id);
+            let _ = sender
+                .blocking_send(RebuildEvent::Made(outcomes.map(|outcomes| packs.zip(outcomes).collect())));
         }));
     }
 
@@ -50,7 +51,7 @@ impl Rebuilding<'_> {
         match outcome {
             Ok(_) => {
                 let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };
-                self.makings.remove(&pack);
+                self.partials.remove(&pack);
                 self.report.packs_fetched += 1;
                 self.report.packs_rebuilt += 1;
                 self.progress.advance(work.pack_bytes);
@@ -68,8 +69,8 @@ impl Rebuilding<'_> {
                 for peer in work.holders.values().flatten() {
                     self.schedule.lanes.lied(*peer);
                 }
-                self.false_sheets
-                    .extend(self.makings.remove(&pack).map(|making| (making.sheet.pack, making.check)));
+                self.false_manifests
+                    .extend(self.partials.remove(&pack).map(|partial| (partial.sheet.pack, partial.check)));
             }
             Err(error) => return Err(self.store_failure(error)),
         }

@@ -79,14 +79,14 @@ impl Lanes {
     }
 
     /// The speed of the fastest measured peer, in bytes per millisecond.
-    pub(crate) fn quickest(&self) -> Option<f64> {
+    pub(crate) fn fastest(&self) -> Option<f64> {
         self.peers.values().filter_map(|lane| lane.rate).reduce(f64::max)
     }
 
     /// The estimated milliseconds until a peer would finish `bytes` in addition to its current load.
     pub(crate) fn done_ms(&self, peer: &NodeId, bytes: u64) -> f64 {
         // Assume that an unmeasured peer is as fast as the fastest.
-        let unknown = self.quickest().unwrap_or(RATE_UNKNOWN);
+        let unknown = self.fastest().unwrap_or(RATE_UNKNOWN);
         let lane = self.peers.get(peer);
         let owed = lane.map_or(0, |lane| lane.owed);
         (owed + bytes) as f64 / lane.and_then(|lane| lane.rate).unwrap_or(unknown).max(0.001)
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_and_idle_are_asked_and_liars_are_not() {
+    fn fast_idle_peers_are_chosen_and_liars_are_not() {
         let mut lanes = Lanes::default();
         let all = holders(&[(0, &[1]), (1, &[2, 3]), (2, &[4]), (3, &[5])]);
         assert_eq!(chosen(&lanes, &all, 2), [(0, 1), (1, 2)]);
@@ -144,13 +144,13 @@ mod tests {
         lanes.lied(node(4));
         lanes.failed(node(5));
         lanes.failed(node(5));
-        assert_eq!(chosen(&lanes, &all, 3), [(1, 3), (0, 1)], "only two are left");
+        assert_eq!(chosen(&lanes, &all, 3), [(1, 3), (0, 1)], "only two usable holders remain");
         lanes.came(node(5), 1);
-        assert_eq!(chosen(&lanes, &all, 9).len(), 3, "it answers again");
+        assert_eq!(chosen(&lanes, &all, 9).len(), 3, "the peer has recovered");
     }
 
     #[test]
-    fn one_peer_with_all_fragments_is_asked_for_all_if_there_is_no_other() {
+    fn a_sole_holder_is_asked_for_all_fragments() {
         let lanes = Lanes::default();
         assert_eq!(chosen(&lanes, &holders(&[(0, &[1]), (1, &[1]), (2, &[1, 2])]), 3).len(), 3);
     }

@@ -30,15 +30,15 @@ use crate::recovery::gather::GatherReport;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::Search;
-use round::{Job, Making, Round, Told};
+use round::{Job, PartialPack, RebuildEvent, Round};
 use schedule::{Order, Schedule, Short};
 use survey::{SheetCheck, Source, Survey};
 use work::Work;
 
 /// Interval between checks for slow peers and for cancellation.
-const LOOK: Duration = Duration::from_millis(schedule::LOOK_MS);
+const POLL_INTERVAL: Duration = Duration::from_millis(schedule::LOOK_MS);
 
-struct Rebuilding<'a> {
+struct Rebuild<'a> {
     transfers: Arc<Transfers>,
     id: SnapshotId,
     fragments: Fragments,
@@ -47,15 +47,15 @@ struct Rebuilding<'a> {
     survey: Survey,
     schedule: Schedule,
     waiting: VecDeque<(PackRef, Source)>,
-    makings: BTreeMap<PackId, Arc<Making>>,
+    partials: BTreeMap<PackId, Arc<PartialPack>>,
     /// Packs with enough fragments that wait to be finished in a batch, and the number of batches in progress.
-    whole: Vec<Arc<Making>>,
+    complete: Vec<Arc<PartialPack>>,
     finishing: usize,
     rounds: BTreeMap<u64, AbortHandle>,
     /// Packs whose fragment manifest produced the wrong pack.
-    false_sheets: Vec<(PackRef, SheetCheck)>,
-    told: mpsc::Sender<Told>,
-    inbox: mpsc::Receiver<Told>,
+    false_manifests: Vec<(PackRef, SheetCheck)>,
+    sender: mpsc::Sender<RebuildEvent>,
+    inbox: mpsc::Receiver<RebuildEvent>,
     tasks: JoinSet<()>,
     started: Instant,
 }
@@ -75,8 +75,8 @@ pub(crate) async fn rebuild(
     });
     let fragments = fragments.await?;
     let survey = Survey::take(transfers, search, &packs).await;
-    let (told, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
-    let mut rebuilding = Rebuilding {
+    let (sender, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
+    let mut rebuild = Rebuild {
         transfers: transfers.clone(),
         id,
         fragments,
@@ -85,24 +85,24 @@ pub(crate) async fn rebuild(
         survey,
         schedule: Schedule::default(),
         waiting: VecDeque::new(),
-        makings: BTreeMap::new(),
-        whole: Vec::new(),
+        partials: BTreeMap::new(),
+        complete: Vec::new(),
         finishing: 0,
         rounds: BTreeMap::new(),
-        false_sheets: Vec::new(),
-        told,
+        false_manifests: Vec::new(),
+        sender,
         inbox,
         tasks: JoinSet::new(),
         started: Instant::now(),
     };
-    let outcome = rebuilding.all(packs).await;
-    let liars = rebuilding.schedule.lanes.liars();
-    rebuilding.let_go().await;
+    let outcome = rebuild.all(packs).await;
+    let liars = rebuild.schedule.lanes.liars();
+    rebuild.drain().await;
     report.liars.extend(liars);
     outcome
 }
 
-impl Rebuilding<'_> {
+impl Rebuild<'_> {
     async fn all(&mut self, packs: BTreeMap<PackId, PackRef>) -> Result<(), GatherError> {
         let mut left = packs;
         let mut tried: BTreeMap<PackId, BTreeSet<SheetCheck>> = BTreeMap::new();
@@ -115,7 +115,7 @@ impl Rebuilding<'_> {
             self.run().await?;
             // Retry with other fragment manifests, if there are any.
             left.clear();
-            for (pack, check) in std::mem::take(&mut self.false_sheets) {
+            for (pack, check) in std::mem::take(&mut self.false_manifests) {
                 tried.entry(pack.id).or_default().insert(check);
                 left.insert(pack.id, pack);
             }
@@ -125,14 +125,15 @@ impl Rebuilding<'_> {
 
     /// Waits for writers of unfinished packs. A fragment has one receiver at a time, so the next attempt would
     /// otherwise consider it unavailable.
-    async fn let_go(mut self) {
+    async fn drain(mut self) {
         self.inbox.close();
         self.tasks.shutdown().await;
-        self.whole.clear();
-        let is_in_use =
-            |making: &Arc<Making>| Arc::strong_count(making) > 1 || Arc::strong_count(&making.builder) > 1;
-        while self.makings.values().any(is_in_use) && !self.transfers.net.tasks.stopping() {
-            tokio::time::sleep(LOOK).await;
+        self.complete.clear();
+        let is_in_use = |partial: &Arc<PartialPack>| {
+            Arc::strong_count(partial) > 1 || Arc::strong_count(&partial.builder) > 1
+        };
+        while self.partials.values().any(is_in_use) && !self.transfers.net.tasks.stopping() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -145,23 +146,23 @@ impl Rebuilding<'_> {
     }
 
     async fn run(&mut self) -> Result<(), GatherError> {
-        let mut look = tokio::time::interval(LOOK);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
         loop {
             if self.progress.cancelled() || self.transfers.net.tasks.stopping() {
                 return Err(GatherError::Cancelled { id: self.id });
             }
             self.begin().await?;
             self.place()?;
-            if self.makings.is_empty() && self.waiting.is_empty() {
+            if self.partials.is_empty() && self.waiting.is_empty() {
                 return Ok(());
             }
             tokio::select! {
-                _ = look.tick() => {
+                _ = poll.tick() => {
                     while self.tasks.try_join_next().is_some() {}
                     self.schedule.doubt(self.now_ms());
                 }
-                told = self.inbox.recv() => match told {
-                    Some(told) => self.hear(told)?,
+                event = self.inbox.recv() => match event {
+                    Some(event) => self.handle(event)?,
                     None => return Err(GatherError::Cancelled { id: self.id }),
                 },
             }
@@ -191,9 +192,9 @@ impl Rebuilding<'_> {
                 Err(_) => return Err(GatherError::Cancelled { id: self.id }),
             };
             self.schedule.works.insert(pack.id, Work::new(pack, sheet.cut, source.holders, done));
-            let making = Making { sheet, check: source.check, builder: Arc::new(builder) };
-            self.makings.insert(pack.id, Arc::new(making));
-            self.finish_if_whole(pack.id);
+            let partial = PartialPack { sheet, check: source.check, builder: Arc::new(builder) };
+            self.partials.insert(pack.id, Arc::new(partial));
+            self.finish_if_ready(pack.id);
         }
         Ok(())
     }
@@ -209,32 +210,34 @@ impl Rebuilding<'_> {
         let orders =
             orders.map_err(|Short { pack, found, needed }| self.too_few(pack, found, Some(needed)))?;
         for Order { round: number, peer, fragments } in orders {
-            let job = |(pack, index)| Some(Job { making: self.makings.get(&pack)?.clone(), index });
+            let job = |(pack, index)| Some(Job { partial: self.partials.get(&pack)?.clone(), index });
             let jobs = fragments.into_iter().filter_map(job).collect();
-            let (transfers, progress, told) =
-                (self.transfers.clone(), self.progress.clone(), self.told.clone());
-            let round = Round { transfers, progress, number, peer, told };
+            let (transfers, progress, sender) =
+                (self.transfers.clone(), self.progress.clone(), self.sender.clone());
+            let round = Round { transfers, progress, number, peer, sender };
             self.rounds.insert(number, self.tasks.spawn(round.run(jobs)));
         }
         Ok(())
     }
 
-    fn hear(&mut self, told: Told) -> Result<(), GatherError> {
+    fn handle(&mut self, event: RebuildEvent) -> Result<(), GatherError> {
         let now_ms = self.now_ms();
-        match told {
-            Told::Came { round, bytes } => {
+        match event {
+            RebuildEvent::Received { round, bytes } => {
                 self.report.bytes_fetched += bytes;
                 if let Some(peer) = self.schedule.came(round, bytes, now_ms) {
                     *self.report.peers.entry(peer).or_insert(0) += bytes;
                 }
             }
-            Told::Done { round, pack, index, resumed } => {
+            RebuildEvent::Done { round, pack, index, resumed } => {
                 self.report.bytes_resumed += resumed;
                 self.schedule.done(round, (pack, index), resumed, now_ms);
-                self.finish_if_whole(pack);
+                self.finish_if_ready(pack);
             }
-            Told::Unfit { round, pack, index, lied } => self.schedule.unfit(round, (pack, index), lied),
-            Told::Ended { round, failure } => {
+            RebuildEvent::Unfit { round, pack, index, lied } => {
+                self.schedule.unfit(round, (pack, index), lied)
+            }
+            RebuildEvent::Ended { round, failure } => {
                 self.rounds.remove(&round);
                 if let (Some(peer), Some(reason)) = (self.schedule.ended(round, now_ms), failure) {
                     tracing::debug!(peer = %peer.short(), reason, "transfer failed");
@@ -242,8 +245,8 @@ impl Rebuilding<'_> {
                     self.schedule.lanes.failed(peer);
                 }
             }
-            Told::Made(outcomes) => return self.made(outcomes),
-            Told::Store(kind, source) => {
+            RebuildEvent::Made(outcomes) => return self.made(outcomes),
+            RebuildEvent::Store(kind, source) => {
                 return Err(GatherError::Store { id: self.id, action: "store a fragment", source, kind });
             }
         }

@@ -11,13 +11,13 @@ use tokio::sync::mpsc;
 use super::survey::SheetCheck;
 use crate::error::ErrorKind;
 use crate::limits;
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::download::{Downloader, Event, Target, Wanted};
 
 /// A pack that is being rebuilt.
-pub(super) struct Making {
+pub(super) struct PartialPack {
     pub(super) sheet: Sheet,
     pub(super) check: SheetCheck,
     pub(super) builder: Arc<PackBuilder>,
@@ -26,21 +26,21 @@ pub(super) struct Making {
 /// One fragment to fetch.
 #[derive(Clone)]
 pub(super) struct Job {
-    pub(super) making: Arc<Making>,
+    pub(super) partial: Arc<PartialPack>,
     pub(super) index: u8,
 }
 
 impl Job {
     pub(super) fn pack(&self) -> PackId {
-        self.making.sheet.pack.id
+        self.partial.sheet.pack.id
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.making.sheet.cut.fragment_bytes(self.making.sheet.pack.bytes)
+        self.partial.sheet.cut.fragment_bytes(self.partial.sheet.pack.bytes)
     }
 
     fn id(&self) -> FragmentId {
-        let id = self.making.sheet.fragments.get(usize::from(self.index));
+        let id = self.partial.sheet.fragments.get(usize::from(self.index));
         id.copied().unwrap_or_else(|| FragmentId::from_bytes([0; 32]))
     }
 
@@ -53,9 +53,9 @@ impl Job {
 pub(super) type Outcomes = Result<Vec<(PackId, Result<PackRef, FragmentError>)>, FragmentError>;
 
 /// An event of a rebuild.
-pub(super) enum Told {
+pub(super) enum RebuildEvent {
     /// Groups with this total size arrived.
-    Came { round: u64, bytes: u64 },
+    Received { round: u64, bytes: u64 },
     /// A fragment is complete. `resumed` bytes of it were already present.
     Done { round: u64, pack: PackId, index: u8, resumed: u64 },
     /// The peer lacks the fragment, or sent corrupt data.
@@ -74,7 +74,7 @@ pub(super) struct Round {
     pub(super) progress: SharedProgress,
     pub(super) number: u64,
     pub(super) peer: NodeId,
-    pub(super) told: mpsc::Sender<Told>,
+    pub(super) sender: mpsc::Sender<RebuildEvent>,
 }
 
 /// A fragment with its group list and its missing groups.
@@ -88,11 +88,11 @@ struct Opened {
 impl Round {
     pub(super) async fn run(self, jobs: Vec<Job>) {
         let failure = self.fetch(jobs).await.err();
-        self.tell(Told::Ended { round: self.number, failure }).await;
+        self.report_event(RebuildEvent::Ended { round: self.number, failure }).await;
     }
 
-    async fn tell(&self, told: Told) {
-        let _ = self.told.send(told).await;
+    async fn report_event(&self, event: RebuildEvent) {
+        let _ = self.sender.send(event).await;
     }
 
     fn downloader(&self) -> (Downloader, mpsc::Receiver<Event>) {
@@ -129,7 +129,7 @@ impl Round {
                 match event {
                     Event::Listed(_, piece, list) => listed.extend(find(piece).map(|job| (job, list))),
                     Event::Absent(_, _, piece) => self.unfit(find(piece), false).await,
-                    Event::Wrong(_, piece, what) => {
+                    Event::Invalid(_, piece, what) => {
                         self.wrong(what);
                         self.unfit(find(piece), true).await;
                     }
@@ -143,15 +143,21 @@ impl Round {
         failure.map_or(Ok(listed), Err)
     }
 
-    fn wrong(&self, what: What) {
-        let (peer, words) = (self.peer.short(), what.words());
+    fn wrong(&self, what: Violation) {
+        let (peer, words) = (self.peer.short(), what.description());
         tracing::warn!(%peer, what = words, "a peer sent invalid data");
         self.transfers.net.misbehaved(self.peer, what);
     }
 
     async fn unfit(&self, job: Option<Job>, lied: bool) {
         if let Some(job) = job {
-            self.tell(Told::Unfit { round: self.number, pack: job.pack(), index: job.index, lied }).await;
+            self.report_event(RebuildEvent::Unfit {
+                round: self.number,
+                pack: job.pack(),
+                index: job.index,
+                lied,
+            })
+            .await;
         }
     }
 
@@ -159,7 +165,7 @@ impl Round {
     async fn open(&self, listed: Vec<(Job, GroupList)>) -> Result<Vec<Opened>, String> {
         let opening = self.transfers.net.tasks.blocking(move || {
             let open = |(job, list): (Job, GroupList)| {
-                let here = job.making.builder.add(job.index, list.clone())?;
+                let here = job.partial.builder.add(job.index, list.clone())?;
                 let count = |is_here: bool| {
                     let groups = here.iter().enumerate().filter(move |(_, here)| **here == is_here);
                     groups.map(|(group, _)| group)
@@ -178,7 +184,9 @@ impl Round {
                 Ok(opened) => all.push(opened),
                 // The fragment already has a receiver. The schedule will choose another.
                 Err(FragmentError::Receiving { .. }) => self.unfit(Some(job), false).await,
-                Err(error) => self.tell(Told::Store(error.kind().into(), Box::new(error))).await,
+                Err(error) => {
+                    self.report_event(RebuildEvent::Store(error.kind().into(), Box::new(error))).await
+                }
             }
         }
         Ok(all)
@@ -186,7 +194,8 @@ impl Round {
 
     async fn done(&self, opened: &Opened) {
         let (pack, index) = (opened.job.pack(), opened.job.index);
-        self.tell(Told::Done { round: self.number, pack, index, resumed: opened.resumed }).await;
+        self.report_event(RebuildEvent::Done { round: self.number, pack, index, resumed: opened.resumed })
+            .await;
     }
 
     /// Fetches the groups of one request.
@@ -195,7 +204,7 @@ impl Round {
         let wanted = some.iter().map(|(opened, groups)| Wanted {
             piece: opened.job.piece(),
             target: Target::Fragment {
-                builder: opened.job.making.builder.clone(),
+                builder: opened.job.partial.builder.clone(),
                 index: opened.job.index,
                 list: opened.list.clone(),
             },
@@ -210,9 +219,9 @@ impl Round {
             while let Some(event) = events.recv().await {
                 let find = |piece: Piece| some.iter().position(|(opened, _)| opened.job.piece() == piece);
                 match event {
-                    Event::Came(_, sizes) => {
+                    Event::Received(_, sizes) => {
                         let bytes = sizes.iter().sum();
-                        self.tell(Told::Came { round: self.number, bytes }).await;
+                        self.report_event(RebuildEvent::Received { round: self.number, bytes }).await;
                         for _ in sizes {
                             let Some((at, group)) = expected.pop_front() else { break };
                             let (opened, _) = &some[at];
@@ -225,11 +234,11 @@ impl Round {
                         expected.retain(|(at, _)| some[*at].0.job.piece() != piece);
                         self.unfit(find(piece).map(|at| some[at].0.job.clone()), false).await;
                     }
-                    Event::Wrong(_, piece, what) => {
+                    Event::Invalid(_, piece, what) => {
                         self.wrong(what);
                         self.unfit(find(piece).map(|at| some[at].0.job.clone()), true).await;
                     }
-                    Event::Store(kind, source) => self.tell(Told::Store(kind, source)).await,
+                    Event::Store(kind, source) => self.report_event(RebuildEvent::Store(kind, source)).await,
                     Event::Ended(_, failure) => return failure,
                     _ => {}
                 }

@@ -71,7 +71,7 @@ impl Schedule {
             }
             let chosen = work.others(&self.lanes, count, None);
             if chosen.len() < count && work.fetching.is_empty() {
-                return Err(Short { pack: *pack, found: work.to_be_had(&self.lanes), needed: work.needed });
+                return Err(Short { pack: *pack, found: work.available(&self.lanes), needed: work.needed });
             }
             for (index, peer) in chosen {
                 self.lanes.asked(peer, work.fragment_bytes);
@@ -181,10 +181,9 @@ impl Schedule {
             *rate += placed.rate(now_ms);
             *rounds += 1.0;
         }
-        let quickest = peers.values().map(|(rate, _)| *rate).chain(self.lanes.quickest()).fold(0.0, f64::max);
+        let fastest = peers.values().map(|(rate, _)| *rate).chain(self.lanes.fastest()).fold(0.0, f64::max);
         // A peer's rounds share its bandwidth.
-        let share =
-            |placed: &Placed| peers.get(&placed.peer).map_or(quickest, |(_, rounds)| quickest / rounds);
+        let share = |placed: &Placed| peers.get(&placed.peer).map_or(fastest, |(_, rounds)| fastest / rounds);
         for placed in self.rounds.values() {
             let is_behind = placed.is_behind(share(placed), now_ms);
             for (pack, index) in &placed.jobs {

@@ -45,13 +45,13 @@ impl Survey {
         let ids: Vec<PackId> = packs.keys().copied().collect();
         let mut survey = Self::default();
         for ids in ids.chunks(MESSAGE_PACKS_MAX) {
-            let mut canvass = FanOut::of_all(transfers, Request::HaveFragments { ids: ids.to_vec() });
-            while let Some((peer, answer)) = canvass.next(search.ring).await {
+            let mut query = FanOut::of_all(transfers, Request::HaveFragments { ids: ids.to_vec() });
+            while let Some((peer, answer)) = query.next(search.scope).await {
                 if let Ok(Response::Fragments { held }) = answer {
                     survey.note(peer, held, packs);
                 }
             }
-            search.close(&canvass);
+            search.close(&query);
         }
         survey
     }
@@ -153,7 +153,7 @@ async fn ask_sheets(
             let known = transfers.clone();
             asking.spawn(async move {
                 let request = Request::GetSheets { packs: packs.clone() };
-                match known.net.question(peer, &request).await {
+                match known.net.query(peer, &request).await {
                     Ok(Response::Sheets { sheets }) => packs.into_iter().zip(sheets).collect(),
                     Ok(_) => Vec::new(),
                     Err(error) => {

@@ -8,13 +8,13 @@ use sustain_proto::{Cut, NodeId, PackId, PackRef};
 use super::lanes::{Holders, Lanes};
 
 /// A spare fragment is fetched if it would arrive at least this many times sooner than the round ends.
-const TIMES_QUICKER: f64 = 2.0;
+const SPEEDUP_MIN: f64 = 2.0;
 /// The assumed overhead of a request, in that comparison.
-const ASKING_MS: f64 = 100.0;
+const REQUEST_OVERHEAD_MS: f64 = 100.0;
 /// A spare fragment is fetched after this long without progress.
 const STALLED_MS: u64 = 600;
 /// Bytes that a round may have received without reporting them yet.
-const UNTOLD_BYTES: u64 = crate::limits::GROUPS_AT_ONCE as u64 * GROUP_BYTES;
+const UNREPORTED_BYTES: u64 = crate::limits::GROUPS_AT_ONCE as u64 * GROUP_BYTES;
 
 /// A pack that is being rebuilt.
 pub(crate) struct Work {
@@ -80,7 +80,7 @@ impl Work {
     }
 
     /// The number of distinct fragments that are complete or available.
-    pub(crate) fn to_be_had(&self, lanes: &Lanes) -> usize {
+    pub(crate) fn available(&self, lanes: &Lanes) -> usize {
         let failed = |index, peer: &NodeId| self.failed.contains(&(index, *peer));
         let all = lanes.choose(&self.holders, (usize::MAX, 0), |_| false, failed);
         let all: BTreeSet<u8> = all.into_iter().map(|(index, _)| index).collect();
@@ -96,11 +96,11 @@ impl Placed {
 
     /// Whether the round is certainly much slower than `rate` (bytes per millisecond), overall or since it stalled.
     pub(crate) fn is_behind(&self, rate: f64, now_ms: u64) -> bool {
-        let untold = self.bytes.saturating_sub(self.came).min(UNTOLD_BYTES);
-        let is_little = |bytes: u64, ms: u64| TIMES_QUICKER * (bytes as f64) < rate * ms as f64;
+        let unreported = self.bytes.saturating_sub(self.came).min(UNREPORTED_BYTES);
+        let is_little = |bytes: u64, ms: u64| SPEEDUP_MIN * (bytes as f64) < rate * ms as f64;
         let idle_ms = now_ms.saturating_sub(self.moved_ms);
-        is_little(self.came + untold, now_ms.saturating_sub(self.begun_ms))
-            || (idle_ms >= STALLED_MS && is_little(untold, idle_ms))
+        is_little(self.came + unreported, now_ms.saturating_sub(self.begun_ms))
+            || (idle_ms >= STALLED_MS && is_little(unreported, idle_ms))
     }
 
     /// Whether a spare should be fetched for this round's fragment of a pack.
@@ -112,7 +112,7 @@ impl Placed {
         let left = self.bytes.saturating_sub(self.came) as f64;
         let takes_ms = if self.came == 0 { took_ms } else { left * took_ms / self.came as f64 };
         let needs_ms = lanes.done_ms(other, work.fragment_bytes);
-        idle_ms >= STALLED_MS || takes_ms > TIMES_QUICKER * needs_ms + ASKING_MS
+        idle_ms >= STALLED_MS || takes_ms > SPEEDUP_MIN * needs_ms + REQUEST_OVERHEAD_MS
     }
 }
 
@@ -122,7 +122,7 @@ mod tests {
 
     /// Regression: such a fragment was chosen, the store refused it, and the gather failed.
     #[test]
-    fn a_fragment_that_the_code_does_not_have_is_asked_of_nobody() {
+    fn an_index_outside_the_code_is_never_requested() {
         let peer = NodeId::from_bytes([1; 32]);
         let holders = Holders::from([(3, [peer].into()), (4, [peer].into())]);
         let pack = PackRef { id: PackId::from_bytes([0; 32]), bytes: 1_000 };

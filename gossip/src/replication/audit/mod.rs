@@ -50,7 +50,7 @@ const SILENCES_MAX: u32 = 5;
 const UNDER_WAY_MAX: usize = 4;
 
 /// An audit that takes longer than this counts as unanswered.
-const PATIENCE_MS: u64 = 45_000;
+const TIMEOUT_MS: u64 = 45_000;
 
 /// One group of a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,10 +114,10 @@ impl Record {
     }
 
     /// Decides whether to request a missing part again, which happens only if the node still claims it.
-    fn look_again(&mut self, claimed: &BTreeMap<Part, Pack>, said: &Acknowledgements) {
+    fn recheck(&mut self, claimed: &BTreeMap<Part, Pack>, acknowledgements: &Acknowledgements) {
         self.asked_again = self.lacked.take().filter(|part| {
             let still_claims = claimed.contains_key(part);
-            if !still_claims && said.lists(&part.pack) {
+            if !still_claims && acknowledgements.lists(&part.pack) {
                 self.was_silent();
             }
             still_claims
@@ -141,9 +141,14 @@ impl Audits {
 
     /// Returns the audits to start now, given what nodes have acknowledged. A node's history is kept for as long as
     /// it is a member; otherwise a failing node could clear it by staying silent for a while.
-    pub fn next(&mut self, said: &Acknowledgements, members: &BTreeSet<NodeId>, now_ms: u64) -> Vec<Audit> {
+    pub fn next(
+        &mut self,
+        acknowledgements: &Acknowledgements,
+        members: &BTreeSet<NodeId>,
+        now_ms: u64,
+    ) -> Vec<Audit> {
         self.nodes.retain(|node, _| members.contains(node));
-        let claiming = said.nodes();
+        let claiming = acknowledgements.nodes();
         for node in claiming.intersection(members) {
             // Spread the first audits, so that they do not all start together after a restart.
             let first_ms = self.random.random_range(0..RETRY_MS);
@@ -151,7 +156,7 @@ impl Audits {
             self.nodes.entry(*node).or_insert_with(new);
         }
         let is_late = |record: &Record| {
-            record.under_way_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= PATIENCE_MS)
+            record.under_way_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= TIMEOUT_MS)
         };
         let late: Vec<NodeId> =
             self.nodes.iter().filter(|(_, it)| is_late(it)).map(|(node, _)| *node).collect();
@@ -166,13 +171,13 @@ impl Audits {
             self.nodes.iter().filter(is_due).map(|(node, record)| (record.due_ms, *node)).collect();
         due.sort_unstable();
         due.truncate(UNDER_WAY_MAX.saturating_sub(under_way));
-        due.into_iter().filter_map(|(_, node)| self.begin(node, said, now_ms)).collect()
+        due.into_iter().filter_map(|(_, node)| self.begin(node, acknowledgements, now_ms)).collect()
     }
 
-    fn begin(&mut self, node: NodeId, said: &Acknowledgements, now_ms: u64) -> Option<Audit> {
-        let mut claimed = said.parts(&node);
+    fn begin(&mut self, node: NodeId, acknowledgements: &Acknowledgements, now_ms: u64) -> Option<Audit> {
+        let mut claimed = acknowledgements.parts(&node);
         let record = self.nodes.get_mut(&node)?;
-        record.look_again(&claimed, said);
+        record.recheck(&claimed, acknowledgements);
         if let Some(again) = record.asked_again {
             claimed.retain(|part, _| *part == again);
         }

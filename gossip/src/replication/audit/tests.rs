@@ -1,4 +1,4 @@
-//! What audits find, of whom.
+//! The scheduling and the verdicts of audits.
 
 use rand::SeedableRng;
 use sustain_proto::{Cut, PackId, ServiceName, Signature, SnapshotId, Term};
@@ -10,7 +10,7 @@ fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
 }
 
-/// A pack of so many groups.
+/// A pack with `groups` groups.
 fn pack(number: u8, groups: u64, cut: Option<Cut>) -> Pack {
     let id = PackId::from_bytes([number; 32]);
     let bytes = groups * sustain_proto::limits::GROUP_BYTES;
@@ -21,8 +21,8 @@ fn cut(number: u8) -> Pack {
     pack(number, 20, Some(Cut { needed: 2, total: 9, extent_bytes: 131_072 }))
 }
 
-/// A server's line that retains these packs, and what nodes say: who, which fragments, up to which pack.
-fn said(packs: &[Pack], reports: &[(u8, u8, u64)]) -> Acknowledgements {
+/// A branch that retains these packs, with reports of the form (node, fragment index, newest pack).
+fn acks(packs: &[Pack], reports: &[(u8, u8, u64)]) -> Acknowledgements {
     let service = ServiceName::new("mail").unwrap();
     let term = Term { counter: 1, node: node(0), nonce: 0 };
     let manifest = std::sync::Arc::from(&b"manifest"[..]);
@@ -53,7 +53,7 @@ fn said(packs: &[Pack], reports: &[(u8, u8, u64)]) -> Acknowledgements {
     Acknowledgements { lines: vec![(catalog.into(), reports.iter().map(report).collect())] }
 }
 
-/// A node's audits, and the time.
+/// A node's audits and their virtual clock.
 struct Auditor {
     audits: Audits,
     now_ms: u64,
@@ -64,19 +64,19 @@ impl Auditor {
         Self { audits: Audits::new(StdRng::seed_from_u64(seed)), now_ms: 0 }
     }
 
-    fn next(&mut self, said: &Acknowledgements) -> Vec<Audit> {
-        self.audits.next(said, &(0..200).map(node).collect(), self.now_ms)
+    fn next(&mut self, acks: &Acknowledgements) -> Vec<Audit> {
+        self.audits.next(acks, &(0..200).map(node).collect(), self.now_ms)
     }
 
-    /// Lets time pass until a node is to be asked.
-    fn ask(&mut self, said: &Acknowledgements) -> Audit {
+    /// Advances time until an audit is due.
+    fn ask(&mut self, acks: &Acknowledgements) -> Audit {
         for _ in 0..1_000 {
             self.now_ms += 15_000;
-            if let Some(audit) = self.next(said).pop() {
+            if let Some(audit) = self.next(acks).pop() {
                 return audit;
             }
         }
-        panic!("nobody is asked");
+        panic!("no audit became due");
     }
 
     fn found(&mut self, finding: Finding) {
@@ -89,11 +89,14 @@ impl Auditor {
 }
 
 #[test]
-fn every_group_of_all_that_is_claimed_is_asked_for_in_time_and_nothing_else() {
+fn samples_eventually_cover_exactly_the_claimed_groups() {
     let packs = [pack(1, 1, None), cut(2), pack(3, 0, None), pack(4, 3, None), pack(7, 5, None)];
-    let claimed = said(&packs, &[(1, 5, 6)]).parts(&node(1));
+    let claimed = acks(&packs, &[(1, 5, 6)]).parts(&node(1));
     let parts: Vec<Part> = [packs[0].whole(), packs[1].share(5), packs[2].whole(), packs[3].whole()].into();
-    assert!(claimed.keys().eq(&parts), "up to what it says, and of what is cut its fragment: {claimed:?}");
+    assert!(
+        claimed.keys().eq(&parts),
+        "the claim covers the reported packs, as fragments where encoded: {claimed:?}"
+    );
     let (mut random, mut seen) = (StdRng::seed_from_u64(1), BTreeSet::new());
     for _ in 0..200 {
         let samples = choose(&claimed, &mut random);
@@ -108,106 +111,109 @@ fn every_group_of_all_that_is_claimed_is_asked_for_in_time_and_nothing_else() {
 }
 
 #[test]
-fn who_fails_does_not_count_until_it_has_passed_again_and_again() {
-    let (mut auditor, said) = (Auditor::new(3), said(&[cut(1), cut(2)], &[(1, 5, 9)]));
-    let first = auditor.ask(&said);
-    assert!(auditor.now_ms <= RETRY_MS + 15_000, "the first time comes soon");
+fn a_failed_node_counts_again_only_after_several_passes() {
+    let (mut auditor, acks) = (Auditor::new(3), acks(&[cut(1), cut(2)], &[(1, 5, 9)]));
+    let first = auditor.ask(&acks);
+    assert!(auditor.now_ms <= RETRY_MS + 15_000, "the first audit comes soon");
     auditor.found(Finding::Wrong(first.samples[0].part));
     assert!(!auditor.counts() && auditor.audits.counts(&node(2)));
     for passes in 1..=PASSES_NEEDED {
         let before_ms = auditor.now_ms;
-        assert_ne!(auditor.ask(&said).samples, first.samples, "others each time");
-        assert!(auditor.now_ms - before_ms <= RETRY_MS * 3 / 2 + 15_000, "soon");
+        assert_ne!(auditor.ask(&acks).samples, first.samples, "each audit samples different groups");
+        assert!(
+            auditor.now_ms - before_ms <= RETRY_MS * 3 / 2 + 15_000,
+            "a failed node is audited again soon"
+        );
         auditor.found(Finding::Sound);
         assert_eq!(auditor.counts(), passes == PASSES_NEEDED);
     }
 }
 
 #[test]
-fn who_never_answers_does_not_count_and_who_does_now_and_then_counts() {
-    let (mut auditor, said) = (Auditor::new(4), said(&[pack(1, 9, None)], &[(1, 5, 9)]));
+fn only_consecutive_silences_fail_a_node() {
+    let (mut auditor, acks) = (Auditor::new(4), acks(&[pack(1, 9, None)], &[(1, 5, 9)]));
     for round in 0..40 {
-        auditor.ask(&said);
+        auditor.ask(&acks);
         auditor.found(if round % 4 == 3 { Finding::Sound } else { Finding::Silent });
         assert!(auditor.counts());
     }
-    // Now it is the clock that tells.
+    // From here on, the audits time out instead of reporting a finding.
     let mut count = 0;
     while auditor.counts() {
-        auditor.ask(&said);
+        auditor.ask(&acks);
         count += 1;
         assert!(count <= SILENCES_MAX + 1);
     }
 }
 
 #[test]
-fn who_lacks_what_it_goes_on_claiming_fails() {
-    let (mut auditor, said) = (Auditor::new(5), said(&[cut(1)], &[(1, 5, 9)]));
-    let audit = auditor.ask(&said);
+fn a_node_that_keeps_claiming_a_missing_part_fails() {
+    let (mut auditor, acks) = (Auditor::new(5), acks(&[cut(1)], &[(1, 5, 9)]));
+    let audit = auditor.ask(&acks);
     auditor.found(Finding::Absent(audit.samples[0].part));
-    assert!(auditor.counts(), "what it says may be on its way");
-    let again = auditor.ask(&said);
+    assert!(auditor.counts(), "its updated report may be in transit");
+    let again = auditor.ask(&acks);
     assert!(again.samples.iter().all(|sample| sample.part == audit.samples[0].part));
     auditor.found(Finding::Absent(again.samples[0].part));
     assert!(!auditor.counts());
 }
 
-/// Its disk had been lost and was full again when it was looked at next: it failed for telling the truth.
+/// Regression: a node lost its disk and had refilled it by the second check, and failed although its claim was true.
 #[test]
-fn who_has_fetched_again_what_it_lacked_passes() {
-    let (mut auditor, said) = (Auditor::new(10), said(&[cut(1), cut(2)], &[(1, 5, 9)]));
+fn a_node_that_refetched_a_missing_part_passes() {
+    let (mut auditor, acks) = (Auditor::new(10), acks(&[cut(1), cut(2)], &[(1, 5, 9)]));
     for _ in 0..5 {
-        let audit = auditor.ask(&said);
+        let audit = auditor.ask(&acks);
         auditor.found(Finding::Absent(audit.samples[0].part));
-        auditor.ask(&said);
+        auditor.ask(&acks);
         auditor.found(Finding::Sound);
         assert!(auditor.counts());
     }
 }
 
-/// It was asked for what it had just dropped, as the server knew, or was about to hear.
+/// Regression: a node failed for data that it had just dropped, as the primary knew or was about to learn.
 #[test]
-fn who_holds_another_fragment_by_now_or_dropped_what_is_not_retained_passes() {
+fn a_node_that_moved_or_dropped_unretained_data_passes() {
     let packs = [cut(1), cut(2)];
     let mut auditor = Auditor::new(6);
     for round in 0..50 {
-        // It moves on each time it was asked.
-        let audit = auditor.ask(&said(&packs, &[(1, round, 9)]));
+        // The node moves to another fragment after each audit.
+        let audit = auditor.ask(&acks(&packs, &[(1, round, 9)]));
         auditor.found(Finding::Absent(audit.samples[0].part));
-        auditor.ask(&said(&packs, &[(1, round + 1, 9)]));
+        auditor.ask(&acks(&packs, &[(1, round + 1, 9)]));
         auditor.found(Finding::Sound);
-        // The packs are retained no longer.
-        let audit = auditor.ask(&said(&[cut(round + 3)], &[(1, 5, 99)]));
+        // The packs are no longer retained.
+        let audit = auditor.ask(&acks(&[cut(round + 3)], &[(1, 5, 99)]));
         auditor.found(Finding::Absent(audit.samples[0].part));
         assert!(auditor.counts(), "round {round}");
     }
 }
 
-/// A liar could lack everything, and say so for a moment whenever it was found out.
+/// Otherwise a liar could store nothing, and briefly withdraw its claim whenever it was caught.
 #[test]
-fn who_takes_back_what_it_says_whenever_it_is_asked_fails() {
+fn a_node_that_withdraws_every_audited_claim_fails() {
     let packs = [cut(1), cut(2)];
     let mut auditor = Auditor::new(7);
     for _ in 0..=SILENCES_MAX {
-        let audit = auditor.ask(&said(&packs, &[(1, 5, 9)]));
+        let audit = auditor.ask(&acks(&packs, &[(1, 5, 9)]));
         let lacks = audit.samples[0].part;
         auditor.found(Finding::Absent(lacks));
-        auditor.ask(&said(&packs, &[(1, 6, 9)]));
+        auditor.ask(&acks(&packs, &[(1, 6, 9)]));
         auditor.found(Finding::Absent(packs[0].share(6)));
     }
     assert!(!auditor.counts());
 }
 
-/// A node that had failed had only to say nothing for a moment, and counted again.
+/// Regression: a failed node counted again after staying silent for a moment.
 #[test]
-fn who_has_failed_and_is_away_for_a_while_has_still_failed() {
-    let (mut auditor, claims) = (Auditor::new(8), said(&[cut(1)], &[(1, 5, 9)]));
+fn a_failure_survives_a_temporary_absence() {
+    let (mut auditor, claims) = (Auditor::new(8), acks(&[cut(1)], &[(1, 5, 9)]));
     let audit = auditor.ask(&claims);
     auditor.found(Finding::Wrong(audit.samples[0].part));
     auditor.now_ms += INTERVAL_MS;
-    assert!(auditor.next(&said(&[cut(1)], &[])).is_empty());
+    assert!(auditor.next(&acks(&[cut(1)], &[])).is_empty());
     assert!(!auditor.counts());
-    // It is a member no more, and forgotten.
+    // The node is no longer a member, so its history is dropped.
     auditor.audits.next(&claims, &BTreeSet::new(), auditor.now_ms);
     assert!(auditor.counts());
     auditor.found(Finding::Silent);
@@ -215,12 +221,12 @@ fn who_has_failed_and_is_away_for_a_while_has_still_failed() {
 }
 
 #[test]
-fn few_are_asked_at_once() {
+fn concurrent_audits_are_bounded() {
     let reports: Vec<(u8, u8, u64)> = (0..100).map(|number| (number, 5, 9)).collect();
-    let (mut auditor, said) = (Auditor::new(9), said(&[cut(1)], &reports));
-    assert!(auditor.next(&said).len() <= UNDER_WAY_MAX);
+    let (mut auditor, acks) = (Auditor::new(9), acks(&[cut(1)], &reports));
+    assert!(auditor.next(&acks).len() <= UNDER_WAY_MAX);
     auditor.now_ms = RETRY_MS;
-    assert_eq!(auditor.next(&said).len(), UNDER_WAY_MAX);
+    assert_eq!(auditor.next(&acks).len(), UNDER_WAY_MAX);
     auditor.now_ms += 1;
-    assert_eq!(auditor.next(&said), []);
+    assert_eq!(auditor.next(&acks), []);
 }

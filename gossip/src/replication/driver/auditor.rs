@@ -18,29 +18,32 @@ use crate::transfer::serve;
 
 /// Audits until the cluster stops.
 pub(crate) async fn run(replication: Arc<Replication>) {
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     loop {
         tokio::time::sleep(limits::AUDIT_LOOK).await;
-        let Some((said, depot)) = replication.said().await else { continue };
-        let audits =
-            replication.audits.lock().next(&said, &replication.net.peers.ids(), replication.net.now_ms());
+        let Some((acknowledgements, replicas)) = replication.acknowledgements().await else { continue };
+        let audits = replication.audits.lock().next(
+            &acknowledgements,
+            &replication.net.peers.ids(),
+            replication.net.now_ms(),
+        );
         for audit in audits {
-            let (known, depot) = (replication.clone(), depot.clone());
+            let (known, replicas) = (replication.clone(), replicas.clone());
             replication.net.tasks.spawn(async move {
-                let finding = carry_out(&known, &depot, &audit).await;
+                let finding = perform(&known, &replicas, &audit).await;
                 tracing::debug!(peer = %audit.node.short(), ?finding, "audit finished");
                 known.audits.lock().found(audit.node, finding, known.net.now_ms());
             });
         }
-        tell(&replication, &mut told).await;
+        report_failing(&replication, &mut reported).await;
     }
 }
 
 /// Tells the replicator which nodes fail audits, if that has changed. Only this task does so, which keeps the updates
 /// in order.
-async fn tell(replication: &Replication, told: &mut BTreeSet<NodeId>) {
+async fn report_failing(replication: &Replication, reported: &mut BTreeSet<NodeId>) {
     let failing = replication.audits.lock().failing();
-    for node in failing.symmetric_difference(told) {
+    for node in failing.symmetric_difference(reported) {
         let Some(name) = replication.net.peers.get(node).map(|peer| peer.name) else { continue };
         if failing.contains(node) {
             tracing::warn!(node = %node.short(), name, "node failed an audit: data that it acknowledged is missing or damaged");
@@ -48,28 +51,28 @@ async fn tell(replication: &Replication, told: &mut BTreeSet<NodeId>) {
             tracing::info!(node = %node.short(), name, "node passes audits again");
         }
     }
-    if failing != *told {
+    if failing != *reported {
         replication.doubt(failing.clone()).await;
-        *told = failing;
+        *reported = failing;
     }
 }
 
 /// Runs an audit, and retries once if the transfer fails. A fragment that is found damaged while being read aborts
 /// the transfer, and is reported as absent on the retry.
-pub(crate) async fn carry_out(
+pub(crate) async fn perform(
     replication: &Arc<Replication>,
-    depot: &Arc<ReplicaStore>,
+    replicas: &Arc<ReplicaStore>,
     audit: &Audit,
 ) -> Finding {
-    match ask(replication, depot, audit).await {
-        Finding::Silent => ask(replication, depot, audit).await,
+    match ask(replication, replicas, audit).await {
+        Finding::Silent => ask(replication, replicas, audit).await,
         finding => finding,
     }
 }
 
-async fn ask(replication: &Arc<Replication>, depot: &Arc<ReplicaStore>, audit: &Audit) -> Finding {
-    let Some(pieces) = pieces(replication, depot, audit).await else { return Finding::Silent };
-    let mut lists = lists_here(replication, &pieces).await;
+async fn ask(replication: &Arc<Replication>, replicas: &Arc<ReplicaStore>, audit: &Audit) -> Finding {
+    let Some(pieces) = pieces(replication, replicas, audit).await else { return Finding::Silent };
+    let mut lists = local_lists(replication, &pieces).await;
     let unlisted: BTreeMap<Piece, u64> = pieces
         .iter()
         .filter(|(piece, _)| !lists.contains_key(piece))
@@ -78,19 +81,19 @@ async fn ask(replication: &Arc<Replication>, depot: &Arc<ReplicaStore>, audit: &
     if !unlisted.is_empty() {
         let (downloader, events) = downloader(replication);
         let asking = downloader.lists(0, audit.node, unlisted.into_iter().collect());
-        let ((), (came, finding)) = tokio::join!(asking, hear(replication, &pieces, events));
+        let ((), (received, finding)) = tokio::join!(asking, collect(replication, &pieces, events));
         if finding != Finding::Sound {
             return finding;
         }
-        lists.extend(came);
+        lists.extend(received);
     }
     let wanted = pieces.iter().filter_map(|(piece, Sample { group, .. })| {
         let list = lists.get(piece).filter(|list| *group < list.count())?.clone();
-        Some(Wanted { piece: *piece, target: Target::Nowhere(list), groups: *group..*group + 1 })
+        Some(Wanted { piece: *piece, target: Target::VerifyOnly(list), groups: *group..*group + 1 })
     });
     let (downloader, events) = downloader(replication);
     let asking = downloader.groups(0, audit.node, wanted.collect());
-    let ((), (_, finding)) = tokio::join!(asking, hear(replication, &pieces, events));
+    let ((), (_, finding)) = tokio::join!(asking, collect(replication, &pieces, events));
     finding
 }
 
@@ -100,7 +103,7 @@ fn downloader(replication: &Arc<Replication>) -> (Downloader, mpsc::Receiver<Eve
 }
 
 /// Collects the lists in a peer's response, and derives the finding.
-async fn hear(
+async fn collect(
     replication: &Replication,
     pieces: &[(Piece, Sample)],
     mut events: mpsc::Receiver<Event>,
@@ -110,7 +113,7 @@ async fn hear(
     while let Some(event) = events.recv().await {
         match event {
             Event::Listed(_, piece, list) => _ = lists.insert(piece, Arc::new(list)),
-            Event::Wrong(peer, piece, what) => {
+            Event::Invalid(peer, piece, what) => {
                 replication.net.misbehaved(peer, what);
                 finding = part(piece).map_or(finding, Finding::Wrong);
             }
@@ -131,12 +134,12 @@ async fn hear(
 /// supplied by the node.
 async fn pieces(
     replication: &Arc<Replication>,
-    depot: &Arc<ReplicaStore>,
+    replicas: &Arc<ReplicaStore>,
     audit: &Audit,
 ) -> Option<Vec<(Piece, Sample)>> {
     let cut = audit.samples.iter().filter(|sample| sample.part.which != Which::Whole);
     let packs: BTreeMap<PackId, Pack> = cut.map(|sample| (sample.pack.id, sample.pack)).collect();
-    let (known, wanted) = (depot.clone(), packs.clone());
+    let (known, wanted) = (replicas.clone(), packs.clone());
     let here = replication.net.tasks.blocking(move || {
         let sheet = |pack: &Pack| Some((pack.id, known.sheet(pack).ok()??.sheet));
         wanted.values().filter_map(sheet).collect::<BTreeMap<PackId, Sheet>>()
@@ -148,7 +151,7 @@ async fn pieces(
         let answer = replication.net.request(audit.node, &request, replication.net.request_timeout()).await;
         let Ok(Response::Sheets { sheets: given }) = answer else { return None };
         let checked = lacking.iter().zip(given).filter_map(|(pack, sheet)| {
-            Some((*pack, depot.check_sheet(packs.get(pack)?, sheet).ok()?.sheet))
+            Some((*pack, replicas.check_sheet(packs.get(pack)?, sheet).ok()?.sheet))
         });
         sheets.extend(checked);
     }
@@ -164,7 +167,7 @@ async fn pieces(
 
 /// The group lists that are known locally: those of stored pieces and of single-group pieces. They spare the audited
 /// node from reading a whole pack.
-async fn lists_here(
+async fn local_lists(
     replication: &Arc<Replication>,
     pieces: &[(Piece, Sample)],
 ) -> BTreeMap<Piece, Arc<GroupList>> {

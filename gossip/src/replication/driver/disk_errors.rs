@@ -15,9 +15,9 @@ pub(super) enum Written {
 
 /// The error of the last attempt, for each kind that is failing.
 #[derive(Debug, Default)]
-pub(super) struct Troubles(Mutex<BTreeMap<Written, String>>);
+pub(super) struct DiskErrors(Mutex<BTreeMap<Written, String>>);
 
-impl Troubles {
+impl DiskErrors {
     pub(super) fn begin(&self, written: Written, what: String) {
         self.0.lock().insert(written, what);
     }

@@ -5,68 +5,68 @@ use sustain_store::error_chain;
 
 use super::disk_errors::Written;
 use super::disk_queue::Start;
-use super::event_loop::Owner;
-use super::{Inlet, Worked};
+use super::event_loop::EventLoop;
+use super::{Input, JobResult};
 use crate::limits;
 use crate::replication::logic::{Event, Part};
 use crate::replication::storage::{ReplicaStoreError, SyncReport};
 
-impl Owner {
+impl EventLoop {
     /// Starts every disk job that is ready.
-    pub(super) fn begin_works(&mut self) {
-        for start in self.works.begin() {
-            let (replication, depot) = (self.replication.clone(), self.depot.clone());
-            let pack = |part: &Part| self.keeper.pack(&part.pack);
-            let work: Box<dyn FnOnce() -> Worked + Send> = match start {
+    pub(super) fn start_jobs(&mut self) {
+        for start in self.disk_queue.begin() {
+            let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
+            let pack = |part: &Part| self.replicator.pack(&part.pack);
+            let work: Box<dyn FnOnce() -> JobResult + Send> = match start {
                 Start::Sync(asked) => Box::new(move || {
-                    let report = depot.sync(&asked);
-                    Worked::Synced { asked, report }
+                    let report = replicas.sync(&asked);
+                    JobResult::Synced { asked, report }
                 }),
                 Start::Make(part, from) => Box::new(move || {
-                    let made = depot.make(&part, &from);
-                    Worked::Made(part, made)
+                    let made = replicas.make(&part, &from);
+                    JobResult::Made(part, made)
                 }),
                 Start::Open(part, (list, answer)) => {
                     let pack = pack(&part);
                     Box::new(move || {
                         let opened = match pack {
-                            Some(pack) => depot.receive(&pack, &part, list),
+                            Some(pack) => replicas.receive(&pack, &part, list),
                             None => Err(ReplicaStoreError::Unlisted { part }),
                         };
-                        Worked::Opened(part, opened, answer)
+                        JobResult::Opened(part, opened, answer)
                     })
                 }
                 Start::Drop(parts) => Box::new(move || {
-                    if let Err(error) = depot.drop_parts(&parts) {
+                    if let Err(error) = replicas.drop_parts(&parts) {
                         tracing::warn!(error = error_chain(&error), "cannot remove unneeded parts yet");
                     }
-                    Worked::Dropped(parts)
+                    JobResult::Dropped(parts)
                 }),
             };
             let done = self.replication.net.tasks.blocking(work);
             self.replication.net.tasks.spawn(async move {
-                if let Ok(worked) = done.await {
-                    replication.tell(Inlet::Worked(worked)).await;
+                if let Ok(result) = done.await {
+                    replication.submit(Input::JobFinished(result)).await;
                 }
             });
         }
     }
 
-    pub(super) fn worked(&mut self, worked: Worked) {
-        match worked {
-            Worked::Synced { asked, report } => {
-                self.works.synced(&asked);
+    pub(super) fn job_finished(&mut self, result: JobResult) {
+        match result {
+            JobResult::Synced { asked, report } => {
+                self.disk_queue.synced(&asked);
                 self.synced(report);
             }
-            Worked::Looked { lost, report } => {
-                self.is_looking_at_kept = false;
+            JobResult::Checked { lost, report } => {
+                self.is_checking_parts = false;
                 self.synced(report);
                 for part in lost {
                     self.handle(Event::Lost { part });
                 }
             }
-            Worked::Made(part, made) => {
-                self.works.done(&part);
+            JobResult::Made(part, made) => {
+                self.disk_queue.done(&part);
                 let event = match made {
                     Ok(()) => Event::Made { part },
                     Err(error) => {
@@ -77,10 +77,10 @@ impl Owner {
                 };
                 self.handle(event);
             }
-            Worked::Recorded(remembered) => self.recorded(remembered),
-            Worked::Dropped(parts) => parts.iter().for_each(|part| self.works.done(part)),
-            Worked::Opened(part, opened, answer) => {
-                self.works.done(&part);
+            JobResult::Recorded(remembered) => self.recorded(remembered),
+            JobResult::Dropped(parts) => parts.iter().for_each(|part| self.disk_queue.done(part)),
+            JobResult::Opened(part, opened, answer) => {
+                self.disk_queue.done(&part);
                 if let Ok(receiver) = &opened {
                     self.receivers.insert(part, receiver.clone());
                 }
@@ -88,16 +88,16 @@ impl Owner {
                 let _ = answer.send(opened);
             }
         }
-        self.begin_works();
+        self.start_jobs();
     }
 
     fn synced(&mut self, report: SyncReport) {
-        self.tell_imported(report.imported);
+        self.report_imported(report.imported);
         for (part, outcome) in report.parts {
             self.receivers.remove(&part);
             match outcome {
                 Ok(()) => {
-                    self.replication.troubles.end(Written::Parts);
+                    self.replication.disk_errors.end(Written::Parts);
                     self.handle(Event::Synced { part });
                 }
                 Err(error) => {
@@ -115,13 +115,13 @@ impl Owner {
                         continue;
                     }
                     if !is_unlisted {
-                        self.replication.troubles.begin(Written::Parts, error);
+                        self.replication.disk_errors.begin(Written::Parts, error);
                     }
                     // Delay the retry. On a full disk, the part would otherwise be downloaded in a loop.
                     let replication = self.replication.clone();
                     self.replication.net.tasks.spawn(async move {
                         tokio::time::sleep(limits::KEEP_AGAIN).await;
-                        replication.tell(Inlet::Event(Event::Lost { part })).await;
+                        replication.submit(Input::Event(Event::Lost { part })).await;
                     });
                 }
             }
@@ -129,23 +129,23 @@ impl Owner {
     }
 
     /// Checks for parts that have disappeared, and retries imports that failed.
-    pub(super) fn look_at_kept(&mut self) {
-        if std::mem::replace(&mut self.is_looking_at_kept, true) {
+    pub(super) fn check_stored_parts(&mut self) {
+        if std::mem::replace(&mut self.is_checking_parts, true) {
             return;
         }
-        let (replication, depot) = (self.replication.clone(), self.depot.clone());
-        let looked = self.replication.net.tasks.blocking(move || {
-            let lost = depot.lost();
-            Worked::Looked { lost, report: depot.sync(&[]) }
+        let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
+        let checked = self.replication.net.tasks.blocking(move || {
+            let lost = replicas.lost();
+            JobResult::Checked { lost, report: replicas.sync(&[]) }
         });
         self.replication.net.tasks.spawn(async move {
-            if let Ok(worked) = looked.await {
-                replication.tell(Inlet::Worked(worked)).await;
+            if let Ok(result) = checked.await {
+                replication.submit(Input::JobFinished(result)).await;
             }
         });
     }
 
-    pub(super) fn tell_imported(&self, snapshots: Vec<SnapshotId>) {
+    pub(super) fn report_imported(&self, snapshots: Vec<SnapshotId>) {
         if !snapshots.is_empty() {
             self.replication.observer.imported(snapshots);
         }

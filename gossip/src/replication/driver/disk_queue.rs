@@ -6,7 +6,7 @@ use crate::replication::logic::Part;
 
 /// A job for one part. `O` is the driver's context for opening it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Work<O> {
+pub(super) enum Job<O> {
     /// Prepare to receive the part.
     Open(O),
     /// Sync the part.
@@ -32,8 +32,8 @@ pub(super) enum Start<O> {
 
 /// The pending and running disk jobs.
 #[derive(Debug)]
-pub(super) struct Works<O> {
-    queues: BTreeMap<Part, VecDeque<Work<O>>>,
+pub(super) struct DiskQueue<O> {
+    queues: BTreeMap<Part, VecDeque<Job<O>>>,
     /// Parts with a running job.
     busy: BTreeSet<Part>,
     /// The number of running builds that read each part.
@@ -44,7 +44,7 @@ pub(super) struct Works<O> {
     makes_max: usize,
 }
 
-impl<O> Works<O> {
+impl<O> DiskQueue<O> {
     /// Creates an empty queue that runs at most `makes_max` builds at once.
     pub(super) fn new(makes_max: usize) -> Self {
         Self {
@@ -58,17 +58,17 @@ impl<O> Works<O> {
     }
 
     /// Queues a job after all earlier jobs for the same part.
-    pub(super) fn push(&mut self, part: Part, work: Work<O>) {
+    pub(super) fn push(&mut self, part: Part, work: Job<O>) {
         self.queues.entry(part).or_default().push_back(work);
     }
 
-    fn may_begin(&self, part: &Part, work: &Work<O>) -> bool {
+    fn may_begin(&self, part: &Part, work: &Job<O>) -> bool {
         !self.busy.contains(part)
             && match work {
-                Work::Open(_) => true,
-                Work::Sync => !self.is_syncing,
-                Work::Make(_) => self.making.len() < self.makes_max,
-                Work::Drop => !self.read.contains_key(part),
+                Job::Open(_) => true,
+                Job::Sync => !self.is_syncing,
+                Job::Make(_) => self.making.len() < self.makes_max,
+                Job::Drop => !self.read.contains_key(part),
             }
     }
 
@@ -84,14 +84,14 @@ impl<O> Works<O> {
             let Some(work) = self.queues.get_mut(&part).and_then(VecDeque::pop_front) else { continue };
             self.busy.insert(part);
             match work {
-                Work::Sync => syncs.push(part),
-                Work::Drop => drops.push(part),
-                Work::Make(from) => {
+                Job::Sync => syncs.push(part),
+                Job::Drop => drops.push(part),
+                Job::Make(from) => {
                     from.iter().for_each(|part| *self.read.entry(*part).or_default() += 1);
                     self.making.insert(part, from.clone());
                     starts.push(Start::Make(part, from));
                 }
-                Work::Open(opening) => starts.push(Start::Open(part, opening)),
+                Job::Open(opening) => starts.push(Start::Open(part, opening)),
             }
         }
         if !drops.is_empty() {
@@ -138,50 +138,54 @@ mod tests {
         Part { pack: PackId::from_bytes([number; 32]), which: Which::Whole }
     }
 
-    fn works() -> Works<()> {
-        Works::new(1)
+    fn disk_queue() -> DiskQueue<()> {
+        DiskQueue::new(1)
     }
 
     #[test]
-    fn what_waits_is_synced_together_when_those_before_are() {
-        let mut works = works();
-        works.push(part(1), Work::Sync);
-        assert_eq!(works.begin(), [Start::Sync(vec![part(1)])]);
-        works.push(part(2), Work::Sync);
-        works.push(part(3), Work::Sync);
-        assert_eq!(works.begin(), []);
-        works.synced(&[part(1)]);
-        assert_eq!(works.begin(), [Start::Sync(vec![part(2), part(3)])]);
-        works.synced(&[part(2), part(3)]);
-        assert!(works.queues.is_empty() && works.busy.is_empty());
+    fn pending_syncs_are_batched_after_the_running_one() {
+        let mut disk_queue = disk_queue();
+        disk_queue.push(part(1), Job::Sync);
+        assert_eq!(disk_queue.begin(), [Start::Sync(vec![part(1)])]);
+        disk_queue.push(part(2), Job::Sync);
+        disk_queue.push(part(3), Job::Sync);
+        assert_eq!(disk_queue.begin(), []);
+        disk_queue.synced(&[part(1)]);
+        assert_eq!(disk_queue.begin(), [Start::Sync(vec![part(2), part(3)])]);
+        disk_queue.synced(&[part(2), part(3)]);
+        assert!(disk_queue.queues.is_empty() && disk_queue.busy.is_empty());
     }
 
     #[test]
-    fn a_part_is_dropped_after_it_is_synced_and_received_anew_after_that() {
-        let mut works = works();
-        for work in [Work::Sync, Work::Drop, Work::Open(())] {
-            works.push(part(1), work);
+    fn sync_removal_and_reopening_of_a_part_run_in_order() {
+        let mut disk_queue = disk_queue();
+        for work in [Job::Sync, Job::Drop, Job::Open(())] {
+            disk_queue.push(part(1), work);
         }
-        works.push(part(2), Work::Drop);
-        assert_eq!(works.begin(), [Start::Drop(vec![part(2)]), Start::Sync(vec![part(1)])]);
-        works.synced(&[part(1)]);
-        assert_eq!(works.begin(), [Start::Drop(vec![part(1)])]);
-        assert_eq!(works.begin(), []);
-        works.done(&part(1));
-        assert_eq!(works.begin(), [Start::Open(part(1), ())]);
+        disk_queue.push(part(2), Job::Drop);
+        assert_eq!(disk_queue.begin(), [Start::Drop(vec![part(2)]), Start::Sync(vec![part(1)])]);
+        disk_queue.synced(&[part(1)]);
+        assert_eq!(disk_queue.begin(), [Start::Drop(vec![part(1)])]);
+        assert_eq!(disk_queue.begin(), []);
+        disk_queue.done(&part(1));
+        assert_eq!(disk_queue.begin(), [Start::Open(part(1), ())]);
     }
 
     #[test]
-    fn what_another_part_is_made_of_goes_when_that_is_made() {
-        let mut works = works();
-        works.push(part(1), Work::Make(vec![part(2), part(3)]));
-        works.push(part(4), Work::Make(vec![part(2)]));
-        assert_eq!(works.begin(), [Start::Make(part(1), vec![part(2), part(3)])]);
-        works.push(part(2), Work::Drop);
-        assert_eq!(works.begin(), [], "one is made at a time, and that needs what is to go");
-        works.done(&part(1));
+    fn the_inputs_of_a_build_are_removed_only_after_it() {
+        let mut disk_queue = disk_queue();
+        disk_queue.push(part(1), Job::Make(vec![part(2), part(3)]));
+        disk_queue.push(part(4), Job::Make(vec![part(2)]));
+        assert_eq!(disk_queue.begin(), [Start::Make(part(1), vec![part(2), part(3)])]);
+        disk_queue.push(part(2), Job::Drop);
+        assert_eq!(
+            disk_queue.begin(),
+            [],
+            "builds run one at a time, and the next one reads the part to be removed"
+        );
+        disk_queue.done(&part(1));
         // The removal was queued first, but no build had started to read the part.
         let both = [Start::Make(part(4), vec![part(2)]), Start::Drop(vec![part(2)])];
-        assert_eq!(works.begin(), both);
+        assert_eq!(disk_queue.begin(), both);
     }
 }

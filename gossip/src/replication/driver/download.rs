@@ -8,10 +8,10 @@ use sustain_proto::wire::{Denial, Granted, Request as Question, Response};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
-use super::Inlet;
+use super::Input;
 use super::wire;
 use crate::limits;
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::net::pump;
 use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Pack, Part, Ranges, Request};
@@ -19,7 +19,7 @@ use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
 use crate::transfer::download::{Rejected, write_groups};
 
 /// One request of the replicator to one peer.
-pub(super) struct Errand {
+pub(super) struct Download {
     pub(super) request: Request,
     pub(super) to: NodeId,
     pub(super) pack: Pack,
@@ -31,74 +31,74 @@ pub(super) struct Errand {
 }
 
 /// The reason why a download failed.
-enum Trouble {
+enum Failure {
     Refused(Denial),
     /// The peer violated the protocol.
-    Wrong(What, &'static str),
+    Wrong(Violation, &'static str),
     Failed(String),
 }
 
-impl From<String> for Trouble {
+impl From<String> for Failure {
     fn from(reason: String) -> Self {
         Self::Failed(reason)
     }
 }
 
 /// Runs a download and reports the result to the replicator.
-pub(super) async fn run(replication: Arc<Replication>, errand: Errand) {
-    let (request, to) = (errand.request, errand.to);
-    let event = match fetch(&replication, errand).await {
+pub(super) async fn run(replication: Arc<Replication>, download: Download) {
+    let (request, to) = (download.request, download.to);
+    let event = match fetch(&replication, download).await {
         Ok(()) => return,
-        Err(Trouble::Refused(denial)) => wire::denied(to, request, denial),
-        Err(Trouble::Wrong(conduct, what)) => {
-            replication.net.misbehaved(to, conduct);
+        Err(Failure::Refused(denial)) => wire::denied(to, request, denial),
+        Err(Failure::Wrong(violation, what)) => {
+            replication.net.misbehaved(to, violation);
             tracing::warn!(peer = %to.short(), what, "a peer sent invalid data");
             Event::Wrong { request }
         }
-        Err(Trouble::Failed(reason)) => {
+        Err(Failure::Failed(reason)) => {
             tracing::debug!(peer = %to.short(), reason, "download failed");
             Event::Failed { request }
         }
     };
-    replication.tell(Inlet::Event(event)).await;
+    replication.submit(Input::Event(event)).await;
 }
 
-async fn fetch(replication: &Arc<Replication>, errand: Errand) -> Result<(), Trouble> {
-    let Errand { request, to, pack, part, missing, is_stuck, receiver } = errand;
-    let question = Question::Ask(wire::ask(part, &missing, is_stuck, receiver.is_none()));
-    let opened = replication.net.request_stream(to, &question, replication.net.request_timeout()).await;
+async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(), Failure> {
+    let Download { request, to, pack, part, missing, is_stuck, receiver } = download;
+    let query = Question::Ask(wire::ask(part, &missing, is_stuck, receiver.is_none()));
+    let opened = replication.net.request_stream(to, &query, replication.net.request_timeout()).await;
     let (answer, mut stream) = opened.map_err(|error| error_chain(&error))?;
     let Granted { range, groups, sheet } = match answer {
         Response::Granted(granted) => granted,
-        Response::Denied(denial) => return Err(Trouble::Refused(denial)),
-        _ => return Err(Trouble::Wrong(What::Improper, "unexpected response type")),
+        Response::Denied(denial) => return Err(Failure::Refused(denial)),
+        _ => return Err(Failure::Wrong(Violation::Improper, "unexpected response type")),
     };
     let bytes = pack.part_bytes(part.which);
     let is_whole_groups = range.1 % GROUP_BYTES == 0 || range.1 == bytes;
     let is_asked = Ranges::one(range.0, range.1).without(&missing).is_empty();
     if !is_asked || !is_whole_groups {
-        return Err(Trouble::Wrong(What::Improper, "a range that was not requested"));
+        return Err(Failure::Wrong(Violation::Improper, "a range that was not requested"));
     }
-    replication.tell(Inlet::Event(wire::granted(to, request, range))).await;
+    replication.submit(Input::Event(wire::granted(to, request, range))).await;
     let receiver = match receiver {
         Some(receiver) => receiver,
         None => begin(replication, request, (part, bytes), PartList { values: groups, sheet }).await?,
     };
     let mut at = range.0;
     while at < range.1 {
-        let room = (range.1 - at).min(limits::PACK_BUFFER_BYTES as u64);
-        let (came, end) = pump::fill(&mut stream, room as usize, replication.net.stall_timeout()).await;
-        let is_last = at + room == range.1 && end.is_ok();
+        let wanted = (range.1 - at).min(limits::PACK_BUFFER_BYTES as u64);
+        let (received, end) = pump::fill(&mut stream, wanted as usize, replication.net.stall_timeout()).await;
+        let is_last = at + wanted == range.1 && end.is_ok();
         let (writer, stops) = (receiver.clone(), (at, bytes));
-        let written = replication.net.tasks.blocking(move || write(&writer, stops, &came)).await;
+        let written = replication.net.tasks.blocking(move || write(&writer, stops, &received)).await;
         let written = written.map_err(|error| error.to_string())?;
         if written.to > at {
             let range = (at, written.to);
-            let event = Event::Fetched { request, range, is_last: is_last && written.trouble.is_none() };
-            replication.tell(Inlet::Event(event)).await;
+            let event = Event::Fetched { request, range, is_last: is_last && written.failure.is_none() };
+            replication.submit(Input::Event(event)).await;
         }
-        if let Some(trouble) = written.trouble {
-            return Err(trouble);
+        if let Some(failure) = written.failure {
+            return Err(failure);
         }
         end.map_err(|error| error_chain(&error))?;
         at = written.to;
@@ -112,19 +112,19 @@ async fn begin(
     request: Request,
     (part, bytes): (Part, u64),
     list: PartList,
-) -> Result<Arc<PartReceiver>, Trouble> {
+) -> Result<Arc<PartReceiver>, Failure> {
     let (answer, opened) = oneshot::channel();
-    keeping.tell(Inlet::Open { part, list, answer }).await;
-    let opened = opened.await.map_err(|_| Trouble::Failed("the part is no longer wanted".to_owned()))?;
+    keeping.submit(Input::Open { part, list, answer }).await;
+    let opened = opened.await.map_err(|_| Failure::Failed("the part is no longer wanted".to_owned()))?;
     let receiver = opened.map_err(|error| {
         if is_wrong(&error) {
-            Trouble::Wrong(What::FalseList, "an invalid group list or fragment manifest")
+            Failure::Wrong(Violation::InvalidList, "an invalid group list or fragment manifest")
         } else {
-            Trouble::Failed(error_chain(&error))
+            Failure::Failed(error_chain(&error))
         }
     })?;
     for range in here(&receiver.here(), bytes).iter() {
-        keeping.tell(Inlet::Event(Event::Fetched { request, range, is_last: false })).await;
+        keeping.submit(Input::Event(Event::Fetched { request, range, is_last: false })).await;
     }
     Ok(receiver)
 }
@@ -146,19 +146,19 @@ fn here(groups: &[bool], bytes: u64) -> Ranges {
 struct Written {
     /// The offset up to which data was written.
     to: u64,
-    trouble: Option<Trouble>,
+    failure: Option<Failure>,
 }
 
-/// Verifies and writes the complete groups in `came`, which starts at offset `from`.
-fn write(receiver: &PartReceiver, (from, part_bytes): (u64, u64), came: &[u8]) -> Written {
+/// Verifies and writes the complete groups in `received`, which starts at offset `from`.
+fn write(receiver: &PartReceiver, (from, part_bytes): (u64, u64), received: &[u8]) -> Written {
     let first = (from / GROUP_BYTES) as usize;
     let start = |group: usize| from + (group - first) as u64 * GROUP_BYTES;
     let group_bytes = |group| part_bytes.saturating_sub(start(group)).min(GROUP_BYTES) as usize;
     let (sizes, rejected) =
-        write_groups(first, came, group_bytes, |group, bytes| receiver.write(group, bytes));
-    let trouble = rejected.map(|rejected| match rejected {
-        Rejected::Mismatch => Trouble::Wrong(What::WrongBytes, "a group that does not match its hash"),
-        Rejected::Store(error) => Trouble::Failed(error_chain(&error)),
+        write_groups(first, received, group_bytes, |group, bytes| receiver.write(group, bytes));
+    let failure = rejected.map(|rejected| match rejected {
+        Rejected::Mismatch => Failure::Wrong(Violation::CorruptData, "a group that does not match its hash"),
+        Rejected::Store(error) => Failure::Failed(error_chain(&error)),
     });
-    Written { to: from + sizes.iter().sum::<u64>(), trouble }
+    Written { to: from + sizes.iter().sum::<u64>(), failure }
 }

@@ -11,17 +11,17 @@ use tokio::sync::oneshot;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::disk_queue::{Work, Works};
-use super::download::{self, Errand};
+use super::disk_queue::{DiskQueue, Job};
+use super::download::{self, Download};
 use super::levels::Level;
-use super::member_changes::{Roll, Standing};
-use super::pending_requests::Answers;
-use super::persistence::Next;
+use super::member_changes::{MemberChanges, MemberStates};
+use super::pending_requests::PendingRequests;
+use super::persistence::Step;
 use super::wire;
-use super::{BranchView, Inbox, Inlet, Opened, levels};
+use super::{BranchView, Inbox, Input, Opened, levels};
 use crate::limits;
 use crate::membership::driver::health::members_of;
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::replication::driver::Replication;
 use crate::replication::logic::{Action, Branch, Catalog, Event, Message, Part, Replicator, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore};
@@ -29,28 +29,28 @@ use crate::replication::storage::{PartList, PartReceiver, ReplicaStore};
 /// A part's group list, and the download that waits for the part to be opened.
 type Opening = (PartList, oneshot::Sender<Opened>);
 
-pub(super) struct Owner {
+pub(super) struct EventLoop {
     pub(super) replication: Arc<Replication>,
-    pub(super) depot: Arc<ReplicaStore>,
-    pub(super) keeper: Replicator,
+    pub(super) replicas: Arc<ReplicaStore>,
+    pub(super) replicator: Replicator,
     pub(super) random: StdRng,
-    pub(super) roll: Roll,
-    pub(super) answers: Answers,
+    pub(super) member_changes: MemberChanges,
+    pub(super) pending_requests: PendingRequests,
     /// Cancels each of this node's requests.
     pub(super) flights: BTreeMap<Request, CancellationToken>,
     /// The parts that are being received.
     pub(super) receivers: BTreeMap<Part, Arc<PartReceiver>>,
-    pub(super) works: Works<Opening>,
+    pub(super) disk_queue: DiskQueue<Opening>,
     /// Records, and the actions that wait for them to be persisted, in order.
-    pub(super) next: VecDeque<Next>,
+    pub(super) next: VecDeque<Step>,
     /// Whether records are being written.
     pub(super) is_recording: bool,
     /// Whether a check of the stored parts is running.
-    pub(super) is_looking_at_kept: bool,
+    pub(super) is_checking_parts: bool,
     /// The branches whose snapshots are being read from the store.
-    pub(super) looking: BTreeSet<(ServiceName, Term)>,
+    pub(super) reading: BTreeSet<(ServiceName, Term)>,
     /// The branches whose primary is this node, each with its fault tolerance.
-    pub(super) lines: BTreeMap<Branch, u32>,
+    pub(super) branches: BTreeMap<Branch, u32>,
     /// The number of node losses that each snapshot of those branches survives.
     pub(super) levels: BTreeMap<SnapshotId, Option<u32>>,
 }
@@ -59,52 +59,52 @@ pub(super) struct Owner {
 pub(super) async fn run(
     replication: Arc<Replication>,
     mut inbox: Inbox,
-    (keeper, depot): (Replicator, ReplicaStore),
+    (replicator, replicas): (Replicator, ReplicaStore),
     random: StdRng,
 ) {
     replication.net.tasks.spawn(levels::run(replication.clone()));
-    let mut owner = Owner {
-        keeper,
+    let mut event_loop = EventLoop {
+        replicator,
         random,
-        roll: Roll::default(),
-        answers: Answers::default(),
+        member_changes: MemberChanges::default(),
+        pending_requests: PendingRequests::default(),
         flights: BTreeMap::new(),
         receivers: BTreeMap::new(),
-        works: Works::new(limits::MAKES_AT_ONCE),
+        disk_queue: DiskQueue::new(limits::MAKES_AT_ONCE),
         next: VecDeque::new(),
         is_recording: false,
-        is_looking_at_kept: false,
-        looking: BTreeSet::new(),
-        lines: BTreeMap::new(),
+        is_checking_parts: false,
+        reading: BTreeSet::new(),
+        branches: BTreeMap::new(),
         levels: BTreeMap::new(),
         replication: replication.clone(),
-        depot: Arc::new(depot),
+        replicas: Arc::new(replicas),
     };
-    owner.look_at_members();
-    let mut looks = tokio::time::interval(limits::KEPT_LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    event_loop.update_members();
+    let mut checks = tokio::time::interval(limits::KEPT_LOOK);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let has_room = owner.next.len() < limits::ACTIONS_WAITING_MAX;
-        let pause_ms = owner.keeper.wakes_ms().saturating_sub(owner.now_ms());
+        let has_capacity = event_loop.next.len() < limits::ACTIONS_WAITING_MAX;
+        let pause_ms = event_loop.replicator.wakes_ms().saturating_sub(event_loop.now_ms());
         tokio::select! {
             biased;
-            inlet = inbox.local.recv() => {
-                let Some(inlet) = inlet else { return };
-                owner.take(inlet);
+            input = inbox.local.recv() => {
+                let Some(input) = input else { return };
+                event_loop.take(input);
             }
-            _ = looks.tick() => owner.look_at_kept(),
-            () = replication.membership.changed.notified() => owner.look_at_members(),
-            () = replication.retain_news.notified() => owner.look_at_store(),
-            inlet = inbox.messages.recv(), if has_room => {
-                let Some(inlet) = inlet else { return };
-                owner.take(inlet);
+            _ = checks.tick() => event_loop.check_stored_parts(),
+            () = replication.membership.changed.notified() => event_loop.update_members(),
+            () = replication.retain_changed.notified() => event_loop.read_retained(),
+            input = inbox.messages.recv(), if has_capacity => {
+                let Some(input) = input else { return };
+                event_loop.take(input);
             }
-            () = tokio::time::sleep(Duration::from_millis(pause_ms)), if has_room => owner.handle(Event::Wake),
+            () = tokio::time::sleep(Duration::from_millis(pause_ms)), if has_capacity => event_loop.handle(Event::Wake),
         }
     }
 }
 
-impl Owner {
+impl EventLoop {
     /// The replicator's monotonic clock.
     fn now_ms(&self) -> u64 {
         #[cfg(test)]
@@ -114,38 +114,41 @@ impl Owner {
         self.replication.net.now_ms()
     }
 
-    fn take(&mut self, inlet: Inlet) {
-        match inlet {
-            Inlet::Event(event) => self.handle(event),
-            Inlet::Heard { event, .. } => {
+    fn take(&mut self, input: Input) {
+        match input {
+            Input::Event(event) => self.handle(event),
+            Input::Message { event, .. } => {
                 let is_report = matches!(event, Event::Message { message: Message::Report(_), .. });
                 self.handle(event);
                 if is_report {
                     self.note_capped();
                 }
             }
-            Inlet::Asked { from, ask, answer } => {
-                let event = self.answers.asked(from, &ask, answer);
+            Input::Asked { from, ask, answer } => {
+                let event = self.pending_requests.asked(from, &ask, answer);
                 self.handle(event);
             }
-            Inlet::Open { part, list, answer } => match self.receivers.get(&part) {
+            Input::Open { part, list, answer } => match self.receivers.get(&part) {
                 // Fails if the download was cancelled.
                 Some(receiver) => drop(answer.send(Ok(receiver.clone()))),
                 None => {
                     self.open(part, list, answer);
-                    self.begin_works();
+                    self.start_jobs();
                 }
             },
-            Inlet::Worked(worked) => self.worked(worked),
-            Inlet::Listed { retain, listed } => self.listed(retain, listed),
-            Inlet::Status(answer) => {
+            Input::JobFinished(result) => self.job_finished(result),
+            Input::Listed { retain, listed } => self.listed(retain, listed),
+            Input::Status(answer) => {
                 // Fails if the caller has timed out.
                 let _ = answer.send(self.status());
             }
-            Inlet::Said(answer) => _ = answer.send((self.keeper.said(), self.depot.clone())),
-            Inlet::Lines(service, answer) => {
-                let view = |known: &Arc<Catalog>| BranchView::of(known, self.keeper.spread_to(&known.line()));
-                let _ = answer.send(self.keeper.catalogs(&service).map(view).collect());
+            Input::Acknowledgements(answer) => {
+                _ = answer.send((self.replicator.said(), self.replicas.clone()))
+            }
+            Input::Branches(service, answer) => {
+                let view =
+                    |known: &Arc<Catalog>| BranchView::of(known, self.replicator.spread_to(&known.line()));
+                let _ = answer.send(self.replicator.catalogs(&service).map(view).collect());
             }
         }
     }
@@ -156,18 +159,18 @@ impl Owner {
 
     pub(super) fn handle_all(&mut self, mut events: VecDeque<Event>) {
         while let Some(event) = events.pop_front() {
-            let actions = self.keeper.handle(self.now_ms(), event, &mut self.random);
+            let actions = self.replicator.handle(self.now_ms(), event, &mut self.random);
             self.act(actions, &mut events);
         }
-        let keeper = &self.keeper;
+        let replicator = &self.replicator;
         self.flights.retain(|request, end| {
-            let is_awaited = keeper.awaits(*request);
+            let is_awaited = replicator.awaits(*request);
             if !is_awaited {
                 end.cancel();
             }
             is_awaited
         });
-        self.begin_works();
+        self.start_jobs();
     }
 
     /// Executes an action other than a record.
@@ -176,18 +179,19 @@ impl Owner {
             Action::Keep { .. } | Action::Remember { .. } | Action::Forget { .. } => {}
             Action::Send { to, message } => self.send(to, message, events),
             Action::Serve { to, request, part, range } => {
-                let pack = self.keeper.pack(&part.pack);
-                let is_given = pack
-                    .is_some_and(|pack| self.answers.grant(to, request, pack, (&self.depot, part, range)));
+                let pack = self.replicator.pack(&part.pack);
+                let is_given = pack.is_some_and(|pack| {
+                    self.pending_requests.grant(to, request, pack, (&self.replicas, part, range))
+                });
                 if !is_given {
                     events.push_back(Event::Served { to, request });
                 }
             }
-            Action::Sync { part } => self.works.push(part, Work::Sync),
-            Action::Make { part, from } => self.works.push(part, Work::Make(from)),
-            Action::Drop { part } => self.works.push(part, Work::Drop),
+            Action::Sync { part } => self.disk_queue.push(part, Job::Sync),
+            Action::Make { part, from } => self.disk_queue.push(part, Job::Make(from)),
+            Action::Drop { part } => self.disk_queue.push(part, Job::Drop),
             Action::Level { service, id, level } => {
-                let of_service = self.lines.iter().filter(|(line, _)| line.service == service);
+                let of_service = self.branches.iter().filter(|(branch, _)| branch.service == service);
                 let tolerance = of_service.map(|(_, tolerance)| *tolerance).max().unwrap_or(u32::MAX);
                 let level = level.map(|level| u32::try_from(level).unwrap_or(u32::MAX));
                 self.levels.insert(id, level);
@@ -195,7 +199,7 @@ impl Owner {
             }
             Action::Misbehaved { node, what } => {
                 tracing::warn!(peer = %node.short(), what, "a peer sent invalid data");
-                self.replication.net.misbehaved(node, What::Improper);
+                self.replication.net.misbehaved(node, Violation::Improper);
             }
             Action::TooMuch { service, term, what } => {
                 tracing::warn!(%service, %term, what, "a limit prevents complete replication");
@@ -206,7 +210,7 @@ impl Owner {
     fn send(&mut self, to: NodeId, message: Message, events: &mut VecDeque<Event>) {
         match message {
             Message::Ask { request, part, missing, is_stuck } => {
-                let Some(pack) = self.keeper.pack(&part.pack) else {
+                let Some(pack) = self.replicator.pack(&part.pack) else {
                     return events.push_back(Event::Failed { request });
                 };
                 if self.replication.transfers.in_flight.has(&part.pack) {
@@ -214,31 +218,31 @@ impl Owner {
                     return events.push_back(wire::denied(to, request, Denial::Busy));
                 }
                 let receiver = self.receivers.get(&part).cloned();
-                let errand = Errand { request, to, pack, part, missing, is_stuck, receiver };
+                let download = Download { request, to, pack, part, missing, is_stuck, receiver };
                 let end = CancellationToken::new();
                 self.flights.insert(request, end.clone());
-                let work = download::run(self.replication.clone(), errand);
+                let work = download::run(self.replication.clone(), download);
                 self.replication.net.tasks.spawn(async move {
                     end.run_until_cancelled_owned(work).await;
                 });
             }
             // The response to `Action::Serve` already carries the grant.
             Message::Grant { .. } => {}
-            Message::Refuse { request, why } => self.answers.refuse(to, request, why),
+            Message::Refuse { request, why } => self.pending_requests.refuse(to, request, why),
             message => self.replication.post(&to, message),
         }
     }
 
     fn note_capped(&self) {
-        let capped = self.lines.keys().flat_map(|line| self.keeper.capped(line)).collect();
+        let capped = self.branches.keys().flat_map(|branch| self.replicator.capped(branch)).collect();
         *self.replication.capped.lock() = capped;
     }
 
-    fn look_at_members(&mut self) {
+    fn update_members(&mut self) {
         let membership = &self.replication.membership;
         let with_liveness = |(node, label)| (node, (label, membership.is_alive(&node)));
-        let standing: Standing = members_of(membership).into_iter().map(with_liveness).collect();
-        for event in self.roll.changes(standing) {
+        let standing: MemberStates = members_of(membership).into_iter().map(with_liveness).collect();
+        for event in self.member_changes.changes(standing) {
             self.handle(event);
         }
     }

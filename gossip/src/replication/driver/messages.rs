@@ -10,9 +10,9 @@ use sustain_store::error_chain;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::Inlet;
+use super::Input;
 use crate::net::Net;
-use crate::net::peer_score::What;
+use crate::net::peer_score::Violation;
 use crate::net::protocol;
 use crate::net::pump;
 use crate::replication::driver::Replication;
@@ -32,8 +32,8 @@ pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver
         for _ in 0..2 {
             let Ok(connection) = net.links.get(peer, Lane::Bulk).await else { break };
             // Skip messages that an older peer does not know.
-            let Some(said) = message.in_version(protocol::version(&connection)) else { break };
-            let frame = match codec::encode(&said) {
+            let Some(versioned) = message.in_version(protocol::version(&connection)) else { break };
+            let frame = match codec::encode(&versioned) {
                 Ok(body) => [&(body.len() as u32).to_le_bytes()[..], &body].concat(),
                 Err(error) => {
                     tracing::warn!(peer = %peer.short(), error = error_chain(&error), "cannot encode a message");
@@ -80,9 +80,9 @@ pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream
         let bytes = u32::from_le_bytes(length) as usize;
         if bytes > Lane::Bulk.frame_bytes_max() {
             tracing::debug!(peer = %peer.short(), bytes, "message too long");
-            return replication.net.misbehaved(peer, What::Limit);
+            return replication.net.misbehaved(peer, Violation::Limit);
         }
-        let Ok(room) = replication.room.clone().acquire_many_owned(bytes as u32).await else { return };
+        let Ok(budget) = replication.budget.clone().acquire_many_owned(bytes as u32).await else { return };
         let (body, end) = pump::fill(&mut stream, bytes, replication.net.stall_timeout()).await;
         if end.is_err() {
             return;
@@ -90,17 +90,17 @@ pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream
         match codec::decode(&body) {
             // These messages have their own streams. See `wire`.
             Ok(Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. }) => {
-                return replication.net.misbehaved(peer, What::Improper);
+                return replication.net.misbehaved(peer, Violation::Improper);
             }
             Ok(message) => {
                 let event = Event::Message { from: peer, message };
-                if replication.messages.send(Inlet::Heard { event, _room: room }).await.is_err() {
+                if replication.messages.send(Input::Message { event, _budget: budget }).await.is_err() {
                     return;
                 }
             }
             Err(error) => {
                 tracing::debug!(peer = %peer.short(), error = error_chain(&error), "message rejected");
-                return replication.net.misbehaved(peer, What::Frame);
+                return replication.net.misbehaved(peer, Violation::Frame);
             }
         }
     }

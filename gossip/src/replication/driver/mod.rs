@@ -42,7 +42,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 pub use retention::Retain;
 pub use status::{BranchView, NewestKept, ReplicationStatus, SnapshotLevel};
-pub(crate) use upload::give;
+pub(crate) use upload::serve_ask;
 
 use crate::config::ClusterConfig;
 use crate::error::StartError;
@@ -56,7 +56,7 @@ use crate::replication::logic::{
 };
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError, SyncReport};
 use crate::transfer::Transfers;
-use pending_requests::Answer;
+use pending_requests::Decision;
 use signing::KeySigner;
 
 /// The directory inside the store that holds the node's claim and the catalogs.
@@ -73,25 +73,25 @@ pub(crate) trait ReplicationObserver: Send + Sync {
 }
 
 /// An input of the event loop.
-enum Inlet {
+enum Input {
     /// A local event.
     Event(Event),
     /// A peer's message, with its share of the queue's byte budget.
-    Heard { event: Event, _room: OwnedSemaphorePermit },
+    Message { event: Event, _budget: OwnedSemaphorePermit },
     /// A peer requests bytes.
-    Asked { from: NodeId, ask: Ask, answer: oneshot::Sender<Answer> },
+    Asked { from: NodeId, ask: Ask, answer: oneshot::Sender<Decision> },
     /// A download needs a part opened, with this group list.
     Open { part: Part, list: PartList, answer: oneshot::Sender<Opened> },
     /// A disk job finished.
-    Worked(Worked),
+    JobFinished(JobResult),
     /// The retained snapshots of a service were read from the store.
     Listed { retain: Retain, listed: Option<Listed> },
     /// A query for the status.
     Status(oneshot::Sender<ReplicationStatus>),
     /// A query for the acknowledgements of this node's branches, and for the replica store.
-    Said(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
+    Acknowledgements(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
     /// A query for the branches of a service.
-    Lines(ServiceName, oneshot::Sender<Vec<BranchView>>),
+    Branches(ServiceName, oneshot::Sender<Vec<BranchView>>),
 }
 
 /// The retained snapshots, and their parts that are missing locally.
@@ -100,11 +100,11 @@ type Listed = (Vec<Entry>, Vec<Part>);
 type Opened = Result<Arc<PartReceiver>, ReplicaStoreError>;
 
 /// The result of a disk job.
-enum Worked {
+enum JobResult {
     Synced { asked: Vec<Part>, report: SyncReport },
     Made(Part, Result<(), ReplicaStoreError>),
     Dropped(Vec<Part>),
-    Looked { lost: Vec<Part>, report: SyncReport },
+    Checked { lost: Vec<Part>, report: SyncReport },
     Opened(Part, Opened, oneshot::Sender<Opened>),
     Recorded(persistence::Recorded),
 }
@@ -116,17 +116,17 @@ pub(crate) struct Replication {
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) audits: Mutex<Audits>,
     observer: Arc<dyn ReplicationObserver>,
-    local: mpsc::Sender<Inlet>,
-    messages: mpsc::Sender<Inlet>,
+    local: mpsc::Sender<Input>,
+    messages: mpsc::Sender<Input>,
     /// Bounds the bytes of queued messages.
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     retains: Mutex<BTreeMap<(ServiceName, Term), Retain>>,
-    retain_news: Notify,
+    retain_changed: Notify,
     outboxes: Mutex<BTreeMap<NodeId, mpsc::Sender<Message>>>,
     levels: levels::Levels,
     /// The peers whose storage limit keeps them from holding their share of this primary's data.
     capped: Mutex<BTreeSet<NodeId>>,
-    troubles: disk_errors::Troubles,
+    disk_errors: disk_errors::DiskErrors,
     /// Stops the replicator's clock, so that a test can prove that progress depends on no timer.
     #[cfg(test)]
     pub(crate) is_time_frozen: std::sync::atomic::AtomicBool,
@@ -134,14 +134,14 @@ pub(crate) struct Replication {
 
 /// The receiving ends of the event loop's queues.
 struct Inbox {
-    local: mpsc::Receiver<Inlet>,
-    messages: mpsc::Receiver<Inlet>,
+    local: mpsc::Receiver<Input>,
+    messages: mpsc::Receiver<Input>,
 }
 
 /// Opens the replica store and restores the replicator from it.
 pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator, ReplicaStore), StartError> {
-    let folder = store.path().join(STATE_DIRECTORY);
-    let (depot, kept) = ReplicaStore::open(store.clone(), config.key.node_id(), &folder)
+    let directory = store.path().join(STATE_DIRECTORY);
+    let (replicas, kept) = ReplicaStore::open(store.clone(), config.key.node_id(), &directory)
         .map_err(|error| StartError::Depot(Box::new(error)))?;
     let settings = ReplicatorConfig {
         degree: config.tuning.neighbours,
@@ -151,10 +151,10 @@ pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator,
         ..ReplicatorConfig::default()
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let life = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let incarnation = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let signer = Arc::new(KeySigner::new(&config.key)?);
     let me = config.key.node_id();
-    Ok((Replicator::new(me, settings, OverlayCache::default(), life, kept, signer), depot))
+    Ok((Replicator::new(me, settings, OverlayCache::default(), incarnation, kept, signer), replicas))
 }
 
 impl Replication {
@@ -174,13 +174,13 @@ impl Replication {
             observer,
             local,
             messages,
-            room: Arc::new(Semaphore::new(limits::KEEPER_MESSAGES_BYTES_MAX)),
+            budget: Arc::new(Semaphore::new(limits::KEEPER_MESSAGES_BYTES_MAX)),
             retains: Mutex::default(),
-            retain_news: Notify::new(),
+            retain_changed: Notify::new(),
             outboxes: Mutex::default(),
             levels: levels::Levels::default(),
             capped: Mutex::default(),
-            troubles: disk_errors::Troubles::default(),
+            disk_errors: disk_errors::DiskErrors::default(),
             #[cfg(test)]
             is_time_frozen: Default::default(),
         });
@@ -208,20 +208,20 @@ impl Replication {
     }
 
     /// Queues a local input, waiting if the queue is full.
-    async fn tell(&self, inlet: Inlet) {
+    async fn submit(&self, input: Input) {
         // Fails only if the node is stopping.
-        let _ = self.local.send(inlet).await;
+        let _ = self.local.send(input).await;
     }
 
     /// Sets the nodes whose acknowledgements do not count.
     pub(crate) async fn doubt(&self, nodes: BTreeSet<NodeId>) {
-        self.tell(Inlet::Event(Event::Doubted { nodes })).await;
+        self.submit(Input::Event(Event::Doubted { nodes })).await;
     }
 
     /// Makes the event loop read and publish what the store retains.
     pub(crate) fn retain(&self, retain: Retain) {
         self.retains.lock().insert((retain.service.clone(), retain.term), retain);
-        self.retain_news.notify_one();
+        self.retain_changed.notify_one();
     }
 
     /// The reason that a peer reports for not holding its share of this primary's data.
@@ -234,29 +234,29 @@ impl Replication {
 
     /// Compares catalogs with a peer that appears to have newer ones.
     pub(crate) async fn compare(&self, node: NodeId) {
-        self.tell(Inlet::Event(Event::Compare { node })).await;
+        self.submit(Input::Event(Event::Compare { node })).await;
     }
 
     /// The known branches of a service. Empty if the replicator does not respond in time.
-    pub(crate) async fn lines(&self, service: ServiceName) -> Vec<BranchView> {
-        let (answer, told) = oneshot::channel();
-        self.tell(Inlet::Lines(service, answer)).await;
-        let told = tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, told).await;
-        told.ok().and_then(Result::ok).unwrap_or_default()
+    pub(crate) async fn branches(&self, service: ServiceName) -> Vec<BranchView> {
+        let (answer, response) = oneshot::channel();
+        self.submit(Input::Branches(service, answer)).await;
+        let response = tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, response).await;
+        response.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// The acknowledgements of this node's branches, and the replica store. `None` if the replicator does not respond
     /// in time.
-    pub(crate) async fn said(&self) -> Option<(Acknowledgements, Arc<ReplicaStore>)> {
-        let (answer, told) = oneshot::channel();
-        self.tell(Inlet::Said(answer)).await;
-        tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, told).await.ok()?.ok()
+    pub(crate) async fn acknowledgements(&self) -> Option<(Acknowledgements, Arc<ReplicaStore>)> {
+        let (answer, response) = oneshot::channel();
+        self.submit(Input::Acknowledgements(answer)).await;
+        tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, response).await.ok()?.ok()
     }
 
     /// The replication status, or `None` if the replicator does not respond in time.
     pub(crate) async fn status(&self) -> Option<ReplicationStatus> {
-        let (answer, told) = oneshot::channel();
-        self.local.send(Inlet::Status(answer)).await.ok()?;
-        tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, told).await.ok()?.ok()
+        let (answer, response) = oneshot::channel();
+        self.local.send(Input::Status(answer)).await.ok()?;
+        tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, response).await.ok()?.ok()
     }
 }

@@ -12,23 +12,23 @@ use crate::replication::logic::{Event, Pack, Part, Refusal, Request};
 use crate::replication::storage::ReplicaStore;
 
 /// The replicator's decision on a request.
-pub(super) enum Answer {
+pub(super) enum Decision {
     /// Send this range, then report [`Event::Served`] whether or not that succeeded.
-    Granted { depot: Arc<ReplicaStore>, request: Request, pack: Pack, part: Part, range: (u64, u64) },
+    Granted { replicas: Arc<ReplicaStore>, request: Request, pack: Pack, part: Part, range: (u64, u64) },
     /// Send nothing.
     Denied(Denial),
 }
 
 /// The undecided requests. Each gets a local number, because a peer's own numbers may repeat after its restart.
 #[derive(Default)]
-pub(super) struct Answers {
-    waiting: BTreeMap<(NodeId, Request), oneshot::Sender<Answer>>,
+pub(super) struct PendingRequests {
+    waiting: BTreeMap<(NodeId, Request), oneshot::Sender<Decision>>,
     last: Request,
 }
 
-impl Answers {
+impl PendingRequests {
     /// Registers a request and returns the event for the replicator.
-    pub(super) fn asked(&mut self, from: NodeId, ask: &Ask, answer: oneshot::Sender<Answer>) -> Event {
+    pub(super) fn asked(&mut self, from: NodeId, ask: &Ask, answer: oneshot::Sender<Decision>) -> Event {
         self.last += 1;
         let request = self.last;
         self.waiting.insert((from, request), answer);
@@ -39,7 +39,7 @@ impl Answers {
     pub(super) fn refuse(&mut self, to: NodeId, request: Request, why: Refusal) {
         if let Some(answer) = self.waiting.remove(&(to, request)) {
             // Fails if the peer has disconnected.
-            let _ = answer.send(Answer::Denied(wire::denial(why)));
+            let _ = answer.send(Decision::Denied(wire::denial(why)));
         }
     }
 
@@ -49,9 +49,9 @@ impl Answers {
         to: NodeId,
         request: Request,
         pack: Pack,
-        (depot, part, range): (&Arc<ReplicaStore>, Part, (u64, u64)),
+        (replicas, part, range): (&Arc<ReplicaStore>, Part, (u64, u64)),
     ) -> bool {
-        let answer = Answer::Granted { depot: depot.clone(), request, pack, part, range };
+        let answer = Decision::Granted { replicas: replicas.clone(), request, pack, part, range };
         self.waiting.remove(&(to, request)).is_some_and(|waiting| waiting.send(answer).is_ok())
     }
 }

@@ -10,43 +10,43 @@ use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::disk_errors::Written;
-use super::disk_queue::Work;
-use super::event_loop::Owner;
-use super::{Inlet, Opened, Worked};
+use super::disk_queue::Job;
+use super::event_loop::EventLoop;
+use super::{Input, JobResult, Opened};
 use crate::limits;
 use crate::replication::logic::{Action, Branch, Event, Message, Part};
 use crate::replication::storage::{PartList, ReplicaStore, ReplicaStoreError};
 
 /// A step that runs once the records before it are persisted.
-pub(super) enum Next {
+pub(super) enum Step {
     Act(Action),
     /// Open a part for receiving.
     Open(Part, PartList, oneshot::Sender<Opened>),
 }
 
 /// Whether the step is a record.
-fn is_record(next: &Next) -> bool {
-    matches!(next, Next::Act(Action::Keep { .. } | Action::Remember { .. } | Action::Forget { .. }))
+fn is_record(next: &Step) -> bool {
+    matches!(next, Step::Act(Action::Keep { .. } | Action::Remember { .. } | Action::Forget { .. }))
 }
 
-impl Owner {
+impl EventLoop {
     /// Executes the replicator's actions in order, queueing those that must wait for records.
     pub(super) fn act(&mut self, actions: Vec<Action>, events: &mut VecDeque<Event>) {
         for action in actions {
             if let Action::Drop { part } = &action {
                 self.receivers.remove(part);
             }
-            if self.may_go_ahead(&action) {
+            if self.may_bypass_records(&action) {
                 self.act_now(action, events);
             } else {
-                self.next.push_back(Next::Act(action));
+                self.next.push_back(Step::Act(action));
             }
         }
-        self.go_on(events);
+        self.advance(events);
     }
 
     /// Whether the action is safe even if a crash loses the records before it.
-    fn may_go_ahead(&self, action: &Action) -> bool {
+    fn may_bypass_records(&self, action: &Action) -> bool {
         match action {
             Action::Serve { .. } | Action::Level { .. } => true,
             Action::Send { message, .. } => match message {
@@ -66,27 +66,27 @@ impl Owner {
 
     /// Opens a part for receiving, after all earlier actions on it.
     pub(super) fn open(&mut self, part: Part, list: PartList, answer: oneshot::Sender<Opened>) {
-        self.next.push_back(Next::Open(part, list, answer));
+        self.next.push_back(Step::Open(part, list, answer));
         let mut events = VecDeque::new();
-        self.go_on(&mut events);
+        self.advance(&mut events);
         debug_assert!(events.is_empty(), "opening a part produces no events");
     }
 
     /// Runs queued steps up to the next records, and starts to write those.
-    fn go_on(&mut self, events: &mut VecDeque<Event>) {
+    fn advance(&mut self, events: &mut VecDeque<Event>) {
         while !self.is_recording {
             let count = self.next.iter().take_while(|next| is_record(next)).count();
             if count > 0 {
                 let records = self.next.drain(..count).filter_map(|next| match next {
-                    Next::Act(record) => Some(record),
-                    Next::Open(..) => None,
+                    Step::Act(record) => Some(record),
+                    Step::Open(..) => None,
                 });
                 let records = records.collect();
                 return self.record(records);
             }
             match self.next.pop_front() {
-                Some(Next::Act(action)) => self.act_now(action, events),
-                Some(Next::Open(part, list, answer)) => self.works.push(part, Work::Open((list, answer))),
+                Some(Step::Act(action)) => self.act_now(action, events),
+                Some(Step::Open(part, list, answer)) => self.disk_queue.push(part, Job::Open((list, answer))),
                 None => return,
             }
         }
@@ -98,24 +98,24 @@ impl Owner {
         self.is_recording = true;
         for record in &records {
             if let Action::Forget { service, term } = record {
-                self.lines.remove(&Branch { service: service.clone(), term: *term });
+                self.branches.remove(&Branch { service: service.clone(), term: *term });
             }
         }
-        let (replication, depot) = (self.replication.clone(), self.depot.clone());
+        let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
         let records = Arc::new(records);
         self.replication.net.tasks.spawn(async move {
             loop {
-                let (depot, now) = (depot.clone(), records.clone());
-                match replication.net.tasks.blocking(move || record(&depot, &now)).await {
+                let (replicas, now) = (replicas.clone(), records.clone());
+                match replication.net.tasks.blocking(move || record(&replicas, &now)).await {
                     Ok(Ok(kept)) => {
-                        replication.troubles.end(Written::Records);
-                        return replication.tell(Inlet::Worked(Worked::Recorded(kept))).await;
+                        replication.disk_errors.end(Written::Records);
+                        return replication.submit(Input::JobFinished(JobResult::Recorded(kept))).await;
                     }
                     Err(_) => return,
                     Ok(Err(error)) => {
                         let error = error_chain(&error);
                         tracing::error!(error, "cannot persist the replication state");
-                        replication.troubles.begin(Written::Records, error);
+                        replication.disk_errors.begin(Written::Records, error);
                         tokio::time::sleep(limits::KEEP_AGAIN).await;
                     }
                 }
@@ -130,12 +130,12 @@ impl Owner {
             self.replication.observer.unlisted(unlisted);
         }
         if !imported.is_empty() {
-            self.tell_imported(imported);
+            self.report_imported(imported);
             // Packs that were waiting for this import are now synced.
-            self.look_at_kept();
+            self.check_stored_parts();
         }
         let mut events = VecDeque::new();
-        self.go_on(&mut events);
+        self.advance(&mut events);
         self.handle_all(events);
     }
 }
@@ -149,20 +149,20 @@ pub(crate) struct Recorded {
     unlisted: BTreeSet<ServiceName>,
 }
 
-fn record(depot: &ReplicaStore, records: &[Action]) -> Result<Recorded, ReplicaStoreError> {
+fn record(replicas: &ReplicaStore, records: &[Action]) -> Result<Recorded, ReplicaStoreError> {
     let mut all = Recorded::default();
     for record in records {
         match record {
-            Action::Keep { claim } => depot.keep(claim)?,
+            Action::Keep { claim } => replicas.keep(claim)?,
             Action::Remember { catalog } => {
-                let remembered = depot.remember(catalog)?;
+                let remembered = replicas.remember(catalog)?;
                 all.imported.extend(remembered.imported);
                 if remembered.unlisted > 0 {
                     all.unlisted.insert(catalog.service.clone());
                 }
             }
             Action::Forget { service, term } => {
-                depot.forget(service, *term)?;
+                replicas.forget(service, *term)?;
                 all.unlisted.insert(service.clone());
             }
             _ => {}

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use sustain_proto::{Cut, Held, NodeId, ServiceName, Term, TermOrigin};
 use sustain_store::error_chain;
 
-use super::event_loop::Owner;
-use super::{Inlet, Listed};
+use super::event_loop::EventLoop;
+use super::{Input, Listed};
 use crate::limits;
 use crate::replication::logic::{Branch, Event};
 use crate::replication::storage::ReplicaStoreError;
@@ -29,23 +29,23 @@ pub struct Retain {
     pub merged: BTreeSet<Held>,
 }
 
-impl Owner {
+impl EventLoop {
     /// Reads the retained snapshots of each branch with a pending request.
-    pub(super) fn look_at_store(&mut self) {
+    pub(super) fn read_retained(&mut self) {
         let retains = std::mem::take(&mut *self.replication.retains.lock());
-        for (line, retain) in retains {
-            if self.looking.contains(&line) {
+        for (branch, retain) in retains {
+            if self.reading.contains(&branch) {
                 // Read it again when the running read has finished.
-                self.replication.retains.lock().entry(line).or_insert(retain);
+                self.replication.retains.lock().entry(branch).or_insert(retain);
                 continue;
             }
-            self.looking.insert(line);
-            let (replication, depot) = (self.replication.clone(), self.depot.clone());
+            self.reading.insert(branch);
+            let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
             let (service, term, cut) = (retain.service.clone(), retain.term, self.cut(retain.tolerance));
-            let known = self.keeper.catalog(&service).cloned();
+            let known = self.replicator.catalog(&service).cloned();
             let read = self.replication.net.tasks.blocking(move || {
-                let entries = depot.entries(&service, term, cut, known.as_deref())?;
-                let lacking = depot.lacking(&entries);
+                let entries = replicas.entries(&service, term, cut, known.as_deref())?;
+                let lacking = replicas.lacking(&entries);
                 Ok::<_, ReplicaStoreError>((entries, lacking))
             });
             self.replication.net.tasks.spawn(async move {
@@ -54,24 +54,24 @@ impl Owner {
                     let (service, error) = (&retain.service, error_chain(&error));
                     tracing::warn!(%service, error, "cannot list the snapshots to replicate");
                 });
-                replication.tell(Inlet::Listed { retain, listed: listed.ok() }).await;
+                replication.submit(Input::Listed { retain, listed: listed.ok() }).await;
             });
         }
     }
 
     /// The erasure code for new packs, or `None` in a small cluster.
     fn cut(&self, tolerance: u32) -> Option<Cut> {
-        let code = self.keeper.code(usize::try_from(tolerance).unwrap_or(usize::MAX));
+        let code = self.replicator.code(usize::try_from(tolerance).unwrap_or(usize::MAX));
         let (needed, total) = (u8::try_from(code.needed).ok()?, u8::try_from(code.total).ok()?);
         Cut::in_groups(needed, total)
     }
 
     pub(super) fn listed(&mut self, retain: Retain, listed: Option<Listed>) {
-        self.looking.remove(&(retain.service.clone(), retain.term));
+        self.reading.remove(&(retain.service.clone(), retain.term));
         match listed {
             Some((entries, lacking)) => {
-                let line = Branch { service: retain.service.clone(), term: retain.term };
-                self.lines.insert(line, retain.tolerance);
+                let branch = Branch { service: retain.service.clone(), term: retain.term };
+                self.branches.insert(branch, retain.tolerance);
                 let Retain { service, term, origin, tolerance, warm, merged } = retain;
                 let tolerance = u8::try_from(tolerance).unwrap_or(u8::MAX);
                 let terms = BTreeMap::from([(term, origin)]);
@@ -84,12 +84,12 @@ impl Owner {
                 let replication = self.replication.clone();
                 self.replication.net.tasks.spawn(async move {
                     tokio::time::sleep(limits::KEEP_AGAIN).await;
-                    let line = (retain.service.clone(), retain.term);
-                    replication.retains.lock().entry(line).or_insert(retain);
-                    replication.retain_news.notify_one();
+                    let branch = (retain.service.clone(), retain.term);
+                    replication.retains.lock().entry(branch).or_insert(retain);
+                    replication.retain_changed.notify_one();
                 });
             }
         }
-        self.look_at_store();
+        self.read_retained();
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Held, NodeId, ServiceName, SnapshotId, Term};
 
-use super::event_loop::Owner;
+use super::event_loop::EventLoop;
 use crate::replication::logic::{Catalog, Entry, Generations, KeptSnapshot};
 
 /// The replicated data that a node holds, and the data that it still needs.
@@ -112,10 +112,10 @@ fn level_of(service: ServiceName, kept: KeptSnapshot, survives: Option<u32>) -> 
     SnapshotLevel { service, snapshot: kept.id, term: Some(term), seq, survives }
 }
 
-impl Owner {
+impl EventLoop {
     pub(super) fn status(&mut self) -> ReplicationStatus {
-        let (claim, stock) = (self.keeper.claim(), self.keeper.stock());
-        let own = self.lines.keys().filter_map(|line| self.keeper.catalog_of_line(line));
+        let (claim, stock) = (self.replicator.claim(), self.replicator.stock());
+        let own = self.branches.keys().filter_map(|branch| self.replicator.catalog_of_line(branch));
         let mut snapshots = Vec::new();
         for catalog in own {
             snapshots.extend(catalog.entries.iter().map(|entry| SnapshotLevel {
@@ -127,14 +127,14 @@ impl Owner {
             }));
         }
         let own: BTreeSet<SnapshotId> = snapshots.iter().map(|level| level.snapshot).collect();
-        for (service, kept) in self.keeper.handed_on() {
+        for (service, kept) in self.replicator.handed_on() {
             // The level from before the takeover still holds, because the new primary lists the snapshot.
             let survives = self.levels.get(&kept.id).copied().flatten().max(kept.survives);
             if survives.is_some() && !own.contains(&kept.id) {
                 snapshots.push(level_of(service.clone(), kept, survives));
             }
         }
-        let newest = self.keeper.newest().into_iter().map(|(service, kept)| {
+        let newest = self.replicator.newest().into_iter().map(|(service, kept)| {
             let counted = self.levels.get(&kept.id).copied();
             let level = level_of(service, kept, counted.flatten().max(kept.survives));
             NewestKept { level, node: kept.held.term.node, is_counted: counted.is_some() }
@@ -143,14 +143,14 @@ impl Owner {
         ReplicationStatus {
             index: claim.index,
             moving: claim.moving,
-            needed: self.keeper.code(1).needed,
-            margin: self.keeper.margin(),
+            needed: self.replicator.code(1).needed,
+            margin: self.replicator.margin(),
             pack_bytes: stock.pack_bytes,
             fragment_bytes: stock.fragment_bytes,
             missing_parts: stock.missing_parts,
             given_by_nobody: stock.given_by_nobody,
-            short_bytes: self.keeper.short_bytes(),
-            trouble: self.replication.troubles.first(),
+            short_bytes: self.replicator.short_bytes(),
+            trouble: self.replication.disk_errors.first(),
             snapshots,
             newest,
         }

@@ -8,8 +8,8 @@ use sustain_proto::wire::{Ask, Denial, Granted, Lane, Response};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
-use super::Inlet;
-use super::pending_requests::Answer;
+use super::Input;
+use super::pending_requests::Decision;
 use crate::net::quic::STREAM_ABANDONED;
 use crate::net::responder::respond;
 use crate::replication::driver::Replication;
@@ -18,44 +18,44 @@ use crate::replication::storage::{PartList, ReplicaStore};
 use crate::transfer::upload::{self, Sink};
 
 /// Asks the replicator for a decision, and sends the granted range or the denial.
-pub(crate) async fn give(replication: &Arc<Replication>, peer: NodeId, ask: Ask, send: &mut SendStream) {
-    let (answer, told) = oneshot::channel();
+pub(crate) async fn serve_ask(replication: &Arc<Replication>, peer: NodeId, ask: Ask, send: &mut SendStream) {
+    let (answer, response) = oneshot::channel();
     let wants_list = ask.wants_list;
-    if replication.messages.try_send(Inlet::Asked { from: peer, ask, answer }).is_err() {
+    if replication.messages.try_send(Input::Asked { from: peer, ask, answer }).is_err() {
         return respond(Lane::Bulk, send, &Response::Denied(Denial::Busy)).await;
     }
-    match told.await {
-        Ok(Answer::Granted { depot, request, pack, part, range }) => {
-            if let Err(reason) = serve(replication, &depot, (pack, part, range), wants_list, send).await {
+    match response.await {
+        Ok(Decision::Granted { replicas, request, pack, part, range }) => {
+            if let Err(reason) = serve(replication, &replicas, (pack, part, range), wants_list, send).await {
                 tracing::debug!(peer = %peer.short(), pack = %part.pack.short(), reason, "upload failed");
                 // Also reset the stream if the failure came before the header. Fails only on a closed stream.
                 let _ = send.reset(STREAM_ABANDONED);
             }
-            replication.tell(Inlet::Event(Event::Served { to: peer, request })).await;
+            replication.submit(Input::Event(Event::Served { to: peer, request })).await;
         }
-        Ok(Answer::Denied(denial)) => respond(Lane::Bulk, send, &Response::Denied(denial)).await,
+        Ok(Decision::Denied(denial)) => respond(Lane::Bulk, send, &Response::Denied(denial)).await,
         Err(_) => respond(Lane::Bulk, send, &Response::refused("the node is stopping")).await,
     }
 }
 
 async fn serve(
     replication: &Arc<Replication>,
-    depot: &Arc<ReplicaStore>,
+    replicas: &Arc<ReplicaStore>,
     (pack, part, range): (Pack, Part, (u64, u64)),
     wants_list: bool,
     send: &mut SendStream,
 ) -> Result<(), String> {
     let list = if wants_list {
-        let depot = depot.clone();
-        let listed = replication.net.tasks.blocking(move || depot.list(&part, &pack)).await;
+        let replicas = replicas.clone();
+        let listed = replication.net.tasks.blocking(move || replicas.list(&part, &pack)).await;
         let listed = listed.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))?;
         listed.ok_or("the part is not stored here")?
     } else {
         PartList { values: Vec::new(), sheet: None }
     };
     let header = Response::Granted(Granted { range, groups: list.values, sheet: list.sheet });
-    let depot = depot.clone();
-    let read = move |sink: &mut Sink<'_>| Ok(depot.read(&part, &pack, range.0..range.1, sink)?);
+    let replicas = replicas.clone();
+    let read = move |sink: &mut Sink<'_>| Ok(replicas.read(&part, &pack, range.0..range.1, sink)?);
     let sent = upload::send(&replication.net, send, &header, range.1 - range.0, read).await;
     sent.map_err(|error| error_chain(&error))
 }

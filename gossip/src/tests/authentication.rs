@@ -1,4 +1,4 @@
-//! Who is let in.
+//! Authentication of connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,12 +7,12 @@ use quinn::{ClientConfig, Endpoint};
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Lane, WIRE_VERSION};
 
-use super::harness::{self, PATIENCE, TestNode};
+use super::harness::{self, TIMEOUT, TestNode};
 use crate::net::tls;
 use crate::{NodeKey, Tuning};
 
-/// Calls a node with any key, expecting any key, speaking any protocol. The reason why it was refused, or
-/// nothing if the connection still stands after it was let in or not.
+/// Dials a node with the given key, expected key and protocol. Returns the reason for the refusal, or `None` if the
+/// connection is admitted.
 pub(super) async fn call(
     target: &TestNode,
     key: &NodeKey,
@@ -21,23 +21,23 @@ pub(super) async fn call(
 ) -> Option<String> {
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let config =
-        ClientConfig::new(Arc::new(tls::client_speaking(key, expected, vec![protocol.to_vec()]).unwrap()));
+        ClientConfig::new(Arc::new(tls::client_with_alpn(key, expected, vec![protocol.to_vec()]).unwrap()));
     let connecting = endpoint.connect_with(config, target.address(), tls::SERVER_NAME).unwrap();
-    let connection = match tokio::time::timeout(PATIENCE, connecting).await.unwrap() {
+    let connection = match tokio::time::timeout(TIMEOUT, connecting).await.unwrap() {
         Ok(connection) => connection,
         Err(error) => return Some(error.to_string()),
     };
-    // The caller is through before the other side has looked at its key, so the verdict comes later: either
-    // the connection ends, or the other side opens it for streams.
+    // The caller's handshake ends before the target has checked its key, so the verdict comes later: either the
+    // connection closes, or the target allows streams.
     tokio::select! {
         error = connection.closed() => Some(error.to_string()),
         stream = connection.open_bi() => stream.err().map(|error| error.to_string()),
-        () = tokio::time::sleep(PATIENCE) => panic!("no verdict"),
+        () = tokio::time::sleep(TIMEOUT) => panic!("no verdict"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_pinned_keys_and_known_protocols_are_let_in() {
+async fn only_pinned_keys_and_known_protocols_are_admitted() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (target, known) = (&nodes[0], &nodes[1].config.key);
     for lane in Lane::ALL {
@@ -61,9 +61,9 @@ async fn only_pinned_keys_and_known_protocols_are_let_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_that_knows_the_cluster_never_takes_part() {
+async fn an_unknown_node_with_the_peer_list_never_takes_part() {
     let mut configs = harness::configs(3, &Tuning::default());
-    // The first two have never heard of the third.
+    // The first two nodes do not know the third.
     let stranger = configs[2].1.key.node_id();
     for (_, config) in &mut configs[..2] {
         config.peers.retain(|peer| peer.id != stranger);
@@ -71,7 +71,7 @@ async fn a_stranger_that_knows_the_cluster_never_takes_part() {
     let nodes = harness::launch(configs);
     nodes[0].wait_reachable(&[nodes[1].id()]).await;
     nodes[1].wait_reachable(&[nodes[0].id()]).await;
-    // Several probe intervals and dials.
+    // Wait for several probe intervals and dials.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(nodes[2].cluster.peers().iter().all(|peer| !peer.reachable));
     assert_eq!(nodes[2].recorder.events(), []);
@@ -85,13 +85,13 @@ async fn a_stranger_that_knows_the_cluster_never_takes_part() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_known_node_at_anothers_address_is_not_taken_for_it() {
+async fn a_member_at_another_members_address_is_not_mistaken_for_it() {
     let mut configs = harness::configs(3, &Tuning::default());
     let peers = &mut configs[0].1.peers;
     let (first, second) = (peers[0].address, peers[1].address);
     (peers[0].address, peers[1].address) = (second, first);
     let nodes = harness::launch(configs);
-    // The others reach the confused one, whose own address is right, and tell it where they are.
+    // The misconfigured node's own address is correct, so the others reach it and send it their addresses.
     nodes[1].wait_reachable(&[nodes[0].id(), nodes[2].id()]).await;
     nodes[2].wait_reachable(&[nodes[0].id(), nodes[1].id()]).await;
     nodes[0].wait_reachable(&[nodes[1].id(), nodes[2].id()]).await;

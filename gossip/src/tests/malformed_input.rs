@@ -1,4 +1,4 @@
-//! What comes over the wire and should not.
+//! Malformed input from the network.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use rand::{Rng, RngCore, SeedableRng};
 use sustain_proto::wire::{Lane, Request, Response, Versions};
 use sustain_proto::{PackId, encode_frame, limits};
 
-use super::harness::{self, Event, PATIENCE, TestNode, service_name};
+use super::harness::{self, Event, TIMEOUT, TestNode, service_name};
 use crate::Tuning;
 use crate::net::frames;
 use crate::net::tls;
 
-/// A connection as a peer of the cluster makes it, to do with as we like.
+/// Opens a raw connection with a member's key.
 pub(super) async fn connect(target: &TestNode, caller: &TestNode, lane: Lane) -> Connection {
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let crypto = tls::client(&caller.config.key, target.id(), lane, Versions::default()).unwrap();
@@ -29,14 +29,14 @@ pub(super) async fn ask(connection: &Connection, bytes: &[u8]) -> (SendStream, R
 
 pub(super) async fn refused(receive: &mut RecvStream, lane: Lane) -> String {
     let answer = frames::read::<Response>(receive, lane.frame_bytes_max());
-    match tokio::time::timeout(PATIENCE, answer).await.unwrap().unwrap() {
+    match tokio::time::timeout(TIMEOUT, answer).await.unwrap().unwrap() {
         Response::Refused { reason } => reason,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_datagrams_harm_nothing() {
+async fn random_datagrams_are_harmless() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(11);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -45,7 +45,7 @@ async fn random_datagrams_harm_nothing() {
         let length = random.random_range(0..buffer.len());
         random.fill_bytes(&mut buffer);
         if number % 3 == 0 {
-            // What looks like the first packet of a handshake.
+            // Make it look like the first packet of a handshake.
             buffer[..5].copy_from_slice(&[0xc3, 0, 0, 0, 1]);
         }
         socket
@@ -62,7 +62,7 @@ async fn random_datagrams_harm_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_proper_request_is_refused() {
+async fn invalid_requests_are_refused() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (target, caller) = (&nodes[0], &nodes[1]);
     let snapshots = Request::Snapshots { service: service_name("mail") };
@@ -77,7 +77,7 @@ async fn what_is_no_proper_request_is_refused() {
     let good = encode_frame(&snapshots, Lane::Bulk.frame_bytes_max()).unwrap();
     let (_send, mut receive) = ask(&connection, &good).await;
     let answer = frames::read::<Response>(&mut receive, Lane::Bulk.frame_bytes_max()).await.unwrap();
-    assert_eq!(answer, Response::Snapshots { list: vec![] }, "the proper one is answered");
+    assert_eq!(answer, Response::Snapshots { list: vec![] }, "a valid request is answered");
 
     let mut version = good.clone();
     version[4] = 9;
@@ -96,8 +96,8 @@ async fn what_is_no_proper_request_is_refused() {
         (&large, "bytes of a pack"),
     ];
     for (bytes, expected) in cases {
-        // Each of them counts, and what is looked at here is the answer.
-        target.cluster.layers().net.standing.forget(&caller.id());
+        // Each case is a violation. Reset the score, because only the response is under test.
+        target.cluster.layers().net.bans.forget(&caller.id());
         let (_send, mut receive) = ask(&connection, bytes).await;
         let reason = refused(&mut receive, Lane::Bulk).await;
         assert!(reason.contains(expected), "{reason} instead of {expected}");
@@ -106,7 +106,7 @@ async fn what_is_no_proper_request_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_damaged_server_sends_is_not_taken() {
+async fn corrupt_data_from_a_primary_is_rejected() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let snapshot = nodes[0].push("mail", &harness::noise(1, 300_000)).snapshot;
     let packs = nodes[0].store.manifest(snapshot).unwrap().0.packs;

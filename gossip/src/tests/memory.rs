@@ -1,4 +1,4 @@
-//! What one member can make a node hold in memory, measured in a process of its own.
+//! The memory that one member can make a node hold, measured in a separate process.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn memory_mib(field: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
 }
 
-/// A connection of a member that keeps as little as it can itself: what is sent is held by the other side.
+/// Connects with small buffers, so that the target rather than this side holds the data.
 async fn connect(target: &TestNode, caller: &TestNode, lane: Lane) -> (Endpoint, Connection) {
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let crypto = tls::client(&caller.config.key, target.id(), lane, Versions::default()).unwrap();
@@ -38,8 +38,8 @@ async fn connect(target: &TestNode, caller: &TestNode, lane: Lane) -> (Endpoint,
     (endpoint, connection)
 }
 
-/// Opens all the streams that there may be, each with a frame that is as large as may be and lacks its last byte.
-async fn stuff(connection: &Connection, lane: Lane) -> Vec<SendStream> {
+/// Opens every allowed stream, and sends on each a maximum-size frame without its last byte.
+async fn fill_streams(connection: &Connection, lane: Lane) -> Vec<SendStream> {
     let request = Request::HavePacks { ids: vec![PackId::from_bytes([7; 32])] };
     let mut frame = encode_frame(&request, lane.frame_bytes_max()).unwrap();
     let body = lane.frame_bytes_max() - FRAME_HEADER_BYTES - 64;
@@ -47,8 +47,8 @@ async fn stuff(connection: &Connection, lane: Lane) -> Vec<SendStream> {
     frame.resize(FRAME_HEADER_BYTES + body - 1, 7);
     let frame = Arc::new(frame);
     let mut under_way = tokio::task::JoinSet::new();
-    let patience = Duration::from_millis(300);
-    while let Ok(Ok((mut send, _))) = tokio::time::timeout(patience, connection.open_bi()).await {
+    let timeout = Duration::from_millis(300);
+    while let Ok(Ok((mut send, _))) = tokio::time::timeout(timeout, connection.open_bi()).await {
         let frame = frame.clone();
         under_way.spawn(async move {
             let _ = tokio::time::timeout(Duration::from_secs(2), send.write_all(&frame)).await;
@@ -58,21 +58,21 @@ async fn stuff(connection: &Connection, lane: Lane) -> Vec<SendStream> {
     under_way.join_all().await
 }
 
-/// Asks for a whole pack on all streams, and takes nothing of it.
+/// Requests a complete pack on every allowed stream, and reads nothing.
 async fn order(connection: &Connection, pack: PackId) -> Vec<RecvStream> {
     let request = Request::GetPack { id: pack, offset: 0, bytes: limits::PACK_BYTES_MAX };
     let frame = encode_frame(&request, Lane::Bulk.frame_bytes_max()).unwrap();
     let mut waiting = Vec::new();
-    let patience = Duration::from_millis(300);
-    while let Ok(Ok((mut send, receive))) = tokio::time::timeout(patience, connection.open_bi()).await {
+    let timeout = Duration::from_millis(300);
+    while let Ok(Ok((mut send, receive))) = tokio::time::timeout(timeout, connection.open_bi()).await {
         send.write_all(&frame).await.unwrap();
         waiting.push(receive);
     }
-    tokio::time::sleep(patience).await;
+    tokio::time::sleep(timeout).await;
     waiting
 }
 
-#[expect(clippy::print_stderr, reason = "a process of its own tells the test what it has seen")]
+#[expect(clippy::print_stderr, reason = "the child process reports its measurements on stderr")]
 async fn hoard() {
     let nodes = harness::start(2, &Tuning::default()).await;
     let (target, caller) = (&nodes[0], &nodes[1]);
@@ -84,12 +84,12 @@ async fn hoard() {
     let before = memory_mib("VmRSS");
     let begun = Instant::now();
     let (mut sent, mut asked) = (0, 0);
-    // Connections that were dialled anew must take with them what was held for those before.
+    // A new connection must free what the node held for the previous one.
     let mut held = Vec::new();
     for _ in 0..5 {
         for lane in Lane::ALL {
             let (endpoint, connection) = connect(target, caller, lane).await;
-            let streams = stuff(&connection, lane).await;
+            let streams = fill_streams(&connection, lane).await;
             sent += streams.len();
             held.push((endpoint, connection, streams, Vec::new()));
         }
@@ -106,12 +106,12 @@ async fn hoard() {
 }
 
 #[test]
-fn a_member_that_never_ends_what_it_begins_fills_little_memory() {
+fn unfinished_streams_of_a_member_use_bounded_memory() {
     if std::env::var_os(CHILD).is_some() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
         return runtime.unwrap().block_on(hoard());
     }
-    let name = "tests::hoarding::a_member_that_never_ends_what_it_begins_fills_little_memory";
+    let name = "tests::memory::unfinished_streams_of_a_member_use_bounded_memory";
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture"])
         .env(CHILD, "1")
@@ -119,6 +119,6 @@ fn a_member_that_never_ends_what_it_begins_fills_little_memory() {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
-    // The child's own assertions hold only if it ran them.
+    // Make sure that the child actually ran the test.
     assert!(text.contains("frames and"), "{text}");
 }

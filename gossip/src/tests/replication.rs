@@ -1,4 +1,4 @@
-//! Snapshots are kept by all nodes, which fetch what they lack.
+//! Replication: every node fetches its share of the retained snapshots.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,18 +9,18 @@ use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
 use crate::{ReplicationStatus, Tuning};
 
-/// Bytes that a node has sent on the bulk lane, over connections that it dialled and those that it serves.
+/// The bytes that a node has sent on the bulk lane, over outbound and inbound connections.
 fn bulk_bytes_sent(node: &TestNode, others: &[TestNode]) -> u64 {
     let layers = node.cluster.layers();
     let dialled = others.iter().filter_map(|other| layers.net.links.live(other.id(), Lane::Bulk));
-    let served = others.iter().filter_map(|other| layers.net.served.live(other.id(), Lane::Bulk));
+    let served = others.iter().filter_map(|other| layers.net.inbound.live(other.id(), Lane::Bulk));
     dialled.chain(served).map(|connection| connection.stats().udp_tx.bytes).sum()
 }
 
-/// Time stands still for the keepers, so nothing of it waits for a timer, and no request is repeated because it takes
-/// long on a busy machine. The first snapshot comes before anybody has chosen what to hold of cut packs.
+/// The replicators' clocks are stopped, so no step depends on a timer and a busy machine causes no retries. The first
+/// snapshot arrives before any node has chosen its fragment index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_sends_each_byte_about_once_and_all_have_it_without_waiting() {
+async fn a_primary_sends_each_byte_about_once_and_no_timer_is_needed() {
     let patient = Tuning { request_timeout_ms: 60_000, stall_timeout_ms: 60_000, ..Tuning::default() };
     let start = |((socket, config), number)| {
         let node = TestNode::start(number, socket, config);
@@ -28,7 +28,7 @@ async fn a_server_sends_each_byte_about_once_and_all_have_it_without_waiting() {
         node
     };
     let nodes: Vec<TestNode> = harness::configs(5, &patient).into_iter().zip(0..).map(start).collect();
-    // What is said to a node that can't be reached yet is said again later, by the clock.
+    // A message to a node that is not yet reachable would be repeated only by a timer.
     harness::wait_connected(&nodes).await;
     let passed = || nodes[0].cluster.layers().net.uplink.passed.load(Ordering::Relaxed);
     let mut bytes = harness::noise(0, 6 << 20);
@@ -47,15 +47,15 @@ async fn a_server_sends_each_byte_about_once_and_all_have_it_without_waiting() {
     harness::stop(&nodes).await;
 }
 
-/// Where packs are cut, a few nodes get them whole, make the fragments and pass them on.
+/// With erasure coding, a few nodes fetch the complete packs, encode the fragments and pass them on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_sends_each_byte_about_once_to_those_who_make_fragments() {
-    // With 8 neighbours of 11 hardly any choice of fragments leaves one short.
+async fn a_primary_sends_each_byte_about_once_to_the_encoders() {
+    // With 8 neighbours out of 11, almost no assignment of fragments leaves a node short.
     let patient =
         Tuning { neighbours: 8, request_timeout_ms: 60_000, stall_timeout_ms: 60_000, ..Tuning::default() };
     let nodes = harness::start(12, &patient).await;
     for node in &nodes {
-        node.wait_status("enough fragments around it", |status| status.margin >= 0).await;
+        node.wait_status("enough fragments in the neighbourhood", |status| status.margin >= 0).await;
     }
     let passed = || nodes[0].cluster.layers().net.uplink.passed.load(Ordering::Relaxed);
     let before = passed();
@@ -69,9 +69,10 @@ async fn a_server_sends_each_byte_about_once_to_those_who_make_fragments() {
     harness::stop(&nodes).await;
 }
 
-/// In a cluster that is larger than a neighbourhood packs are cut: only the server and warm candidates hold whole ones.
+/// In a cluster larger than one neighbourhood, packs are erasure-coded. Only the primary and the warm standbys hold
+/// complete packs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_a_larger_cluster_others_hold_fragments_only_and_a_candidate_goes_on() {
+async fn in_a_larger_cluster_replicas_hold_only_fragments_and_a_standby_continues() {
     let tuning = Tuning { neighbours: 4, ..Tuning::default() };
     let nodes = harness::start(12, &tuning).await;
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -98,8 +99,8 @@ async fn in_a_larger_cluster_others_hold_fragments_only_and_a_candidate_goes_on(
     let held: u64 = nodes[3].cluster.keeping().await.unwrap().fragment_bytes;
     assert!(held < pushed.bytes_new / 2, "{held} of {}", pushed.bytes_new);
     assert!(nodes[3..].iter().all(|node| node.store.snapshots(None).unwrap().is_empty()));
-    // The server is lost: the candidate has all, and goes on; others can gather it.
-    nodes[0].cluster.break_off();
+    // The primary is lost. The standby has all data and continues, and other nodes can gather the snapshot.
+    nodes[0].cluster.crash();
     assert_eq!(nodes[1].restored(pushed.snapshot), bytes);
     nodes[7].cluster.gather(pushed.snapshot, silent()).await.unwrap();
     assert_eq!(nodes[7].restored(pushed.snapshot), bytes);
@@ -112,9 +113,9 @@ async fn in_a_larger_cluster_others_hold_fragments_only_and_a_candidate_goes_on(
     harness::stop(&nodes[1..]).await;
 }
 
-/// Nobody but the server holds whole packs for good, and the server is lost.
+/// Only the primary keeps complete packs permanently, and it is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_held_as_fragments_alone_is_gathered_when_its_server_is_lost() {
+async fn a_snapshot_is_gathered_from_fragments_after_its_primary_is_lost() {
     let tuning = Tuning { neighbours: 4, ..Tuning::default() };
     let nodes = harness::start(12, &tuning).await;
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -122,14 +123,14 @@ async fn what_is_held_as_fragments_alone_is_gathered_when_its_server_is_lost() {
     let pushed = nodes[0].push("files", &bytes);
     nodes[0].retain("files", 1);
     nodes[0].wait_level(pushed.snapshot, 1).await;
-    nodes[0].cluster.break_off();
+    nodes[0].cluster.crash();
     nodes[7].cluster.gather(pushed.snapshot, silent()).await.unwrap();
     assert_eq!(nodes[7].restored(pushed.snapshot), bytes);
     harness::stop(&nodes[1..]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_takes_its_copies_back() {
+async fn removing_a_node_lowers_the_durability_level() {
     let nodes = harness::start(4, &Tuning::default()).await;
     let snapshot = nodes[0].push("mail", &harness::noise(1, 300_000)).snapshot;
     nodes[0].retain("mail", 1);
@@ -160,7 +161,7 @@ async fn each_service_has_its_own_tolerance() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_keeps_and_gives_its_own_whatever_its_limit_on_storage() {
+async fn a_primary_stores_and_serves_its_own_data_despite_its_storage_limit() {
     let mut configs = harness::configs(2, &Tuning::default());
     configs[0].1.share.storage_bytes = Some(1_000);
     let nodes = harness::launch(configs);
@@ -173,15 +174,15 @@ async fn a_server_keeps_and_gives_its_own_whatever_its_limit_on_storage() {
     harness::stop(&nodes).await;
 }
 
-/// What [`measured`] measures: how many bytes a snapshot changes, and how often.
+/// The cases of [`measured`]: the bytes that a snapshot changes, and the number of rounds.
 const MEASURED: [(&str, usize, usize); 3] =
     [("base", 24 << 20, 1), ("small", 64 << 10, 15), ("large", 20 << 20, 5)];
 
-/// `make bench-keeping`: how long it takes until snapshots are durable, and what the server sends for it. The last line
-/// is one JSON object of medians.
+/// `make bench-keeping`: the time until a snapshot is durable, and the primary's upload for it. The last line of
+/// output is a JSON object of medians.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "it measures"]
-#[expect(clippy::print_stdout, reason = "it is what it is for")]
+#[ignore = "benchmark"]
+#[expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn measured() {
     let mut results = Vec::new();
     for (name, upload) in [("", None), ("limited_", Some(10_000_000))] {
@@ -195,7 +196,7 @@ async fn measured() {
         for (size, changed, rounds) in MEASURED {
             let (mut times, mut ratios) = (Vec::new(), Vec::new());
             for round in 0..rounds {
-                // So that what the uplink may save up is the same each time, and nothing else is under way.
+                // Let the rate limiter refill equally each time, and let other transfers finish.
                 tokio::time::sleep(Duration::from_millis(if upload.is_some() { 2_500 } else { 250 })).await;
                 bytes[..changed].copy_from_slice(&harness::noise((changed + round) as u64, changed));
                 let (took_ms, ratio) = durable_after(&nodes, "mail", &bytes).await;
@@ -213,8 +214,8 @@ async fn measured() {
     println!("{{{}}}", results.join(","));
 }
 
-/// Pushes a snapshot into the first node: milliseconds until it survives a loss, and how many times the bytes that are
-/// new that node has sent when all have them.
+/// Pushes a snapshot into the first node. Returns the milliseconds until it survives one loss, and the ratio of that
+/// node's upload to the new bytes once all nodes have them.
 async fn durable_after(nodes: &[TestNode], service: &str, bytes: &[u8]) -> (f64, f64) {
     let before = bulk_bytes_sent(&nodes[0], &nodes[1..]);
     let pushed = nodes[0].push(service, bytes);
