@@ -18,8 +18,6 @@ pub(crate) mod swim;
 pub(crate) use {roster::statement::sign, swim::incarnation::Incarnation, swim::packet::Packet};
 
 pub use neighbour_view::{NeighbourView, NeighbourView as Circle};
-pub(crate) use roster::deferred::DeferredFacts;
-pub(crate) use swim::packet::{Fault, fault};
 
 pub use crate::error::{RosterError, StatementError};
 pub use roster::facts::{Digest, Facts, Outline};

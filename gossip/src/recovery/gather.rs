@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::Serialize;
 use sustain_proto::wire::{Request, Response, SnapshotSummary};
 use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId};
 use tokio::time::Instant;
@@ -13,6 +12,8 @@ use crate::limits;
 use crate::net::peer_score::Violation;
 use crate::recovery::pack_download::PackDownload;
 use crate::recovery::rebuild;
+use crate::recovery::report::GatherReport;
+use crate::recovery::store_job::{blocking, boxed};
 use crate::replication::driver::{BranchView, Replication};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
@@ -21,29 +22,6 @@ use crate::transfer::queries::known_manifest;
 
 /// Packs by id.
 pub(crate) type Packs = BTreeMap<PackId, PackRef>;
-
-/// The statistics of a gather.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct GatherReport {
-    /// Bytes received, including duplicates and unused data.
-    pub bytes_fetched: u64,
-    /// Bytes reused from an earlier, interrupted gather.
-    pub bytes_resumed: u64,
-    /// Packs obtained from other nodes.
-    pub packs_fetched: usize,
-    /// How many of those were rebuilt from fragments.
-    pub packs_rebuilt: usize,
-    /// Packs that were already present.
-    pub packs_here: usize,
-    /// Transfers that failed or stalled and were resumed with the same or another peer.
-    pub transfers_broken: usize,
-    /// Bytes received from each peer.
-    pub peers: BTreeMap<NodeId, u64>,
-    /// Peers that sent corrupt data.
-    pub liars: BTreeSet<NodeId>,
-    /// The imported snapshots, base first.
-    pub snapshots: Vec<SnapshotId>,
-}
 
 /// Gathers a snapshot into the local store. If the future is dropped, the next attempt reuses the data that has
 /// arrived.
@@ -203,26 +181,6 @@ pub(crate) async fn import(
     .await?;
     remove_incoming(transfers).await;
     Ok(())
-}
-
-pub(crate) fn boxed(
-    error: impl std::error::Error + Send + Sync + 'static,
-) -> Box<dyn std::error::Error + Send + Sync> {
-    Box::new(error)
-}
-
-type StoreFailure = (ErrorKind, Box<dyn std::error::Error + Send + Sync>);
-
-pub(crate) async fn blocking<T: Send + 'static>(
-    transfers: &Transfers,
-    id: SnapshotId,
-    action: &'static str,
-    work: impl FnOnce() -> Result<T, StoreFailure> + Send + 'static,
-) -> Result<T, GatherError> {
-    match transfers.net.tasks.blocking(work).await {
-        Ok(done) => done.map_err(|(kind, source)| GatherError::Store { id, action, source, kind }),
-        Err(_) => Err(GatherError::Cancelled { id }),
-    }
 }
 
 fn packs(manifests: &[Vec<u8>]) -> Packs {

@@ -14,5 +14,7 @@ pub(crate) mod plan;
 pub(crate) mod rebuild;
 pub(crate) mod remote;
 pub(crate) mod renamed;
+pub(crate) mod report;
 mod sources;
 pub(crate) mod start;
+mod store_job;

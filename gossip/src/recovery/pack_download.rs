@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::error::GatherError;
 use crate::limits;
-use crate::recovery::gather::GatherReport;
 use crate::recovery::plan::{Order, OrderId, Plan, PlanLimits, Step, Stuck, Verdict};
+use crate::recovery::report::GatherReport;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::download::{Downloader, Event, Target, Wanted};

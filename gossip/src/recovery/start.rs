@@ -20,8 +20,10 @@ use tokio::task::JoinSet;
 
 use crate::error::GatherError;
 use crate::limits;
-use crate::recovery::gather::{self, GatherReport, Packs, boxed};
+use crate::recovery::gather::{self, Packs};
 use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
+use crate::recovery::report::GatherReport;
+use crate::recovery::store_job::{blocking, boxed};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Scope, Search};
@@ -214,7 +216,7 @@ async fn open(
     loop {
         let (store, manifests, lazy) = (transfers.store.clone(), manifests.to_vec(), lazy.to_vec());
         let directories: Vec<_> = given.iter().map(|(_, directory)| directory.clone()).collect();
-        let opened = gather::blocking(transfers, id, "open the packs", move || {
+        let opened = blocking(transfers, id, "open the packs", move || {
             match store.open_partial(&manifests, &directories, Later::Regions(&lazy)) {
                 Ok(opened) => Ok(Some(opened)),
                 Err(error @ ImportError::Contradiction { .. }) => {

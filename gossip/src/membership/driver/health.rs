@@ -10,7 +10,9 @@ use sustain_proto::wire::Lane;
 use tokio::sync::mpsc;
 
 use crate::membership::driver::Membership;
-use crate::membership::{self, Fault, Health, NeighbourView, Swim, SwimAction};
+use crate::membership::neighbour_view::NeighbourView;
+use crate::membership::swim::packet::{Fault, fault};
+use crate::membership::swim::{Health, Swim, SwimAction};
 use crate::net::peer_score::Violation;
 use crate::placement::overlay::Members;
 
@@ -106,7 +108,7 @@ fn take(
     let now_ms = membership.net.now_ms();
     match event {
         HealthEvent::Datagram { from, datagram } => {
-            let what = membership::fault(membership.net.id, from, &datagram).map(|fault| match fault {
+            let what = fault(membership.net.id, from, &datagram).map(|fault| match fault {
                 Fault::Malformed => Violation::Datagram,
                 Fault::Impostor => Violation::Impostor,
             });

@@ -11,9 +11,8 @@ use sustain_proto::{Details, NodeId};
 use sustain_store::error_chain;
 use tokio::time::timeout;
 
-use crate::error::MembershipError;
+use crate::error::{MembershipError, RosterError};
 use crate::limits;
-use crate::membership::RosterError;
 use crate::membership::driver::Membership;
 use crate::membership::driver::registry;
 use crate::net::{frames, quic};

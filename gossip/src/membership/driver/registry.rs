@@ -17,8 +17,10 @@ use crate::identity::random;
 use crate::limits;
 use crate::membership::driver::Membership;
 use crate::membership::driver::health::HealthEvent;
+use crate::membership::roster::deferred::DeferredFacts;
+use crate::membership::roster::facts::Outline;
 use crate::membership::roster::file;
-use crate::membership::{DeferredFacts, Merged, Outline, RemovedNode, Roster};
+use crate::membership::roster::{Merged, RemovedNode, Roster};
 use crate::net::peer_score::Violation;
 use crate::net::quic;
 
@@ -291,7 +293,7 @@ pub(crate) async fn compare(membership: Arc<Membership>) {
     loop {
         tokio::time::sleep(limits::ROSTER_INTERVAL).await;
         // Invitations may have expired.
-        crate::membership::driver::join_server::update_admission(&membership);
+        super::join_server::update_admission(&membership);
         if membership.registry.merge_due(membership.net.now_ms()) {
             apply_or_warn(&membership).await;
         }

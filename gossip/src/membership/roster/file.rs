@@ -10,7 +10,7 @@ use sustain_proto::{Fact, Format};
 
 use crate::error::RosterFileError;
 use crate::limits;
-use crate::membership::Roster;
+use crate::membership::roster::Roster;
 
 const FORMAT: Format =
     Format { name: "roster", magic: *b"SURf", version: 1, bytes_max: limits::ROSTER_FILE_BYTES_MAX };

@@ -26,7 +26,8 @@ use tokio::time::Instant;
 
 use crate::error::GatherError;
 use crate::limits;
-use crate::recovery::gather::GatherReport;
+use crate::recovery::report::GatherReport;
+use crate::recovery::store_job::{blocking, boxed};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::Search;
@@ -70,8 +71,8 @@ pub(crate) async fn rebuild(
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
     let store = transfers.store.clone();
-    let fragments = crate::recovery::gather::blocking(transfers, id, "open the fragments", move || {
-        store.fragments().map_err(|error| (error.kind().into(), crate::recovery::gather::boxed(error)))
+    let fragments = blocking(transfers, id, "open the fragments", move || {
+        store.fragments().map_err(|error| (error.kind().into(), boxed(error)))
     });
     let fragments = fragments.await?;
     let survey = Survey::take(transfers, search, &packs).await;
