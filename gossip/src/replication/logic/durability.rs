@@ -1,3 +1,382 @@
+//! Logic: durability tracking on the primary. It counts the replicas' reports, computes how many losses each snapshot
+//! survives, and permits replicas to drop parts that it no longer relies on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sustain_proto::{NodeId, SnapshotId};
+
+use super::Replicator;
+use super::branch::Branch;
+use super::catalog::{Catalog, Entry};
+use super::event::Action;
+use super::message::{Message, Report};
+use crate::placement::holdings::Fragment;
+
+/// After this time a durable entry counts as spread, even if some nodes have not reported it.
+const SPREAD_MS: u64 = 30_000;
+/// The interval between checks for spread entries, and the shorter one while a superseded entry is unavailable.
+const CHECK_MS: u64 = 5_000;
+const STALLED_CHECK_MS: u64 = 1_000;
+/// The interval after abandoning an entry, since the next one may be unavailable too.
+const ABANDONED_CHECK_MS: u64 = 250;
+
+/// The primary's record of what each replica has synced of one branch.
+#[derive(Debug, Clone, Default)]
+pub(super) struct DurabilityTracker {
+    /// Whether this node still publishes the branch, rather than being its former primary.
+    is_live: bool,
+    reports: BTreeMap<NodeId, Report>,
+    /// Nodes that failed an audit. Their reports do not count.
+    doubted: BTreeSet<NodeId>,
+    /// For a node whose newest report could not be confirmed, the earlier report that is still relied on.
+    relied_on: BTreeMap<NodeId, Report>,
+    levels: BTreeMap<u64, Option<usize>>,
+    published_ms: BTreeMap<u64, u64>,
+    /// Entries up to this number were reported durable.
+    promised_to: u64,
+    spread_to: u64,
+    is_stale: bool,
+    /// Snapshots that the store has replaced. They stay listed until their replacements are durable.
+    pub(super) superseded: BTreeSet<SnapshotId>,
+    /// The lowest number that any node had acknowledged at the last check.
+    stalled_at: Option<u64>,
+    /// That number when an entry was last abandoned, until the reports show the effect.
+    abandoned_at: Option<u64>,
+    /// Whether levels have changed since superseded entries were last checked.
+    pub(super) levels_changed: bool,
+    check_ms: u64,
+    /// The time of the next check for unavailable entries. New snapshots do not postpone it, or frequent ones would
+    /// postpone it forever.
+    stall_check_ms: u64,
+}
+
+/// The entry numbers up to which nodes have synced: for complete copies, for each fragment, and for all nodes.
+struct Acknowledged {
+    whole: Vec<u64>,
+    best: BTreeMap<Fragment, u64>,
+    all: Vec<u64>,
+}
+
+impl Acknowledged {
+    fn of<'a>(reports: impl Iterator<Item = &'a Report>) -> Self {
+        let mut acknowledged = Self { whole: Vec::new(), best: BTreeMap::new(), all: Vec::new() };
+        for report in reports {
+            acknowledged.all.push(report.to);
+            if report.is_whole {
+                acknowledged.whole.push(report.to);
+            } else if let Some(index) = report.index {
+                let best = acknowledged.best.entry(index).or_default();
+                *best = report.to.max(*best);
+            }
+        }
+        acknowledged
+    }
+
+    /// The losses that entry `added` survives; `needed` holds the k of each of its packs.
+    fn level(&self, added: u64, needed: &BTreeSet<usize>) -> Option<usize> {
+        let up_to = |list: &Vec<u64>| list.iter().filter(|to| **to >= added).count();
+        let of = |needed: &usize| match needed {
+            1 => level(1, up_to(&self.all), 0),
+            _ => level(*needed, up_to(&self.whole), self.best.values().filter(|to| **to >= added).count()),
+        };
+        needed.iter().map(of).min().flatten()
+    }
+}
+
+impl DurabilityTracker {
+    /// A tracker for a branch that this node published earlier. Any of its entries may have been reported durable.
+    pub(super) fn of(catalog: &Catalog) -> Self {
+        let (promised_to, spread_to) = (catalog.version.number, catalog.spread_to);
+        Self { promised_to, spread_to, is_stale: true, ..Self::default() }
+    }
+
+    /// Starts or continues publishing the branch. Entries up to `already` may have been reported durable before.
+    pub(super) fn begin(&mut self, now_ms: u64, already: u64, catalog: &Catalog) {
+        if !self.is_live {
+            self.promised_to = self.promised_to.max(already);
+            self.stall_check_ms = now_ms + CHECK_MS;
+        }
+        self.is_live = true;
+        self.is_stale = true;
+        self.spread_to = self.spread_to.max(catalog.spread_to);
+        for entry in &catalog.entries {
+            self.published_ms.entry(entry.added).or_insert(now_ms);
+        }
+        self.check_ms = now_ms + CHECK_MS;
+    }
+
+    /// The time of the next check.
+    pub(super) fn check_ms(&self) -> u64 {
+        self.check_ms.min(self.stall_check_ms)
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.is_live
+    }
+
+    pub(super) fn spread_to(&self) -> u64 {
+        self.spread_to
+    }
+
+    /// Marks the entries up to `to` as reported durable.
+    #[cfg(test)]
+    pub(super) fn promise(&mut self, to: u64) {
+        self.promised_to = to;
+    }
+
+    /// The lowest number that these nodes have acknowledged, if all have reported. Also returns whether it is stable:
+    /// unchanged since the last check, or reported since an entry was abandoned.
+    pub(super) fn stalled_at(&mut self, nodes: impl Iterator<Item = NodeId>) -> Option<(u64, bool)> {
+        let seen: Option<BTreeSet<u64>> =
+            nodes.map(|node| Some(self.reports.get(&node)?.to)).collect::<Option<_>>();
+        let now = seen.and_then(|seen| seen.first().copied());
+        let before = std::mem::replace(&mut self.stalled_at, now);
+        let is_reported_since = |now| self.abandoned_at.is_some_and(|at| at < now);
+        now.map(|now| (now, before == Some(now) || is_reported_since(now)))
+    }
+
+    /// Records the number after which an entry was abandoned, or clears it.
+    pub(super) fn set_abandoned_at(&mut self, to: Option<u64>) {
+        self.abandoned_at = to;
+    }
+
+    /// Whether the entry after `to` was abandoned and the reports do not reflect that yet.
+    pub(super) fn has_just_abandoned(&self, to: u64) -> bool {
+        self.abandoned_at == Some(to)
+    }
+
+    /// Whether an entry was ever reported durable.
+    pub(super) fn was_promised(&self, added: u64) -> bool {
+        added <= self.promised_to
+    }
+
+    /// Whether an entry is durable according to the current reports.
+    pub(super) fn is_durable(&self, added: u64, tolerance: u8) -> bool {
+        self.levels.get(&added).is_some_and(|level| *level >= Some(usize::from(tolerance)))
+    }
+
+    /// Whether the replicas together cannot rebuild an entry, according to their reports.
+    pub(super) fn is_unrecoverable(&self, added: u64) -> bool {
+        self.levels.get(&added).is_none_or(Option::is_none)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.reports.len()
+    }
+
+    /// Each node's newest report, including those that do not count.
+    pub(super) fn reports(&self) -> BTreeMap<NodeId, Report> {
+        self.reports.clone()
+    }
+
+    /// The nodes whose storage limit keeps them from holding their share.
+    pub(super) fn capped(&self) -> Vec<NodeId> {
+        self.reports.values().filter(|report| report.is_capped).map(|report| report.node).collect()
+    }
+
+    /// Discards a dead member's report until it reports again.
+    pub(super) fn dead(&mut self, node: &NodeId) {
+        self.is_stale |= self.reports.remove(node).is_some();
+        self.relied_on.remove(node);
+    }
+
+    /// Sets the nodes whose reports do not count.
+    pub(super) fn doubt(&mut self, doubted: &BTreeSet<NodeId>) {
+        self.is_stale |= self.doubted != *doubted;
+        self.doubted.clone_from(doubted);
+    }
+
+    /// The reports that count.
+    fn counted(&self) -> impl Iterator<Item = &Report> {
+        self.reports.values().filter(|report| !self.doubted.contains(&report.node))
+    }
+
+    /// Whether the report `relied_on` can be released: every entry that was reported durable stays durable without
+    /// it, or all nodes have reported and it makes no difference.
+    fn may_release(&self, catalog: &Catalog, relied_on: &Report, have_all_reported: bool) -> bool {
+        let tolerance = Some(usize::from(catalog.tolerance));
+        let now = Acknowledged::of(self.counted());
+        let others = self.counted().filter(|other| other.node != relied_on.node);
+        let then = Acknowledged::of(others.chain([relied_on]));
+        let mut promised = catalog.entries.iter().filter(|entry| entry.added <= self.promised_to);
+        promised.all(|entry| {
+            let needed = needed_by(catalog, entry);
+            let level = now.level(entry.added, &needed);
+            level >= tolerance || (have_all_reported && level >= then.level(entry.added, &needed))
+        })
+    }
+}
+
+/// The distinct values of k among the packs that a snapshot needs.
+fn needed_by(catalog: &Catalog, entry: &Entry) -> BTreeSet<usize> {
+    catalog.needed_by(entry).values().map(super::part::Pack::needed).collect()
+}
+
+impl Replicator {
+    /// Replaces a node's report, and confirms it unless the previous one is still relied on.
+    pub(super) fn on_report(&mut self, from: NodeId, mut report: Report) {
+        let branch = Branch { service: report.service.clone(), term: report.term };
+        let Some(catalog) = self.branches.get(&branch).cloned() else { return };
+        let Some(tracker) = self.trackers.get_mut(&branch) else { return };
+        if report.node != from || from == self.me || !self.membership.is_alive(&from) {
+            return;
+        }
+        report.to = report.to.min(catalog.version.number);
+        let (life, number) = (report.life, report.number);
+        let known = tracker.reports.get(&from).map(|known| (known.life, known.number));
+        if let Some((last, _)) = known.filter(|known| *known > (life, number)) {
+            if last > life {
+                self.on_stale_incarnation(from, &branch, last);
+            }
+            return;
+        }
+        tracker.is_stale |= tracker.reports.get(&from) != Some(&report);
+        let before = tracker.reports.insert(from, report.clone());
+        let relied_on = match tracker.relied_on.get(&from).cloned().or(before) {
+            // A new incarnation may have lost its data, so the old report cannot be relied on.
+            Some(old) if old.life == life => old,
+            _ => report.clone(),
+        };
+        let is_superset = relied_on.is_whole == report.is_whole
+            && (relied_on.index == report.index || report.is_whole)
+            && relied_on.to <= report.to;
+        let has_reported = |node: NodeId| node == self.me || tracker.reports.contains_key(&node);
+        let have_all_reported = self.membership.all_alive().all(has_reported);
+        if !is_superset && !tracker.may_release(&catalog, &relied_on, have_all_reported) {
+            tracker.relied_on.insert(from, relied_on);
+            return self.update_levels();
+        }
+        tracker.relied_on.remove(&from);
+        // Lower the published levels before allowing the node to drop anything.
+        self.update_levels();
+        let spread_to = self.spread_to(&branch);
+        let Branch { service, term } = branch;
+        self.send(from, Message::Counted { service, term, life, number, spread_to });
+    }
+
+    /// Handles a report from an incarnation older than the last known one: the node was reinstalled and its clock is
+    /// behind. Its earlier data may be gone, so its report is discarded, and it is sent its old claim to supersede.
+    fn on_stale_incarnation(&mut self, node: NodeId, branch: &Branch, life: u64) {
+        if let Some(tracker) = self.trackers.get_mut(branch) {
+            tracker.dead(&node);
+        }
+        self.update_levels();
+        // If that claim has not arrived here yet, the node's next report triggers this again.
+        let claim = self.claims.signed(&node).filter(|claim| claim.body.life >= life);
+        if let Some(claim) = claim {
+            self.send(node, Message::SignedClaims { claims: vec![claim], differing: 0 });
+        }
+    }
+
+    /// Emits the level of each snapshot whose level has changed. If several of this node's branches list a snapshot,
+    /// the greatest term decides.
+    pub(super) fn update_levels(&mut self) {
+        let mut seen: BTreeSet<SnapshotId> = BTreeSet::new();
+        for (branch, tracker) in self.trackers.iter_mut().rev() {
+            let Some(catalog) = self.branches.get(branch) else { continue };
+            let others = catalog.entries.iter().map(|entry| entry.id);
+            if !tracker.is_stale {
+                seen.extend(others);
+                continue;
+            }
+            tracker.is_stale = false;
+            let acknowledged = Acknowledged::of(tracker.counted());
+            let mut levels = BTreeMap::new();
+            for entry in &catalog.entries {
+                let level = acknowledged.level(entry.added, &needed_by(catalog, entry));
+                levels.insert(entry.added, level);
+                if level >= Some(usize::from(catalog.tolerance)) {
+                    tracker.promised_to = tracker.promised_to.max(entry.added);
+                }
+                if tracker.levels.get(&entry.added) != Some(&level) && !seen.contains(&entry.id) {
+                    let service = branch.service.clone();
+                    self.out.push(Action::Level { service, id: entry.id, level });
+                }
+            }
+            tracker.levels_changed |= tracker.levels != levels;
+            tracker.levels = levels;
+            // If every node has a complete copy, mark the entries as spread at once. With erasure coding, that only
+            // lets the encoders drop their packs, which can wait.
+            let newest = catalog.entries.iter().map(|entry| entry.added).max().unwrap_or(0);
+            let has_all = |node| {
+                node == self.me || tracker.reports.get(&node).is_some_and(|report| report.to >= newest)
+            };
+            if newest > tracker.spread_to && !catalog.is_cut() && self.membership.all_alive().all(has_all) {
+                tracker.check_ms = self.now_ms;
+            }
+            seen.extend(others);
+        }
+    }
+
+    /// Runs the periodic checks for unavailable and for spread entries, if they are due.
+    pub(super) fn run_durability_checks(&mut self) {
+        let due = self.trackers.iter().filter(|(_, tracker)| self.now_ms >= tracker.stall_check_ms);
+        let due: Vec<Branch> = due.map(|(branch, _)| branch.clone()).collect();
+        for branch in due {
+            let is_stuck = self.abandon_superseded(&branch);
+            let Some(tracker) = self.trackers.get_mut(&branch) else { continue };
+            tracker.stall_check_ms = self.now_ms
+                + match is_stuck {
+                    true if tracker.abandoned_at.is_some() => ABANDONED_CHECK_MS,
+                    true => STALLED_CHECK_MS,
+                    false => CHECK_MS,
+                };
+        }
+        for (branch, tracker) in &mut self.trackers {
+            let Some(catalog) = self.branches.get(branch).filter(|_| self.now_ms >= tracker.check_ms) else {
+                continue;
+            };
+            tracker.check_ms = self.now_ms + CHECK_MS;
+            let alive: Vec<NodeId> = self.membership.all_alive().filter(|node| *node != self.me).collect();
+            let is_spread = |added: u64| {
+                let has = |node: &NodeId| tracker.reports.get(node).is_some_and(|report| report.to >= added);
+                let is_old =
+                    tracker.published_ms.get(&added).is_none_or(|at_ms| at_ms + SPREAD_MS <= self.now_ms);
+                let tolerance = Some(usize::from(catalog.tolerance));
+                let is_durable = tracker.levels.get(&added).is_some_and(|level| *level >= tolerance);
+                is_durable && (is_old || alive.iter().all(has))
+            };
+            let spread =
+                catalog.entries.iter().map(|entry| entry.added).take_while(|added| is_spread(*added));
+            let spread_to = spread.last().unwrap_or(0).max(tracker.spread_to);
+            tracker.published_ms.retain(|added, _| catalog.entries.iter().any(|entry| entry.added == *added));
+            if spread_to > tracker.spread_to {
+                tracker.spread_to = spread_to;
+                // A former primary whose snapshots this branch continues waits for this, and may hold nothing else of
+                // the branch. In a small cluster every node is told. Number 0 confirms no report.
+                let is_small = !catalog.is_cut();
+                let inherited = catalog.entries.iter().filter(|entry| entry.added <= spread_to);
+                let by: BTreeSet<NodeId> = inherited.map(|entry| entry.term.node).collect();
+                for report in tracker.reports.values().filter(|report| is_small || by.contains(&report.node))
+                {
+                    let Branch { service, term } = branch.clone();
+                    let counted = Message::Counted { service, term, life: report.life, number: 0, spread_to };
+                    self.out.push(Action::Send { to: report.node, message: counted });
+                }
+                let packs = catalog.packs().into_iter();
+                let spread: BTreeSet<_> =
+                    packs.filter(|pack| pack.added <= spread_to).map(|pack| pack.id).collect();
+                self.uploads.forget_sent(|pack| !spread.contains(pack));
+            }
+        }
+    }
+
+    /// Handles a newer catalog of a branch that this node is publishing, left by an incarnation whose state was lost.
+    /// Publishes a catalog that supersedes it and keeps its entries. Returns whether it did so.
+    pub(super) fn supersede_own_catalog(&mut self, catalog: &Catalog) -> bool {
+        let branch = catalog.line();
+        if catalog.server != self.me {
+            return false;
+        }
+        let now =
+            self.branches.get(&branch).filter(|now| now.version.number < catalog.version.number).cloned();
+        let is_live = self.trackers.get(&branch).is_some_and(DurabilityTracker::is_live);
+        let Some(now) = now.filter(|_| is_live) else { return false };
+        self.publish_merged(&now, catalog);
+        true
+    }
+}
+
 /// The number of node losses that a pack survives, given `whole` complete copies and `fragments` other nodes with
 /// distinct fragments, of which any `needed` rebuild it. `None` if it cannot be rebuilt now.
 ///

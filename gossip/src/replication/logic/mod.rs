@@ -24,39 +24,35 @@
 //! Public names use older terms: a *line* is a branch, a *server* a primary, a *life* an incarnation, a *cut* an
 //! erasure code and a *sheet* a fragment manifest. A pack is *spread* once it is durable and the replicas have it.
 
-mod acknowledgements;
 mod branch;
-mod branches;
 mod catalog;
 mod claims;
 pub mod codec;
 mod config;
+mod download;
 mod durability;
-mod durability_tracker;
 mod event;
-mod fetch;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod fuzzing;
 mod generation;
-mod inspect;
+mod gossip;
 mod inventory;
 mod jobs;
 mod message;
-mod metadata;
 mod pages;
 mod part;
-mod place;
+mod placement;
 mod publish;
 mod ranges;
 mod rebuild;
 mod report;
-mod serve;
 mod sources;
-mod summary;
+mod status;
 mod superseded;
 #[cfg(test)]
 mod tests;
+mod upload;
 mod wants;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +61,6 @@ use std::sync::Arc;
 use rand::RngCore;
 use sustain_proto::{NodeId, PackId};
 
-pub use acknowledgements::Acknowledgements;
 pub use branch::Branch;
 pub(crate) use branch::covers;
 pub use catalog::{Catalog, Entry, Signer, Version};
@@ -75,11 +70,10 @@ pub use config::ReplicatorConfig;
 pub use durability::level;
 pub use event::{Action, Event};
 pub(crate) use generation::Generations;
-pub use inspect::Load;
 pub use message::{Message, Page, Refusal, Report, Request};
 pub use part::{Pack, Part, Which};
 pub use ranges::Ranges;
-pub use summary::{KeptSnapshot, StorageSummary};
+pub use status::{Acknowledgements, KeptSnapshot, Load, StorageSummary};
 
 pub use crate::placement::membership_view::{MembershipView, OverlayCache};
 
@@ -90,15 +84,15 @@ pub use self::{
 };
 
 use crate::placement::overlay::Overlay;
-use branches::{Branches, Put};
-use durability_tracker::DurabilityTracker;
+use branch::{Branches, Put};
+use durability::DurabilityTracker;
+use gossip::Offer;
 use inventory::Inventory;
 use jobs::Jobs;
-use metadata::Offer;
 use pages::Drafts;
 use publish::Retained;
 use report::ReportState;
-use serve::Uploads;
+use upload::Uploads;
 use wants::{Listed, PendingDrop, Want};
 
 /// The minimum interval between recomputations of the overlay, which batches membership changes.

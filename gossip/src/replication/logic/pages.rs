@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 
 use sustain_proto::NodeId;
 
-use super::branch::Branch;
-use super::branches::Branches;
+use super::branch::{Branch, Branches};
 use super::catalog::{Catalog, Entry, Version};
 use super::codec::entry_bytes;
 use super::message::Page;

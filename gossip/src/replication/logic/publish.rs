@@ -10,7 +10,7 @@ use super::branch::Branch;
 use super::catalog::{Catalog, Entry, Version};
 use super::claims::mix;
 use super::codec::entry_bytes;
-use super::durability_tracker::DurabilityTracker;
+use super::durability::DurabilityTracker;
 use super::event::Action;
 use super::generation::Generations;
 use crate::limits;

@@ -13,7 +13,7 @@ use super::catalog::Catalog;
 use super::claims::mix;
 use super::jobs::Source;
 use super::part::{Pack, Part, Which};
-use super::serve::SHARE_BYTES_MIN;
+use super::upload::SHARE_BYTES_MIN;
 use crate::placement::holdings::Fragment;
 
 /// Times without progress after which further sources are asked. Guesses: a few round trips, and a few transfers.

@@ -11,7 +11,7 @@ use super::Replicator;
 use super::branch::Branch;
 use super::catalog::{Catalog, Entry};
 use super::codec::entry_bytes;
-use super::durability_tracker::DurabilityTracker;
+use super::durability::DurabilityTracker;
 use super::generation::Generations;
 use super::part::Pack;
 use crate::limits;

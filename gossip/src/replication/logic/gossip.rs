@@ -9,11 +9,10 @@ use rand::{Rng, RngCore};
 use sustain_proto::{NodeId, ServiceName, Signature, Signed};
 
 use super::Replicator;
-use super::branch::Branch;
-use super::branches::Put;
+use super::branch::{Branch, Put};
 use super::catalog::{Catalog, Version};
 use super::claims::{Buckets, Claim, is_signed};
-use super::durability_tracker::DurabilityTracker;
+use super::durability::DurabilityTracker;
 use super::event::Action;
 use super::message::{Message, Page};
 use super::pages::{PageOutcome, page_of};
