@@ -34,6 +34,33 @@ const LACKING_PENALTY_MAX: u32 = 12;
 /// The minimum interval between recomputations of a job's sources.
 const SOURCES_MS: u64 = 400;
 
+/// The timers of the download scheduler.
+#[derive(Debug, Clone)]
+pub(super) struct DownloadTimers {
+    /// Whether an event requires a scheduling pass now.
+    is_woken: bool,
+    /// The earliest time at which a job can make another attempt.
+    retry_ms: u64,
+    /// With an upload limit, the time until which this node takes no more new data from the primary.
+    throttled_until_ms: u64,
+}
+
+impl DownloadTimers {
+    pub(super) fn new() -> Self {
+        Self { is_woken: true, retry_ms: u64::MAX, throttled_until_ms: 0 }
+    }
+
+    /// Requests a scheduling pass at the end of the current event.
+    pub(super) fn wake(&mut self) {
+        self.is_woken = true;
+    }
+
+    /// Requests a scheduling pass no later than `at_ms`.
+    pub(super) fn retry_by(&mut self, at_ms: u64) {
+        self.retry_ms = self.retry_ms.min(at_ms);
+    }
+}
+
 /// The next request for a part.
 struct NextRequest {
     /// The peer to ask.
@@ -45,10 +72,14 @@ struct NextRequest {
 }
 
 impl Replicator {
-    /// Sends all requests that are allowed now.
+    /// Sends all requests that are allowed now, if a scheduling pass is due.
     pub(super) fn schedule_downloads(&mut self, random: &mut dyn RngCore) {
+        if !self.downloads.is_woken && self.download_due_ms() > self.now_ms {
+            return;
+        }
+        self.downloads.is_woken = false;
         self.expire_requests(random);
-        self.retry_ms = u64::MAX;
+        self.downloads.retry_ms = u64::MAX;
         for part in self.jobs.active() {
             let is_stuck = self
                 .jobs
@@ -110,7 +141,7 @@ impl Replicator {
         if missing.is_empty() {
             return None;
         }
-        let mut retry_ms = self.retry_ms;
+        let mut retry_ms = self.downloads.retry_ms;
         // With full copies on all nodes, others would wait for data that only this rate-limited node got from the
         // primary.
         let is_slow = self.config.upload_bytes_per_second.is_some()
@@ -121,7 +152,8 @@ impl Replicator {
             // Stay with a peer that is supplying data; waiting for preferred sources would restart the delay.
             let after_ms = if peer.is_some_and(|peer| peer.is_supplying) { 0 } else { source.after_ms };
             let at_ms = (job.progress_ms + after_ms).max(peer.map_or(0, |peer| peer.not_before_ms));
-            let at_ms = if source.chooses && is_slow { at_ms.max(self.take_ms) } else { at_ms };
+            let at_ms =
+                if source.chooses && is_slow { at_ms.max(self.downloads.throttled_until_ms) } else { at_ms };
             if peer.is_some_and(|peer| peer.sent_wrong_bytes) || !self.membership.is_alive(&source.node) {
                 return None;
             }
@@ -148,7 +180,7 @@ impl Replicator {
         let hinted = job.hinted.iter().map(|node| Source { node: *node, after_ms: 0, chooses: false });
         let all: Vec<Source> = hinted.chain(job.sources.iter().copied()).collect();
         let found = all.iter().find_map(usable);
-        self.retry_ms = retry_ms;
+        self.downloads.retry_ms = retry_ms;
         let (source, mut wanted) = found?;
         if source.chooses && !is_slow {
             wanted.truncate(limits::ASK_RANGES_MAX);
@@ -161,7 +193,7 @@ impl Replicator {
         let bytes_max = if source.chooses { self.config.transfer_bytes_max() } else { limits::ASK_BYTES_MAX };
         let (from, to) = wanted.take(start, bytes_max)?;
         if source.chooses {
-            self.take_ms = self.now_ms + self.config.upload_ms(to - from);
+            self.downloads.throttled_until_ms = self.now_ms + self.config.upload_ms(to - from);
         }
         Some(NextRequest { source, range: Some((from, to)), missing: Ranges::one(from, to) })
     }
@@ -182,7 +214,7 @@ impl Replicator {
     pub(super) fn download_due_ms(&self) -> u64 {
         let deadlines =
             self.jobs.all().flat_map(|job| job.pending.values().map(|pending| pending.deadline_ms));
-        deadlines.min().unwrap_or(u64::MAX).min(self.retry_ms)
+        deadlines.min().unwrap_or(u64::MAX).min(self.downloads.retry_ms)
     }
 
     pub(super) fn on_grant(&mut self, request: Request, from: NodeId, range: (u64, u64)) {
@@ -212,7 +244,7 @@ impl Replicator {
         if let Some(into) = input_of.and_then(|into| self.jobs.get_mut(&into)) {
             into.progress_ms = now_ms;
         }
-        self.is_busy = true;
+        self.downloads.wake();
         let is_whole = self.inventory.add(part, bytes, range);
         self.notify_waiters(part);
         if is_whole {
@@ -222,7 +254,7 @@ impl Replicator {
 
     pub(super) fn on_failed(&mut self, request: Request, random: &mut dyn RngCore) {
         let now_ms = self.now_ms;
-        self.is_busy = true;
+        self.downloads.wake();
         let Some((job, pending)) = self.jobs.finish_request(request) else { return };
         let peer = job.peers.entry(pending.from).or_default();
         peer.failures = peer.failures.saturating_add(1);
@@ -234,7 +266,7 @@ impl Replicator {
 
     /// Excludes a peer that sent wrong bytes from this part's sources.
     pub(super) fn on_wrong_bytes(&mut self, request: Request) {
-        self.is_busy = true;
+        self.downloads.wake();
         if let Some((job, pending)) = self.jobs.finish_request(request) {
             job.peers.entry(pending.from).or_default().sent_wrong_bytes = true;
         }
@@ -248,7 +280,7 @@ impl Replicator {
         random: &mut dyn RngCore,
     ) {
         let now_ms = self.now_ms;
-        self.is_busy = true;
+        self.downloads.wake();
         let is_from_peer = |job: &Job| job.pending.get(&request).is_some_and(|pending| pending.from == from);
         if !self.jobs.of(request).is_some_and(|job| is_from_peer(job)) {
             return;
@@ -290,7 +322,7 @@ impl Replicator {
             peer.not_before_ms = 0;
             let requests = job.pending.values_mut().filter(|pending| pending.from == from);
             requests.for_each(|pending| pending.is_overtaken = true);
-            self.is_busy = true;
+            self.downloads.wake();
         }
     }
 }

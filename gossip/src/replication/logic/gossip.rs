@@ -1,7 +1,7 @@
 //! Logic: spreads catalogs and claims to every node. Updates are pushed to the neighbours at once, and periodic
 //! anti-entropy with a random peer repairs whatever was lost.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use rand::seq::IteratorRandom;
@@ -15,7 +15,7 @@ use super::claims::{Buckets, Claim, is_signed};
 use super::durability::DurabilityTracker;
 use super::event::Action;
 use super::message::{Message, Page};
-use super::pages::{PageOutcome, page_of};
+use super::pages::{Drafts, PageOutcome, page_of};
 use crate::limits;
 
 /// The delay for batching claims before they are relayed.
@@ -30,13 +30,45 @@ const UNSIGNED_INCARNATION_MAX: u64 = u64::MAX / 2;
 
 /// A catalog that peers have announced and this node has requested.
 #[derive(Debug, Clone)]
-pub(super) struct Offer {
+struct Offer {
     number: u64,
     /// The peers that have it; the first was asked most recently.
     by: VecDeque<NodeId>,
     asked_ms: u64,
     /// Whether the complete catalog is requested, because a delta did not apply.
     is_whole: bool,
+}
+
+/// The state of catalog and claim propagation.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Gossip {
+    offers: BTreeMap<Branch, Offer>,
+    drafts: Drafts,
+    /// The nodes whose claims wait to be relayed, each with the peer that sent the claim.
+    pending_claims: Vec<(NodeId, Option<NodeId>)>,
+    flush_ms: u64,
+    anti_entropy_ms: u64,
+}
+
+impl Gossip {
+    pub(super) fn offer_count(&self) -> usize {
+        self.offers.len()
+    }
+
+    pub(super) fn draft_count(&self) -> usize {
+        self.drafts.len()
+    }
+
+    pub(super) fn pending_claim_count(&self) -> usize {
+        self.pending_claims.len()
+    }
+
+    /// The time of the next claim relay, catalog retry or anti-entropy round.
+    pub(super) fn due_ms(&self) -> u64 {
+        let flush_ms = if self.pending_claims.is_empty() { u64::MAX } else { self.flush_ms };
+        let retry_ms = self.offers.values().map(|offer| offer.asked_ms + REQUEST_TIMEOUT_MS).min();
+        flush_ms.min(retry_ms.unwrap_or(u64::MAX)).min(self.anti_entropy_ms)
+    }
 }
 
 impl Replicator {
@@ -85,11 +117,11 @@ impl Replicator {
 
     fn on_offer(&mut self, from: NodeId, branch: &Branch, number: u64) {
         let now_ms = self.now_ms;
-        if self.offers.len() >= limits::LINES_TOLD_MAX && !self.offers.contains_key(branch) {
+        if self.gossip.offers.len() >= limits::LINES_TOLD_MAX && !self.gossip.offers.contains_key(branch) {
             return;
         }
         let fresh = Offer { number, by: VecDeque::new(), asked_ms: now_ms, is_whole: false };
-        let offer = self.offers.entry(branch.clone()).or_insert(fresh);
+        let offer = self.gossip.offers.entry(branch.clone()).or_insert(fresh);
         let is_first = offer.by.is_empty() || offer.number < number;
         if offer.number < number {
             offer.number = number;
@@ -106,9 +138,9 @@ impl Replicator {
     /// Requests a branch's newest catalog, or the missing part of it.
     fn request_catalog(&mut self, from: NodeId, branch: &Branch) {
         let now_ms = self.now_ms;
-        let Some(offer) = self.offers.get_mut(branch) else { return };
+        let Some(offer) = self.gossip.offers.get_mut(branch) else { return };
         offer.asked_ms = now_ms;
-        let known = match self.drafts.progress(branch, &from) {
+        let known = match self.gossip.drafts.progress(branch, &from) {
             Some(progress) => vec![progress],
             None if offer.is_whole => Vec::new(),
             None => self.branches.versions(&branch.service),
@@ -120,7 +152,7 @@ impl Replicator {
     /// Retries timed-out catalog requests with other peers.
     pub(super) fn retry_catalog_requests(&mut self) {
         let mut retries = Vec::new();
-        for (branch, offer) in &mut self.offers {
+        for (branch, offer) in &mut self.gossip.offers {
             if self.now_ms >= offer.asked_ms + REQUEST_TIMEOUT_MS {
                 offer.asked_ms = self.now_ms;
                 offer.by.rotate_left(1);
@@ -131,7 +163,7 @@ impl Replicator {
                 }
             }
         }
-        self.offers.retain(|_, offer| !offer.by.is_empty());
+        self.gossip.offers.retain(|_, offer| !offer.by.is_empty());
         for (node, branch) in retries {
             self.request_catalog(node, &branch);
         }
@@ -151,7 +183,7 @@ impl Replicator {
         if known.is_some_and(|known| known.version.number >= page.catalog.version.number) {
             return;
         }
-        let Some(offer) = self.offers.get_mut(&branch).filter(|offer| offer.by.contains(&from)) else {
+        let Some(offer) = self.gossip.offers.get_mut(&branch).filter(|offer| offer.by.contains(&from)) else {
             // The primary pushes its changes unasked. If they do not apply, the digest that follows triggers a
             // request.
             let catalog =
@@ -164,14 +196,14 @@ impl Replicator {
         let is_last_try = offer.is_whole;
         // The complete catalog was requested, but this answers an earlier request and may no longer apply.
         let is_overtaken =
-            is_last_try && page.since.is_some() && page.since != self.drafts.progress(&branch, &from);
-        match self.drafts.take(self.now_ms, from, page, &self.branches) {
+            is_last_try && page.since.is_some() && page.since != self.gossip.drafts.progress(&branch, &from);
+        match self.gossip.drafts.take(self.now_ms, from, page, &self.branches) {
             PageOutcome::Whole(catalog, _) if catalog.is_signed(&*self.signer) => {
                 self.adopt(Arc::new(*catalog), Some(from));
             }
             PageOutcome::Whole(_, true) | PageOutcome::Inapplicable if !is_last_try => {
                 offer.is_whole = true;
-                self.drafts.forget(&branch);
+                self.gossip.drafts.forget(&branch);
                 self.request_catalog(from, &branch);
             }
             PageOutcome::Whole(..) | PageOutcome::Inapplicable if is_overtaken => {}
@@ -186,8 +218,8 @@ impl Replicator {
 
     /// Reports a node that sent an invalid catalog, and stops asking it for this branch.
     fn misbehaved(&mut self, node: NodeId, branch: &Branch, what: &'static str) {
-        self.drafts.forget(branch);
-        if let Some(offer) = self.offers.get_mut(branch) {
+        self.gossip.drafts.forget(branch);
+        if let Some(offer) = self.gossip.offers.get_mut(branch) {
             offer.by.retain(|other| *other != node);
         }
         self.out.push(Action::Misbehaved { node, what });
@@ -201,9 +233,9 @@ impl Replicator {
         let (branch, version) = (catalog.line(), catalog.version);
         let before = self.branches.get(&branch).cloned();
         let put = self.branches.put(&catalog);
-        self.drafts.forget(&branch);
-        if self.offers.get(&branch).is_some_and(|offer| offer.number <= version.number) {
-            self.offers.remove(&branch);
+        self.gossip.drafts.forget(&branch);
+        if self.gossip.offers.get(&branch).is_some_and(|offer| offer.number <= version.number) {
+            self.gossip.offers.remove(&branch);
         }
         let replaced = match put {
             Put::Known => return,
@@ -226,12 +258,12 @@ impl Replicator {
         self.out.push(Action::Remember { catalog: Arc::clone(&catalog) });
         replaced.iter().for_each(|branch| self.remove_branch(branch));
         if before.is_none() {
-            self.force_report(&branch);
+            self.reporter.force(&branch);
         }
         self.epoch += 1;
         self.are_wants_stale = true;
         // The erasure code may have changed.
-        self.is_place_stale = true;
+        self.placement.invalidate();
         if catalog.server == self.me {
             let tracker =
                 self.trackers.entry(branch.clone()).or_insert_with(|| DurabilityTracker::of(&catalog));
@@ -255,12 +287,12 @@ impl Replicator {
     /// Removes all state of a replaced branch.
     fn remove_branch(&mut self, branch: &Branch) {
         self.trackers.remove(branch);
-        self.reports.remove(branch);
-        self.offers.remove(branch);
-        self.drafts.forget(branch);
+        self.reporter.forget(branch);
+        self.gossip.offers.remove(branch);
+        self.gossip.drafts.forget(branch);
         self.epoch += 1;
         self.are_wants_stale = true;
-        self.is_place_stale = true;
+        self.placement.invalidate();
         let Branch { service, term } = branch.clone();
         self.out.push(Action::Forget { service, term });
     }
@@ -319,7 +351,7 @@ impl Replicator {
     fn accept_claim(&mut self, from: NodeId, claim: Claim, signature: Option<Signature>) {
         if self.claims.put(claim, signature) {
             self.epoch += 1;
-            self.is_place_stale = true;
+            self.placement.invalidate();
             self.queue_claim(claim.node, Some(from));
         }
     }
@@ -341,20 +373,20 @@ impl Replicator {
     }
 
     fn queue_claim(&mut self, claimed: NodeId, from: Option<NodeId>) {
-        if self.pending_claims.len() < limits::CLAIMS_PASSED_MAX {
-            if self.pending_claims.is_empty() {
-                self.flush_ms = self.now_ms + BATCH_MS;
+        if self.gossip.pending_claims.len() < limits::CLAIMS_PASSED_MAX {
+            if self.gossip.pending_claims.is_empty() {
+                self.gossip.flush_ms = self.now_ms + BATCH_MS;
             }
-            self.pending_claims.push((claimed, from));
+            self.gossip.pending_claims.push((claimed, from));
         }
     }
 
     /// Relays the batched claims, if it is time.
     pub(super) fn flush_claims(&mut self) {
-        if self.pending_claims.is_empty() || self.now_ms < self.flush_ms {
+        if self.gossip.pending_claims.is_empty() || self.now_ms < self.gossip.flush_ms {
             return;
         }
-        let pending = std::mem::take(&mut self.pending_claims);
+        let pending = std::mem::take(&mut self.gossip.pending_claims);
         for node in self.overlay.near(&self.me).clone() {
             let news = pending.iter().filter(|(_, from)| *from != Some(node));
             let claims: Vec<_> = news.filter_map(|(claimed, _)| self.claims.signed(claimed)).collect();
@@ -366,11 +398,12 @@ impl Replicator {
 
     /// Starts an anti-entropy round with a random peer, if it is time.
     pub(super) fn run_anti_entropy(&mut self, random: &mut dyn RngCore) {
-        if self.now_ms < self.compare_ms {
+        if self.now_ms < self.gossip.anti_entropy_ms {
             return;
         }
         let interval_ms = self.config.compare_ms.max(2);
-        self.compare_ms = self.now_ms + random.random_range(interval_ms / 2..interval_ms + interval_ms / 2);
+        self.gossip.anti_entropy_ms =
+            self.now_ms + random.random_range(interval_ms / 2..interval_ms + interval_ms / 2);
         let far = random.random_ratio(1, FAR_ONE_IN);
         let partner = if far {
             self.membership.all_alive().filter(|node| *node != self.me).choose(random)
@@ -394,13 +427,5 @@ impl Replicator {
             catalogs.truncate(limits::LINES_TOLD_MAX);
         }
         self.send(node, Message::Digest { catalogs, buckets: Some(Box::new(self.claims.buckets())) });
-    }
-
-    /// The time of the next claim relay, catalog retry or anti-entropy round.
-    pub(super) fn gossip_due_ms(&self) -> u64 {
-        let flush_ms = if self.pending_claims.is_empty() { u64::MAX } else { self.flush_ms };
-        let offers =
-            self.offers.values().map(|offer| offer.asked_ms + REQUEST_TIMEOUT_MS).min().unwrap_or(u64::MAX);
-        flush_ms.min(offers).min(self.compare_ms)
     }
 }

@@ -85,13 +85,14 @@ pub use self::{
 
 use crate::placement::overlay::Overlay;
 use branch::{Branches, Put};
+use download::DownloadTimers;
 use durability::DurabilityTracker;
-use gossip::Offer;
+use gossip::Gossip;
 use inventory::Inventory;
 use jobs::Jobs;
-use pages::Drafts;
+use placement::PlacementTimers;
 use publish::Retained;
-use report::ReportState;
+use report::Reporter;
 use upload::Uploads;
 use wants::{Listed, PendingDrop, Want};
 
@@ -118,43 +119,42 @@ pub struct Replicator {
     now_ms: u64,
     out: Vec<Action>,
 
+    // The cluster.
     membership: MembershipView,
     overlays: OverlayCache,
     overlay: Arc<Overlay>,
-    claims: Claims,
-    claim: Claim,
-    branches: Branches,
-    packs: BTreeMap<PackId, Listed>,
-    offers: BTreeMap<Branch, Offer>,
-    drafts: Drafts,
-    pending_claims: Vec<(NodeId, Option<NodeId>)>,
-    /// Increases whenever the download sources may have changed.
-    epoch: u64,
-
-    inventory: Inventory,
-    wants: BTreeMap<Part, Want>,
-    short_bytes: u64,
-    pending_drops: BTreeMap<Part, PendingDrop>,
-    jobs: Jobs,
-    uploads: Uploads,
-    reports: BTreeMap<Branch, ReportState>,
-    reported: u64,
-    trackers: BTreeMap<Branch, DurabilityTracker>,
-    doubted: BTreeSet<NodeId>,
-
-    are_wants_stale: bool,
-    is_place_stale: bool,
     is_overlay_stale: bool,
     overlay_updated_ms: u64,
-    is_busy: bool,
-    retry_ms: u64,
-    take_ms: u64,
-    flush_ms: u64,
-    compare_ms: u64,
-    place_ms: u64,
-    join_ms: Option<u64>,
-    move_ms: Option<u64>,
-    fallback_ms: Option<u64>,
+
+    // Metadata that every node shares.
+    claims: Claims,
+    branches: Branches,
+    /// The packs that the catalogs list.
+    packs: BTreeMap<PackId, Listed>,
+    gossip: Gossip,
+
+    // This node's share.
+    claim: Claim,
+    placement: PlacementTimers,
+    wants: BTreeMap<Part, Want>,
+    are_wants_stale: bool,
+    /// The bytes of the share that the storage limit excludes.
+    short_bytes: u64,
+    inventory: Inventory,
+    pending_drops: BTreeMap<Part, PendingDrop>,
+    reporter: Reporter,
+
+    // Transfers.
+    jobs: Jobs,
+    downloads: DownloadTimers,
+    /// Increases whenever the download sources may have changed.
+    epoch: u64,
+    uploads: Uploads,
+
+    // Branches of which this node is or was the primary.
+    trackers: BTreeMap<Branch, DurabilityTracker>,
+    /// Nodes that failed an audit.
+    doubted: BTreeSet<NodeId>,
 }
 
 impl Replicator {
@@ -188,9 +188,7 @@ impl Replicator {
             claim,
             branches: Branches::default(),
             packs: BTreeMap::new(),
-            offers: BTreeMap::new(),
-            drafts: Drafts::default(),
-            pending_claims: Vec::new(),
+            gossip: Gossip::default(),
             epoch: 1,
             inventory,
             wants: BTreeMap::new(),
@@ -198,23 +196,14 @@ impl Replicator {
             pending_drops: BTreeMap::new(),
             jobs: Jobs::default(),
             uploads: Uploads::default(),
-            reports: BTreeMap::new(),
-            reported: 0,
+            reporter: Reporter::default(),
             trackers: BTreeMap::new(),
             doubted: BTreeSet::new(),
             are_wants_stale: true,
-            is_place_stale: true,
+            placement: PlacementTimers::new(),
             is_overlay_stale: false,
             overlay_updated_ms: 0,
-            is_busy: true,
-            retry_ms: u64::MAX,
-            take_ms: 0,
-            flush_ms: 0,
-            compare_ms: 0,
-            place_ms: u64::MAX,
-            join_ms: None,
-            move_ms: None,
-            fallback_ms: None,
+            downloads: DownloadTimers::new(),
         };
         replicator.load_catalogs(persisted.catalogs);
         replicator
@@ -243,7 +232,7 @@ impl Replicator {
     pub fn handle(&mut self, now_ms: u64, event: Event, random: &mut dyn RngCore) -> Vec<Action> {
         self.now_ms = now_ms.max(self.now_ms);
         match event {
-            Event::Wake => self.is_busy = true,
+            Event::Wake => self.downloads.wake(),
             Event::Alive { nodes } => self.on_alive(&nodes),
             Event::Dead { node } => self.on_dead(node),
             Event::Removed { node } => {
@@ -292,10 +281,7 @@ impl Replicator {
         self.retry_catalog_requests();
         self.flush_claims();
         self.run_anti_entropy(random);
-        if self.is_busy || self.download_due_ms() <= self.now_ms {
-            self.is_busy = false;
-            self.schedule_downloads(random);
-        }
+        self.schedule_downloads(random);
     }
 
     /// The time at which the driver must deliver [`Event::Wake`], unless another event comes first.
@@ -307,8 +293,8 @@ impl Replicator {
             check_ms,
             self.download_due_ms(),
             self.report_ms(),
-            self.gossip_due_ms(),
-            self.place_due_ms(),
+            self.gossip.due_ms(),
+            self.placement.due_ms(self.now_ms),
         ];
         all.into_iter().min().unwrap_or(u64::MAX).max(self.now_ms + 1)
     }
@@ -344,7 +330,7 @@ impl Replicator {
         if has_changed {
             self.update_overlay();
             self.epoch += 1;
-            self.is_busy = true;
+            self.downloads.wake();
             if self.claim.index.is_some() && self.claim.number == 0 {
                 self.announce_claim();
             }
@@ -355,7 +341,7 @@ impl Replicator {
         if self.membership.dead(self.now_ms, &node) {
             self.update_overlay();
             self.epoch += 1;
-            self.is_busy = true;
+            self.downloads.wake();
             self.uploads.forget_node(&node);
             self.trackers.values_mut().for_each(|tracker| tracker.dead(&node));
             self.replace_dead_encoders();
@@ -380,7 +366,7 @@ impl Replicator {
         if self.membership.count(self.now_ms, self.config.hold_off_ms) {
             self.overlay = self.overlays.get(self.membership.counting(), self.config.degree);
             self.claims.count(self.membership.counting());
-            self.is_place_stale = true;
+            self.placement.invalidate();
             self.epoch += 1;
         }
     }

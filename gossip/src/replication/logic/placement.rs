@@ -33,6 +33,36 @@ const FALLBACK_MS: u64 = 4_000;
 /// Fragment indices per neighbour to choose from while no pack is encoded, so that the choice suits later encoding.
 const TOTAL_PER_DEGREE: usize = 3;
 
+/// The timers of placement decisions.
+#[derive(Debug, Clone)]
+pub(super) struct PlacementTimers {
+    /// Whether an input has changed since the next check was scheduled.
+    is_stale: bool,
+    check_ms: u64,
+    /// The end of the delay before the first choice of a fragment.
+    join_ms: Option<u64>,
+    /// The end of the delay before a move.
+    move_ms: Option<u64>,
+    /// The end of the delay before a fallback move.
+    fallback_ms: Option<u64>,
+}
+
+impl PlacementTimers {
+    pub(super) fn new() -> Self {
+        Self { is_stale: true, check_ms: u64::MAX, join_ms: None, move_ms: None, fallback_ms: None }
+    }
+
+    /// Requests a check because claims, catalogs or the overlay have changed.
+    pub(super) fn invalidate(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// The time of the next check.
+    pub(super) fn due_ms(&self, now_ms: u64) -> u64 {
+        if self.is_stale { self.check_ms.min(now_ms + BATCH_MS) } else { self.check_ms }
+    }
+}
+
 impl Replicator {
     /// The erasure code for new packs of a service that must survive `tolerance` losses (f).
     #[must_use]
@@ -94,19 +124,21 @@ impl Replicator {
 
     /// Chooses a fragment index or considers a move, if a check is due.
     pub(super) fn update_placement(&mut self, random: &mut dyn RngCore) {
-        if self.is_place_stale {
-            self.is_place_stale = false;
-            self.place_ms = self.place_ms.min(self.now_ms + BATCH_MS);
+        if self.placement.is_stale {
+            self.placement.is_stale = false;
+            self.placement.check_ms = self.placement.check_ms.min(self.now_ms + BATCH_MS);
         }
-        if self.now_ms < self.place_ms {
+        if self.now_ms < self.placement.check_ms {
             return;
         }
-        self.place_ms = u64::MAX;
+        self.placement.check_ms = u64::MAX;
         if self.claim.index.is_none() {
-            let join_ms =
-                *self.join_ms.get_or_insert_with(|| self.now_ms + random.random_range(JOIN_MS / 2..JOIN_MS));
+            let join_ms = *self
+                .placement
+                .join_ms
+                .get_or_insert_with(|| self.now_ms + random.random_range(JOIN_MS / 2..JOIN_MS));
             if self.now_ms < join_ms {
-                self.place_ms = join_ms;
+                self.placement.check_ms = join_ms;
                 return;
             }
             self.claim.index = Some(self.view().choose(self.me).to);
@@ -127,22 +159,22 @@ impl Replicator {
             mine = mine.or_else(|| view.mend(centre).filter(|to| to.node == self.me));
         }
         if !is_short {
-            (self.move_ms, self.fallback_ms) = (None, None);
+            (self.placement.move_ms, self.placement.fallback_ms) = (None, None);
             return;
         }
         // Check again later: claims may change, and other nodes may fail to move.
-        self.place_ms = self.now_ms + RECHECK_MS;
+        self.placement.check_ms = self.now_ms + RECHECK_MS;
         let Some(to) = mine.or_else(|| self.fallback_move(random)) else {
-            self.move_ms = None;
+            self.placement.move_ms = None;
             return;
         };
         let wait_ms = random.random_range(0..MOVE_MS);
-        let at_ms = *self.move_ms.get_or_insert(self.now_ms + wait_ms);
+        let at_ms = *self.placement.move_ms.get_or_insert(self.now_ms + wait_ms);
         if self.now_ms < at_ms {
-            self.place_ms = at_ms.min(self.place_ms);
+            self.placement.check_ms = at_ms.min(self.placement.check_ms);
             return;
         }
-        (self.move_ms, self.fallback_ms) = (None, None);
+        (self.placement.move_ms, self.placement.fallback_ms) = (None, None);
         self.claim.moving = Some(to.to);
         self.are_wants_stale = true;
         self.announce_claim();
@@ -152,9 +184,9 @@ impl Replicator {
     /// node to a fragment that helps or does no harm. The long random delay keeps such moves rare.
     fn fallback_move(&mut self, random: &mut dyn RngCore) -> Option<Move> {
         let wait_ms = random.random_range(FALLBACK_MS..4 * FALLBACK_MS);
-        let due_ms = *self.fallback_ms.get_or_insert(self.now_ms + wait_ms);
+        let due_ms = *self.placement.fallback_ms.get_or_insert(self.now_ms + wait_ms);
         if self.now_ms < due_ms {
-            self.place_ms = self.place_ms.min(due_ms);
+            self.placement.check_ms = self.placement.check_ms.min(due_ms);
             return None;
         }
         let view = self.view();
@@ -176,13 +208,8 @@ impl Replicator {
             self.claim.index = Some(index);
             self.claim.moving = None;
             self.are_wants_stale = true;
-            self.is_place_stale = true;
+            self.placement.invalidate();
             self.announce_claim();
         }
-    }
-
-    /// The time of the next placement check.
-    pub(super) fn place_due_ms(&self) -> u64 {
-        if self.is_place_stale { self.place_ms.min(self.now_ms + BATCH_MS) } else { self.place_ms }
     }
 }

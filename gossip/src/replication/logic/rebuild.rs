@@ -34,7 +34,7 @@ impl Replicator {
                 let due_ms = job.progress_ms + if has_no_source { 0 } else { REBUILD_MS };
                 let due_ms = due_ms.max(job.rebuild_ms);
                 if now_ms < due_ms {
-                    self.retry_ms = self.retry_ms.min(due_ms);
+                    self.downloads.retry_by(due_ms);
                     return;
                 }
                 let rebuilds = self.jobs.all().filter(|job| job.rebuild.is_some()).count();
@@ -77,7 +77,7 @@ impl Replicator {
                 self.jobs.begin(now_ms, pack, fragment, Some(part));
             }
         }
-        self.retry_ms = self.retry_ms.min(now_ms + REPLACE_MS);
+        self.downloads.retry_by(now_ms + REPLACE_MS);
         self.make_if_ready(part);
     }
 
@@ -87,7 +87,7 @@ impl Replicator {
         self.end_rebuild(part);
         if let Some(job) = self.jobs.get_mut(part).filter(|job| !job.is_building) {
             job.rebuild_ms = now_ms + REBUILD_MS * u64::from(1 + job.penalty.min(BACKOFF_PENALTY_MAX));
-            self.retry_ms = self.retry_ms.min(job.rebuild_ms);
+            self.downloads.retry_by(job.rebuild_ms);
         }
     }
 
@@ -132,7 +132,7 @@ impl Replicator {
     }
 
     pub(super) fn on_made(&mut self, part: Part) {
-        self.is_busy = true;
+        self.downloads.wake();
         self.end_rebuild(&part);
         let Some(pack) = self.pack(&part.pack) else { return };
         if self.is_wanted(&part) {
@@ -143,7 +143,7 @@ impl Replicator {
     }
 
     pub(super) fn on_not_made(&mut self, part: Part) {
-        self.is_busy = true;
+        self.downloads.wake();
         let now_ms = self.now_ms;
         self.end_rebuild(&part);
         if let Some(job) = self.jobs.get_mut(&part) {

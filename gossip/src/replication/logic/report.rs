@@ -1,5 +1,6 @@
 //! Logic: reports synced parts to each primary, repeating until it confirms.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use sustain_proto::NodeId;
@@ -17,7 +18,7 @@ const REFRESH_MS: u64 = 10_000;
 
 /// The last report to a branch's primary, and the number that it has confirmed.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ReportState {
+struct ReportState {
     last: Option<Report>,
     number: u64,
     counted: u64,
@@ -25,7 +26,27 @@ pub(super) struct ReportState {
     /// Forces a new number on the next report, even if its contents are unchanged.
     is_new_due: bool,
     /// Entries up to this number are spread, according to the primary.
-    pub(super) spread_to: u64,
+    spread_to: u64,
+}
+
+/// This node's reports to the primaries of all branches.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reporter {
+    branches: BTreeMap<Branch, ReportState>,
+    /// The number of this incarnation's last report, for any branch.
+    last_number: u64,
+}
+
+impl Reporter {
+    /// Forces a report for a new branch, whose primary has not seen the reports sent to others.
+    pub(super) fn force(&mut self, branch: &Branch) {
+        self.branches.entry(branch.clone()).or_default().is_new_due = true;
+    }
+
+    /// Stops reporting on a replaced branch.
+    pub(super) fn forget(&mut self, branch: &Branch) {
+        self.branches.remove(branch);
+    }
 }
 
 impl Replicator {
@@ -72,12 +93,12 @@ impl Replicator {
                 continue;
             }
             let branch = catalog.line();
-            let mut state = self.reports.remove(&branch).unwrap_or_default();
+            let mut state = self.reporter.branches.remove(&branch).unwrap_or_default();
             let report = self.report_of(&catalog, state.number);
             if state.is_new_due || state.last.as_ref() != Some(&report) {
                 // Numbers are global: if a replaced branch comes back, its primary remembers the earlier reports.
-                self.reported += 1;
-                state.number = self.reported;
+                self.reporter.last_number += 1;
+                state.number = self.reporter.last_number;
                 state.is_new_due = false;
                 state.last = Some(Report { number: state.number, ..report });
                 state.next_ms = self.now_ms;
@@ -89,7 +110,7 @@ impl Replicator {
                 let is_counted = state.counted >= state.number;
                 state.next_ms = self.now_ms + if is_counted { REFRESH_MS } else { RESEND_MS };
             }
-            self.reports.insert(branch, state);
+            self.reporter.branches.insert(branch, state);
         }
     }
 
@@ -97,7 +118,7 @@ impl Replicator {
     pub(super) fn report_ms(&self) -> u64 {
         let is_reachable =
             |branch: &Branch| branch.term.node != self.me && self.membership.is_alive(&branch.term.node);
-        let known = self.reports.iter().filter(|(branch, _)| is_reachable(branch));
+        let known = self.reporter.branches.iter().filter(|(branch, _)| is_reachable(branch));
         known.map(|(_, state)| state.next_ms).min().unwrap_or(u64::MAX)
     }
 
@@ -105,7 +126,7 @@ impl Replicator {
     #[must_use]
     pub fn spread_to(&self, branch: &Branch) -> u64 {
         let tracker = self.trackers.get(branch).map(|tracker| tracker.spread_to());
-        let known = tracker.or_else(|| self.reports.get(branch).map(|state| state.spread_to));
+        let known = tracker.or_else(|| self.reporter.branches.get(branch).map(|state| state.spread_to));
         known.max(self.branches.get(branch).map(|catalog| catalog.spread_to)).unwrap_or(0)
     }
 
@@ -119,7 +140,7 @@ impl Replicator {
         spread_to: u64,
     ) {
         let is_from_primary = from == branch.term.node && life == self.claim.life;
-        let Some(state) = self.reports.get_mut(branch).filter(|_| is_from_primary) else { return };
+        let Some(state) = self.reporter.branches.get_mut(branch).filter(|_| is_from_primary) else { return };
         state.counted = state.counted.max(number.min(state.number));
         if spread_to > state.spread_to {
             state.spread_to = spread_to;
@@ -130,7 +151,7 @@ impl Replicator {
 
     /// Whether a branch's primary has confirmed `report` or a later one, and does not rely on `part`.
     fn is_released(&self, part: &Part, branch: &Branch, report: u64) -> bool {
-        let Some(state) = self.reports.get(branch) else { return false };
+        let Some(state) = self.reporter.branches.get(branch) else { return false };
         let Some(last) = state.last.as_ref().filter(|last| last.number <= state.counted) else {
             return false;
         };
@@ -156,16 +177,11 @@ impl Replicator {
         let mut pending = self.pending_drops.remove(&part).unwrap_or_default();
         for branch in self.confirming_branches(&part) {
             let Entry::Vacant(slot) = pending.reports.entry(branch) else { continue };
-            let state = self.reports.entry(slot.key().clone()).or_default();
+            let state = self.reporter.branches.entry(slot.key().clone()).or_default();
             state.is_new_due = true;
-            slot.insert(self.reported + 1);
+            slot.insert(self.reporter.last_number + 1);
         }
         pending.reports.retain(|branch, _| self.branches.get(branch).is_some());
         self.pending_drops.insert(part, pending);
-    }
-
-    /// Forces a report for a new branch, whose primary has not seen the reports sent to others.
-    pub(super) fn force_report(&mut self, branch: &Branch) {
-        self.reports.entry(branch.clone()).or_default().is_new_due = true;
     }
 }

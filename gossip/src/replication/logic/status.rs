@@ -108,12 +108,12 @@ impl Replicator {
             serving: self.uploads.len(),
             waiting: self.uploads.waiting(),
             claims: self.claims.known(),
-            pending: self.pending_claims.len(),
+            pending: self.gossip.pending_claim_count(),
             reports: self.trackers.values().map(DurabilityTracker::len).sum(),
             parts: self.inventory.len(),
             lines: self.branches.len(),
-            offers: self.offers.len(),
-            drafts: self.drafts.len(),
+            offers: self.gossip.offer_count(),
+            drafts: self.gossip.draft_count(),
         }
     }
 

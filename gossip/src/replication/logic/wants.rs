@@ -60,7 +60,7 @@ impl Replicator {
     /// Recomputes the wanted parts, and starts and ends jobs accordingly.
     pub(super) fn update_wants(&mut self) {
         self.are_wants_stale = false;
-        self.is_busy = true;
+        self.downloads.wake();
         self.packs = self.listed();
         let mut all: Vec<(Part, Want)> =
             self.branches.catalogs().flat_map(|catalog| self.wants_of(catalog)).collect();
