@@ -1,4 +1,4 @@
-//! Logic: the rule of fragments, as a study plays it. See `holdings` for the rule itself.
+//! Logic: applies the fragment placement of [`crate::placement::holdings`] to a modelled cluster.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use crate::placement::code::Code;
 use crate::placement::holdings::{Fragment, Holdings, Move, View};
 use crate::placement::overlay::Overlay;
 
-/// Moves for each node that are tried before a neighbourhood counts as short for good.
+/// Repair rounds over all nodes, after which a neighbourhood counts as permanently short.
 const ROUNDS_MAX: usize = 20;
 
-/// A fragment for each node.
+/// The fragment of each node.
 pub(crate) struct Fragments {
     code: Code,
     tolerance: usize,
@@ -34,7 +34,7 @@ impl Fragments {
         View { overlay, holdings: &self.holdings, code: self.code, tolerance: self.tolerance }
     }
 
-    /// What a move costs; it is done with that.
+    /// Performs a move and returns its cost, as a fraction of the data.
     fn fetch(&mut self, to: Move) -> f64 {
         self.holdings.set(to.node, to.to);
         if to.is_copy || self.code.is_whole() { self.code.share() } else { 1.0 }
@@ -42,9 +42,9 @@ impl Fragments {
 }
 
 impl Rule for Fragments {
-    fn changed(&mut self, overlay: &Overlay) -> f64 {
+    fn on_membership_change(&mut self, overlay: &Overlay) -> f64 {
         let now: BTreeSet<NodeId> = overlay.members().collect();
-        self.nodes.difference(&now).for_each(|gone| self.holdings.remove(gone));
+        self.nodes.difference(&now).for_each(|removed| self.holdings.remove(removed));
         let mut fetched = 0.0;
         for node in now.difference(&self.nodes.clone()) {
             let to = self.view(overlay).choose(*node);
@@ -53,7 +53,7 @@ impl Rule for Fragments {
         self.nodes = now;
         for _ in 0..ROUNDS_MAX {
             let moves = self.nodes.clone().into_iter().filter_map(|node| {
-                // One after the other: each sees the move before.
+                // Sequentially, so that each node sees the previous moves.
                 let to = self.view(overlay).mend(node)?;
                 Some(self.fetch(to))
             });
@@ -81,7 +81,7 @@ impl Rule for Fragments {
         (self.code.share(), self.code.share())
     }
 
-    fn rebuild(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    fn can_rebuild(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let held: BTreeSet<_> = nodes.iter().filter_map(|node| self.holdings.of(node)).collect();
         held.len() >= self.code.needed
     }

@@ -1,10 +1,10 @@
-//! Logic: a gathering from fragments in virtual time: the [`Schedule`] that nodes go by, over lines that are modelled.
+//! Logic: estimates the time of a gather from fragments, by running the real [`Schedule`] over modelled links.
 //!
 //! ```text
-//! all peers: which snapshot is the newest ─▶ the near ones: who has packs, who fragments ─▶ sheets ─▶ fragments
+//! all peers: newest snapshot ─▶ near peers: packs, fragments ─▶ fragment manifests ─▶ fragments
 //! ```
-//! A peer's rounds share its upload evenly, and all of them the download. Packets are not lost and have no headers, a
-//! connection has its speed at once, and neither processors nor disks take time.
+//! A peer's rounds share its upload evenly, and all rounds share the download. The model has no packet loss, headers
+//! or slow start, and neither processors nor disks take time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -17,11 +17,11 @@ use crate::recovery::rebuild::lanes::Holders;
 use crate::recovery::rebuild::schedule::{LOOK_MS, Order, Schedule};
 use crate::recovery::rebuild::work::Work;
 
-/// Most bytes that are played through. By then the packs that are under way at once have been replaced often, and
-/// further bytes take as long as these did.
-const PLAYED_BYTES_MAX: u64 = 8 * REBUILT_BYTES_MAX;
+/// The maximum number of bytes simulated. The transfer has reached a steady state by then, so the rest is
+/// extrapolated.
+const SIMULATED_BYTES_MAX: u64 = 8 * REBUILT_BYTES_MAX;
 
-/// A node that holds a fragment of each pack, and the line to it.
+/// A node that holds one fragment of each pack, and the link to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Holder {
     pub(crate) id: NodeId,
@@ -30,8 +30,8 @@ pub(crate) struct Holder {
     pub(crate) upload_bytes_per_second: u64,
 }
 
-/// How long it takes to gather so many bytes from these peers, which are in the order in which they are asked. None if
-/// the near ones have too few different fragments.
+/// The time to gather `bytes` from `peers`, given in the order in which they are asked. `None` if the near peers have
+/// too few distinct fragments.
 pub(crate) fn gather_ms(
     peers: &[Holder],
     degree: usize,
@@ -41,16 +41,16 @@ pub(crate) fn gather_ms(
 ) -> Option<u64> {
     let near = &peers[..peers.len().min(near_peers(degree))];
     let trips_ms = || near.iter().map(|peer| peer.round_trip_ms);
-    // The manifest comes from the quickest, and the sheets from the holder with the least id.
-    let sheets_ms = near.iter().min_by_key(|peer| peer.id)?.round_trip_ms;
-    let asking_ms = first_canvass_ms(peers) + trips_ms().min()? + 2 * trips_ms().max()? + sheets_ms;
-    let played = bytes.clamp(1, PLAYED_BYTES_MAX);
-    let fetching_ms = Fetching::new(near, cut, played, download_bytes_per_second).run()?;
-    Some(asking_ms.saturating_add((fetching_ms as f64 * bytes as f64 / played as f64) as u64))
+    // The manifest comes from the fastest peer, and the fragment manifests from the holder with the lowest id.
+    let manifests_ms = near.iter().min_by_key(|peer| peer.id)?.round_trip_ms;
+    let asking_ms = first_query_ms(peers) + trips_ms().min()? + 2 * trips_ms().max()? + manifests_ms;
+    let simulated = bytes.clamp(1, SIMULATED_BYTES_MAX);
+    let fetching_ms = Download::new(near, cut, simulated, download_bytes_per_second).run()?;
+    Some(asking_ms.saturating_add((fetching_ms as f64 * bytes as f64 / simulated as f64) as u64))
 }
 
-/// Until all have answered a first question, before which comes a handshake.
-fn first_canvass_ms(peers: &[Holder]) -> u64 {
+/// The time until all peers have completed a handshake and answered the first query.
+fn first_query_ms(peers: &[Holder]) -> u64 {
     let mut free_ms = BinaryHeap::from([Reverse(0); PEERS_ASKED_AT_ONCE]);
     for peer in peers {
         if let Some(mut first) = free_ms.peek_mut() {
@@ -60,18 +60,18 @@ fn first_canvass_ms(peers: &[Holder]) -> u64 {
     free_ms.into_iter().map(|Reverse(ms)| ms).max().unwrap_or(0)
 }
 
-/// What a round still has to bring.
+/// The remaining data of one round.
 struct Stream {
     from: Holder,
-    /// When its first byte arrives.
+    /// The arrival time of its first byte.
     flows_ms: u64,
-    /// Each fragment with its bytes.
+    /// The remaining bytes of each fragment.
     left: VecDeque<((PackId, u8), u64)>,
-    /// Bytes that have arrived and make no whole group yet.
+    /// Received bytes that do not yet form a complete group.
     arrived: f64,
 }
 
-struct Fetching<'a> {
+struct Download<'a> {
     peers: &'a [Holder],
     holders: Holders,
     cut: Cut,
@@ -82,7 +82,7 @@ struct Fetching<'a> {
     now_ms: u64,
 }
 
-impl<'a> Fetching<'a> {
+impl<'a> Download<'a> {
     fn new(peers: &'a [Holder], cut: Cut, bytes: u64, download_bytes_per_second: u64) -> Self {
         let mut holders = Holders::new();
         peers.iter().for_each(|peer| _ = holders.entry(peer.fragment).or_default().insert(peer.id));
@@ -102,7 +102,7 @@ impl<'a> Fetching<'a> {
         }
     }
 
-    /// Millisecond by millisecond, until all packs are made.
+    /// Advances one millisecond at a time until all packs are rebuilt.
     fn run(mut self) -> Option<u64> {
         while !self.waiting.is_empty() || !self.schedule.works.is_empty() {
             self.begin();
@@ -133,13 +133,14 @@ impl<'a> Fetching<'a> {
         let from = *self.peers.iter().find(|holder| holder.id == peer)?;
         let sized = |(pack, index)| Some(((pack, index), self.schedule.works.get(&pack)?.fragment_bytes));
         let left = fragments.into_iter().map(sized).collect::<Option<_>>()?;
-        // First the lists of the groups, then the groups.
+        // One round trip for the group lists, and one for the groups.
         let flows_ms = self.now_ms + 2 * from.round_trip_ms;
         self.streams.insert(round, Stream { from, flows_ms, left, arrived: 0.0 });
         Some(())
     }
 
-    /// What the lines carry in a millisecond: the slowest streams what they can, the others even shares of the rest.
+    /// Transfers one millisecond of data with max-min fairness: slow streams get their full rate, and the others
+    /// share the rest evenly.
     fn flow(&mut self) {
         let flowing: Vec<_> =
             self.streams.values_mut().filter(|stream| stream.flows_ms < self.now_ms).collect();
@@ -148,15 +149,15 @@ impl<'a> Fetching<'a> {
         let share = |from: Holder| from.upload_bytes_per_second.max(1) as f64 / 1e3 / rounds[&from.id];
         let mut offers: Vec<_> = flowing.into_iter().map(|stream| (share(stream.from), stream)).collect();
         offers.sort_by(|one, other| one.0.total_cmp(&other.0));
-        let mut room = self.download_bytes_per_ms;
+        let mut capacity = self.download_bytes_per_ms;
         for (sharing, (offer, stream)) in (1..=offers.len()).rev().zip(offers) {
-            let bytes = offer.min(room / sharing as f64);
+            let bytes = offer.min(capacity / sharing as f64);
             stream.arrived += bytes;
-            room -= bytes;
+            capacity -= bytes;
         }
     }
 
-    /// Tells the schedule of whole groups and fragments, and makes the packs of which enough is here.
+    /// Reports complete groups and fragments to the schedule, and finishes the packs that have enough fragments.
     fn receive(&mut self) {
         for (round, stream) in &mut self.streams {
             while let Some((fragment, left)) = stream.left.front_mut() {
@@ -198,36 +199,36 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_what_the_narrowest_line_takes() {
+    fn slowest_link_sets_the_time() {
         let by_uploads = gather_ms(&peers(6, 0), 8, CUT, 120 * MIB, u64::MAX).unwrap();
         assert!((10_000..10_100).contains(&by_uploads), "{by_uploads}");
         let by_download = gather_ms(&peers(6, 0), 8, CUT, 120 * MIB, 6 * MIB).unwrap();
         assert!((20_000..20_200).contains(&by_download), "{by_download}");
-        let beyond_what_is_played = gather_ms(&peers(6, 0), 8, CUT, 12_000 * MIB, u64::MAX).unwrap();
-        assert!((1_000_000..1_010_000).contains(&beyond_what_is_played), "{beyond_what_is_played}");
+        let extrapolated = gather_ms(&peers(6, 0), 8, CUT, 12_000 * MIB, u64::MAX).unwrap();
+        assert!((1_000_000..1_010_000).contains(&extrapolated), "{extrapolated}");
         assert_eq!(gather_ms(&peers(5, 0), 8, CUT, MIB, u64::MAX), None);
     }
 
     #[test]
-    fn further_peers_cost_one_question_each() {
+    fn distant_peers_cost_one_query_each() {
         let took_ms = |count| gather_ms(&peers(count, 40), 8, CUT, 32 * MIB, u64::MAX).unwrap();
         assert_eq!(took_ms(320) - took_ms(32), 9 * 2 * 40);
     }
 
-    /// Every holder seemed slow, so others were asked, too, which made all of them slower: in the end all 24 fragments
-    /// came.
+    /// Regression: every holder seemed slow, so more were asked, which slowed all of them until all 24 fragments were
+    /// being downloaded.
     #[test]
-    fn a_node_whose_own_line_is_slow_fetches_little_for_nothing() {
+    fn slow_downlink_causes_few_redundant_downloads() {
         let took_ms = gather_ms(&peers(32, 40), 8, CUT, 128 * MIB, 2 * MIB).unwrap();
         assert!((64_000..68_000).contains(&took_ms), "{took_ms}");
     }
 
     #[test]
-    fn quicker_holders_are_found_where_all_that_were_asked_first_are_slow() {
+    fn faster_holders_replace_slow_first_choices() {
         let mut all = peers(13, 40);
         all[..6].iter_mut().for_each(|holder| holder.upload_bytes_per_second /= 100);
         let took_ms = gather_ms(&all, 8, CUT, 12 * MIB, u64::MAX).unwrap();
-        assert!(took_ms < 3_000, "the slow ones take 100 s, the others one: {took_ms} ms");
+        assert!(took_ms < 3_000, "the slow holders need 100 s, the others 1 s: {took_ms} ms");
     }
 
     #[test]

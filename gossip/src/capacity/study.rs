@@ -1,8 +1,8 @@
-//! Logic: what a cluster of some size would cost and survive, found by playing it through from a seed: nodes leave and
-//! join one by one, and catastrophes take a share of them at once.
+//! Logic: estimates a cluster's costs and resilience by seeded simulation. Nodes leave and join one at a time, and
+//! catastrophes remove a fraction of them at once.
 //!
-//! Shares are of all the data that a service keeps. What is downloaded counts in full: a fragment that nobody holds
-//! any more is made from k others, which are as much as the data.
+//! Amounts are fractions of a service's retained data. Downloads count in full: a fragment that no node holds is
+//! rebuilt from k others, which costs as much as all the data.
 
 use std::collections::BTreeSet;
 
@@ -19,129 +19,129 @@ use crate::capacity::recovery_model::{self, Holder};
 use crate::placement::code::Code;
 use crate::placement::overlay::{Members, Overlay, asking_rank};
 
-/// What is asked.
+/// The parameters of a study.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question {
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Neighbours of each.
+    /// Neighbours per node.
     pub degree: usize,
     /// Losses that each neighbourhood must survive.
     pub tolerance: usize,
-    /// Nodes that leave, and others that join, in all.
+    /// The number of times that one node leaves and another joins.
     pub changes: usize,
-    /// Catastrophes of each size.
+    /// The number of catastrophes of each size.
     pub catastrophes: usize,
-    /// Where chance begins.
+    /// The random seed.
     pub seed: u64,
 }
 
-/// What the nodes are connected by.
+/// The network links of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lines {
-    /// What each node can send.
+    /// Each node's upload rate.
     pub upload_bytes_per_second: u64,
-    /// What each node can receive.
+    /// Each node's download rate.
     pub download_bytes_per_second: u64,
-    /// From one node to another and back, on average: for each it is drawn between half of this and half as much again.
+    /// The mean round-trip time. Each link's is drawn from 0.5 to 1.5 times this.
     pub round_trip_ms: u32,
 }
 
-/// A rule for who stores what, as the study plays it.
+/// A placement rule under study.
 pub(crate) trait Rule {
-    /// Nodes have left or joined. What is fetched until every neighbourhood has what it should.
-    fn changed(&mut self, overlay: &Overlay) -> f64;
+    /// Applies a membership change. Returns the data downloaded to repair all neighbourhoods.
+    fn on_membership_change(&mut self, overlay: &Overlay) -> f64;
 
-    /// Neighbourhoods that lack something now.
+    /// The number of neighbourhoods that are short.
     fn short(&self, overlay: &Overlay) -> usize;
 
-    /// The share of the data that the fullest node, and the average one, stores.
+    /// The fraction of the data stored by the fullest node and by the average node.
     fn stored(&self) -> (f64, f64);
 
-    /// Whether these nodes can rebuild everything together.
-    fn rebuild(&self, nodes: &BTreeSet<NodeId>) -> bool;
+    /// Whether these nodes together can rebuild the data.
+    fn can_rebuild(&self, nodes: &BTreeSet<NodeId>) -> bool;
 }
 
-/// What a rule costs and survives.
+/// The costs and resilience of one placement rule.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Answer {
-    /// Share of the data that a node stores, on average.
+    /// The mean fraction of the data that a node stores.
     pub stored: f64,
-    /// The same of the fullest node.
+    /// The fraction that the fullest node stores.
     pub stored_most: f64,
-    /// Share of the data that is downloaded for one node that leaves and one that joins, on average.
+    /// The mean fraction of the data downloaded when one node leaves and one joins.
     pub moved: f64,
-    /// What 95 of 100 such changes stay below.
+    /// The 95th percentile of that fraction.
     pub moved_p95: f64,
-    /// Neighbourhoods that are short after a loss until that is mended, on average.
+    /// The mean number of neighbourhoods that are short between a loss and its repair.
     pub short: f64,
-    /// Neighbourhoods that are short after all was mended; more than none means that the degree is too small.
+    /// The neighbourhoods that remain short after repair. Any at all means that the degree is too small.
     pub short_for_good: usize,
-    /// For catastrophes that take 10, 20 … 90 of 100 nodes at once: the share of them after which the nodes that are
-    /// left can rebuild everything together.
+    /// For catastrophes that remove 10 %, 20 % … 90 % of the nodes: the fraction after which the survivors together
+    /// can rebuild the data.
     pub survived: Vec<f64>,
-    /// The same for what a node that is left and its neighbours can rebuild by themselves, over all such nodes.
+    /// For the same catastrophes: the fraction of survivors that can rebuild the data with their surviving
+    /// neighbours.
     pub survived_nearby: Vec<f64>,
 }
 
-/// Both rules for the same question.
+/// The results of both rules for the same parameters.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Study {
-    /// Fragments that rebuild the data.
+    /// Fragments needed to rebuild the data (k).
     pub needed: usize,
-    /// Different fragments.
+    /// The number of distinct fragments (m).
     pub total: usize,
-    /// With fragments, which is what nodes do.
+    /// The result with fragments, the rule that nodes use.
     pub coded: Answer,
-    /// With whole packs, chosen by rendezvous hashing, for comparison.
+    /// The result with complete packs placed by rendezvous hashing, for comparison.
     pub copies: Answer,
 }
 
 impl Question {
-    /// Plays it through.
+    /// Runs the study.
     #[must_use]
     pub fn answer(&self) -> Study {
         let code = Code::for_cluster(self.nodes, self.degree, self.tolerance);
         Study {
             needed: code.needed,
             total: code.total,
-            coded: self.play(Fragments::new(code, self.tolerance)),
-            copies: self.play(Copies::new(self.tolerance)),
+            coded: self.simulate(Fragments::new(code, self.tolerance)),
+            copies: self.simulate(Copies::new(self.tolerance)),
         }
     }
 
-    /// Milliseconds that a node which has nothing takes to gather so many bytes from fragments, when the server is
-    /// lost. None where nodes hold whole copies, or too few fragments are left. Playing it takes the longer, the slower
-    /// the lines are.
+    /// The milliseconds that an empty node needs to gather `bytes` from fragments after the primary is lost. `None`
+    /// if nodes hold complete copies or too few fragments remain. Slower links take longer to simulate.
     #[must_use]
-    pub fn gather_ms(&self, bytes: u64, lines: Lines) -> Option<u64> {
+    pub fn gather_ms(&self, bytes: u64, links: Lines) -> Option<u64> {
         let code = Code::for_cluster(self.nodes, self.degree, self.tolerance);
         let cut = Cut::in_groups(code.needed.try_into().ok()?, code.total.try_into().ok()?)?;
         let mut random = StdRng::seed_from_u64(self.seed);
         let nodes: Vec<_> = (0..self.nodes).map(|_| new_node(&mut random)).collect();
         let overlay = Overlay::new(&nodes.iter().cloned().collect(), self.degree);
         let mut rule = Fragments::new(code, self.tolerance);
-        rule.changed(&overlay);
-        let [_server, (gatherer, _), others @ ..] = &nodes[..] else { return None };
-        let mean_ms = u64::from(lines.round_trip_ms);
+        rule.on_membership_change(&overlay);
+        let [_primary, (gatherer, _), others @ ..] = &nodes[..] else { return None };
+        let mean_ms = u64::from(links.round_trip_ms);
         let holder = |(id, _): &(NodeId, String)| {
             Some(Holder {
                 id: *id,
                 fragment: rule.of(id)?,
                 round_trip_ms: random.random_range(mean_ms - mean_ms / 2..=mean_ms + mean_ms / 2),
-                upload_bytes_per_second: lines.upload_bytes_per_second,
+                upload_bytes_per_second: links.upload_bytes_per_second,
             })
         };
         let mut peers: Vec<Holder> = others.iter().filter_map(holder).collect();
         peers.sort_by_key(|peer| asking_rank(gatherer, overlay.near(gatherer), &peer.id));
-        recovery_model::gather_ms(&peers, self.degree, cut, bytes, lines.download_bytes_per_second)
+        recovery_model::gather_ms(&peers, self.degree, cut, bytes, links.download_bytes_per_second)
     }
 
-    fn play(&self, mut rule: impl Rule) -> Answer {
+    fn simulate(&self, mut rule: impl Rule) -> Answer {
         let mut random = StdRng::seed_from_u64(self.seed);
         let mut members: Members = (0..self.nodes).map(|_| new_node(&mut random)).collect();
         let mut overlay = Overlay::new(&members, self.degree);
-        rule.changed(&overlay);
+        rule.on_membership_change(&overlay);
         let (mut moved, mut short) = (Vec::new(), 0);
         for _ in 0..self.changes {
             if let Some(leaver) = members.keys().copied().choose(&mut random) {
@@ -149,10 +149,10 @@ impl Question {
             }
             overlay = Overlay::new(&members, self.degree);
             short += rule.short(&overlay);
-            let mut fetched = rule.changed(&overlay);
+            let mut fetched = rule.on_membership_change(&overlay);
             members.extend([new_node(&mut random)]);
             overlay = Overlay::new(&members, self.degree);
-            fetched += rule.changed(&overlay);
+            fetched += rule.on_membership_change(&overlay);
             moved.push(fetched);
         }
         moved.sort_unstable_by(f64::total_cmp);
@@ -172,7 +172,7 @@ impl Question {
         }
     }
 
-    /// Shares of catastrophes, and of nodes left by them, after which everything can be rebuilt.
+    /// The fractions of catastrophes, and of surviving nodes, for which the data can be rebuilt.
     fn catastrophes(
         &self,
         rule: &impl Rule,
@@ -186,11 +186,11 @@ impl Question {
         for _ in 0..self.catastrophes {
             let left: BTreeSet<NodeId> =
                 all.iter().copied().choose_multiple(random, left).into_iter().collect();
-            survived += usize::from(rule.rebuild(&left));
-            let can = |node: &&NodeId| {
-                rule.rebuild(&overlay.closed(**node).filter(|near| left.contains(near)).collect())
+            survived += usize::from(rule.can_rebuild(&left));
+            let can_rebuild_nearby = |node: &&NodeId| {
+                rule.can_rebuild(&overlay.closed(**node).filter(|near| left.contains(near)).collect())
             };
-            nearby += left.iter().filter(can).count();
+            nearby += left.iter().filter(can_rebuild_nearby).count();
         }
         let trials = self.catastrophes.max(1);
         (survived as f64 / trials as f64, nearby as f64 / (trials * left.max(1)) as f64)
@@ -217,11 +217,11 @@ mod tests {
         assert!(coded.stored <= 0.18 && coded.moved <= 0.25, "{coded:?}");
         assert_eq!(coded.short_for_good, 0);
         assert!(study.copies.stored > 1.5 * coded.stored && study.copies.moved > coded.moved, "{study:?}");
-        assert_eq!((coded.survived[0], coded.survived[4]), (1.0, 1.0), "half of all nodes gone");
+        assert_eq!((coded.survived[0], coded.survived[4]), (1.0, 1.0), "half of the nodes are lost");
     }
 
     #[test]
-    fn every_neighbourhood_is_mended_whatever_the_size() {
+    fn every_neighbourhood_is_repaired_at_any_size() {
         for (nodes, degree, tolerance) in
             [(5, 8, 1), (9, 8, 2), (10, 8, 1), (14, 8, 1), (25, 8, 2), (60, 16, 3)]
         {
@@ -231,19 +231,19 @@ mod tests {
     }
 
     #[test]
-    fn of_a_small_cluster_each_node_has_everything() {
+    fn small_cluster_stores_complete_copies() {
         let study = answer(5, 8, 1);
         assert_eq!((study.needed, study.coded.stored, study.coded.moved), (1, 1.0, 1.0));
         assert_eq!(study.coded.survived_nearby, [1.0; 9]);
     }
 
     #[test]
-    fn more_neighbours_than_are_asked_at_once_are_all_gathered_from() {
+    fn gather_uses_more_neighbours_than_one_query_batch() {
         let question =
             Question { nodes: 100, degree: 40, tolerance: 1, changes: 0, catastrophes: 0, seed: 3 };
-        let lines =
+        let links =
             Lines { upload_bytes_per_second: 1 << 20, download_bytes_per_second: u64::MAX, round_trip_ms: 0 };
-        assert!(question.gather_ms(1 << 20, lines).is_some());
+        assert!(question.gather_ms(1 << 20, links).is_some());
     }
 
     #[test]

@@ -1,35 +1,36 @@
-//! Logic: how many fragments there are, and how many rebuild the data (P11, P12).
+//! Logic: chooses the erasure code for a cluster.
 
-/// How data are cut for a cluster: any `needed` of `total` fragments rebuild them, and each node holds one.
+/// An erasure code: any `needed` of `total` fragments rebuild the data, and each node holds one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Code {
-    /// Fragments that rebuild the data (k). With 1 every fragment is a copy of the whole.
+    /// Fragments needed to rebuild the data (k). With 1, every fragment is a complete copy.
     pub needed: usize,
-    /// Different fragments (m).
+    /// The number of distinct fragments (m).
     pub total: usize,
 }
 
-/// Different fragments for each neighbour that a node may have. More make encoding dear and copies of one's own
-/// fragment rare; fewer make neighbours clash. Simulated with 100 nodes of degree 8: with 16 fragments 0.27 of the data
-/// move for each node that leaves and one that joins, with 24 it is 0.24.
+/// Distinct fragments per neighbour. More make encoding expensive and other holders of a fragment rare; fewer make
+/// neighbours collide. In a simulation of 100 nodes of degree 8, replacing one node moves 0.27 of the data with 16
+/// fragments and 0.24 with 24.
 const FRAGMENTS_PER_NEIGHBOUR: usize = 3;
 
-/// Neighbours that may hold what another one holds already, from this degree on, and twice as many from twice of it on.
-/// Without this slack the choice of fragments is a puzzle, and nodes would fetch new ones at every change.
+/// Each multiple of this degree allows one more duplicate fragment in a neighbourhood. Without this slack, a valid
+/// assignment is hard to find and nodes would move after every change.
 const SLACK_DEGREE: usize = 8;
 
-/// A catastrophe is to leave the data if it leaves one of so many nodes, as far as each holds another fragment.
-const LEFT_OF_ALL: usize = 3;
+/// The data must survive a catastrophe that spares one in this many nodes, provided that their fragments are
+/// distinct.
+const SURVIVOR_ONE_IN: usize = 3;
 
-/// What codes over a field of 256 elements allow.
+/// The limit of a code over GF(256).
 const FRAGMENTS_MAX: usize = 255;
 
 impl Code {
-    /// For a cluster of so many nodes, each with at most `degree` neighbours, so that what a closed neighbourhood holds
-    /// survives the loss of any `tolerance` nodes of it.
+    /// The code for a cluster of `nodes` with at most `degree` neighbours each, such that every closed neighbourhood
+    /// survives the loss of any `tolerance` of its nodes.
     ///
-    /// Where everyone is everyone's neighbour there is nothing to gain that is worth a node's being unable to go on
-    /// by itself: every node holds a copy. The same holds where the degree is too small for two fragments.
+    /// If all nodes are neighbours, each holds a complete copy: the saving would not justify a node being unable to
+    /// continue alone. The same applies if the degree is too small for k = 2.
     #[must_use]
     pub fn for_cluster(nodes: usize, degree: usize, tolerance: usize) -> Self {
         let whole = Self { needed: 1, total: 1 };
@@ -37,19 +38,19 @@ impl Code {
             return whole;
         }
         let slack = 1 + degree / SLACK_DEGREE;
-        match (degree + 1).saturating_sub(tolerance + slack).min(nodes / LEFT_OF_ALL) {
+        match (degree + 1).saturating_sub(tolerance + slack).min(nodes / SURVIVOR_ONE_IN) {
             0 | 1 => whole,
             needed => Self { needed, total: (FRAGMENTS_PER_NEIGHBOUR * degree).min(FRAGMENTS_MAX) },
         }
     }
 
-    /// Whether every fragment is a copy of the whole.
+    /// Whether every fragment is a complete copy.
     #[must_use]
     pub fn is_whole(self) -> bool {
         self.needed == 1
     }
 
-    /// The share of the data that a node stores.
+    /// The fraction of the data that each node stores.
     #[must_use]
     pub fn share(self) -> f64 {
         1.0 / self.needed as f64

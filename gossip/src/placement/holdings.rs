@@ -1,14 +1,13 @@
-//! Logic: which fragment each node holds, and which one it should fetch so that every neighbourhood can rebuild
-//! everything (P11).
+//! Logic: assigns fragments to nodes so that every neighbourhood can rebuild the data.
 //!
-//! The rule that is to hold for every node: its closed neighbourhood (itself and its neighbours) has at least k + f
-//! different fragments, so that it can rebuild the data with any f of it gone. A node that joins takes the fragment
-//! that is rarest within two steps. Where a change leaves a neighbourhood short, one of its nodes that holds what
-//! another holds, too, moves to another fragment. All nodes know who holds what, and compute the same moves from the
-//! same knowledge; from different knowledge they may move both, which costs a transfer and harms nothing.
+//! The invariant: each node's closed neighbourhood (the node and its neighbours) holds at least k + f distinct
+//! fragments, so it can rebuild the data after losing any f of its nodes. A joining node takes the fragment that is
+//! rarest within two hops. If a change leaves a neighbourhood short, one of its nodes with a duplicate moves to
+//! another fragment. Nodes with the same knowledge compute the same move. With different knowledge two may move,
+//! which only costs a transfer.
 //!
-//! A fragment that any node holds is copied from it. One that nobody holds must be made from k others, which costs as
-//! much as all the data: so what exists goes before what is rarer.
+//! A fragment that some node holds can be copied. Any other must be rebuilt from k fragments, which costs as much as
+//! downloading all the data, so existing fragments are preferred to rarer ones.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,43 +17,43 @@ use sustain_proto::NodeId;
 use crate::placement::code::Code;
 use crate::placement::overlay::Overlay;
 
-/// The number of a fragment, from 0.
+/// A zero-based fragment index.
 pub type Fragment = u8;
 
-/// Who holds what.
+/// The fragment that each node holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Holdings {
     held: BTreeMap<NodeId, Fragment>,
-    /// How many hold each fragment.
+    /// The number of holders of each fragment.
     counts: BTreeMap<Fragment, usize>,
 }
 
-/// What a node does to get a fragment.
+/// The assignment of a fragment to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Move {
     /// The node.
     pub node: NodeId,
-    /// What it will hold.
+    /// The fragment that it will hold.
     pub to: Fragment,
-    /// Whether some node holds it, so that it can be copied. Otherwise it must be made from k others.
+    /// Whether another node holds it, so that it can be copied instead of rebuilt.
     pub is_copy: bool,
 }
 
-/// Who holds what, seen together with who is whose neighbour and what has to hold.
+/// The inputs of placement decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
-    /// Who is whose neighbour.
+    /// The neighbour graph.
     pub overlay: &'a Overlay,
-    /// Who holds what.
+    /// The current assignment.
     pub holdings: &'a Holdings,
-    /// How data are cut.
+    /// The erasure code.
     pub code: Code,
     /// Losses that each neighbourhood must survive (f).
     pub tolerance: usize,
 }
 
 impl Holdings {
-    /// Notes what a node holds.
+    /// Records a node's fragment.
     pub fn set(&mut self, node: NodeId, fragment: Fragment) {
         self.remove(&node);
         self.held.insert(node, fragment);
@@ -72,71 +71,72 @@ impl Holdings {
         }
     }
 
-    /// What a node holds.
+    /// A node's fragment.
     #[must_use]
     pub fn of(&self, node: &NodeId) -> Option<Fragment> {
         self.held.get(node).copied()
     }
 
     fn is_held_by_another(&self, node: NodeId, fragment: Fragment) -> bool {
-        let is_its = self.of(&node) == Some(fragment);
-        self.counts.get(&fragment).copied().unwrap_or(0) > usize::from(is_its)
+        let is_own = self.of(&node) == Some(fragment);
+        self.counts.get(&fragment).copied().unwrap_or(0) > usize::from(is_own)
     }
 }
 
 impl View<'_> {
-    /// How many fragments beyond k + f a node's closed neighbourhood has; below zero it is short. Where every
-    /// fragment is a copy, copies are counted. A neighbourhood of few nodes need not have more than it has nodes.
+    /// The number of distinct fragments beyond k + f in a node's closed neighbourhood, or of copies if the data is
+    /// not encoded. Negative if it is short. The target is capped at the neighbourhood's size.
     #[must_use]
     pub fn margin(&self, node: NodeId) -> i64 {
-        let distinct = self.around(node, None).count(self.code);
+        let distinct = self.fragments_around(node, None).count(self.code);
         distinct as i64 - self.wanted(node) as i64
     }
 
-    /// How many losses a node's closed neighbourhood survives for sure; none if it can't rebuild the data even now.
+    /// The number of losses that a node's closed neighbourhood is certain to survive; `None` if it cannot rebuild the
+    /// data now.
     #[must_use]
     pub fn survives(&self, node: NodeId) -> Option<usize> {
-        self.around(node, None).count(self.code).checked_sub(self.code.needed)
+        self.fragments_around(node, None).count(self.code).checked_sub(self.code.needed)
     }
 
-    /// How many fragments a node's closed neighbourhood is to have. Where that is the whole cluster, a service's server
-    /// is in it, and what it holds must not be counted on: losses are survived besides that of the server.
+    /// The number of fragments that a node's closed neighbourhood must hold. If it is the entire cluster, it includes
+    /// the primary and needs one more, because the f losses are in addition to the primary's.
     fn wanted(&self, node: NodeId) -> usize {
         let closed = self.overlay.near(&node).len() + 1;
-        let servers = usize::from(self.overlay.is_near_all(&node));
-        (self.code.needed + self.tolerance + servers).min(closed)
+        let primaries = usize::from(self.overlay.is_near_all(&node));
+        (self.code.needed + self.tolerance + primaries).min(closed)
     }
 
-    /// What the others in a closed neighbourhood hold, if one of them is left out.
-    fn around(&self, centre: NodeId, except: Option<NodeId>) -> Around {
+    /// The fragments in a closed neighbourhood, optionally excluding one node.
+    fn fragments_around(&self, centre: NodeId, except: Option<NodeId>) -> FragmentSet {
         let others = self.overlay.closed(centre).filter(|node| Some(*node) != except);
-        let mut around = Around::default();
+        let mut set = FragmentSet::default();
         for fragment in others.filter_map(|node| self.holdings.of(&node)) {
-            around.add(fragment);
+            set.add(fragment);
         }
-        around
+        set
     }
 
-    /// What each neighbourhood of which a node is a part lacks without it, and what it has.
-    fn without(&self, node: NodeId) -> Vec<(usize, Around)> {
+    /// For each neighbourhood that contains `node`: its target, and its fragments without that node.
+    fn without(&self, node: NodeId) -> Vec<(usize, FragmentSet)> {
         self.overlay
             .closed(node)
-            .map(|centre| (self.wanted(centre), self.around(centre, Some(node))))
+            .map(|centre| (self.wanted(centre), self.fragments_around(centre, Some(node))))
             .collect()
     }
 
-    /// How many fragments these neighbourhoods lack if the node that they are without held this one.
-    fn lacking(&self, without: &[(usize, Around)], fragment: Fragment) -> usize {
-        let of = |(wanted, around): &(usize, Around)| {
-            let mut around = *around;
-            around.add(fragment);
-            wanted.saturating_sub(around.count(self.code))
+    /// The total shortage of these neighbourhoods if the excluded node held `fragment`.
+    fn lacking(&self, without: &[(usize, FragmentSet)], fragment: Fragment) -> usize {
+        let of = |(wanted, set): &(usize, FragmentSet)| {
+            let mut set = *set;
+            set.add(fragment);
+            wanted.saturating_sub(set.count(self.code))
         };
         without.iter().map(of).sum()
     }
 
-    /// The fragment that a node should take: one with which no neighbourhood is short; of these one that can be copied;
-    /// of these the one that is rarest within two steps.
+    /// The best fragment for a node: least shortage first, then one that can be copied, then the rarest within two
+    /// hops.
     #[must_use]
     pub fn choose(&self, node: NodeId) -> Move {
         let near: BTreeSet<NodeId> =
@@ -152,41 +152,39 @@ impl View<'_> {
         let ranked = (0..=total).map(|fragment| {
             let is_copy = self.holdings.is_held_by_another(node, fragment);
             let rank = (self.lacking(&without, fragment), !is_copy, counts[usize::from(fragment)]);
-            (rank, chance(node, fragment), Move { node, to: fragment, is_copy })
+            (rank, tie_breaker(node, fragment), Move { node, to: fragment, is_copy })
         });
-        let best = ranked.min_by_key(|(rank, chance, _)| (*rank, *chance));
+        let best = ranked.min_by_key(|(rank, tie_breaker, _)| (*rank, *tie_breaker));
         best.map_or(Move { node, to: 0, is_copy: false }, |(_, _, best)| best)
     }
 
-    /// The move that does the most for a node's closed neighbourhood; none if it is not short, or nothing helps.
+    /// The move that best repairs a node's closed neighbourhood; `None` if it is not short or no move helps.
     #[must_use]
     pub fn mend(&self, centre: NodeId) -> Option<Move> {
         if self.margin(centre) >= 0 {
             return None;
         }
         let members: Vec<NodeId> = self.overlay.closed(centre).collect();
-        // Who holds nothing yet comes first; then who holds what another of them has.
+        // Prefer a node without a fragment, then one with a duplicate.
         let idle = members.iter().find(|node| self.holdings.of(node).is_none());
         if let Some(node) = idle {
             return Some(self.choose(*node));
         }
-        let is_twice = |node: &&NodeId| {
+        let has_duplicate = |node: &&NodeId| {
             let held = self.holdings.of(node);
             members.iter().filter(|other| self.holdings.of(other) == held).count() > 1
         };
-        let moves = members.iter().filter(is_twice).map(|node| {
+        let moves = members.iter().filter(has_duplicate).map(|node| {
             let to = self.choose(*node);
             let without = self.without(*node);
             let before = self.holdings.of(node).map_or(0, |held| self.lacking(&without, held));
             let gain = before.saturating_sub(self.lacking(&without, to.to));
-            ((Reverse(gain), !to.is_copy, chance(*node, to.to)), to)
+            ((Reverse(gain), !to.is_copy, tie_breaker(*node, to.to)), to)
         });
         moves.min_by_key(|(rank, _)| *rank).filter(|((gain, _, _), _)| gain.0 > 0).map(|(_, to)| to)
     }
-}
 
-impl View<'_> {
-    /// A move of this very node after which its neighbourhoods lack less.
+    /// A move of `node` that reduces the shortage of its neighbourhoods.
     #[must_use]
     pub fn improve(&self, node: NodeId) -> Option<Move> {
         let held = self.holdings.of(&node)?;
@@ -194,9 +192,8 @@ impl View<'_> {
         (self.lacking(&without, to.to) < self.lacking(&without, held)).then_some(to)
     }
 
-    /// For a node that is in a short neighbourhood where no move of anybody does any good: another fragment with
-    /// which its neighbourhoods lack no more than now. After some such steps there may be a move that helps. `salt`
-    /// decides between equals.
+    /// A move of `node` that leaves the shortage no worse, for a neighbourhood that no single move helps. A few such
+    /// moves may enable a useful one. `salt` breaks ties.
     #[must_use]
     pub fn sidestep(&self, node: NodeId, salt: u64) -> Option<Move> {
         let held = self.holdings.of(&node)?;
@@ -207,37 +204,38 @@ impl View<'_> {
             let is_copy = self.holdings.is_held_by_another(node, *fragment);
             *fragment != held && is_copy && self.lacking(&without, *fragment) <= now
         };
-        let rank =
-            |fragment: &Fragment| chance(node, *fragment) ^ salt.wrapping_mul(u64::from(*fragment) * 2 + 1);
+        let rank = |fragment: &Fragment| {
+            tie_breaker(node, *fragment) ^ salt.wrapping_mul(u64::from(*fragment) * 2 + 1)
+        };
         let to = (0..=total).filter(fits).min_by_key(rank)?;
         Some(Move { node, to, is_copy: true })
     }
 }
 
-/// What is held around a node.
+/// The fragments held in a neighbourhood.
 #[derive(Debug, Clone, Copy, Default)]
-struct Around {
-    different: [u64; 4],
+struct FragmentSet {
+    distinct: [u64; 4],
     copies: usize,
 }
 
-impl Around {
+impl FragmentSet {
     fn add(&mut self, fragment: Fragment) {
-        self.different[usize::from(fragment / 64)] |= 1 << (fragment % 64);
+        self.distinct[usize::from(fragment / 64)] |= 1 << (fragment % 64);
         self.copies += 1;
     }
 
-    /// How many different fragments; where each is a copy of the whole, how many copies.
+    /// The number of distinct fragments, or of copies if the data is not encoded.
     fn count(&self, code: Code) -> usize {
         if code.is_whole() {
             return self.copies;
         }
-        self.different.iter().map(|bits| bits.count_ones() as usize).sum()
+        self.distinct.iter().map(|bits| bits.count_ones() as usize).sum()
     }
 }
 
-/// What decides between equals: the same for everyone, and another for each node and fragment.
-fn chance(node: NodeId, fragment: Fragment) -> u64 {
+/// A pseudo-random tie breaker for a node and fragment, which all nodes compute identically.
+fn tie_breaker(node: NodeId, fragment: Fragment) -> u64 {
     let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 fragment choice v1");
     hasher.update(node.as_bytes());
     hasher.update(&[fragment]);
@@ -255,8 +253,8 @@ mod tests {
         NodeId::from_bytes([number; 32])
     }
 
-    /// A cluster of five in which all are neighbours, and what some of them hold. With no losses to survive but that of
-    /// the server it is to have three of the fragments of which two are needed.
+    /// A cluster of five mutual neighbours, some of which hold fragments. With k = 2 and f = 0 it needs three
+    /// distinct fragments, one of them for the primary.
     fn five(held: &[(u8, Fragment)]) -> (Overlay, Holdings) {
         let members: Members = (0..5).map(|number| (node(number), String::new())).collect();
         let mut holdings = Holdings::default();
@@ -268,7 +266,7 @@ mod tests {
     const COPIES: Code = Code { needed: 1, total: 1 };
 
     #[test]
-    fn different_fragments_count_or_all_copies() {
+    fn margin_counts_distinct_fragments_or_all_copies() {
         let (overlay, holdings) = five(&[(0, 0), (1, 0), (2, 1)]);
         let view = |code| View { overlay: &overlay, holdings: &holdings, code, tolerance: 0 };
         assert_eq!((view(CODE).margin(node(4)), view(CODE).survives(node(4))), (-1, Some(0)));
@@ -276,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_takes_what_is_lacking_and_else_what_can_be_copied() {
+    fn joining_node_prefers_missing_then_existing_fragments() {
         let (overlay, holdings) = five(&[(0, 0), (1, 1)]);
         let view = View { overlay: &overlay, holdings: &holdings, code: CODE, tolerance: 0 };
         let lacking = view.choose(node(2));
@@ -284,11 +282,11 @@ mod tests {
         let (overlay, holdings) = five(&[(0, 0), (1, 1), (2, 2), (3, 2)]);
         let view = View { overlay: &overlay, holdings: &holdings, ..view };
         let copied = view.choose(node(4));
-        assert!(copied.to < 2 && copied.is_copy, "the rarest that somebody holds: {copied:?}");
+        assert!(copied.to < 2 && copied.is_copy, "the rarest existing fragment: {copied:?}");
     }
 
     #[test]
-    fn where_fragments_lack_one_moves_that_holds_what_another_holds() {
+    fn shortage_moves_a_node_with_a_duplicate() {
         let (overlay, mut holdings) = five(&[(0, 0), (1, 0), (2, 1), (3, 0), (4, 0)]);
         let view = View { overlay: &overlay, holdings: &holdings, code: CODE, tolerance: 0 };
         let to = view.mend(node(0)).unwrap();
@@ -299,10 +297,10 @@ mod tests {
         assert_eq!((view.margin(node(0)), view.mend(node(0))), (0, None));
     }
 
-    /// Of eight nodes that were left of twelve, seven held four different fragments, and the server the fifth: as many
-    /// as k + f, and yet nothing survived the loss of the server and of one more.
+    /// Regression: of eight surviving nodes, seven held four distinct fragments and the primary a fifth. That is k +
+    /// f, yet the data did not survive losing the primary and one more node.
     #[test]
-    fn what_the_server_holds_is_not_counted_on_where_all_are_its_neighbours() {
+    fn fully_connected_cluster_discounts_the_primary() {
         let (overlay, holdings) = five(&[(0, 0), (1, 1), (2, 1), (3, 2), (4, 2)]);
         let view = View { overlay: &overlay, holdings: &holdings, code: CODE, tolerance: 1 };
         assert_eq!(view.margin(node(0)), -1);
@@ -310,6 +308,6 @@ mod tests {
         let members: Members = (0..12).map(|number| (node(number), String::new())).collect();
         let overlay = Overlay::new(&members, 4);
         let wanted = |number| View { overlay: &overlay, ..view }.wanted(node(number));
-        assert!((0..12).all(|number| wanted(number) == 3), "others can do without it");
+        assert!((0..12).all(|number| wanted(number) == 3), "larger clusters need no extra fragment");
     }
 }

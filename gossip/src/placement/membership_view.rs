@@ -1,5 +1,5 @@
-//! Logic: which members count for the overlay. One that is dead counts on for a while (the hold-off), so that neither a
-//! restart nor a short partition has anybody move what it holds.
+//! Logic: the members that form the overlay. A dead member stays in it for a hold-off period, so that a restart or a
+//! short partition moves no data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,26 +9,26 @@ use sustain_proto::NodeId;
 
 use crate::placement::overlay::{Members, Overlay};
 
-/// Overlays kept of the last memberships.
-const OVERLAYS_KEPT: usize = 64;
+/// The maximum number of cached overlays.
+const OVERLAYS_MAX: usize = 64;
 
-/// The members, each alive or dead since some time.
+/// The known members and their liveness.
 #[derive(Debug, Clone, Default)]
 pub struct MembershipView {
     labels: Members,
     dead: BTreeMap<NodeId, u64>,
-    /// Those that are dead and count, by the time since when.
-    ending: BTreeSet<(u64, NodeId)>,
+    /// Dead members that are still in the overlay, by time of death.
+    holding_off: BTreeSet<(u64, NodeId)>,
     counting: Members,
     has_changed: bool,
 }
 
 impl MembershipView {
-    /// A member is alive. True if that is news.
+    /// Marks a member as alive. Returns whether anything changed.
     pub fn alive(&mut self, node: NodeId, label: &str) -> bool {
         let since_ms = self.dead.remove(&node);
         let was_dead = since_ms.is_some_and(|since_ms| {
-            self.ending.remove(&(since_ms, node));
+            self.holding_off.remove(&(since_ms, node));
             true
         });
         let is_same = self.labels.get(&node).is_some_and(|old| old == label);
@@ -42,21 +42,21 @@ impl MembershipView {
         was_dead || !is_same
     }
 
-    /// A member is dead. True if that is news.
+    /// Marks a member as dead. Returns whether anything changed.
     pub fn dead(&mut self, now_ms: u64, node: &NodeId) -> bool {
-        let is_news = self.labels.contains_key(node) && !self.dead.contains_key(node);
-        if is_news {
+        let has_died = self.labels.contains_key(node) && !self.dead.contains_key(node);
+        if has_died {
             self.dead.insert(*node, now_ms);
-            self.ending.insert((now_ms, *node));
+            self.holding_off.insert((now_ms, *node));
         }
-        is_news
+        has_died
     }
 
-    /// A member was removed for ever.
+    /// Removes a member permanently.
     pub fn removed(&mut self, node: &NodeId) {
         self.labels.remove(node);
         if let Some(since_ms) = self.dead.remove(node) {
-            self.ending.remove(&(since_ms, *node));
+            self.holding_off.remove(&(since_ms, *node));
         }
         self.has_changed |= self.counting.remove(node).is_some();
     }
@@ -67,56 +67,56 @@ impl MembershipView {
         self.labels.contains_key(node) && !self.dead.contains_key(node)
     }
 
-    /// All members, each with its label.
+    /// All members and their failure domain labels.
     #[must_use]
     pub fn members(&self) -> &Members {
         &self.labels
     }
 
-    /// Those that are dead.
+    /// The dead members.
     pub fn all_dead(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.dead.keys().copied()
     }
 
-    /// Those that are alive.
+    /// The live members.
     pub fn all_alive(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.labels.keys().filter(|node| !self.dead.contains_key(*node)).copied()
     }
 
-    /// Has those count no more that have been dead for as long as this. True if anything has changed since the last
-    /// call.
+    /// Removes from the overlay the members that have been dead for `hold_off_ms`. Returns whether the overlay's
+    /// members have changed since the last call.
     pub fn count(&mut self, now_ms: u64, hold_off_ms: u64) -> bool {
-        while let Some((since_ms, node)) = self.ending.first().copied() {
+        while let Some((since_ms, node)) = self.holding_off.first().copied() {
             if now_ms < since_ms.saturating_add(hold_off_ms) {
                 break;
             }
-            self.ending.pop_first();
+            self.holding_off.pop_first();
             self.has_changed |= self.counting.remove(&node).is_some();
         }
         std::mem::take(&mut self.has_changed)
     }
 
-    /// When a dead member ceases to count.
+    /// The time at which the next hold-off ends.
     #[must_use]
     pub fn next_ms(&self, hold_off_ms: u64) -> Option<u64> {
-        self.ending.first().map(|(since_ms, _)| since_ms.saturating_add(hold_off_ms))
+        self.holding_off.first().map(|(since_ms, _)| since_ms.saturating_add(hold_off_ms))
     }
 
-    /// Those that count, each with its label.
+    /// The overlay's members and their labels.
     #[must_use]
     pub fn counting(&self) -> &Members {
         &self.counting
     }
 }
 
-/// Members, a degree, and the overlay that they make.
-type Kept = (Members, usize, Arc<Overlay>);
+/// A membership, a degree, and their overlay.
+type CacheEntry = (Members, usize, Arc<Overlay>);
 
-/// Overlays by the memberships that they are of: nodes of one process share them. An overlay follows from its members,
-/// so that who worked it out makes no difference.
+/// A cache of overlays by membership. An overlay depends only on its members and degree, so the nodes of one process
+/// can share it.
 #[derive(Debug, Clone, Default)]
 pub struct OverlayCache {
-    kept: Arc<Mutex<Vec<Kept>>>,
+    entries: Arc<Mutex<Vec<CacheEntry>>>,
 }
 
 // Part of the public API. A panic under the lock leaves the cache valid.
@@ -127,16 +127,16 @@ impl OverlayCache {
     /// The overlay of these members.
     #[must_use]
     pub fn get(&self, members: &Members, degree: usize) -> Arc<Overlay> {
-        let mut kept = self.kept.lock();
-        let is_of = |(of, at, _): &&Kept| *at == degree && of == members;
-        if let Some((_, _, overlay)) = kept.iter().rev().find(is_of) {
+        let mut entries = self.entries.lock();
+        let is_match = |(of, at, _): &&CacheEntry| *at == degree && of == members;
+        if let Some((_, _, overlay)) = entries.iter().rev().find(is_match) {
             return Arc::clone(overlay);
         }
-        if kept.len() >= OVERLAYS_KEPT {
-            kept.drain(..OVERLAYS_KEPT / 2);
+        if entries.len() >= OVERLAYS_MAX {
+            entries.drain(..OVERLAYS_MAX / 2);
         }
         let overlay = Arc::new(Overlay::new(members, degree));
-        kept.push((members.clone(), degree, Arc::clone(&overlay)));
+        entries.push((members.clone(), degree, Arc::clone(&overlay)));
         overlay
     }
 }

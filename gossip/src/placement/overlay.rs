@@ -1,34 +1,35 @@
-//! Logic: who is whose neighbour (P1, P11).
+//! Logic: the overlay, a bounded-degree neighbour graph.
 //!
-//! Nodes stand on several rings, on each in another order, which a hash decides. Who stands next to a node
-//! on any ring is its neighbour. So the rule is symmetric, needs no talk, connects everyone, gives nobody
-//! more than d neighbours, and a node that comes or goes changes only the lists of those next to it.
+//! The nodes are placed on several rings, each ordered by a different hash. Nodes that are adjacent on any ring are
+//! neighbours. The graph is therefore symmetric and connected, needs no communication, and has degree at most d. A
+//! node that joins or leaves affects only the nodes next to it.
 //!
-//! Two nodes may be next to each other on several rings, and have fewer neighbours by that: such nodes stand on more
-//! rings, of their own. Nodes of one failure domain (a site, a power line) avoid each other: each ring is cut where the
-//! hash of a node says so, about every fourth node, and within such a run no two of a domain follow each other if that
-//! can be had. A cut moves with its node only, so that this, too, stays where something changes.
+//! Nodes that are adjacent on several rings have fewer neighbours, so they are placed on additional rings. To
+//! separate the nodes of a failure domain (a site, a power circuit), each ring is split into runs at about every
+//! fourth node, chosen by its hash, and each run is reordered to avoid adjacent nodes of one domain. A boundary
+//! belongs to its node, so changes stay local here too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use sustain_proto::NodeId;
 
-/// Rings for nodes that lack neighbours.
+/// Additional rings for nodes that lack neighbours.
 const SPARE_RINGS: u64 = 6;
-/// A run of a ring ends with a node of which so many bits are zero: every fourth.
-const CUT_BITS: u8 = 0b11;
+/// A run ends at a node whose hash has these bits clear: one in four.
+const BOUNDARY_BITS: u8 = 0b11;
 
-/// The members of a cluster, each with the label of its failure domain. An empty label is a domain of one.
+/// The members of a cluster and their failure domain labels. A node with an empty label is its own domain.
 pub type Members = BTreeMap<NodeId, String>;
 
-/// All neighbours of all members.
+/// The neighbours of every member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overlay {
     near: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
 impl Overlay {
-    /// At most `degree` neighbours each; in a cluster that is no larger, everyone. A degree below 2 counts as 2.
+    /// Builds an overlay with at most `degree` neighbours per node, fully connected if the cluster is small enough. A
+    /// degree below 2 counts as 2.
     #[must_use]
     pub fn new(members: &Members, degree: usize) -> Self {
         let degree = degree.max(2);
@@ -37,17 +38,17 @@ impl Overlay {
             let others = |node: &NodeId| all.iter().copied().filter(|other| other != node).collect();
             return Self { near: all.iter().map(|node| (*node, others(node))).collect() };
         }
-        let nodes: Vec<Standing<'_>> =
-            all.iter().zip(members.values()).enumerate().map(Standing::of).collect();
+        let nodes: Vec<RingNode<'_>> =
+            all.iter().zip(members.values()).enumerate().map(RingNode::of).collect();
         let mut links = Links { near: vec![Vec::with_capacity(degree); nodes.len()], degree };
         let rings = degree as u64 / 2;
         for ring in 0..rings {
-            links.close(&ordered(ring, nodes.iter().copied()));
+            links.link_ring(&ordered(ring, nodes.iter().copied()));
         }
         for ring in rings..rings + SPARE_RINGS {
             let lacking = nodes.iter().filter(|node| links.near[node.number].len() < degree);
-            let places = ordered(ring, lacking.copied());
-            links.close(&places);
+            let positions = ordered(ring, lacking.copied());
+            links.link_ring(&positions);
         }
         let near = |near: &Vec<usize>| near.iter().map(|other| nodes[*other].node).collect();
         Self { near: nodes.iter().zip(&links.near).map(|(node, others)| (node.node, near(others))).collect() }
@@ -56,16 +57,16 @@ impl Overlay {
     /// A member's neighbours.
     #[must_use]
     pub fn near(&self, node: &NodeId) -> &BTreeSet<NodeId> {
-        static NOBODY: BTreeSet<NodeId> = BTreeSet::new();
-        self.near.get(node).unwrap_or(&NOBODY)
+        static EMPTY: BTreeSet<NodeId> = BTreeSet::new();
+        self.near.get(node).unwrap_or(&EMPTY)
     }
 
-    /// A member and its neighbours: its closed neighbourhood, which together must be able to rebuild everything.
+    /// A member's closed neighbourhood: itself and its neighbours, which together must be able to rebuild the data.
     pub fn closed(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.near(&node).iter().copied().chain([node])
     }
 
-    /// Whether all others are a member's neighbours.
+    /// Whether a member is a neighbour of all others.
     #[must_use]
     pub fn is_near_all(&self, node: &NodeId) -> bool {
         self.near(node).len() + 1 == self.near.len()
@@ -77,8 +78,8 @@ impl Overlay {
     }
 }
 
-/// By what a node orders its peers to ask them for data: its neighbours first, then the others in an order of its own,
-/// so that not all nodes turn to the same ones.
+/// The sort key for the peers that a node asks for data: neighbours first, then the others in a per-node order that
+/// spreads the load.
 pub(crate) fn asking_rank(
     node: &NodeId,
     neighbours: &BTreeSet<NodeId>,
@@ -88,33 +89,33 @@ pub(crate) fn asking_rank(
     ((!neighbours.contains(peer)).then(|| end(node) ^ end(peer)), *peer)
 }
 
-/// A node as it is put on rings: by its place in the list of all.
+/// A node on a ring, with its index in the member list.
 #[derive(Debug, Clone, Copy)]
-struct Standing<'a> {
+struct RingNode<'a> {
     number: usize,
     node: NodeId,
-    /// None is a domain of one.
+    /// `None` if the node is its own domain.
     domain: Option<&'a str>,
 }
 
-impl<'a> Standing<'a> {
+impl<'a> RingNode<'a> {
     fn of((number, (node, label)): (usize, (&NodeId, &'a String))) -> Self {
         Self { number, node: *node, domain: Some(label.as_str()).filter(|label| !label.is_empty()) }
     }
 }
 
-/// Who is whose neighbour, by their places in the list of all.
+/// Adjacency lists, by index in the member list.
 struct Links {
     near: Vec<Vec<usize>>,
     degree: usize,
 }
 
 impl Links {
-    /// Has each be the next one's neighbour, and the last the first's.
-    fn close(&mut self, places: &[usize]) {
-        for (one, other) in places.iter().zip(places.iter().cycle().skip(1)) {
-            let has_room = |node: &usize| self.near[*node].len() < self.degree;
-            if one == other || self.near[*one].contains(other) || !has_room(one) || !has_room(other) {
+    /// Links consecutive nodes of a ring, including the last and the first.
+    fn link_ring(&mut self, positions: &[usize]) {
+        for (one, other) in positions.iter().zip(positions.iter().cycle().skip(1)) {
+            let has_capacity = |node: &usize| self.near[*node].len() < self.degree;
+            if one == other || self.near[*one].contains(other) || !has_capacity(one) || !has_capacity(other) {
                 continue;
             }
             self.near[*one].push(*other);
@@ -123,18 +124,18 @@ impl Links {
     }
 }
 
-/// The nodes in the order in which they stand on a ring.
-fn ordered<'a>(ring: u64, nodes: impl Iterator<Item = Standing<'a>>) -> Vec<usize> {
+/// The order of the nodes on a ring.
+fn ordered<'a>(ring: u64, nodes: impl Iterator<Item = RingNode<'a>>) -> Vec<usize> {
     let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 overlay ring v1");
     hasher.update(&ring.to_le_bytes());
-    let mut places: Vec<([u8; 32], Standing<'_>)> = nodes
+    let mut positions: Vec<([u8; 32], RingNode<'_>)> = nodes
         .map(|node| (*hasher.clone().update(node.node.as_bytes()).finalize().as_bytes(), node))
         .collect();
-    places.sort_unstable_by_key(|(place, _)| *place);
-    let mut order: Vec<usize> = Vec::with_capacity(places.len());
-    // Every byte of a place is chance; the last one does not take part in the order.
-    for run in places.split_inclusive(|(place, _)| place[31] & CUT_BITS == 0) {
-        let mut waiting: VecDeque<&Standing<'_>> = run.iter().map(|(_, node)| node).collect();
+    positions.sort_unstable_by_key(|(position, _)| *position);
+    let mut order: Vec<usize> = Vec::with_capacity(positions.len());
+    // All bytes of the hash are random, and the last has practically no effect on the order.
+    for run in positions.split_inclusive(|(position, _)| position[31] & BOUNDARY_BITS == 0) {
+        let mut waiting: VecDeque<&RingNode<'_>> = run.iter().map(|(_, node)| node).collect();
         let mut before = None;
         while !waiting.is_empty() {
             let next = waiting.iter().position(|node| before.is_none() || node.domain != before);
@@ -158,7 +159,7 @@ mod tests {
         Overlay::new(&nodes.iter().map(|node| (*node, String::new())).collect(), degree).near
     }
 
-    /// Of so many nodes, in so many domains.
+    /// `count` members in `domains` failure domains.
     fn members(count: u16, domains: u16) -> Members {
         let label = |number: u16| if domains == 0 { String::new() } else { (number % domains).to_string() };
         (0..count).map(|number| (node(number), label(number))).collect()
@@ -205,12 +206,12 @@ mod tests {
     }
 
     #[test]
-    fn nearly_all_have_as_many_neighbours_as_they_may() {
+    fn nearly_all_nodes_have_full_degree() {
         let links: usize = Overlay::new(&members(100, 0), 8).near.values().map(BTreeSet::len).sum();
         assert!(links >= 100 * 8 - 4, "{links} of 800");
     }
 
-    /// Link ends that change for each node that leaves, beside those that led to it.
+    /// The mean number of link ends that change when a node leaves, excluding its own links.
     fn changed_by_leaving(count: u16, domains: u16) -> f64 {
         let all = members(count, domains);
         let before = Overlay::new(&all, 8);
@@ -229,15 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_changes_little() {
-        // Four rings are closed where it stood, which makes eight link ends.
+    fn leaving_node_changes_few_links() {
+        // Closing the gaps in four rings accounts for eight link ends.
         for count in [30, 100, 300] {
             let (plain, labelled) = (changed_by_leaving(count, 0), changed_by_leaving(count, 3));
             assert!(plain < 18.0 && labelled < 40.0, "{count}: {plain}, in three domains {labelled}");
         }
     }
 
-    /// The links between nodes of one domain, as a share of all.
+    /// The fraction of links that connect nodes of the same domain.
     fn within(members: &Members) -> f64 {
         let overlay = Overlay::new(members, 8);
         let links =

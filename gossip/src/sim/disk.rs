@@ -1,4 +1,4 @@
-//! Logic: what is on the simulated nodes' disks, and which of it is synced. A crash takes what is not.
+//! Logic: simulated disks. A crash loses everything that is not synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,13 @@ use crate::sim::NodeNumber;
 /// A node's disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
-    /// Files, and what of them is written.
+    /// Unsynced files and their written ranges.
     files: BTreeMap<Part, Ranges>,
     synced: BTreeMap<Part, u64>,
-    /// What of that is damaged, and its node does not know it.
+    /// Synced parts that are damaged without the node knowing.
     damaged: BTreeSet<Part>,
-    /// What was found to be damaged, until it is here again.
-    aside: BTreeSet<Part>,
+    /// Parts that were found damaged and have not been replaced.
+    quarantined: BTreeSet<Part>,
     pub(super) claim: Option<Claim>,
     pub(super) catalogs: BTreeMap<Branch, std::sync::Arc<Catalog>>,
 }
@@ -26,7 +26,7 @@ impl Disk {
         self.files.entry(part).or_default().insert(range.0, range.1);
     }
 
-    /// Whether a part is written whole, synced or not.
+    /// Whether a part is completely written, synced or not.
     pub(super) fn is_written(&self, part: &Part, bytes: u64) -> bool {
         self.is_synced(part) || self.files.get(part).is_some_and(|file| file.is_whole(bytes))
     }
@@ -35,42 +35,42 @@ impl Disk {
         self.synced.contains_key(part) && !self.damaged.contains(part)
     }
 
-    /// Whether a part is synced, or was.
+    /// Whether a part is synced or quarantined.
     pub(super) fn is_known(&self, part: &Part) -> bool {
-        self.synced.contains_key(part) || self.aside.contains(part)
+        self.synced.contains_key(part) || self.quarantined.contains(part)
     }
 
     pub(super) fn is_damaged(&self, part: &Part) -> bool {
         self.damaged.contains(part)
     }
 
-    /// Whether a whole pack was found to be damaged, and is not here again.
-    pub(super) fn is_set_aside(&self, pack: &PackId) -> bool {
-        self.aside.contains(&Part { pack: *pack, which: Which::Whole })
+    /// Whether a complete pack is quarantined.
+    pub(super) fn is_quarantined(&self, pack: &PackId) -> bool {
+        self.quarantined.contains(&Part { pack: *pack, which: Which::Whole })
     }
 
-    /// What its node takes for synced.
+    /// The parts that the node believes to be synced.
     pub(super) fn synced(&self) -> impl Iterator<Item = (Part, u64)> + '_ {
         self.synced.iter().map(|(part, bytes)| (*part, *bytes))
     }
 
-    /// Parts that are there, synced or not.
+    /// The number of files, synced or not.
     pub(super) fn len(&self) -> usize {
         self.files.len() + self.synced.len()
     }
 
-    /// Bytes that are synced.
+    /// The total size of the synced parts.
     pub(super) fn bytes(&self) -> u64 {
         self.synced.values().sum()
     }
 
-    /// The node ends, and what is not synced is gone.
+    /// Discards all unsynced data.
     pub(super) fn crash(&mut self) {
         self.files.clear();
     }
 }
 
-/// Who has what of a pack synced, over all disks that are not lost.
+/// The nodes that have synced parts of one pack, over all surviving disks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Holders {
     pub(super) whole: BTreeSet<NodeNumber>,
@@ -78,13 +78,13 @@ pub(super) struct Holders {
 }
 
 impl Holders {
-    /// Whether a node has any of it.
+    /// Whether a node has any part of the pack.
     pub(super) fn has(&self, node: NodeNumber) -> bool {
         self.whole.contains(&node) || self.fragments.values().any(|nodes| nodes.contains(&node))
     }
 
-    /// At least so many losses it takes until a pack can't be rebuilt, not counting what `except` holds. A node counts
-    /// once: by the whole pack if it has that, else by one of its fragments, that of which there is least.
+    /// A lower bound on the node losses that make a pack unrecoverable, ignoring the nodes in `except`. Each node
+    /// counts once: for its complete copy, or else for the rarest of its fragments.
     pub(super) fn losses(&self, needed: usize, except: &BTreeSet<NodeNumber>) -> usize {
         let whole = self.whole.difference(except).count();
         let mut held: BTreeMap<NodeNumber, Vec<u8>> = BTreeMap::new();
@@ -92,7 +92,7 @@ impl Holders {
             let nodes = nodes.iter().filter(|node| !self.whole.contains(*node) && !except.contains(*node));
             nodes.for_each(|node| held.entry(*node).or_default().push(*fragment));
         }
-        // Who has but one counts for that in any case.
+        // Assign nodes with the fewest fragments first, since they have the least choice.
         let mut held: Vec<Vec<u8>> = held.into_values().collect();
         held.sort_by_key(Vec::len);
         let mut by_fragment: BTreeMap<u8, usize> = BTreeMap::new();
@@ -106,14 +106,14 @@ impl Holders {
         if needed <= 1 || counts.len() < needed {
             return whole;
         }
-        // The fragments that the fewest hold go first, until one too few is left.
+        // Lose the fragments with the fewest holders first, until `needed - 1` remain.
         counts.sort_unstable();
         let fewest = counts.len() + 1 - needed;
         whole + counts[..fewest].iter().sum::<usize>()
     }
 }
 
-/// All disks, and who has what.
+/// All disks, indexed by node and by pack.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disks {
     disks: BTreeMap<NodeNumber, Disk>,
@@ -133,7 +133,7 @@ impl Disks {
         let disk = self.of(node);
         disk.files.remove(&part);
         disk.damaged.remove(&part);
-        disk.aside.remove(&part);
+        disk.quarantined.remove(&part);
         disk.synced.insert(part, bytes);
         let holders = self.holders.entry(part.pack).or_default();
         match part.which {
@@ -142,11 +142,11 @@ impl Disks {
         };
     }
 
-    /// True if what is dropped was synced.
+    /// Deletes a part. Returns whether it was synced and intact.
     pub(super) fn drop_part(&mut self, node: NodeNumber, part: &Part) -> bool {
         let disk = self.of(node);
         disk.files.remove(part);
-        disk.aside.remove(part);
+        disk.quarantined.remove(part);
         let was_synced = disk.synced.remove(part).is_some() && !disk.damaged.remove(part);
         if was_synced {
             self.forget(node, part);
@@ -154,17 +154,17 @@ impl Disks {
         was_synced
     }
 
-    /// A synced part can't be read any more, and nobody knows it.
+    /// Silently corrupts a synced part.
     pub(super) fn damage(&mut self, node: NodeNumber, part: Part) {
         if self.of(node).damaged.insert(part) {
             self.forget(node, &part);
         }
     }
 
-    /// A part is found to be damaged.
-    pub(super) fn set_aside(&mut self, node: NodeNumber, part: Part) {
+    /// Quarantines a damaged part.
+    pub(super) fn quarantine(&mut self, node: NodeNumber, part: Part) {
         self.drop_part(node, &part);
-        self.of(node).aside.insert(part);
+        self.of(node).quarantined.insert(part);
     }
 
     fn forget(&mut self, node: NodeNumber, part: &Part) {
@@ -180,7 +180,7 @@ impl Disks {
         }
     }
 
-    /// A disk is lost for ever.
+    /// Destroys a disk.
     pub(super) fn destroy(&mut self, node: NodeNumber) {
         let disk = self.disks.remove(&node).unwrap_or_default();
         disk.synced.keys().for_each(|part| self.forget(node, part));

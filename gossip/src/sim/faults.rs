@@ -1,42 +1,42 @@
-//! Logic: what goes wrong in a simulation, and when.
+//! Logic: plans and injects faults.
 
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
 use super::NodeNumber;
-use super::world::{Coming, World};
+use super::world::{Scheduled, World};
 
-/// Which faults there are.
+/// A family of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kinds {
-    /// Nodes and the network fail; clocks are right, and disks keep what is synced or are lost with their node.
+    /// Node and network failures. Clocks are correct, and disks keep synced data unless their node is lost.
     Usual,
-    /// Members leave and join only.
+    /// Only members that leave and join.
     Churn,
-    /// Nodes end only, and start again.
+    /// Only crashes and restarts.
     Restarts,
-    /// Servers are cut off only, and succeeded.
+    /// Only partitions that isolate the primary and cause a takeover.
     Splits,
-    /// Disks come back empty or rot, and clocks jump.
+    /// Wiped disks, silent corruption and clock jumps.
     Decay,
-    /// The usual ones, and those of disks and clocks.
+    /// Both `Usual` and `Decay`.
     All,
 }
 
-/// How many faults there are, and how large.
+/// The number, size and kinds of the faults in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mix {
-    /// Faults in all.
+    /// The total number of faults.
     pub count: usize,
-    /// Nodes that a fault of many takes at once, at most.
+    /// The maximum number of nodes in a mass crash.
     pub many: usize,
-    /// Which ones.
+    /// The kinds of fault.
     pub kinds: Kinds,
 }
 
 impl Mix {
-    /// So many faults, in a cluster of so many nodes.
+    /// `count` usual faults in a cluster of `nodes`.
     #[must_use]
     pub const fn new(count: usize, nodes: usize) -> Self {
         let many = if nodes > 300 { nodes / 20 } else { nodes / 4 };
@@ -47,32 +47,32 @@ impl Mix {
 /// One fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// A node ends and starts again after a while.
+    /// A node crashes and restarts.
     Restart { down_ms: u64 },
-    /// A node is lost with its disk, for ever.
+    /// A node and its disk are permanently lost.
     Loss,
     /// A node joins.
     Join,
-    /// A node stands still for a while.
+    /// A node pauses.
     Stall { for_ms: u64 },
-    /// A part of the nodes is cut off from the others.
+    /// Some nodes are partitioned from the rest.
     Partition { for_ms: u64 },
-    /// The server is cut off with others, and goes on; on the other side another one takes over.
+    /// The primary is partitioned and keeps running, while a standby on the other side takes over.
     Split { for_ms: u64 },
-    /// Nothing gets from one node to another, but back it does.
+    /// A link fails in one direction.
     OneWay { for_ms: u64 },
-    /// Several nodes end at once, and start again.
-    Many { down_ms: u64 },
-    /// Another node is to hold everything, or one no more.
+    /// Several nodes crash at once and restart.
+    MassCrash { down_ms: u64 },
+    /// A node becomes or ceases to be a warm standby.
     Warm,
-    /// The server ends; the same node or a warm candidate goes on.
-    Server { down_ms: u64 },
-    /// A node ends, and starts again with an empty disk.
+    /// The primary crashes; it restarts or a warm standby takes over.
+    Primary { down_ms: u64 },
+    /// A node crashes and restarts with an empty disk.
     Wipe { down_ms: u64 },
-    /// The server ends, and starts again with an empty disk when another one has taken over.
-    WipeServer { down_ms: u64 },
+    /// The primary crashes and restarts with an empty disk, and a standby takes over.
+    WipePrimary { down_ms: u64 },
     /// A synced part is damaged.
-    Rot,
+    Corruption,
     /// A node's clock jumps ahead.
     Jump { by_ms: u64 },
 }
@@ -97,36 +97,36 @@ impl Fault {
             6 => Self::Split { for_ms: long_ms + 12_000 },
             7 if random.random_bool(0.3) => Self::Warm,
             7 if random.random_bool(0.5) => Self::OneWay { for_ms: long_ms },
-            7 => Self::Many { down_ms: long_ms },
-            8 => Self::Server { down_ms: long_ms },
+            7 => Self::MassCrash { down_ms: long_ms },
+            8 => Self::Primary { down_ms: long_ms },
             9 | 10 => Self::Wipe { down_ms: long_ms / 4 },
-            11 => Self::WipeServer { down_ms: long_ms },
-            12 | 13 => Self::Rot,
+            11 => Self::WipePrimary { down_ms: long_ms },
+            12 | 13 => Self::Corruption,
             _ => Self::Jump { by_ms: long_ms * 20 },
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Self::Restart { .. } => "crashes, to start again",
+            Self::Restart { .. } => "crashes and will restart",
             Self::Loss => "is lost with its disk",
             Self::Join => "joins",
-            Self::Stall { .. } => "stands still",
-            Self::Partition { .. } => "is cut off, with others",
-            Self::Split { .. } => "is cut off as the server, with others",
-            Self::OneWay { .. } => "is not heard by another",
-            Self::Many { .. } => "crashes with others",
-            Self::Warm => "is warm from now on, or no more",
-            Self::Server { .. } => "crashes as the server",
-            Self::Wipe { .. } => "comes back with an empty disk",
-            Self::WipeServer { .. } => "loses its disk as the server",
-            Self::Rot => "has a disk that rots",
+            Self::Stall { .. } => "pauses",
+            Self::Partition { .. } => "starts a partition",
+            Self::Split { .. } => "starts a partition that isolates the primary",
+            Self::OneWay { .. } => "loses a link in one direction",
+            Self::MassCrash { .. } => "crashes with others",
+            Self::Warm => "changes its warm standby role",
+            Self::Primary { .. } => "crashes as the primary",
+            Self::Wipe { .. } => "restarts with an empty disk",
+            Self::WipePrimary { .. } => "loses its disk as the primary",
+            Self::Corruption => "starts a disk corruption",
             Self::Jump { .. } => "has a clock that jumps ahead",
         }
     }
 }
 
-/// The end of a fault that lasts.
+/// The end of a lasting fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Partition,
@@ -134,7 +134,7 @@ pub(super) enum End {
 }
 
 impl World {
-    /// The faults of this run, each with its time.
+    /// The faults of this run and their times.
     pub(super) fn plan_faults(&mut self) -> Vec<(u64, Fault)> {
         let (mix, faults_ms) = (self.scenario.mix, self.scenario.faults_ms);
         let random = &mut self.random;
@@ -143,18 +143,19 @@ impl World {
             .collect()
     }
 
-    /// Some node that runs, no server, and may fail.
+    /// A random running node other than the primary.
     pub(super) fn victim(&mut self) -> Option<NodeNumber> {
-        let server = self.main.server;
-        let running = self.nodes.iter().filter(|(number, node)| **number != server && node.keeper.is_some());
+        let primary = self.main.primary;
+        let running =
+            self.nodes.iter().filter(|(number, node)| **number != primary && node.replicator.is_some());
         running.map(|(number, _)| *number).choose(&mut self.random)
     }
 
-    pub(super) fn strike(&mut self, fault: Fault) {
+    pub(super) fn inject(&mut self, fault: Fault) {
         self.faults += 1;
         let Some(victim) = self.victim() else { return };
-        let victim = if matches!(fault, Fault::Server { .. } | Fault::WipeServer { .. }) {
-            self.main.server
+        let victim = if matches!(fault, Fault::Primary { .. } | Fault::WipePrimary { .. }) {
+            self.main.primary
         } else {
             victim
         };
@@ -165,19 +166,19 @@ impl World {
                 self.crash(victim);
                 self.restart_after(victim, down_ms);
             }
-            // No more at once than what durable means, as long as the others have not made up for it.
+            // Losses that are not yet repaired must not exceed the tolerance.
             Fault::Loss if may_lose => self.lose(victim),
             Fault::Wipe { down_ms } if may_lose => {
                 self.wipe(victim);
                 self.restart_after(victim, down_ms);
             }
-            Fault::WipeServer { down_ms } if may_lose && self.can_succeed() => {
+            Fault::WipePrimary { down_ms } if may_lose && self.can_fail_over() => {
                 self.wipe(victim);
                 self.restart_after(victim, down_ms);
             }
-            Fault::Rot if self.may_lose() => self.rot(),
+            Fault::Corruption if self.may_lose() => self.corrupt_part(),
             Fault::Jump { by_ms } => self.jump(victim, by_ms),
-            Fault::Loss | Fault::Wipe { .. } | Fault::WipeServer { .. } | Fault::Rot => {
+            Fault::Loss | Fault::Wipe { .. } | Fault::WipePrimary { .. } | Fault::Corruption => {
                 self.crash(victim);
                 self.restart_after(victim, 2_000);
             }
@@ -185,11 +186,11 @@ impl World {
             Fault::Stall { for_ms } => self.stall(victim, for_ms),
             Fault::Partition { for_ms } => self.partition(for_ms, None),
             Fault::Split { for_ms } => {
-                let successor = self.island_of_server();
+                let successor = self.successor_in_partition();
                 self.partition(for_ms, successor);
             }
-            Fault::OneWay { for_ms } => self.cut_one_way(victim, for_ms),
-            Fault::Many { down_ms } => {
+            Fault::OneWay { for_ms } => self.break_one_way(victim, for_ms),
+            Fault::MassCrash { down_ms } => {
                 for _ in 0..self.scenario.mix.many {
                     if let Some(victim) = self.victim() {
                         self.crash(victim);
@@ -206,14 +207,14 @@ impl World {
                     self.warm.push(victim);
                 }
             }
-            Fault::Server { down_ms } => {
+            Fault::Primary { down_ms } => {
                 self.crash(victim);
                 self.restart_after(victim, down_ms);
             }
         }
     }
 
-    /// Some nodes are cut off; the server among them, and its successor not, if one is named.
+    /// Partitions random nodes from the rest. With a `successor`, they include the primary and exclude the successor.
     fn partition(&mut self, for_ms: u64, successor: Option<NodeNumber>) {
         if !self.net.island.is_empty() {
             return;
@@ -222,16 +223,16 @@ impl World {
         let all: Vec<NodeNumber> = self.nodes.keys().copied().collect();
         self.net.island = all.into_iter().choose_multiple(&mut self.random, size).into_iter().collect();
         if let Some(successor) = successor {
-            self.net.island.insert(self.main.server);
+            self.net.island.insert(self.main.primary);
             self.net.island.remove(&successor);
-            self.after(6_000, Coming::Usurp);
+            self.after(6_000, Scheduled::TakeoverInPartition);
         }
-        self.cut_ms = Some(self.now_ms);
+        self.partition_ms = Some(self.now_ms);
         self.detect_all();
         self.end_after(End::Partition, for_ms);
     }
 
-    fn cut_one_way(&mut self, victim: NodeNumber, for_ms: u64) {
+    fn break_one_way(&mut self, victim: NodeNumber, for_ms: u64) {
         let others = self.nodes.keys().filter(|number| **number != victim).copied();
         let Some(other) = others.choose(&mut self.random) else { return };
         self.net.one_way.insert((victim, other));
@@ -242,14 +243,14 @@ impl World {
         match end {
             End::Partition => {
                 self.net.island.clear();
-                self.reunite();
-                self.cut_ms = Some(self.now_ms);
+                self.stop_rival();
+                self.partition_ms = Some(self.now_ms);
                 self.detect_all();
             }
             End::OneWay(from, to) => {
                 self.net.one_way.remove(&(from, to));
             }
         }
-        self.note_fault(self.main.server, "a fault has ended");
+        self.note_fault(self.main.primary, "a fault has ended");
     }
 }

@@ -1,4 +1,4 @@
-//! Logic: the simulated service's servers: they publish snapshots, start again, are succeeded, or go on apart.
+//! Logic: the simulated primaries, which publish snapshots, restart, fail over, or diverge during a partition.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,57 +6,57 @@ use std::collections::{BTreeMap, BTreeSet};
 use sustain_proto::{Held, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
 use super::NodeNumber;
-use super::check::Occasion;
+use super::check::Observation;
 use super::disk::Disk;
-use super::service::{Service, Taken};
+use super::service::{Service, SnapshotParams};
 use super::trace::Note;
-use super::world::{Coming, World};
+use super::world::{Scheduled, World};
 use crate::replication::logic::{Branch, Catalog, Entry, Event, Part, Replicator, Which};
 
-/// How long another line is known before it is merged.
+/// The delay between seeing another branch and merging it.
 const MERGE_MS: u64 = 8_000;
 
-/// What a server does, and says.
+/// The state of one primary.
 #[derive(Debug, Clone)]
 pub(super) struct Leadership {
     pub(super) name: ServiceName,
-    /// Losses that its snapshots are to survive.
+    /// The losses that its snapshots must survive.
     pub(super) tolerance: usize,
-    pub(super) server: NodeNumber,
+    pub(super) primary: NodeNumber,
     counter: u64,
     origin: Option<TermOrigin>,
     pub(super) service: Service,
-    /// What the server says of its snapshots.
+    /// The durability levels that the primary has reported.
     pub(super) levels: BTreeMap<SnapshotId, Option<usize>>,
-    /// Heads of other lines that were merged into this one.
+    /// Heads of other branches that were merged into this one.
     pub(super) merged: BTreeSet<Held>,
-    /// What it published last, in whichever term.
+    /// Its last published catalog, of any term.
     pub(super) last: Option<Catalog>,
-    /// It was cut off and is so no more.
+    /// Whether the partition that isolated it has healed.
     pub(super) is_over: bool,
-    /// Its server has lost its disk: another one has to take over, even if it is back.
+    /// Whether the primary has lost its disk, so that a standby must take over even if it restarts.
     pub(super) is_lost: bool,
-    /// When other lines were first seen.
+    /// The time at which each other branch was first seen.
     seen_ms: BTreeMap<Term, u64>,
 }
 
-/// One of two servers at the same time.
+/// Selects one of the concurrent primaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
-    /// Whose term is the greatest.
+    /// The primary with the greatest term.
     Main,
-    /// The other one, while it is cut off and does not know of the first.
+    /// The old primary, while it is partitioned and unaware of its successor.
     Rival,
-    /// Of another service.
+    /// The primary of another service.
     Other(usize),
 }
 
 impl Leadership {
-    pub(super) fn new(name: ServiceName, server: NodeNumber, tolerance: usize, service: Service) -> Self {
+    pub(super) fn new(name: ServiceName, primary: NodeNumber, tolerance: usize, service: Service) -> Self {
         Self {
             name,
             tolerance,
-            server,
+            primary,
             counter: 1,
             origin: None,
             service,
@@ -73,7 +73,7 @@ impl Leadership {
         Term { counter: self.counter, node, nonce: 0 }
     }
 
-    /// A new term begins, on from the newest snapshot.
+    /// Starts a new term from the newest snapshot.
     fn begin(&mut self) {
         self.counter += 1;
         let newest = self.service.entries().iter().max_by_key(|entry| (entry.term, entry.seq));
@@ -82,7 +82,7 @@ impl Leadership {
 }
 
 impl World {
-    pub(super) fn reign_of(&self, side: Side) -> Option<&Leadership> {
+    pub(super) fn leadership_of(&self, side: Side) -> Option<&Leadership> {
         match side {
             Side::Main => Some(&self.main),
             Side::Rival => self.rival.as_ref(),
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    fn reign_mut(&mut self, side: Side) -> Option<&mut Leadership> {
+    fn leadership_mut(&mut self, side: Side) -> Option<&mut Leadership> {
         match side {
             Side::Main => Some(&mut self.main),
             Side::Rival => self.rival.as_mut(),
@@ -98,20 +98,20 @@ impl World {
         }
     }
 
-    /// All servers there may be.
+    /// All possible primaries.
     pub(super) fn sides(&self) -> impl Iterator<Item = Side> + use<> {
         [Side::Main, Side::Rival].into_iter().chain((0..self.others.len()).map(Side::Other))
     }
 
-    /// Whether a node is the server of another service.
+    /// Whether a node is the primary of another service.
     pub(super) fn serves_other(&self, number: NodeNumber) -> bool {
-        self.others.iter().any(|other| other.server == number)
+        self.others.iter().any(|other| other.primary == number)
     }
 
-    /// A node has started again: it goes on with the other services that it is the server of.
-    pub(super) fn go_on(&mut self, number: NodeNumber) {
+    /// Resumes the other services of which a restarted node is the primary.
+    pub(super) fn resume_other_services(&mut self, number: NodeNumber) {
         for other in 0..self.others.len() {
-            if self.others[other].server == number {
+            if self.others[other].primary == number {
                 self.others[other].begin();
                 if !self.others[other].service.entries().is_empty() {
                     self.publish(Side::Other(other));
@@ -120,31 +120,32 @@ impl World {
         }
     }
 
-    pub(super) fn keeper_of(&self, number: NodeNumber) -> Option<&Replicator> {
-        self.nodes.get(&number).and_then(|node| node.keeper.as_ref())
+    pub(super) fn replicator_of(&self, number: NodeNumber) -> Option<&Replicator> {
+        self.nodes.get(&number).and_then(|node| node.replicator.as_ref())
     }
 
-    /// The catalog that a server has published in its term.
+    /// The catalog that a primary has published in its term.
     pub(super) fn published(&self, side: Side) -> Option<&Catalog> {
-        let reign = self.reign_of(side)?;
-        let term = reign.term(self.id_of(reign.server)?);
-        let line = Branch { service: reign.name.clone(), term };
-        self.keeper_of(reign.server)?.catalog_of_line(&line).map(|catalog| &**catalog)
+        let leadership = self.leadership_of(side)?;
+        let term = leadership.term(self.id_of(leadership.primary)?);
+        let branch = Branch { service: leadership.name.clone(), term };
+        self.replicator_of(leadership.primary)?.catalog_of_line(&branch).map(|catalog| &**catalog)
     }
 
     pub(super) fn snapshot(&mut self) {
-        let pause_ms = self.main.service.habits.snapshot_ms;
-        self.after(pause_ms, Coming::Snapshot);
+        let interval_ms = self.main.service.habits.snapshot_ms;
+        self.after(interval_ms, Scheduled::Snapshot);
         for side in self.sides() {
-            self.take(side);
+            self.take_snapshot(side);
         }
     }
 
-    fn take(&mut self, side: Side) {
-        let Some(server) = self.reign_of(side).map(|reign| reign.server) else { return };
-        let is_over = self.reign_of(side).is_some_and(|reign| reign.is_over || reign.is_lost);
-        let is_stalled = self.nodes.get(&server).is_some_and(|node| node.stalled_until_ms > self.now_ms);
-        if is_over || is_stalled || !self.is_running(server) {
+    fn take_snapshot(&mut self, side: Side) {
+        let Some(primary) = self.leadership_of(side).map(|leadership| leadership.primary) else { return };
+        let is_over =
+            self.leadership_of(side).is_some_and(|leadership| leadership.is_over || leadership.is_lost);
+        let is_stalled = self.nodes.get(&primary).is_some_and(|node| node.stalled_until_ms > self.now_ms);
+        if is_over || is_stalled || !self.is_running(primary) {
             return;
         }
         let is_merging = side == Side::Main && self.merge();
@@ -153,29 +154,31 @@ impl World {
                 self.publish(side)
             };
         }
-        let (Some(node), Some(keeper)) = (self.id_of(server), self.keeper_of(server)) else { return };
-        let Some(tolerance) = self.reign_of(side).map(|reign| reign.tolerance) else { return };
-        let code = keeper.code(tolerance);
-        // By its field, so that the random source can be borrowed beside it.
-        let reign = match side {
+        let (Some(node), Some(replicator)) = (self.id_of(primary), self.replicator_of(primary)) else {
+            return;
+        };
+        let Some(tolerance) = self.leadership_of(side).map(|leadership| leadership.tolerance) else { return };
+        let code = replicator.code(tolerance);
+        // Not `leadership_mut`, because the random source must be borrowed as well.
+        let leadership = match side {
             Side::Main => Some(&mut self.main),
             Side::Rival => self.rival.as_mut(),
             Side::Other(number) => self.others.get_mut(number),
         };
-        let Some(reign) = reign else { return };
-        let taken = Taken { code, term: reign.term(node), origin: reign.origin };
-        let levels = &reign.levels;
+        let Some(leadership) = leadership else { return };
+        let params = SnapshotParams { code, term: leadership.term(node), origin: leadership.origin };
+        let levels = &leadership.levels;
         let is_durable = |entry: &Entry| levels.get(&entry.id).copied().flatten() >= Some(tolerance);
-        reign.service.snapshot(&mut self.random, taken, is_durable);
+        leadership.service.snapshot(&mut self.random, params, is_durable);
         self.publish(side);
     }
 
-    /// Other lines that have been known for a while are merged. True if there is one.
+    /// Merges the branches that have been known for [`MERGE_MS`]. Returns whether anything was merged.
     fn merge(&mut self) -> bool {
-        let (server, now_ms) = (self.main.server, self.now_ms);
-        let Some(own) = self.id_of(server).map(|node| self.main.term(node)) else { return false };
-        let Some(keeper) = self.keeper_of(server) else { return false };
-        let others: Vec<(Term, Vec<Held>)> = keeper
+        let (primary, now_ms) = (self.main.primary, self.now_ms);
+        let Some(own) = self.id_of(primary).map(|node| self.main.term(node)) else { return false };
+        let Some(replicator) = self.replicator_of(primary) else { return false };
+        let others: Vec<(Term, Vec<Held>)> = replicator
             .catalogs(&self.service_name)
             .filter(|catalog| catalog.version.term != own)
             .map(|catalog| {
@@ -189,27 +192,27 @@ impl World {
                 self.main.merged.extend(heads);
             }
         }
-        // Of each term the last one says it all.
-        let tops: BTreeMap<Term, u64> = self.main.merged.iter().map(|held| (held.term, held.seq)).collect();
-        self.main.merged = tops.into_iter().map(|(term, seq)| Held { term, seq }).collect();
+        // Keep only the newest head of each term.
+        let heads: BTreeMap<Term, u64> = self.main.merged.iter().map(|held| (held.term, held.seq)).collect();
+        self.main.merged = heads.into_iter().map(|(term, seq)| Held { term, seq }).collect();
         self.main.merged != before
     }
 
     fn publish(&mut self, side: Side) {
-        let Some(reign) = self.reign_of(side) else { return };
-        let (server, entries, merged) =
-            (reign.server, reign.service.entries().to_vec(), reign.merged.clone());
-        let (service, tolerance) = (reign.name.clone(), reign.tolerance);
-        let Some(node) = self.id_of(server) else { return };
-        let (term, origin) = (reign.term(node), reign.origin);
+        let Some(leadership) = self.leadership_of(side) else { return };
+        let (primary, entries, merged) =
+            (leadership.primary, leadership.service.entries().to_vec(), leadership.merged.clone());
+        let (service, tolerance) = (leadership.name.clone(), leadership.tolerance);
+        let Some(node) = self.id_of(primary) else { return };
+        let (term, origin) = (leadership.term(node), leadership.origin);
         for pack in entries.iter().flat_map(|entry| &entry.packs) {
             let part = Part { pack: pack.id, which: Which::Whole };
             let is_new = |disk: &Disk| !disk.is_known(&part);
-            if self.disks.get(server).is_none_or(is_new) {
-                self.disks.sync(server, part, pack.bytes);
+            if self.disks.get(primary).is_none_or(is_new) {
+                self.disks.sync(primary, part, pack.bytes);
             }
         }
-        let warm = self.warm.iter().filter(|node| **node != server).filter_map(|node| self.id_of(*node));
+        let warm = self.warm.iter().filter(|node| **node != primary).filter_map(|node| self.id_of(*node));
         let event = Event::Retained {
             service,
             term,
@@ -217,37 +220,39 @@ impl World {
             warm: warm.collect(),
             terms: BTreeMap::from([(term, origin)]),
             merged,
-            lacking: self.lacking(server, &entries),
+            lacking: self.lacking(primary, &entries),
             entries,
         };
-        self.give(server, event);
+        self.deliver(primary, event);
         let Some(catalog) = self.published(side).cloned() else { return };
         let (number, ids) = (catalog.version.number, catalog.entries.iter().map(|entry| entry.id));
         let ids: BTreeSet<SnapshotId> = ids.collect();
-        if let Some(reign) = self.reign_mut(side) {
-            reign.levels.retain(|id, _| ids.contains(id));
-            reign.last = Some(catalog);
+        if let Some(leadership) = self.leadership_mut(side) {
+            leadership.levels.retain(|id, _| ids.contains(id));
+            leadership.last = Some(catalog);
         }
-        self.note(server, Note::Published(number));
+        self.note(primary, Note::Published(number));
         if side == Side::Main {
-            self.check(&Occasion::Published);
+            self.check(&Observation::Published);
         }
     }
 
-    /// A server says what one of its snapshots survives.
-    pub(super) fn says(&mut self, server: NodeNumber, id: SnapshotId, level: Option<usize>) {
+    /// Records the level that a primary reports for a snapshot.
+    pub(super) fn on_level(&mut self, primary: NodeNumber, id: SnapshotId, level: Option<usize>) {
         for side in self.sides() {
-            let is_its = |entry: &Entry| entry.id == id;
-            let is_there = self.published(side).is_some_and(|catalog| catalog.entries.iter().any(is_its));
-            if let Some(reign) = self.reign_mut(side).filter(|reign| reign.server == server && is_there) {
-                reign.levels.insert(id, level);
-                self.check(&Occasion::Level(side, id));
+            let is_same = |entry: &Entry| entry.id == id;
+            let is_listed = self.published(side).is_some_and(|catalog| catalog.entries.iter().any(is_same));
+            if let Some(leadership) =
+                self.leadership_mut(side).filter(|leadership| leadership.primary == primary && is_listed)
+            {
+                leadership.levels.insert(id, level);
+                self.check(&Observation::Level(side, id));
             }
         }
     }
 
-    /// The server has started again, or another one takes over.
-    pub(super) fn reign(&mut self) {
+    /// Starts a new term after a restart or a takeover.
+    pub(super) fn start_term(&mut self) {
         self.main.is_lost = false;
         self.main.begin();
         self.main.seen_ms.clear();
@@ -256,19 +261,20 @@ impl World {
         }
     }
 
-    /// A warm candidate that has everything that was said to be durable, and what it has.
-    fn successor(&self, is_fit: impl Fn(NodeNumber) -> bool) -> Option<(NodeNumber, Vec<Entry>)> {
+    /// A warm standby that has every snapshot reported durable, and its complete snapshots.
+    fn successor(&self, is_eligible: impl Fn(NodeNumber) -> bool) -> Option<(NodeNumber, Vec<Entry>)> {
         let promised = self.main.levels.iter().filter(|(_, level)| **level >= Some(self.scenario.tolerance));
         let promised: BTreeSet<SnapshotId> = promised.map(|(id, _)| *id).collect();
-        let fit = self.warm.iter().filter(|node| self.is_running(**node) && is_fit(**node));
-        let best = fit.filter_map(|number| {
-            let catalog = self.keeper_of(*number)?.catalog(&self.service_name)?;
+        let eligible = self.warm.iter().filter(|node| self.is_running(**node) && is_eligible(**node));
+        let best = eligible.filter_map(|number| {
+            let catalog = self.replicator_of(*number)?.catalog(&self.service_name)?;
             let disk = self.disks.get(*number)?;
-            let is_here = |entry: &Entry| {
+            let is_complete = |entry: &Entry| {
                 catalog.needed_by(entry).values().all(|pack| disk.is_synced(&pack.whole()))
                     && entry.base.is_none_or(|base| catalog.entries.iter().any(|other| other.id == base))
             };
-            let entries: Vec<_> = catalog.entries.iter().filter(|entry| is_here(entry)).cloned().collect();
+            let entries: Vec<_> =
+                catalog.entries.iter().filter(|entry| is_complete(entry)).cloned().collect();
             let has_all = promised.iter().all(|id| entries.iter().any(|entry| entry.id == *id));
             let newest = catalog.entries.iter().map(|entry| entry.added).max()?;
             (has_all && !entries.is_empty()).then_some((newest, *number, entries))
@@ -277,57 +283,59 @@ impl World {
         best.map(|(_, number, entries)| (number, entries))
     }
 
-    /// Some seconds after the server's end: if it is not back, a warm candidate takes over; it waits until it has all.
-    pub(super) fn lead(&mut self, from_ms: u64) {
-        if self.is_running(self.main.server) && !self.main.is_lost {
+    /// Runs some seconds after the primary crashed. Unless it is back, a warm standby takes over once it has all
+    /// durable snapshots.
+    pub(super) fn fail_over(&mut self, from_ms: u64) {
+        if self.is_running(self.main.primary) && !self.main.is_lost {
             return;
         }
         let Some((number, entries)) = self.successor(|_| true) else {
-            return self.after(1_000, Coming::Lead { from_ms });
+            return self.after(1_000, Scheduled::Failover { from_ms });
         };
-        let old = self.main.server;
-        self.main.server = number;
+        let old = self.main.primary;
+        self.main.primary = number;
         self.warm.retain(|node| *node != number);
         if self.nodes.contains_key(&old) {
             self.warm.push(old);
         }
-        self.note_fault(number, "takes over as the server");
+        self.note_fault(number, "takes over as the primary");
         self.main.service.restore(entries);
-        self.reign();
+        self.start_term();
     }
 
-    /// Whether another node can take over now.
-    pub(super) fn can_succeed(&self) -> bool {
+    /// Whether a standby can take over now.
+    pub(super) fn can_fail_over(&self) -> bool {
         !self.main.is_lost && self.successor(|_| true).is_some()
     }
 
-    /// Nodes to be cut off with the server, so that one that can take over is not; none if there is no such node.
-    pub(super) fn island_of_server(&self) -> Option<NodeNumber> {
-        let is_free = self.net.island.is_empty() && self.is_running(self.main.server) && !self.main.is_lost;
+    /// The standby that would take over if the primary were partitioned now, if any.
+    pub(super) fn successor_in_partition(&self) -> Option<NodeNumber> {
+        let is_free = self.net.island.is_empty() && self.is_running(self.main.primary) && !self.main.is_lost;
         self.successor(|_| true).filter(|_| is_free).map(|(number, _)| number)
     }
 
-    /// Those that went on apart hear each other again.
-    pub(super) fn reunite(&mut self) {
+    /// Stops the rival primary when the partition heals.
+    pub(super) fn stop_rival(&mut self) {
         if let Some(rival) = &mut self.rival {
             rival.is_over = true;
         }
     }
 
-    /// Some seconds after the server was cut off: if it still is, a warm candidate takes over, and both go on.
-    pub(super) fn usurp(&mut self) {
-        let server = self.main.server;
-        let is_apart = self.net.island.contains(&server) && !self.main.is_lost;
+    /// Runs some seconds after the primary was partitioned. If it still is, a warm standby takes over and both keep
+    /// running.
+    pub(super) fn take_over_in_partition(&mut self) {
+        let primary = self.main.primary;
+        let is_partitioned = self.net.island.contains(&primary) && !self.main.is_lost;
         let other_side = |number: NodeNumber| !self.net.island.contains(&number);
-        let successor = if is_apart { self.successor(other_side) } else { None };
-        let Some((number, entries)) = successor.filter(|_| self.is_running(server)) else { return };
+        let successor = if is_partitioned { self.successor(other_side) } else { None };
+        let Some((number, entries)) = successor.filter(|_| self.is_running(primary)) else { return };
         self.rival = Some(self.main.clone());
-        self.note_fault(number, "takes over from a server that is cut off");
-        self.main.server = number;
+        self.note_fault(number, "takes over from a partitioned primary");
+        self.main.primary = number;
         self.main.levels.clear();
         self.warm.retain(|node| *node != number);
-        self.warm.push(server);
+        self.warm.push(primary);
         self.main.service.restore(entries);
-        self.reign();
+        self.start_term();
     }
 }

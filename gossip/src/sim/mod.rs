@@ -1,11 +1,11 @@
-//! Logic: a cluster of keepers in one process, in virtual time. One seed decides everything that happens.
+//! Logic: a deterministic simulation of a cluster of replicators, in one process and in virtual time.
 //!
 //! ```text
-//!  Scenario ─▶ World: nodes (Keeper, disk), network, service, faults ──▶ what happened ─▶ checkers ─▶ Outcome
-//!                └──────────── queue of events, by time ◀─────────────┘
+//!  Scenario ─▶ World: nodes (Replicator, disk), network, service, faults ──▶ observations ─▶ checkers ─▶ Outcome
+//!                └──────────────── event queue, by time ◀────────────────┘
 //! ```
 //!
-//! Everything that is gone through in order is in ordered maps, so that a seed replays a run to the last event.
+//! One seed decides everything. All iterated state is in ordered maps, so a seed replays a run exactly.
 
 mod actions;
 mod check;
@@ -25,7 +25,7 @@ mod tests;
 mod trace;
 mod world;
 
-/// Numbers the simulated nodes, in the order in which they joined.
+/// Identifies a simulated node, in order of joining.
 pub type NodeNumber = u32;
 
 pub use check::{Violation, names};

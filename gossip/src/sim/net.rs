@@ -1,4 +1,4 @@
-//! Logic: the simulated network: how long things take, and what gets lost.
+//! Logic: the simulated network, with latency, bandwidth, loss and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,28 +7,28 @@ use rand::rngs::StdRng;
 
 use super::NodeNumber;
 
-/// What all links are like.
+/// The properties of every link.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Link {
-    /// Least time from one node to another.
+    /// The minimum one-way latency.
     pub delay_ms: u64,
-    /// What comes on top, at most; it differs for each message, so that they overtake each other.
+    /// The maximum additional latency. It is drawn per message, so messages can be reordered.
     pub jitter_ms: u64,
-    /// The share of messages that get lost.
+    /// The fraction of messages that are lost.
     pub loss: f64,
-    /// The share that comes twice.
+    /// The fraction of messages that are duplicated.
     pub duplicated: f64,
-    /// The share of transfers that break off.
+    /// The fraction of transfers that break off.
     pub broken: f64,
-    /// What a node can send, and receive, in a second.
+    /// Each node's upload and download rate.
     pub bytes_per_s: u64,
 }
 
-/// The network: who can't reach whom, and when a node's line is free.
+/// The network's partitions, and the time until which each node's link is busy.
 #[derive(Debug, Clone)]
 pub(super) struct Net {
     pub(super) link: Link,
-    /// Nodes that are cut off from all others that are not in it.
+    /// Nodes that are partitioned from all others.
     pub(super) island: BTreeSet<NodeNumber>,
     pub(super) one_way: BTreeSet<(NodeNumber, NodeNumber)>,
     sends_ms: BTreeMap<NodeNumber, u64>,
@@ -46,12 +46,12 @@ impl Net {
         }
     }
 
-    /// Whether nothing gets from one to the other.
-    pub(super) fn is_cut(&self, from: NodeNumber, to: NodeNumber) -> bool {
+    /// Whether traffic from `from` to `to` is blocked.
+    pub(super) fn is_blocked(&self, from: NodeNumber, to: NodeNumber) -> bool {
         self.island.contains(&from) != self.island.contains(&to) || self.one_way.contains(&(from, to))
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_connected(&self) -> bool {
         self.island.is_empty() && self.one_way.is_empty()
     }
 
@@ -59,21 +59,21 @@ impl Net {
         self.link.delay_ms + random.random_range(0..=self.link.jitter_ms)
     }
 
-    /// After which times a message arrives: none, one or two.
+    /// The delivery delays of a message: none, one or two.
     pub(super) fn message_ms(
         &self,
         random: &mut StdRng,
         from: NodeNumber,
         to: NodeNumber,
     ) -> impl Iterator<Item = u64> + use<> {
-        let is_lost = self.is_cut(from, to) || random.random_bool(self.link.loss);
+        let is_lost = self.is_blocked(from, to) || random.random_bool(self.link.loss);
         let is_double = !is_lost && random.random_bool(self.link.duplicated);
         let first = (!is_lost).then(|| self.delay_ms(random));
         let second = is_double.then(|| self.delay_ms(random));
         first.into_iter().chain(second)
     }
 
-    /// When a transfer that begins now is sent, and when it has arrived.
+    /// The times at which a transfer that starts now is completely sent and completely received.
     pub(super) fn transfer_ms(
         &mut self,
         random: &mut StdRng,

@@ -1,4 +1,4 @@
-//! Logic: simulated nodes that start, crash, join and are lost, and who takes whom for dead.
+//! Logic: the lifecycle of simulated nodes, and failure detection without SWIM.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use rand::Rng;
 use sustain_proto::NodeId;
 
 use super::NodeNumber;
-use super::check::Occasion;
-use super::disk_faults::MENDED_MS;
+use super::check::Observation;
+use super::disk_faults::REPAIR_MS;
 use super::faults::End;
-use super::signer::Stamp;
+use super::signer::FakeSigner;
 use super::trace::Note;
-use super::world::{Coming, Mutant, Node, World};
+use super::world::{Mutant, Node, Scheduled, World};
 use crate::replication::logic::{Event, PersistedState, Replicator, ReplicatorConfig};
 
 impl World {
@@ -24,13 +24,13 @@ impl World {
         let node = Node {
             id,
             label,
-            keeper: None,
-            life: 0,
+            replicator: None,
+            incarnation: 0,
             is_liar: false,
             ahead_ms: 0,
-            is_unset: false,
+            is_clock_unset: false,
             stalled_until_ms: 0,
-            told_dead: BTreeSet::new(),
+            considered_dead: BTreeSet::new(),
             wake_ms: 0,
             swim: None,
             tick_ms: 0,
@@ -40,7 +40,7 @@ impl World {
         number
     }
 
-    /// A node starts, if it is there and does not run; it knows who can be reached.
+    /// Starts a node that exists and is down, telling it which nodes are reachable.
     pub(super) fn start(&mut self, number: NodeNumber) {
         if self.is_running(number) || !self.nodes.contains_key(&number) {
             return;
@@ -49,16 +49,16 @@ impl World {
         let mut alive: Vec<(NodeId, String)> =
             others.map(|(_, node)| (node.id, node.label.clone())).collect();
         alive.extend(self.nodes.get(&number).map(|node| (node.id, node.label.clone())));
-        self.check(&Occasion::Started(number));
+        self.check(&Observation::Started(number));
         self.start_quietly(number, &alive);
         self.detect_one(number);
-        if number == self.main.server && !self.main.is_lost {
-            self.reign();
+        if number == self.main.primary && !self.main.is_lost {
+            self.start_term();
         }
-        self.go_on(number);
+        self.resume_other_services(number);
     }
 
-    /// A fault of the logic: a node forgets what it has, and fetches it anew.
+    /// For [`Mutant::ForgetsItsDisk`]: a node forgets its parts and downloads them again.
     pub(super) fn forget_all(&mut self) {
         let Some(victim) = self.victim().filter(|_| self.mutant == Some(Mutant::ForgetsItsDisk)) else {
             return;
@@ -69,40 +69,47 @@ impl World {
         self.start_quietly(victim, &alive);
     }
 
-    /// A node starts, and nobody hears of it.
+    /// Starts a node without notifying the others.
     pub(super) fn start_quietly(&mut self, number: NodeNumber, alive: &[(NodeId, String)]) {
         let me = self.nodes.get(&number).map(|node| (node.id, node.label.clone()));
-        // With SWIM a node has heard of nobody at first.
+        // With SWIM, a node starts without knowing any live peer.
         let alone: Vec<_> = me.into_iter().collect();
         let alive = if self.scenario.has_swim { &alone } else { alive };
         let disk = self.disks.of(number);
-        let kept = PersistedState {
+        let persisted = PersistedState {
             claim: disk.claim,
             catalogs: disk.catalogs.values().cloned().collect(),
             parts: disk.synced().collect(),
         };
         let forgets = self.mutant == Some(Mutant::ForgetsItsDisk);
-        let kept = if forgets { PersistedState::default() } else { kept };
-        let config = self.keeper_config(number);
+        let persisted = if forgets { PersistedState::default() } else { persisted };
+        let config = self.replicator_config(number);
         let (now_ms, overlays) = (self.now_ms, self.overlays.clone());
         let known: BTreeSet<NodeNumber> =
             alive.iter().filter_map(|(id, _)| self.numbers.get(id).copied()).collect();
-        let told_dead = self.nodes.keys().filter(|other| !known.contains(*other)).copied().collect();
+        let considered_dead = self.nodes.keys().filter(|other| !known.contains(*other)).copied().collect();
         let Some(node) = self.nodes.get_mut(&number) else { return };
-        node.life += 1;
+        node.incarnation += 1;
         node.wake_ms = 0;
         node.tick_ms = 0;
         node.stalled_until_ms = 0;
-        node.told_dead = told_dead;
-        // A clock that is years behind, and yet never shows the same moment twice.
-        let began = if node.is_unset { node.life } else { now_ms + node.ahead_ms };
-        node.keeper = Some(Replicator::new(node.id, config, overlays, began, kept, Arc::new(Stamp(node.id))));
+        node.considered_dead = considered_dead;
+        // An unset clock is years behind, but never repeats a value.
+        let incarnation_ms = if node.is_clock_unset { node.incarnation } else { now_ms + node.ahead_ms };
+        node.replicator = Some(Replicator::new(
+            node.id,
+            config,
+            overlays,
+            incarnation_ms,
+            persisted,
+            Arc::new(FakeSigner(node.id)),
+        ));
         self.note(number, Note::Other("starts"));
         self.start_swim(number);
-        self.give(number, Event::Alive { nodes: alive.to_vec() });
+        self.deliver(number, Event::Alive { nodes: alive.to_vec() });
     }
 
-    fn keeper_config(&self, number: NodeNumber) -> ReplicatorConfig {
+    fn replicator_config(&self, number: NodeNumber) -> ReplicatorConfig {
         let hold_off_ms = match self.mutant {
             Some(Mutant::NoHoldOff) => 0,
             Some(Mutant::NeverMends) => u64::MAX / 2,
@@ -121,31 +128,31 @@ impl World {
     pub(super) fn crash(&mut self, number: NodeNumber) {
         self.disks.of(number).crash();
         if let Some(node) = self.nodes.get_mut(&number) {
-            node.keeper = None;
+            node.replicator = None;
         }
         self.detect_one(number);
-        self.check(&Occasion::Crashed(number));
-        if number == self.main.server {
-            self.after(5_000, Coming::Lead { from_ms: self.now_ms });
+        self.check(&Observation::Crashed(number));
+        if number == self.main.primary {
+            self.after(5_000, Scheduled::Failover { from_ms: self.now_ms });
         }
     }
 
     pub(super) fn restart_after(&mut self, number: NodeNumber, down_ms: u64) {
-        self.after(down_ms, Coming::Start(number));
+        self.after(down_ms, Scheduled::Start(number));
     }
 
-    /// Whether another node may be lost for ever now: no more are lost, until that is made up for, than are tolerated.
+    /// Whether another node may lose its data now, without unrepaired losses exceeding the tolerance.
     pub(super) fn may_lose(&self) -> bool {
-        let recent = self.lost_ms.values().filter(|at_ms| **at_ms + MENDED_MS > self.now_ms).count();
+        let recent = self.lost_ms.values().filter(|at_ms| **at_ms + REPAIR_MS > self.now_ms).count();
         let liars = self.nodes.values().filter(|node| node.is_liar).count();
         self.nodes.len() > 5 && recent + liars + self.recently_lost() < self.scenario.tolerance
     }
 
-    /// A node goes and never comes back.
-    pub(super) fn go(&mut self, number: NodeNumber) {
+    /// Stops a node permanently, without destroying its disk.
+    pub(super) fn leave(&mut self, number: NodeNumber) {
         self.crash(number);
         self.nodes.remove(&number);
-        self.check(&Occasion::Lost(number));
+        self.check(&Observation::Lost(number));
     }
 
     pub(super) fn lose(&mut self, number: NodeNumber) {
@@ -154,7 +161,7 @@ impl World {
         self.lost_ms.insert(number, self.now_ms);
         self.nodes.remove(&number);
         self.warm.retain(|node| *node != number);
-        self.check(&Occasion::Lost(number));
+        self.check(&Observation::Lost(number));
     }
 
     pub(super) fn join(&mut self) {
@@ -169,44 +176,44 @@ impl World {
         if let Some(node) = self.nodes.get_mut(&number) {
             node.stalled_until_ms = until_ms;
         }
-        self.check(&Occasion::Stalled(number, until_ms));
+        self.check(&Observation::Stalled(number, until_ms));
         self.detect_one(number);
         let observers: Vec<NodeNumber> = self.nodes.keys().copied().collect();
         for observer in observers {
             let after_ms = for_ms + self.random.random_range(100..1_000);
-            self.after(after_ms, Coming::Detect { observer, subject: number });
+            self.after(after_ms, Scheduled::Detect { observer, subject: number });
         }
     }
 
-    /// A node's clock jumps ahead.
+    /// Moves a node's clock ahead.
     pub(super) fn jump(&mut self, number: NodeNumber, by_ms: u64) {
         let Some(node) = self.nodes.get_mut(&number) else { return };
         node.ahead_ms += by_ms;
         node.wake_ms = self.now_ms;
-        let life = node.life;
-        self.check(&Occasion::Stalled(number, self.now_ms));
-        self.after(0, Coming::Wake(number, life));
-        self.after(0, Coming::Tick(number, life));
+        let incarnation = node.incarnation;
+        self.check(&Observation::Stalled(number, self.now_ms));
+        self.after(0, Scheduled::Wake(number, incarnation));
+        self.after(0, Scheduled::Tick(number, incarnation));
     }
 
-    /// Whether a node's storage has a cap that keeps it from holding its share: some of the last ones' have.
+    /// Whether a node's storage limit keeps it from holding its share. This applies to the last initial nodes.
     pub(super) fn is_capped(&self, number: NodeNumber) -> bool {
         let nodes = self.scenario.nodes;
         (nodes - self.scenario.capped..nodes).contains(&(number as usize))
     }
 
     pub(super) fn end_after(&mut self, end: End, for_ms: u64) {
-        self.after(for_ms, Coming::End(end));
+        self.after(for_ms, Scheduled::End(end));
     }
 
-    /// Whether one node takes another for alive, if it looks closely: one-way cuts are got around by others.
+    /// Whether a failure detector would consider `subject` alive. Indirect probes bypass one-way link failures.
     pub(super) fn is_reachable(&self, observer: NodeNumber, subject: NodeNumber) -> bool {
-        let is_up = |node: &Node| node.keeper.is_some() && node.stalled_until_ms <= self.now_ms;
-        let cut = self.net.island.contains(&observer) != self.net.island.contains(&subject);
-        self.nodes.get(&subject).is_some_and(is_up) && !cut
+        let is_up = |node: &Node| node.replicator.is_some() && node.stalled_until_ms <= self.now_ms;
+        let is_partitioned = self.net.island.contains(&observer) != self.net.island.contains(&subject);
+        self.nodes.get(&subject).is_some_and(is_up) && !is_partitioned
     }
 
-    /// All will notice that a node has come or gone.
+    /// Schedules every node's detection of a change in `subject`.
     pub(super) fn detect_one(&mut self, subject: NodeNumber) {
         let observers: Vec<NodeNumber> =
             self.nodes.keys().filter(|node| **node != subject).copied().collect();
@@ -215,13 +222,14 @@ impl World {
         }
     }
 
-    /// All will notice who can be reached now.
+    /// Schedules every node's detection of all changes in reachability.
     pub(super) fn detect_all(&mut self) {
         let all: Vec<NodeNumber> = self.nodes.keys().copied().collect();
         for observer in &all {
             for subject in &all {
-                let told_dead = self.nodes.get(observer).is_some_and(|node| node.told_dead.contains(subject));
-                if observer != subject && self.is_reachable(*observer, *subject) == told_dead {
+                let considered_dead =
+                    self.nodes.get(observer).is_some_and(|node| node.considered_dead.contains(subject));
+                if observer != subject && self.is_reachable(*observer, *subject) == considered_dead {
                     self.detect_later(*observer, *subject);
                 }
             }
@@ -229,41 +237,43 @@ impl World {
     }
 
     fn detect_later(&mut self, observer: NodeNumber, subject: NodeNumber) {
-        let (least_ms, most_ms) = self.scenario.detection_ms;
+        let (min_ms, max_ms) = self.scenario.detection_ms;
         let after_ms = if self.is_reachable(observer, subject) {
             self.random.random_range(100..1_000)
         } else {
-            self.random.random_range(least_ms..most_ms)
+            self.random.random_range(min_ms..max_ms)
         };
-        self.after(after_ms, Coming::Detect { observer, subject });
+        self.after(after_ms, Scheduled::Detect { observer, subject });
     }
 
     pub(super) fn detect(&mut self, observer: NodeNumber, subject: NodeNumber) {
         let is_alive = self.is_reachable(observer, subject);
         let Some(other) = self.id_of(subject) else { return };
         let label = self.nodes.get(&subject).map(|node| node.label.clone()).unwrap_or_default();
-        let Some(node) = self.nodes.get_mut(&observer).filter(|node| node.keeper.is_some()) else { return };
+        let Some(node) = self.nodes.get_mut(&observer).filter(|node| node.replicator.is_some()) else {
+            return;
+        };
         if node.swim.is_some() {
             return;
         }
         if node.stalled_until_ms > self.now_ms {
-            // It learns of it when it goes on.
-            let stands_ms = node.stalled_until_ms - self.now_ms;
-            let after_ms = stands_ms + self.random.random_range(100..1_000);
-            return self.after(after_ms, Coming::Detect { observer, subject });
+            // A paused node notices only after it resumes.
+            let paused_ms = node.stalled_until_ms - self.now_ms;
+            let after_ms = paused_ms + self.random.random_range(100..1_000);
+            return self.after(after_ms, Scheduled::Detect { observer, subject });
         }
         let event = if is_alive {
-            node.told_dead.remove(&subject);
+            node.considered_dead.remove(&subject);
             Event::Alive { nodes: vec![(other, label)] }
         } else {
-            node.told_dead.insert(subject);
+            node.considered_dead.insert(subject);
             Event::Dead { node: other }
         };
         if !is_alive {
-            self.has_buried(observer, subject);
+            self.on_declared_dead(observer, subject);
         }
-        self.note(observer, Note::Told(subject, is_alive));
-        self.give(observer, event);
+        self.note(observer, Note::Liveness(subject, is_alive));
+        self.deliver(observer, event);
     }
 
     pub(super) fn id_of(&self, number: NodeNumber) -> Option<NodeId> {

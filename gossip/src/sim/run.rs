@@ -1,4 +1,4 @@
-//! Logic: one simulation from its start to its end.
+//! Logic: runs one simulation.
 
 use std::collections::BTreeSet;
 
@@ -6,62 +6,62 @@ use rand::seq::IteratorRandom;
 use sustain_proto::ServiceName;
 
 use super::NodeNumber;
-use super::check::{Occasion, Violation};
+use super::check::{Observation, Violation};
 use super::leadership::Leadership;
 use super::scenario::{Scenario, Size};
 use super::service::Service;
-use super::signer::Stamp;
-use super::world::{Coming, Mutant, World};
+use super::signer::FakeSigner;
+use super::world::{Mutant, Scheduled, World};
 use crate::placement::code::Code;
 use crate::placement::holdings::{Holdings, View};
 use crate::placement::overlay::{Members, Overlay};
 use crate::replication::logic::{Claim, Event, Message};
 
-/// Events that a violation is shown with.
+/// The number of trace lines shown with a violation.
 const LINES_SHOWN: usize = 100;
 
-/// What came of a simulation.
+/// The result of a simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// What was simulated.
+    /// The scenario.
     pub scenario: Scenario,
-    /// Events that happened.
+    /// The number of traced events.
     pub events: u64,
-    /// A number that is the same for two runs of a seed.
+    /// A hash of the trace; equal for two runs of one seed.
     pub hash: u64,
-    /// Virtual time.
+    /// The elapsed virtual time.
     pub virtual_ms: u64,
-    /// Faults that happened.
+    /// The number of injected faults.
     pub faults: usize,
-    /// What did not hold; the run ends with the first.
+    /// The violated invariants. The run stops at the first.
     pub violations: Vec<Violation>,
-    /// The last events before that.
+    /// The last events before the violation.
     pub last: Vec<String>,
-    /// Bytes of all packs that were made.
+    /// The total size of all packs created.
     pub made_bytes: u64,
-    /// Bytes of all messages with catalogs, and what they would have been if each had all of its catalog.
+    /// The total size of all catalog messages, and the size if each had carried the complete catalog.
     pub catalog_bytes: (u64, u64),
-    /// Nodes at the end.
+    /// The number of nodes at the end.
     pub nodes: usize,
-    /// Bytes on all their disks, and those of what is retained.
+    /// The bytes on all disks, and the bytes of retained data.
     pub stored_bytes: (u64, u64),
-    /// Bytes that were fetched since nodes came or went, and all that was retained whenever one did, added up.
+    /// The bytes downloaded because of membership changes, and the sum of the retained data at each change.
     pub moved_bytes: (u64, u64),
 }
 
-/// Simulates what a seed stands for.
+/// Simulates the scenario of a seed.
 #[must_use]
 pub fn run(seed: u64, size: Size) -> Outcome {
     simulate(Scenario::of_seed(seed, size), None, LINES_SHOWN)
 }
 
-/// The same, with so many of its last events in words.
+/// Like [`run`], but keeps the last `lines_max` events of the trace.
 #[must_use]
 pub fn run_traced(seed: u64, size: Size, lines_max: usize) -> Outcome {
     simulate(Scenario::of_seed(seed, size), None, lines_max)
 }
 
-/// Simulates a scenario with a fault in the logic, or none.
+/// Simulates a scenario, optionally with an injected bug.
 #[must_use]
 pub fn run_mutant(scenario: Scenario, mutant: Option<Mutant>) -> Outcome {
     simulate(scenario, mutant, LINES_SHOWN)
@@ -73,19 +73,20 @@ fn simulate(scenario: Scenario, mutant: Option<Mutant>, lines_max: usize) -> Out
     world.set_up();
     world.run(faults_ms);
     world.heal();
-    // The last snapshot is taken while there is still time for it to spread.
+    // Stop taking snapshots early enough for the last one to spread.
     world.run(faults_ms + heal_ms / 3);
     world.is_publishing = false;
     world.run(faults_ms + heal_ms);
     if world.violations.is_empty() {
-        world.check(&Occasion::Healed);
-        world.check(&Occasion::Ended);
+        world.check(&Observation::Healed);
+        world.check(&Observation::Ended);
     }
     let stored =
         world.nodes.keys().filter_map(|node| world.disks.get(*node)).map(super::disk::Disk::bytes).sum();
-    let keeper = world.nodes.get(&world.main.server).and_then(|node| node.keeper.as_ref());
-    let retained =
-        keeper.and_then(|keeper| keeper.catalog(&world.service_name)).map_or(0, |catalog| catalog.bytes());
+    let replicator = world.nodes.get(&world.main.primary).and_then(|node| node.replicator.as_ref());
+    let retained = replicator
+        .and_then(|replicator| replicator.catalog(&world.service_name))
+        .map_or(0, |catalog| catalog.bytes());
     Outcome {
         events: world.trace.events(),
         hash: world.trace.hash(),
@@ -103,7 +104,7 @@ fn simulate(scenario: Scenario, mutant: Option<Mutant>, lines_max: usize) -> Out
 }
 
 impl World {
-    /// All nodes start, and what is to happen is planned.
+    /// Starts all nodes and schedules the faults.
     fn set_up(&mut self) {
         for _ in 0..self.scenario.nodes {
             self.add_node();
@@ -124,25 +125,25 @@ impl World {
         }
         self.start_all(&claims);
         for (at_ms, fault) in self.plan_faults() {
-            self.after(at_ms, Coming::Fault(fault));
+            self.after(at_ms, Scheduled::Fault(fault));
         }
-        self.after(3_000, Coming::Snapshot);
-        self.after(1_000, Coming::Look);
+        self.after(3_000, Scheduled::Snapshot);
+        self.after(1_000, Scheduled::Check);
     }
 
-    /// Other services, whose servers are neither warm candidates of the first nor liars.
+    /// Adds the other services. Their primaries are neither warm standbys of the main service nor liars.
     fn add_others(&mut self) {
         let first = 1 + self.scenario.warm + self.scenario.liars;
-        for (number, server) in (0..self.scenario.others).zip(first..self.scenario.nodes) {
+        for (number, primary) in (0..self.scenario.others).zip(first..self.scenario.nodes) {
             let Ok(name) = ServiceName::new(format!("other-{number}")) else { return };
-            let (server, tolerance) = (u32::try_from(server).unwrap_or(0), 1 + number % 2);
+            let (primary, tolerance) = (u32::try_from(primary).unwrap_or(0), 1 + number % 2);
             let tolerance = if self.scenario.nodes < 6 { 1 } else { tolerance };
             let service = Service::new(self.scenario.habits);
-            self.others.push(Leadership::new(name, server, tolerance, service));
+            self.others.push(Leadership::new(name, primary, tolerance, service));
         }
     }
 
-    /// Claims as they are in a cluster that grew one node after the other.
+    /// The claims of a cluster that grew one node at a time.
     fn settled_claims(&self) -> Vec<Claim> {
         let members: Members = self.nodes.values().map(|node| (node.id, node.label.clone())).collect();
         let (degree, tolerance) = (self.scenario.degree, self.scenario.tolerance);
@@ -168,40 +169,41 @@ impl World {
 
     fn start_all(&mut self, claims: &[Claim]) {
         let numbers: Vec<_> = self.nodes.keys().copied().collect();
-        // All are there at once: nobody has to hear of each other one by one.
+        // All nodes start together and know each other at once.
         let alive: Vec<_> = self.nodes.values().map(|node| (node.id, node.label.clone())).collect();
         for number in numbers.iter().copied() {
-            self.check(&Occasion::Started(number));
+            self.check(&Observation::Started(number));
             self.start_quietly(number, &alive);
             if !claims.is_empty() {
                 let from = alive[0].0;
-                let claims = claims.iter().map(|claim| claim.sign(&Stamp(claim.node))).collect();
+                let claims = claims.iter().map(|claim| claim.sign(&FakeSigner(claim.node))).collect();
                 let message = Message::SignedClaims { claims, differing: 0 };
-                self.give(number, Event::Message { from, message });
+                self.deliver(number, Event::Message { from, message });
             }
         }
     }
 
-    /// Some nodes are gone for good. Those that are left are the core that has to come right without them: the servers
-    /// and whoever may succeed one are among these, and so are liars.
-    fn leave_a_core(&mut self) {
-        let others = self.others.iter().map(|other| other.server);
-        let servers = others.chain([self.main.server]).chain(self.rival.as_ref().map(|rival| rival.server));
+    /// Stops some nodes permanently. The remaining core, which includes the primaries, their standbys and the liars,
+    /// must converge without them.
+    fn reduce_to_core(&mut self) {
+        let others = self.others.iter().map(|other| other.primary);
+        let primaries =
+            others.chain([self.main.primary]).chain(self.rival.as_ref().map(|rival| rival.primary));
         let liars = self.nodes.iter().filter(|(_, node)| node.is_liar).map(|(number, _)| *number);
-        let core: BTreeSet<NodeNumber> = servers.chain(self.warm.iter().copied()).chain(liars).collect();
+        let core: BTreeSet<NodeNumber> = primaries.chain(self.warm.iter().copied()).chain(liars).collect();
         let rest = self.nodes.keys().copied().filter(|number| !core.contains(number));
         for number in rest.choose_multiple(&mut self.random, self.scenario.gone) {
-            self.go(number);
+            self.leave(number);
         }
     }
 
-    /// Faults end, and whoever is down starts.
+    /// Ends all faults and restarts the nodes that are down.
     fn heal(&mut self) {
-        self.leave_a_core();
+        self.reduce_to_core();
         if !self.net.island.is_empty() {
             self.net.island.clear();
-            self.reunite();
-            self.cut_ms = Some(self.now_ms);
+            self.stop_rival();
+            self.partition_ms = Some(self.now_ms);
         }
         self.net.one_way.clear();
         self.net.link.loss = self.net.link.loss.min(0.01);
@@ -214,6 +216,6 @@ impl World {
             self.start(number);
         }
         self.detect_all();
-        self.note_fault(self.main.server, "faults end");
+        self.note_fault(self.main.primary, "faults end");
     }
 }

@@ -1,4 +1,4 @@
-//! Logic: what is simulated, as it follows from a seed.
+//! Logic: derives a scenario from a seed.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -7,10 +7,10 @@ use super::faults::{Kinds, Mix};
 use super::net::Link;
 use super::service::Habits;
 
-/// How large a cluster is simulated.
+/// The size of a simulated cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Size {
-    /// 4 to 20 nodes, and little time: for tests that everybody runs.
+    /// 4 to 20 nodes and a short run, for the regular tests.
     Tiny,
     /// 4 to 50 nodes.
     Small,
@@ -20,51 +20,51 @@ pub enum Size {
     Large,
 }
 
-/// One simulation.
+/// The parameters of one simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scenario {
-    /// Where chance begins.
+    /// The random seed.
     pub seed: u64,
-    /// Nodes at the start.
+    /// The initial number of nodes.
     pub nodes: usize,
-    /// Neighbours of each (d).
+    /// Neighbours per node (d).
     pub degree: usize,
     /// Losses to survive (f).
     pub tolerance: usize,
-    /// Failure domains; none: each node is one.
+    /// The number of failure domains; with 0, each node is its own.
     pub domains: usize,
-    /// Other services, each with a server and losses to survive of its own.
+    /// The number of other services, each with its own primary and tolerance.
     pub others: usize,
-    /// Nodes that may not store as much as their share.
+    /// Nodes whose storage limit is below their share.
     pub capped: usize,
-    /// Candidates that hold everything, besides the server.
+    /// The number of warm standbys.
     pub warm: usize,
-    /// Nodes that claim what they do not hold, and send wrong bytes.
+    /// Nodes that acknowledge data that they do not hold, and send wrong bytes.
     pub liars: usize,
-    /// Nodes that never come back when faults have ended.
+    /// Nodes that stay down after the faults end.
     pub gone: usize,
-    /// Whether all nodes know each other's fragments at the start, or choose them one by one.
+    /// Whether fragments are assigned and known from the start, instead of being chosen by each node.
     pub is_settled: bool,
-    /// Whether nodes find out by SWIM who is alive; else they are told, some seconds late.
+    /// Whether nodes detect failures with SWIM. Otherwise the simulator notifies them after a delay.
     pub has_swim: bool,
-    /// How long a dead node counts as a neighbour.
+    /// How long a dead node stays in the overlay.
     pub hold_off_ms: u64,
-    /// How long it takes until a node is known as dead: at least, at most.
+    /// The minimum and maximum time to detect a dead node.
     pub detection_ms: (u64, u64),
-    /// How long faults happen.
+    /// The duration of the fault phase.
     pub faults_ms: u64,
-    /// Time for everything to come right when they have ended.
+    /// The time allowed for convergence after the faults end.
     pub heal_ms: u64,
-    /// Faults, and which.
+    /// The faults.
     pub mix: Mix,
     /// The network.
     pub link: Link,
-    /// The service.
+    /// The service's workload.
     pub habits: Habits,
 }
 
 impl Scenario {
-    /// The least virtual time of a run of this size.
+    /// The minimum virtual time of a run of this size.
     #[must_use]
     pub const fn least_ms(size: Size) -> u64 {
         match size {
@@ -75,7 +75,7 @@ impl Scenario {
         }
     }
 
-    /// The least number of faults of a run of this size, of those seeds that have any.
+    /// The minimum number of faults in a run of this size, unless it has none.
     #[must_use]
     pub const fn least_faults(size: Size) -> usize {
         match size {
@@ -86,12 +86,12 @@ impl Scenario {
         }
     }
 
-    /// What a node with a cap may store.
+    /// The storage limit of a capped node.
     pub(super) const fn cap_bytes(&self) -> u64 {
         self.habits.pack_bytes_max
     }
 
-    /// What a seed stands for.
+    /// The scenario of a seed.
     #[must_use]
     pub fn of_seed(seed: u64, size: Size) -> Self {
         let mut random = StdRng::seed_from_u64(seed ^ 0x5ce_a410);
@@ -101,7 +101,7 @@ impl Scenario {
             Size::Middle => 200,
             Size::Large => 1_000,
         };
-        // One seed of four has no faults but those of the network: what holds then is checked more closely.
+        // One seed in four has only lossy links and no faults, which allows stricter checks.
         let is_calm = seed % 4 == 0;
         let is_rough = random.random_bool(0.4);
         let faults_ms = Self::least_ms(size) * 2 / 3;

@@ -1,4 +1,4 @@
-//! Logic: the simulated service: its server takes snapshots, and rebases now and then.
+//! Logic: the simulated service, whose primary takes snapshots and rebases periodically.
 
 use std::sync::Arc;
 
@@ -9,39 +9,39 @@ use sustain_proto::{Cut, PackId, SnapshotId, Term, TermOrigin};
 use crate::placement::code::Code;
 use crate::replication::logic::{Entry, Pack};
 
-/// Bytes of an extent.
+/// The extent size of the erasure code.
 const EXTENT_BYTES: u32 = 256 << 10;
 
-/// How the service behaves.
+/// The service's workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Habits {
-    /// Between two snapshots.
+    /// The interval between snapshots.
     pub snapshot_ms: u64,
-    /// Deltas on one base, at most.
+    /// The maximum number of deltas per base.
     pub deltas_max: usize,
-    /// Deltas that are retained.
+    /// The number of retained deltas.
     pub retained: usize,
-    /// Bytes of the largest pack of a delta. A base has four packs of up to twice that.
+    /// The maximum size of a delta's pack. A base has four packs of up to twice this size.
     pub pack_bytes_max: u64,
 }
 
-/// How a snapshot is taken.
+/// The parameters of a new snapshot.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Taken {
+pub(super) struct SnapshotParams {
     pub(super) code: Code,
     pub(super) term: Term,
     pub(super) origin: Option<TermOrigin>,
 }
 
-/// The snapshots of the server's store.
+/// The snapshots in the primary's store.
 #[derive(Debug, Clone)]
 pub(super) struct Service {
     pub(super) habits: Habits,
     entries: Vec<Entry>,
-    /// The bases before the last one, which go when that one is durable.
+    /// The sequence number of the newest snapshot.
     seq: u64,
     deltas: usize,
-    /// Packs made, and their bytes.
+    /// All packs created, and their sizes.
     pub(super) made: Vec<(PackId, u64)>,
 }
 
@@ -50,11 +50,11 @@ impl Service {
         Self { habits, entries: Vec::new(), seq: 0, deltas: 0, made: Vec::new() }
     }
 
-    fn pack(&mut self, random: &mut StdRng, taken: Taken, bytes_max: u64) -> Pack {
-        // Small ones are as frequent as large ones: the exponent is drawn.
+    fn pack(&mut self, random: &mut StdRng, params: SnapshotParams, bytes_max: u64) -> Pack {
+        // Sizes are log-uniform, so small packs are as common as large ones.
         let exponent = random.random_range(12.0..(bytes_max as f64).log2());
         let bytes = exponent.exp2() as u64;
-        let code = taken.code;
+        let code = params.code;
         let needed = u8::try_from(code.needed).unwrap_or(u8::MAX);
         let total = u8::try_from(code.total).unwrap_or(u8::MAX);
         let cut = (!code.is_whole()).then_some(Cut { needed, total, extent_bytes: EXTENT_BYTES });
@@ -64,11 +64,11 @@ impl Service {
         pack
     }
 
-    /// Takes the next snapshot. `durable_to` is the greatest number of an entry that survives what it should.
+    /// Takes the next snapshot, or rebases.
     pub(super) fn snapshot(
         &mut self,
         random: &mut StdRng,
-        taken: Taken,
+        params: SnapshotParams,
         is_durable: impl Fn(&Entry) -> bool,
     ) {
         let base = self.entries.iter().rev().find(|entry| entry.base.is_none()).cloned();
@@ -76,29 +76,29 @@ impl Service {
             None => {
                 self.seq += 1;
                 let packs =
-                    (0..4).map(|_| self.pack(random, taken, 2 * self.habits.pack_bytes_max)).collect();
-                self.add(random, taken, None, self.seq, packs);
+                    (0..4).map(|_| self.pack(random, params, 2 * self.habits.pack_bytes_max)).collect();
+                self.add(random, params, None, self.seq, packs);
             }
             Some(base) if self.deltas >= self.habits.deltas_max => {
-                self.rebase(random, taken, &base, &is_durable)
+                self.rebase(random, params, &base, &is_durable)
             }
             Some(base) => {
                 self.seq += 1;
                 self.deltas += 1;
                 let last = self.entries.iter().rev().find(|entry| entry.base == Some(base.id));
                 let mut packs = last.map(|last| last.packs.clone()).unwrap_or_default();
-                packs.push(self.pack(random, taken, self.habits.pack_bytes_max));
-                self.add(random, taken, Some(base.id), self.seq, packs);
+                packs.push(self.pack(random, params, self.habits.pack_bytes_max));
+                self.add(random, params, Some(base.id), self.seq, packs);
             }
         }
-        self.retire(&is_durable);
+        self.prune(&is_durable);
     }
 
-    /// The newest durable snapshot becomes a base, which keeps most packs of the old one.
+    /// Turns the newest durable snapshot into a base that keeps most of the old base's packs.
     fn rebase(
         &mut self,
         random: &mut StdRng,
-        taken: Taken,
+        params: SnapshotParams,
         base: &Entry,
         is_durable: &impl Fn(&Entry) -> bool,
     ) {
@@ -108,41 +108,41 @@ impl Service {
         if packs.len() > 3 {
             packs.remove(0);
         }
-        packs.push(self.pack(random, taken, 2 * self.habits.pack_bytes_max));
+        packs.push(self.pack(random, params, 2 * self.habits.pack_bytes_max));
         self.deltas = 0;
-        self.add(random, taken, None, seq, packs);
+        self.add(random, params, None, seq, packs);
     }
 
     fn add(
         &mut self,
         random: &mut StdRng,
-        taken: Taken,
+        params: SnapshotParams,
         base: Option<SnapshotId>,
         seq: u64,
         packs: Vec<Pack>,
     ) {
-        // About as large as real ones.
+        // About the size of a real manifest.
         let manifest = random.random::<[u8; 32]>().repeat(10 + packs.len());
         let manifest: Arc<[u8]> = Arc::from(manifest);
         let id = SnapshotId::of_manifest(&manifest);
-        let Taken { term, origin, .. } = taken;
+        let SnapshotParams { term, origin, .. } = params;
         self.entries.push(Entry { id, term, origin, seq, added: 0, base, manifest, packs });
     }
 
-    /// Old deltas go, and old generations when the new base is durable.
-    fn retire(&mut self, is_durable: &impl Fn(&Entry) -> bool) {
+    /// Prunes old deltas, and old generations once the new base is durable.
+    fn prune(&mut self, is_durable: &impl Fn(&Entry) -> bool) {
         let newest = self.entries.iter().rev().find(|entry| entry.base.is_none());
         if let Some(newest) = newest.filter(|entry| is_durable(entry)).map(|entry| entry.id) {
             self.entries.retain(|entry| entry.id == newest || entry.base == Some(newest));
         }
         let deltas = self.entries.iter().filter(|entry| entry.base.is_some()).count();
         let mut surplus = deltas.saturating_sub(self.habits.retained);
-        // Only what a newer durable one stands in for.
+        // Prune only deltas that are older than a durable snapshot.
         let durable = self.entries.iter().rev().find(|entry| is_durable(entry)).map_or(0, |entry| entry.seq);
         self.entries.retain(|entry| {
-            let goes = surplus > 0 && entry.base.is_some() && entry.seq < durable;
-            surplus -= usize::from(goes);
-            !goes
+            let is_pruned = surplus > 0 && entry.base.is_some() && entry.seq < durable;
+            surplus -= usize::from(is_pruned);
+            !is_pruned
         });
     }
 
@@ -150,7 +150,7 @@ impl Service {
         &self.entries
     }
 
-    /// Another server goes on with what it has.
+    /// Continues from the snapshots that a new primary has.
     pub(super) fn restore(&mut self, entries: Vec<Entry>) {
         let base = entries.iter().rev().find(|entry| entry.base.is_none()).map(|entry| entry.id);
         self.deltas = entries.iter().filter(|entry| entry.base == base).count();

@@ -1,13 +1,13 @@
-//! Simulations that everybody runs, and proof that each checker can find something.
+//! The regular simulation runs, and mutation tests that show that each checker can detect a bug.
 
 use super::*;
 
-fn nothing_found(seeds: impl Iterator<Item = u64>, size: Size) {
+fn assert_no_violations(seeds: impl Iterator<Item = u64>, size: Size) {
     for seed in seeds {
         let outcome = run(seed, size);
         assert!(
             outcome.violations.is_empty(),
-            "{:?}\n{}\nreplay: SEED={seed} cargo run -p sustain-gossip --example sim -- {size:?} {seed} 1",
+            "{:?}\n{}\nreplay: SEED={seed} cargo run -p sustain-bench --example sim -- {size:?} {seed} 1",
             outcome.violations,
             outcome.last.join("\n")
         );
@@ -18,13 +18,13 @@ fn nothing_found(seeds: impl Iterator<Item = u64>, size: Size) {
 }
 
 #[test]
-fn dozens_of_small_clusters_keep_what_they_promise() {
-    nothing_found(0..40, Size::Tiny);
+fn tiny_clusters_keep_all_invariants() {
+    assert_no_violations(0..40, Size::Tiny);
 }
 
 #[test]
-fn some_larger_clusters_keep_what_they_promise() {
-    nothing_found(0..4, Size::Small);
+fn small_clusters_keep_all_invariants() {
+    assert_no_violations(0..4, Size::Small);
 }
 
 #[test]
@@ -36,10 +36,10 @@ fn a_seed_replays_to_the_last_event() {
     }
 }
 
-/// The study of the placement says what a cluster stores and moves; its keepers, with all that gets lost between them
-/// and is read to make fragments, do no worse.
+/// Real replicators, despite message loss and rebuild traffic, store and move no more than the placement study
+/// predicts.
 #[test]
-fn a_hundred_keepers_store_and_move_as_little_as_the_rules_promise() {
+fn hundred_nodes_match_the_placement_study() {
     let (mut stored, mut moved) = (Vec::new(), (0, 0));
     for seed in 0..3 {
         let usual = Scenario::of_seed(4 * seed, Size::Middle);
@@ -63,35 +63,35 @@ fn a_hundred_keepers_store_and_move_as_little_as_the_rules_promise() {
         stored.push(all as f64 / retained as f64 / outcome.nodes as f64);
         moved = (moved.0 + outcome.moved_bytes.0, moved.1 + outcome.moved_bytes.1);
     }
-    // One that leaves and one that joins are two changes.
+    // Replacing a node counts as two changes.
     let moved = 2.0 * moved.0 as f64 / moved.1 as f64;
     assert!(stored.iter().all(|share| *share <= 0.18) && moved <= 0.25, "{stored:?} stored, {moved} moved");
 }
 
-/// A node moved to a fragment that it had just fetched to make another one: it was here whole, so that it was neither
-/// fetched nor synced, and the move never ended.
+/// Regression: a node moved to a fragment that it had just downloaded as a rebuild input. The fragment was complete,
+/// so it was neither downloaded nor synced, and the move never finished.
 #[test]
-fn a_fragment_that_was_fetched_for_another_one_is_synced_when_it_is_wanted() {
-    nothing_found(717..718, Size::Small);
+fn rebuild_input_is_synced_when_it_becomes_wanted() {
+    assert_no_violations(717..718, Size::Small);
 }
 
-/// A node that started again knew no catalog, and dropped all parts that it had as if they were not retained.
+/// Regression: a restarted node knew no catalog, and dropped all its parts as unlisted.
 #[test]
-fn a_node_that_starts_again_keeps_its_parts() {
-    nothing_found(30..31, Size::Tiny);
+fn restarted_node_keeps_its_parts() {
+    assert_no_violations(30..31, Size::Tiny);
 }
 
-/// Whether a fault in the logic is found by a checker, with any of some seeds.
-fn is_found(mutant: Mutant, checker: &str) {
-    // With one service, without caps and with the usual faults only, so that nothing else is found first.
+/// Asserts that `checker` detects `mutant` for at least one seed.
+fn assert_detected(mutant: Mutant, checker: &str) {
+    // One service, no storage limits and only the usual faults, so that no other violation comes first.
     let plain = |seed| {
         let scenario = Scenario::of_seed(seed, Size::Tiny);
         Scenario { others: 0, capped: 0, mix: Mix { kinds: Kinds::Usual, ..scenario.mix }, ..scenario }
     };
-    is_found_in(plain, mutant, checker);
+    assert_detected_in(plain, mutant, checker);
 }
 
-fn is_found_in(scenario: impl Fn(u64) -> Scenario, mutant: Mutant, checker: &str) {
+fn assert_detected_in(scenario: impl Fn(u64) -> Scenario, mutant: Mutant, checker: &str) {
     assert!(names().contains(&checker));
     let mut others = Vec::new();
     for seed in 0..60 {
@@ -101,22 +101,22 @@ fn is_found_in(scenario: impl Fn(u64) -> Scenario, mutant: Mutant, checker: &str
         }
         others.extend(outcome.violations.iter().map(|violation| (seed, violation.checker)));
     }
-    panic!("{mutant:?} is not found by {checker}, but by {others:?}");
+    panic!("{mutant:?} is not detected by {checker}, only by {others:?}");
 }
 
 #[test]
-fn who_acknowledges_before_it_has_synced_is_found() {
-    is_found(Mutant::AcknowledgesBeforeSync, "durability");
+fn detects_acknowledgement_before_sync() {
+    assert_detected(Mutant::AcknowledgesBeforeSync, "durability");
 }
 
 #[test]
-fn who_takes_half_a_part_for_all_of_it_is_found() {
-    is_found(Mutant::TakesHalfForWhole, "durability");
+fn detects_incomplete_part_counted_as_complete() {
+    assert_detected(Mutant::TakesHalfForWhole, "durability");
 }
 
-/// What honest nodes move, drop and import meanwhile is no lie.
+/// The moves, drops and imports of honest nodes must not fail an audit.
 #[test]
-fn audits_find_liars_and_nobody_else() {
+fn audits_fail_only_for_liars() {
     for seed in 0..6 {
         let mut scenario = Scenario::of_seed(seed, Size::Tiny);
         (scenario.nodes, scenario.liars) = (scenario.nodes.max(12), 1);
@@ -126,37 +126,37 @@ fn audits_find_liars_and_nobody_else() {
 }
 
 #[test]
-fn who_drops_what_the_server_counts_on_is_found() {
-    is_found(Mutant::DropsUnasked, "durability");
+fn detects_unconfirmed_drop() {
+    assert_detected(Mutant::DropsUnasked, "durability");
 }
 
 #[test]
-fn a_server_that_gives_everything_to_everybody_is_found() {
-    is_found(Mutant::GivesToAll, "egress");
+fn detects_primary_uploading_to_every_node() {
+    assert_detected(Mutant::GivesToAll, "egress");
 }
 
 #[test]
-fn who_never_mends_is_found() {
-    // In clusters that are large enough for fragments to matter, and that lose nodes.
+fn detects_missing_repair() {
+    // The cluster must be large enough to use fragments, and must lose nodes.
     let losing = |seed| {
         let scenario = Scenario::of_seed(seed, Size::Tiny);
         let mix = Mix { count: 8, kinds: Kinds::Churn, ..scenario.mix };
         let nodes = 16 + seed as usize % 5;
         Scenario { nodes, liars: 0, others: 0, capped: 0, mix, ..scenario }
     };
-    is_found_in(losing, Mutant::NeverMends, "coverage");
+    assert_detected_in(losing, Mutant::NeverMends, "coverage");
 }
 
-/// Restarts and short partitions are no losses.
+/// Restarts and short partitions must not be treated as losses.
 #[test]
-fn the_hold_off_spares_most_of_what_would_move() {
+fn hold_off_avoids_most_moves() {
     let moved = |mutant| -> u64 {
         let runs = (0..2).map(|seed| {
             let scenario = Scenario::of_seed(seed, Size::Tiny);
             let mix = Mix { count: 12, many: 3, kinds: Kinds::Restarts };
             let scenario =
                 Scenario { nodes: 20, liars: 0, capped: 0, gone: 0, hold_off_ms: 30_000, mix, ..scenario };
-            // What is fetched of new packs is no move, so there has to be time in which they are old.
+            // Downloads of new packs do not count as moves, so the run must be long enough for packs to age.
             run_mutant(Scenario { faults_ms: 120_000, ..scenario }, mutant)
         });
         runs.map(|outcome| outcome.moved_bytes.0).sum()
@@ -166,31 +166,31 @@ fn the_hold_off_spares_most_of_what_would_move() {
 }
 
 #[test]
-fn who_fetches_anew_what_it_has_is_found() {
-    is_found(Mutant::ForgetsItsDisk, "cost");
+fn detects_redundant_downloads() {
+    assert_detected(Mutant::ForgetsItsDisk, "cost");
 }
 
 #[test]
-fn who_keeps_news_to_itself_is_found() {
-    is_found(Mutant::KeepsNewsToItself, "convergence");
+fn detects_missing_gossip() {
+    assert_detected(Mutant::KeepsNewsToItself, "convergence");
 }
 
 #[test]
-fn who_never_drops_anything_is_found() {
-    is_found(Mutant::NeverDrops, "bounds");
+fn detects_parts_never_dropped() {
+    assert_detected(Mutant::NeverDrops, "bounds");
 }
 
 #[test]
-fn who_is_never_done_with_serving_is_found() {
-    is_found(Mutant::NeverDoneServing, "liveness");
+fn detects_leaked_uploads() {
+    assert_detected(Mutant::NeverDoneServing, "liveness");
 }
 
 #[test]
-fn who_has_no_patience_with_answers_is_found() {
-    is_found(Mutant::Impatient, "alarms");
+fn detects_short_swim_timeouts() {
+    assert_detected(Mutant::Impatient, "alarms");
 }
 
-/// A server is cut off with others, and both sides go on.
+/// A partition isolates the primary, and both sides keep running.
 fn split(seed: u64) -> Scenario {
     let mut scenario = Scenario::of_seed(seed, Size::Tiny);
     scenario.mix = Mix { count: 2, kinds: Kinds::Splits, ..scenario.mix };
@@ -199,14 +199,14 @@ fn split(seed: u64) -> Scenario {
 }
 
 #[test]
-fn of_two_servers_that_go_on_apart_nothing_durable_is_lost() {
+fn split_brain_loses_nothing_durable() {
     for seed in 0..10 {
         let outcome = run_mutant(split(seed), None);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
 }
 
-/// Nodes come back with empty disks, parts rot, and clocks jump, and nothing else goes wrong.
+/// Only wiped disks, corruption and clock jumps.
 fn decaying(seed: u64) -> Scenario {
     let mut scenario = Scenario::of_seed(seed, Size::Tiny);
     scenario.mix = Mix { count: 5, kinds: Kinds::Decay, ..scenario.mix };
@@ -215,7 +215,7 @@ fn decaying(seed: u64) -> Scenario {
 }
 
 #[test]
-fn where_disks_come_back_empty_or_rot_nothing_durable_is_lost() {
+fn disk_faults_lose_nothing_durable() {
     for seed in 0..10 {
         let outcome = run_mutant(decaying(seed), None);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
@@ -223,6 +223,6 @@ fn where_disks_come_back_empty_or_rot_nothing_durable_is_lost() {
 }
 
 #[test]
-fn who_drops_what_only_the_losing_line_lists_is_found() {
-    is_found_in(split, Mutant::DropsLosers, "lines");
+fn detects_dropping_of_losing_branch() {
+    assert_detected_in(split, Mutant::DropsLosers, "lines");
 }

@@ -1,4 +1,4 @@
-//! Logic: what happened, as one number that two runs of a seed share, and the last of it in words.
+//! Logic: the trace of a run: a hash of all events, and the last events as text.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,7 +8,7 @@ use sustain_proto::SnapshotId;
 use super::NodeNumber;
 use crate::replication::logic::{Message, Part};
 
-/// What happened.
+/// A traced event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Note {
     Message(&'static str, NodeNumber),
@@ -18,7 +18,7 @@ pub(super) enum Note {
     Served(NodeNumber, Part, u64),
     Dropped(Part),
     Damaged(Part),
-    Told(NodeNumber, bool),
+    Liveness(NodeNumber, bool),
     Level(SnapshotId, Option<usize>),
     Published(u64),
     Claimed(Option<u8>, Option<u8>),
@@ -44,7 +44,7 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    /// A trace that keeps its last so many lines.
+    /// Creates a trace that keeps the last `lines_max` lines.
     pub(super) fn new(lines_max: usize) -> Self {
         Self { lines_max, ..Self::default() }
     }
@@ -68,7 +68,7 @@ impl Trace {
         self.events
     }
 
-    /// The last of it, a line each.
+    /// The last events, one per line.
     pub(super) fn last(&self) -> Vec<String> {
         self.last
             .iter()
@@ -110,7 +110,7 @@ impl Note {
             Self::Made(of) => (4, part(of)),
             Self::Dropped(of) => (5, part(of)),
             Self::Damaged(of) => (13, part(of)),
-            Self::Told(node, alive) => (6, u64::from(node) << 1 | u64::from(alive)),
+            Self::Liveness(node, alive) => (6, u64::from(node) << 1 | u64::from(alive)),
             Self::Level(id, level) => (
                 7,
                 u64::from(id.as_bytes()[0]) << 16
@@ -131,18 +131,20 @@ impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let show = |part: &Part| format!("{} {:?}", part.pack.short(), part.which);
         match self {
-            Self::Message(name, from) => write!(f, "hears a {name} of {from}"),
-            Self::Bytes(of, bytes) => write!(f, "gets {bytes} bytes of {}", show(of)),
+            Self::Message(name, from) => write!(f, "receives {name} from {from}"),
+            Self::Bytes(of, bytes) => write!(f, "receives {bytes} bytes of {}", show(of)),
             Self::Served(node, of, bytes) => write!(f, "sends {node} {bytes} bytes of {}", show(of)),
             Self::Synced(of) => write!(f, "has synced {}", show(of)),
-            Self::Made(of) => write!(f, "has made {}", show(of)),
+            Self::Made(of) => write!(f, "has built {}", show(of)),
             Self::Dropped(of) => write!(f, "drops {}", show(of)),
             Self::Damaged(of) => write!(f, "has {} damaged", show(of)),
-            Self::Told(node, alive) => {
-                write!(f, "takes {node} for {}", if *alive { "alive" } else { "dead" })
+            Self::Liveness(node, alive) => {
+                write!(f, "considers {node} {}", if *alive { "alive" } else { "dead" })
             }
-            Self::Level(id, Some(level)) => write!(f, "says that {} survives {level} losses", id.short()),
-            Self::Level(id, None) => write!(f, "says that {} is not safe", id.short()),
+            Self::Level(id, Some(level)) => write!(f, "reports that {} survives {level} losses", id.short()),
+            Self::Level(id, None) => {
+                write!(f, "reports that {} is not recoverable from replicas", id.short())
+            }
             Self::Published(number) => write!(f, "publishes catalog {number}"),
             Self::Claimed(index, moving) => write!(f, "holds {index:?}, moves to {moving:?}"),
             Self::Fault(name) | Self::Other(name) => write!(f, "{name}"),

@@ -1,4 +1,4 @@
-//! Logic: the simulated cluster: its nodes, the queue of what is about to happen, and what actions lead to.
+//! Logic: the simulated cluster and its event queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -8,9 +8,9 @@ use rand::rngs::StdRng;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::NodeNumber;
-use super::check::{Checks, Occasion, Violation};
+use super::check::{Checks, Observation, Violation};
 use super::disk::Disks;
-use super::disk_faults::Lack;
+use super::disk_faults::DataLoss;
 use super::faults::{End, Fault};
 use super::leadership::Leadership;
 use super::net::Net;
@@ -20,32 +20,32 @@ use super::trace::{Note, Trace, name_of};
 use crate::membership::Swim;
 use crate::replication::logic::{Event, Message, OverlayCache, Part, Replicator, Request, Version};
 
-/// A fault in the logic itself, by which it is shown that a checker finds it.
+/// A deliberate bug, injected to show that a checker detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// Parts count as synced when they are written.
+    /// Parts are acknowledged before they are synced.
     AcknowledgesBeforeSync,
-    /// The server gives everything to everybody who asks.
+    /// The primary uploads to every requester instead of redirecting.
     GivesToAll,
-    /// Nodes drop what they moved away from without asking.
+    /// Nodes drop their old fragments without the primary's confirmation.
     DropsUnasked,
-    /// Nobody moves when neighbours die.
+    /// No node moves when neighbours die.
     NeverMends,
-    /// Dead nodes count no more at once.
+    /// Dead nodes leave the overlay at once.
     NoHoldOff,
-    /// News is not passed on, and hardly compared.
+    /// Digests and claims are not sent.
     KeepsNewsToItself,
-    /// What a node is asked for is not forgotten when it is done.
+    /// Finished uploads are never released.
     NeverDoneServing,
-    /// SWIM's timeouts are shorter than the time that answers take.
+    /// SWIM's timeouts are shorter than a round trip.
     Impatient,
-    /// What is to be dropped stays on the disk.
+    /// Dropped parts stay on the disk.
     NeverDrops,
-    /// Nodes forget what is on their disks.
+    /// Nodes forget the contents of their disks.
     ForgetsItsDisk,
-    /// A part's file is taken for whole when half of it is there.
+    /// A half-written part counts as complete.
     TakesHalfForWhole,
-    /// What only a lesser term lists is dropped as soon as a greater one is heard of.
+    /// Parts that only a lower term lists are dropped as soon as a greater term is seen.
     DropsLosers,
 }
 
@@ -53,31 +53,31 @@ pub enum Mutant {
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) label: String,
-    /// None while it is down.
-    pub(super) keeper: Option<Replicator>,
-    /// Counts its starts: what was under way for an earlier life does not arrive.
-    pub(super) life: u64,
+    /// `None` while the node is down.
+    pub(super) replicator: Option<Replicator>,
+    /// Counts the node's starts. Events for an earlier incarnation are discarded.
+    pub(super) incarnation: u64,
     pub(super) is_liar: bool,
     /// How far its clock is ahead.
     pub(super) ahead_ms: u64,
-    /// Whether its clock is years behind when it starts: nobody has set it yet.
-    pub(super) is_unset: bool,
+    /// Whether its clock is unset, and so years behind, when it starts.
+    pub(super) is_clock_unset: bool,
     pub(super) stalled_until_ms: u64,
-    /// Since when it can't be reached, for those that would notice.
-    pub(super) told_dead: BTreeSet<NodeNumber>,
+    /// The nodes that it considers dead.
+    pub(super) considered_dead: BTreeSet<NodeNumber>,
     pub(super) wake_ms: u64,
     pub(super) swim: Option<Swim>,
     pub(super) tick_ms: u64,
 }
 
-/// What is about to happen.
+/// A scheduled event.
 #[derive(Debug)]
-pub(super) enum Coming {
+pub(super) enum Scheduled {
     Event(NodeNumber, u64, Event),
     Wake(NodeNumber, u64),
     Arrive {
         to: NodeNumber,
-        life: u64,
+        incarnation: u64,
         from: (NodeNumber, u64),
         request: Request,
         part: Part,
@@ -85,12 +85,12 @@ pub(super) enum Coming {
     },
     Synced {
         node: NodeNumber,
-        life: u64,
+        incarnation: u64,
         part: Part,
     },
     Made {
         node: NodeNumber,
-        life: u64,
+        incarnation: u64,
         part: Part,
         from: Vec<Part>,
     },
@@ -102,20 +102,20 @@ pub(super) enum Coming {
     Datagram(NodeNumber, u64, NodeId, Vec<u8>),
     Admitted(NodeNumber),
     Start(NodeNumber),
-    Found(NodeNumber, Part),
-    Lead {
+    DetectDamage(NodeNumber, Part),
+    Failover {
         from_ms: u64,
     },
-    Usurp,
+    TakeoverInPartition,
     Fault(Fault),
     End(End),
     Snapshot,
-    Look,
+    Check,
 }
 
 struct Queued {
     at: Reverse<(u64, u64)>,
-    coming: Coming,
+    scheduled: Scheduled,
 }
 
 impl PartialEq for Queued {
@@ -150,11 +150,11 @@ pub(super) struct World {
     pub(super) numbers: BTreeMap<NodeId, NodeNumber>,
     pub(super) disks: Disks,
     pub(super) net: Net,
-    /// The server whose term is the greatest.
+    /// The primary with the greatest term.
     pub(super) main: Leadership,
-    /// One that went on in its own term while it was cut off.
+    /// An old primary that kept running in its own term during a partition.
     pub(super) rival: Option<Leadership>,
-    /// Servers of other services.
+    /// The primaries of the other services.
     pub(super) others: Vec<Leadership>,
     pub(super) service_name: ServiceName,
     pub(super) warm: Vec<NodeNumber>,
@@ -163,13 +163,13 @@ pub(super) struct World {
     pub(super) faults: usize,
     pub(super) last_fault_ms: u64,
     /// When a partition last began or ended.
-    pub(super) cut_ms: Option<u64>,
-    /// When nodes were lost with their disks.
+    pub(super) partition_ms: Option<u64>,
+    /// The time at which each lost node lost its disk.
     pub(super) lost_ms: BTreeMap<NodeNumber, u64>,
-    pub(super) lacks: Vec<Lack>,
-    /// Bytes of the messages with catalogs, and what they would have been as a whole.
+    pub(super) data_losses: Vec<DataLoss>,
+    /// The total size of all catalog messages, and the size if each had carried the complete catalog.
     pub(super) catalog_bytes: (u64, u64),
-    /// Bytes of whole catalogs.
+    /// The size of each complete catalog.
     pub(super) whole_bytes: BTreeMap<Version, u64>,
     checks: Option<Checks>,
     pub(super) violations: Vec<Violation>,
@@ -181,8 +181,8 @@ impl World {
         let random = StdRng::seed_from_u64(scenario.seed);
         let (net, service) = (Net::new(scenario.link), Service::new(scenario.habits));
         let (service_name, tolerance) = (ServiceName::new("mail"), scenario.tolerance);
-        #[expect(clippy::expect_used, reason = "the name is a constant that a test passes")]
-        let service_name = service_name.expect("a name");
+        #[expect(clippy::expect_used, reason = "the name is a valid constant")]
+        let service_name = service_name.expect("a valid service name");
         Self {
             checks: Some(Checks::new(&scenario)),
             scenario,
@@ -204,9 +204,9 @@ impl World {
             trace: Trace::new(lines_max),
             faults: 0,
             last_fault_ms: 0,
-            cut_ms: None,
+            partition_ms: None,
             lost_ms: BTreeMap::new(),
-            lacks: Vec::new(),
+            data_losses: Vec::new(),
             catalog_bytes: (0, 0),
             whole_bytes: BTreeMap::new(),
             violations: Vec::new(),
@@ -214,9 +214,9 @@ impl World {
         }
     }
 
-    pub(super) fn after(&mut self, ms: u64, coming: Coming) {
+    pub(super) fn after(&mut self, ms: u64, scheduled: Scheduled) {
         self.queued += 1;
-        self.queue.push(Queued { at: Reverse((self.now_ms + ms, self.queued)), coming });
+        self.queue.push(Queued { at: Reverse((self.now_ms + ms, self.queued)), scheduled });
     }
 
     pub(super) fn note(&mut self, node: NodeNumber, note: Note) {
@@ -226,78 +226,80 @@ impl World {
     pub(super) fn note_fault(&mut self, node: NodeNumber, name: &'static str) {
         self.last_fault_ms = self.now_ms;
         self.note(node, Note::Fault(name));
-        self.check(&Occasion::Fault);
+        self.check(&Observation::Fault);
     }
 
-    /// Has the checkers look.
-    pub(super) fn check(&mut self, occasion: &Occasion) {
+    /// Runs the checkers.
+    pub(super) fn check(&mut self, observation: &Observation) {
         if let Some(mut checks) = self.checks.take() {
-            let found = checks.look(self, occasion);
+            let found = checks.observe(self, observation);
             self.violations.extend(found);
             self.checks = Some(checks);
         }
     }
 
-    /// Bytes that were fetched since nodes came or went, and all that was retained whenever one did, added up.
+    /// The bytes downloaded because of membership changes, and the sum of the retained data at each change.
     pub(super) fn moved_bytes(&self) -> (u64, u64) {
         self.checks.as_ref().map(Checks::moved_bytes).unwrap_or_default()
     }
 
-    /// Runs up to a time, or until a checker finds something.
+    /// Runs until `until_ms` or the first violation.
     pub(super) fn run(&mut self, until_ms: u64) {
         while let Some(next) = self.queue.peek() {
             if next.at.0.0 > until_ms || !self.violations.is_empty() {
                 break;
             }
-            let Some(Queued { at, coming }) = self.queue.pop() else { break };
+            let Some(Queued { at, scheduled }) = self.queue.pop() else { break };
             self.now_ms = at.0.0;
-            self.happen(coming);
+            self.dispatch(scheduled);
         }
         if self.violations.is_empty() {
             self.now_ms = until_ms;
         }
     }
 
-    fn happen(&mut self, coming: Coming) {
-        if let Some(late_ms) = self.stalled_ms(&coming) {
-            return self.after(late_ms, coming);
+    fn dispatch(&mut self, scheduled: Scheduled) {
+        if let Some(late_ms) = self.stalled_ms(&scheduled) {
+            return self.after(late_ms, scheduled);
         }
-        match coming {
-            Coming::Event(node, life, event) => self.event(node, life, event),
-            Coming::Wake(node, life) => self.wake(node, life),
-            Coming::Arrive { to, life, from, request, part, range } => {
-                self.arrive((to, life), from, request, part, range);
+        match scheduled {
+            Scheduled::Event(node, incarnation, event) => self.event(node, incarnation, event),
+            Scheduled::Wake(node, incarnation) => self.wake(node, incarnation),
+            Scheduled::Arrive { to, incarnation, from, request, part, range } => {
+                self.arrive((to, incarnation), from, request, part, range);
             }
-            Coming::Synced { node, life, part } => self.synced(node, life, part),
-            Coming::Made { node, life, part, from } => self.made(node, life, part, &from),
-            Coming::Detect { observer, subject } => self.detect(observer, subject),
-            Coming::Tick(node, life) => self.tick(node, life),
-            Coming::Datagram(node, life, from, bytes) => self.datagram(node, life, from, &bytes),
-            Coming::Admitted(node) => self.admitted(node),
-            Coming::Start(node) => self.start(node),
-            Coming::Found(node, part) => self.found(node, part),
-            Coming::Lead { from_ms } => self.lead(from_ms),
-            Coming::Usurp => self.usurp(),
-            Coming::Fault(fault) => self.strike(fault),
-            Coming::End(end) => self.end_fault(end),
-            Coming::Snapshot => self.snapshot(),
-            Coming::Look => {
-                self.after(1_000, Coming::Look);
+            Scheduled::Synced { node, incarnation, part } => self.synced(node, incarnation, part),
+            Scheduled::Made { node, incarnation, part, from } => self.made(node, incarnation, part, &from),
+            Scheduled::Detect { observer, subject } => self.detect(observer, subject),
+            Scheduled::Tick(node, incarnation) => self.tick(node, incarnation),
+            Scheduled::Datagram(node, incarnation, from, bytes) => {
+                self.datagram(node, incarnation, from, &bytes)
+            }
+            Scheduled::Admitted(node) => self.admitted(node),
+            Scheduled::Start(node) => self.start(node),
+            Scheduled::DetectDamage(node, part) => self.detect_damage(node, part),
+            Scheduled::Failover { from_ms } => self.fail_over(from_ms),
+            Scheduled::TakeoverInPartition => self.take_over_in_partition(),
+            Scheduled::Fault(fault) => self.inject(fault),
+            Scheduled::End(end) => self.end_fault(end),
+            Scheduled::Snapshot => self.snapshot(),
+            Scheduled::Check => {
+                self.after(1_000, Scheduled::Check);
                 if self.mutant.is_some() {
                     self.forget_all();
                 }
-                self.check(&Occasion::Second);
+                self.check(&Observation::Second);
             }
         }
     }
 
-    /// How long what happens at a node has to wait, as the node stands still.
-    fn stalled_ms(&self, coming: &Coming) -> Option<u64> {
-        let node = match coming {
-            Coming::Event(node, ..) | Coming::Wake(node, _) | Coming::Tick(node, _) => node,
-            Coming::Datagram(node, ..) | Coming::Admitted(node) => node,
-            Coming::Arrive { to, .. } => to,
-            Coming::Synced { node, .. } | Coming::Made { node, .. } => node,
+    /// How long an event must wait because its node is paused.
+    fn stalled_ms(&self, scheduled: &Scheduled) -> Option<u64> {
+        let node = match scheduled {
+            Scheduled::Event(node, ..) | Scheduled::Wake(node, _) | Scheduled::Tick(node, _) => node,
+            Scheduled::Datagram(node, ..) | Scheduled::Admitted(node) => node,
+            Scheduled::Arrive { to, .. } => to,
+            Scheduled::Synced { node, .. } | Scheduled::Made { node, .. } => node,
             _ => return None,
         };
         let until_ms = self.nodes.get(node)?.stalled_until_ms;
@@ -305,62 +307,64 @@ impl World {
     }
 
     pub(super) fn is_running(&self, node: NodeNumber) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.keeper.is_some())
+        self.nodes.get(&node).is_some_and(|node| node.replicator.is_some())
     }
 
-    pub(super) fn is_life(&self, node: NodeNumber, life: u64) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.keeper.is_some() && node.life == life)
+    pub(super) fn is_incarnation(&self, node: NodeNumber, incarnation: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.replicator.is_some() && node.incarnation == incarnation)
     }
 
-    fn event(&mut self, node: NodeNumber, life: u64, event: Event) {
-        if !self.is_life(node, life) {
+    fn event(&mut self, node: NodeNumber, incarnation: u64, event: Event) {
+        if !self.is_incarnation(node, incarnation) {
             return;
         }
         if let Event::Message { from, message } = &event {
             let from = self.numbers.get(from).copied().unwrap_or(0);
             self.note(node, Note::Message(name_of(message), from));
             if let Message::Report(report) = message {
-                self.has_heard(node, from, report);
+                self.on_report_received(node, from, report);
             }
         }
-        self.give(node, event);
+        self.deliver(node, event);
     }
 
-    /// Has a node handle an event, and does what it says.
-    pub(super) fn give(&mut self, number: NodeNumber, event: Event) {
+    /// Delivers an event to a node and performs the resulting actions.
+    pub(super) fn deliver(&mut self, number: NodeNumber, event: Event) {
         let now_ms = self.now_ms;
         let Some(node) = self.nodes.get_mut(&number) else { return };
-        let Some(keeper) = node.keeper.as_mut() else { return };
-        let actions = keeper.handle(now_ms + node.ahead_ms, event, &mut self.random);
-        let life = node.life;
+        let Some(replicator) = node.replicator.as_mut() else { return };
+        let actions = replicator.handle(now_ms + node.ahead_ms, event, &mut self.random);
+        let incarnation = node.incarnation;
         for action in actions {
-            if self.is_life(number, life) {
-                self.act(number, life, action);
+            if self.is_incarnation(number, incarnation) {
+                self.act(number, incarnation, action);
             }
         }
-        self.check(&Occasion::Handled(number));
+        self.check(&Observation::Handled(number));
         let Some(node) = self.nodes.get_mut(&number) else { return };
-        let Some(keeper) = node.keeper.as_ref() else { return };
-        let wakes_ms = keeper.wakes_ms().saturating_sub(node.ahead_ms).max(now_ms + 1);
+        let Some(replicator) = node.replicator.as_ref() else { return };
+        let wakes_ms = replicator.wakes_ms().saturating_sub(node.ahead_ms).max(now_ms + 1);
         if wakes_ms < node.wake_ms || node.wake_ms <= now_ms {
             node.wake_ms = wakes_ms;
-            self.after(wakes_ms - now_ms, Coming::Wake(number, life));
+            self.after(wakes_ms - now_ms, Scheduled::Wake(number, incarnation));
         }
     }
 
-    fn wake(&mut self, number: NodeNumber, life: u64) {
+    fn wake(&mut self, number: NodeNumber, incarnation: u64) {
         let now_ms = self.now_ms;
-        let Some(node) = self.nodes.get_mut(&number).filter(|node| node.life == life) else { return };
-        let Some(keeper) = node.keeper.as_ref() else { return };
-        let due_ms = keeper.wakes_ms().saturating_sub(node.ahead_ms);
+        let Some(node) = self.nodes.get_mut(&number).filter(|node| node.incarnation == incarnation) else {
+            return;
+        };
+        let Some(replicator) = node.replicator.as_ref() else { return };
+        let due_ms = replicator.wakes_ms().saturating_sub(node.ahead_ms);
         if node.wake_ms > now_ms {
             return;
         }
         if due_ms > now_ms + 1 {
             node.wake_ms = due_ms;
-            return self.after(due_ms - now_ms, Coming::Wake(number, life));
+            return self.after(due_ms - now_ms, Scheduled::Wake(number, incarnation));
         }
         self.note(number, Note::Other("wakes"));
-        self.give(number, Event::Wake);
+        self.deliver(number, Event::Wake);
     }
 }

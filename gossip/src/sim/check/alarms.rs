@@ -1,19 +1,18 @@
-//! Logic: nobody who is alive is taken for dead.
+//! Logic: checks for false failure detections.
 
 use std::collections::BTreeMap;
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::sim::NodeNumber;
 use crate::sim::world::World;
 
-/// The share of lost messages up to which this holds.
+/// The highest message loss rate for which the invariant holds.
 const LOSS_MAX: f64 = 0.05;
-/// How long both must have been up and undisturbed: what happened before may still be told.
+/// How long both nodes must have been undisturbed, since earlier suspicions may still be propagating.
 const CALM_MS: u64 = 20_000;
 
-/// **With at most 5 % of messages lost nobody takes a node for dead that is up and can be reached by others**, even if
-/// nothing gets from one to the other. Where there was a partition, or one of the two stood still or started again,
-/// it may be told a while longer.
+/// **With at most 5 % message loss, no node declares a running node dead that others can reach**, even if the direct
+/// link fails. A grace period follows a partition, and a pause or restart of either node.
 #[derive(Default)]
 pub(super) struct Alarms {
     disturbed_ms: BTreeMap<NodeNumber, u64>,
@@ -24,24 +23,25 @@ impl Checker for Alarms {
         "alarms"
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
         let now_ms = world.now_ms;
-        match occasion {
-            Occasion::Crashed(node) | Occasion::Started(node) | Occasion::Lost(node) => {
+        match observation {
+            Observation::Crashed(node) | Observation::Started(node) | Observation::Lost(node) => {
                 self.disturbed_ms.insert(*node, now_ms);
             }
-            Occasion::Stalled(node, until_ms) => {
+            Observation::Stalled(node, until_ms) => {
                 self.disturbed_ms.insert(*node, *until_ms);
             }
-            Occasion::Told(observer, subject, false) => {
+            Observation::Liveness(observer, subject, false) => {
                 let is_calm = |node| {
-                    let up = world.nodes.get(node).is_some_and(|node| node.keeper.is_some());
+                    let up = world.nodes.get(node).is_some_and(|node| node.replicator.is_some());
                     up && self.disturbed_ms.get(node).is_none_or(|at_ms| at_ms + CALM_MS < now_ms)
                 };
-                let is_cut =
-                    !world.net.island.is_empty() || world.cut_ms.is_some_and(|at_ms| at_ms + 60_000 > now_ms);
-                if is_calm(observer) && is_calm(subject) && !is_cut && world.net.link.loss <= LOSS_MAX {
-                    return Err(format!("node {observer} takes node {subject} for dead"));
+                let is_partitioned = !world.net.island.is_empty()
+                    || world.partition_ms.is_some_and(|at_ms| at_ms + 60_000 > now_ms);
+                if is_calm(observer) && is_calm(subject) && !is_partitioned && world.net.link.loss <= LOSS_MAX
+                {
+                    return Err(format!("node {observer} wrongly considers node {subject} dead"));
                 }
             }
             _ => {}

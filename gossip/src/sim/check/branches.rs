@@ -1,29 +1,29 @@
-//! Logic: of two servers that went on apart nothing durable is lost before it is merged, and nothing stays after that.
+//! Logic: checks that a losing branch keeps its durable snapshots until it is merged, and is dropped afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::{PackId, SnapshotId, Term};
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::replication::logic::{Catalog, Entry, Pack, covers};
 use crate::sim::leadership::Side;
 use crate::sim::world::World;
 
-/// How long what was merged may take to go, without faults.
+/// The time allowed for dropping a merged branch, in the absence of faults.
 const WITHIN_MS: u64 = 30_000;
 
-/// A snapshot of a line that lost, which was said to survive what it should.
+/// The newest durable snapshot of a losing branch.
 #[derive(Debug, Clone)]
 struct Head {
     id: SnapshotId,
-    /// A catalog that lists nothing else.
+    /// A catalog that lists only this snapshot.
     catalog: Catalog,
     packs: Vec<Pack>,
     covered_ms: Option<u64>,
 }
 
-/// **A snapshot that survived f losses in a line that lost can be rebuilt until the winning line says that it was
-/// merged; some time after that nobody keeps the line, or what only it lists.**
+/// **A durable snapshot of a losing branch stays recoverable until the winning branch declares it merged. Some time
+/// later, no node keeps the branch or the packs that only it lists.**
 #[derive(Debug, Default)]
 pub(super) struct Branches {
     heads: BTreeMap<Term, Head>,
@@ -35,28 +35,34 @@ impl Checker for Branches {
         "lines"
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
-        match occasion {
-            Occasion::Fault | Occasion::Crashed(_) | Occasion::Lost(_) | Occasion::Started(_) => {
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Fault | Observation::Crashed(_) | Observation::Lost(_) | Observation::Started(_) => {
                 self.fault_ms = world.now_ms;
             }
-            Occasion::Level(Side::Rival, _) => self.note(world),
+            Observation::Level(Side::Rival, _) => self.track_head(world),
             _ => {}
         }
-        if matches!(occasion, Occasion::Dropped(_) | Occasion::Lost(_) | Occasion::Second | Occasion::Healed)
-        {
-            self.note(world);
-            self.note_covered(world);
-            self.is_restorable(world)?;
+        if matches!(
+            observation,
+            Observation::Dropped(_) | Observation::Lost(_) | Observation::Second | Observation::Healed
+        ) {
+            self.track_head(world);
+            self.mark_covered(world);
+            self.check_recoverable(world)?;
         }
-        if matches!(occasion, Occasion::Second | Occasion::Healed) { self.is_gone(world) } else { Ok(()) }
+        if matches!(observation, Observation::Second | Observation::Healed) {
+            self.check_dropped(world)
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Branches {
-    /// While a server goes on apart, its newest snapshot that survives what it should is its head. What it rebases or
-    /// forgets itself is its own affair.
-    fn note(&mut self, world: &World) {
+    /// Tracks the newest durable snapshot of a partitioned primary. Snapshots that it rebases or prunes itself are
+    /// exempt.
+    fn track_head(&mut self, world: &World) {
         let rival = world.rival.as_ref().filter(|rival| !rival.is_over);
         let (Some(rival), Some(catalog)) = (rival, world.published(Side::Rival)) else { return };
         let term = catalog.version.term;
@@ -75,8 +81,8 @@ impl Branches {
         }
     }
 
-    /// A head is covered when the other line has gone on from it, or says that it was merged.
-    fn note_covered(&mut self, world: &World) {
+    /// Marks the heads that the winning branch descends from or has merged.
+    fn mark_covered(&mut self, world: &World) {
         let now = [world.published(Side::Main), world.main.last.as_ref()];
         for head in self.heads.values_mut().filter(|head| head.covered_ms.is_none()) {
             let is_covered = now.iter().flatten().any(|main| covers(main, &head.catalog));
@@ -84,42 +90,44 @@ impl Branches {
         }
     }
 
-    fn is_restorable(&self, world: &World) -> Result<(), String> {
+    fn check_recoverable(&self, world: &World) -> Result<(), String> {
         for head in self.heads.values().filter(|head| head.covered_ms.is_none()) {
             for pack in &head.packs {
                 let holders = world.disks.holders(&pack.id);
                 if holders.map_or(0, |holders| holders.losses(pack.needed(), &BTreeSet::new())) == 0 {
                     let (id, pack) = (head.id.short(), pack.id.short());
-                    return Err(format!("pack {pack} of {id}, which was durable and is not merged, is gone"));
+                    return Err(format!(
+                        "pack {pack} of {id}, which was durable and is not merged, is unrecoverable"
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    fn is_gone(&self, world: &World) -> Result<(), String> {
+    fn check_dropped(&self, world: &World) -> Result<(), String> {
         let since_ms = |head: &Head| Some(head.covered_ms?.max(self.fault_ms) + WITHIN_MS);
         let due =
             self.heads.values().filter(|head| since_ms(head).is_some_and(|at_ms| at_ms <= world.now_ms));
-        let Some(catalog) = world.published(Side::Main).filter(|_| world.net.is_whole()) else {
+        let Some(catalog) = world.published(Side::Main).filter(|_| world.net.is_connected()) else {
             return Ok(());
         };
         let retained: BTreeSet<PackId> = catalog.packs().into_iter().map(|pack| pack.id).collect();
         for head in due {
-            let line = head.catalog.line();
+            let branch = head.catalog.line();
             for (number, node) in &world.nodes {
-                let Some(keeper) = &node.keeper else { continue };
-                if keeper.catalog_of_line(&line).is_some() {
-                    return Err(format!("node {number} still keeps the line of {}", line.term));
+                let Some(replicator) = &node.replicator else { continue };
+                if replicator.catalog_of_line(&branch).is_some() {
+                    return Err(format!("node {number} still keeps the branch of {}", branch.term));
                 }
-                let gone = head.packs.iter().filter(|pack| !retained.contains(&pack.id));
+                let unlisted = head.packs.iter().filter(|pack| !retained.contains(&pack.id));
                 let holds =
                     |pack: &&Pack| world.disks.holders(&pack.id).is_some_and(|holders| holders.has(*number));
-                if let Some(pack) = gone.clone().find(holds) {
+                if let Some(pack) = unlisted.clone().find(holds) {
                     return Err(format!(
                         "node {number} still holds pack {} of {}",
                         pack.id.short(),
-                        line.term
+                        branch.term
                     ));
                 }
             }

@@ -1,15 +1,15 @@
-//! Logic: news gets to everybody soon.
+//! Logic: checks that catalogs reach every node quickly.
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::replication::logic::Version;
 use crate::sim::leadership::Side;
 use crate::sim::world::World;
 
-/// **A catalog is known to every node that can be reached within O(log n) rounds**: for each doubling of the nodes
-/// one hop, of three messages, and some to spare; where messages get lost, some comparisons more.
+/// **Every reachable node knows a catalog within O(log n) rounds**: one hop of three messages per doubling of the
+/// cluster, plus a margin, plus a few anti-entropy rounds if messages are lost.
 #[derive(Default)]
 pub(super) struct Convergence {
-    /// Until when everybody is to know a catalog or a newer one, which, and since when.
+    /// For each published catalog: the deadline, its version and its publication time.
     due: Vec<(u64, Version, u64)>,
 }
 
@@ -27,20 +27,20 @@ impl Checker for Convergence {
         "convergence"
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
-        match occasion {
-            Occasion::Published => {
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Published => {
                 if let Some(catalog) = world.published(Side::Main) {
                     let until_ms = world.now_ms + Self::within_ms(world);
                     self.due.push((until_ms, catalog.version, world.now_ms));
                 }
             }
-            Occasion::Handled(_) | Occasion::Second => {
+            Observation::Handled(_) | Observation::Second => {
                 while self.due.first().is_some_and(|(until_ms, ..)| *until_ms <= world.now_ms) {
                     let (_, version, since_ms) = self.due.remove(0);
-                    // Whoever comes, goes or stands still knows what it knows.
-                    if world.last_fault_ms + 30_000 < since_ms && world.net.is_whole() {
-                        known(world, version, since_ms)?;
+                    // The bound does not apply shortly after a fault or during a partition.
+                    if world.last_fault_ms + 30_000 < since_ms && world.net.is_connected() {
+                        check_known(world, version, since_ms)?;
                     }
                 }
             }
@@ -50,10 +50,11 @@ impl Checker for Convergence {
     }
 }
 
-fn known(world: &World, version: Version, since_ms: u64) -> Result<(), String> {
-    for (node, keeper) in world.nodes.iter().filter_map(|(node, state)| Some((node, state.keeper.as_ref()?)))
+fn check_known(world: &World, version: Version, since_ms: u64) -> Result<(), String> {
+    for (node, replicator) in
+        world.nodes.iter().filter_map(|(node, state)| Some((node, state.replicator.as_ref()?)))
     {
-        let known = keeper.catalog(&world.service_name).map(|catalog| catalog.version);
+        let known = replicator.catalog(&world.service_name).map(|catalog| catalog.version);
         if known < Some(version) {
             return Err(format!(
                 "node {node} knows catalog {known:?}; {version:?} was published at {since_ms} ms"

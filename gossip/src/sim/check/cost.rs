@@ -1,32 +1,32 @@
-//! Logic: what moves when nodes come and go is bounded.
+//! Logic: checks that membership changes move a bounded amount of data.
 
 use std::collections::BTreeMap;
 
 use sustain_proto::PackId;
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::sim::world::World;
 
-/// A pack is old when it has been there for so long: what is fetched of it then is no spreading any more.
+/// The age after which downloads of a pack count as moves rather than initial replication.
 const OLD_MS: u64 = 30_000;
-/// What one node that comes or goes may move on average, as a share of all data: its own share and those of nodes that
-/// move for it.
+/// The mean fraction of the data that one membership change may move: the node's own share, and those of the nodes
+/// that move because of it.
 const SHARE_MAX: f64 = 0.6;
 
-/// **What nodes fetch of old packs is bounded by the number of nodes that came or went**: at most 0.6 of all
-/// data for each, and half of it once; runs take a quarter of that or less.
+/// **Downloads of old packs are bounded by the number of membership changes**: at most 0.6 of the data for each, plus
+/// half of the data once. Typical runs use a quarter of that or less.
 #[derive(Default)]
 pub(super) struct Cost {
     made_ms: BTreeMap<PackId, u64>,
     seen: usize,
     fetched: u64,
     allowed: f64,
-    /// All data at each coming or going of a node, added up.
+    /// The sum of the retained data at each membership change.
     changed: f64,
 }
 
 impl Cost {
-    /// Bytes of all that is retained.
+    /// The size of the retained data.
     fn data(world: &World) -> f64 {
         let packs: BTreeMap<PackId, u64> = world
             .main
@@ -49,33 +49,32 @@ impl Checker for Cost {
         Some((self.fetched, self.changed as u64))
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
-        match occasion {
-            Occasion::Published => {
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Published => {
                 let new = world.main.service.made.iter().skip(self.seen);
                 self.made_ms.extend(new.map(|(pack, _)| (*pack, world.now_ms)));
                 self.seen = world.main.service.made.len();
             }
-            Occasion::Started(_) | Occasion::Lost(_) => {
+            Observation::Started(_) | Observation::Lost(_) => {
                 self.allowed += Self::data(world) * SHARE_MAX;
-                let is_back = matches!(occasion, Occasion::Started(node) if world.disks.get(*node).is_some());
+                let is_back =
+                    matches!(observation, Observation::Started(node) if world.disks.get(*node).is_some());
                 self.changed += if is_back { 0.0 } else { Self::data(world) };
             }
-            // Whoever was cut off may have to catch up: as many as an island has. Others move once, or change roles.
-            Occasion::Fault => {
+            // After a partition, any node may have to catch up. Other faults cause one move or change of role.
+            Observation::Fault => {
                 let nodes = if world.net.island.is_empty() { 1 } else { world.nodes.len() };
                 self.allowed += Self::data(world) * SHARE_MAX * nodes as f64;
             }
-            Occasion::Fetched(_, part, bytes) => {
+            Observation::Fetched(_, part, bytes) => {
                 let is_old =
                     self.made_ms.get(&part.pack).is_some_and(|made_ms| made_ms + OLD_MS < world.now_ms);
                 self.fetched += if is_old { *bytes } else { 0 };
                 let slack = Self::data(world) / 2.0;
                 if is_old && self.fetched as f64 > self.allowed + slack {
                     let (fetched, allowed) = (self.fetched, self.allowed);
-                    return Err(format!(
-                        "{fetched} bytes of old packs were fetched, {allowed:.0} are allowed"
-                    ));
+                    return Err(format!("{fetched} bytes of old packs were downloaded (limit {allowed:.0})"));
                 }
             }
             _ => {}

@@ -1,21 +1,21 @@
-//! Logic: every neighbourhood can rebuild everything again soon after a loss.
+//! Logic: checks that every neighbourhood can rebuild the data again soon after a loss.
 
 use std::collections::BTreeSet;
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::placement::overlay::{Members, Overlay};
-use crate::replication::logic::{Catalog, Which};
+use crate::replication::logic::{Catalog, Pack, Which};
 use crate::sim::NodeNumber;
 use crate::sim::scenario::Scenario;
 use crate::sim::world::{Node, World};
 
-/// Until moves are decided, and done: waits, and several moves one after the other.
+/// The time allowed for deciding and completing several successive moves, including their delays.
 const MOVES_MS: u64 = 25_000;
-/// What was added in the last so many milliseconds may still be on its way.
+/// Entries newer than this may still be replicating.
 const NEW_MS: u64 = 25_000;
 
-/// **Some time after the last fault every node's closed neighbourhood holds at least k + f different fragments**, by
-/// what is synced on disks: the time to detect a loss, the hold-off, and the time for moves and transfers.
+/// **Some time after the last fault, every closed neighbourhood has synced at least k + f distinct fragments.** The
+/// time allowed covers failure detection, the hold-off, moves and transfers.
 pub(super) struct Coverage {
     within_ms: u64,
     since_ms: u64,
@@ -29,7 +29,7 @@ impl Coverage {
         Self { within_ms, since_ms: 0, published: Vec::new(), ticks: 0 }
     }
 
-    /// The greatest number that has been published for long enough.
+    /// The highest catalog number published at least [`NEW_MS`] ago.
     fn old_number(&self, now_ms: u64) -> u64 {
         let old = self.published.iter().rev().find(|(_, at_ms)| at_ms + NEW_MS <= now_ms);
         old.map_or(0, |(number, _)| *number)
@@ -41,33 +41,38 @@ impl Checker for Coverage {
         "coverage"
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
-        match occasion {
-            Occasion::Fault | Occasion::Crashed(_) | Occasion::Lost(_) => self.since_ms = world.now_ms,
-            Occasion::Published => {
-                let keeper = world.nodes.get(&world.main.server).and_then(|node| node.keeper.as_ref());
-                let number = keeper.and_then(|keeper| keeper.catalog(&world.service_name));
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Fault | Observation::Crashed(_) | Observation::Lost(_) => {
+                self.since_ms = world.now_ms
+            }
+            Observation::Published => {
+                let replicator =
+                    world.nodes.get(&world.main.primary).and_then(|node| node.replicator.as_ref());
+                let number = replicator.and_then(|replicator| replicator.catalog(&world.service_name));
                 self.published.extend(number.map(|catalog| (catalog.version.number, world.now_ms)));
             }
-            Occasion::Second => {
+            Observation::Second => {
                 self.ticks += 1;
-                let is_due = self.since_ms + self.within_ms <= world.now_ms && world.net.is_whole();
+                let is_due = self.since_ms + self.within_ms <= world.now_ms && world.net.is_connected();
                 let is_turn = self.ticks % (1 + world.nodes.len() as u64 / 50) == 0;
-                if is_due && is_turn && world.nodes.values().all(|node| node.keeper.is_some()) {
-                    return covered(world, self.old_number(world.now_ms));
+                if is_due && is_turn && world.nodes.values().all(|node| node.replicator.is_some()) {
+                    return check_coverage(world, self.old_number(world.now_ms));
                 }
             }
-            Occasion::Healed => return covered(world, u64::MAX),
+            Observation::Healed => return check_coverage(world, u64::MAX),
             _ => {}
         }
         Ok(())
     }
 }
 
-/// Whether every neighbourhood has what it is to have of all packs that were added up to a number.
-fn covered(world: &World, number: u64) -> Result<(), String> {
-    let server = world.nodes.get(&world.main.server).and_then(|node| node.keeper.as_ref());
-    let Some(catalog) = server.and_then(|keeper| keeper.catalog(&world.service_name)) else { return Ok(()) };
+/// Checks every neighbourhood for all packs added up to `number`.
+fn check_coverage(world: &World, number: u64) -> Result<(), String> {
+    let primary = world.nodes.get(&world.main.primary).and_then(|node| node.replicator.as_ref());
+    let Some(catalog) = primary.and_then(|replicator| replicator.catalog(&world.service_name)) else {
+        return Ok(());
+    };
     let packs: Vec<_> = catalog.packs().into_iter().filter(|pack| pack.added <= number).collect();
     let needed = packs.iter().map(|pack| pack.needed()).max().unwrap_or(1);
     if needed <= 1 {
@@ -80,7 +85,7 @@ fn covered(world: &World, number: u64) -> Result<(), String> {
         .iter()
         .map(|(number, node)| (node.id, fragment_of(world, catalog, &packs, *number, node)))
         .collect();
-    // Who lies, or has a cap, does not hold what it is counted on for.
+    // Liars and capped nodes do not hold the fragments that others count on.
     let is_short = |(number, node): &(&NodeNumber, &Node)| node.is_liar || world.is_capped(**number);
     let short: BTreeSet<_> = world.nodes.iter().filter(is_short).map(|(_, node)| node.id).collect();
     for (number, node) in &world.nodes {
@@ -90,9 +95,9 @@ fn covered(world: &World, number: u64) -> Result<(), String> {
         let lacking = closed.iter().filter(|node| short.contains(*node)).count();
         let wanted = (needed + world.scenario.tolerance).min(closed.len());
         if distinct.len() + lacking < wanted {
-            let claims: Vec<_> = closed.iter().filter_map(|id| world.numbers.get(id)).collect();
+            let neighbours: Vec<_> = closed.iter().filter_map(|id| world.numbers.get(id)).collect();
             return Err(format!(
-                "around node {number} there are {} fragments, {wanted} are wanted; its neighbourhood is {claims:?}",
+                "the neighbourhood of node {number} has {} of {wanted} fragments; its nodes are {neighbours:?}",
                 distinct.len()
             ));
         }
@@ -100,20 +105,20 @@ fn covered(world: &World, number: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// The fragment that a node can give of all these packs, from what is synced.
+/// The index of the fragment that a node can supply for all `packs` from synced data.
 fn fragment_of(
     world: &World,
     catalog: &Catalog,
-    packs: &[crate::replication::logic::Pack],
+    packs: &[Pack],
     number: NodeNumber,
     node: &Node,
 ) -> Option<u8> {
-    let index = node.keeper.as_ref()?.claim().index?;
-    if number == world.main.server || catalog.warm.contains(&node.id) && node.keeper.is_none() {
+    let index = node.replicator.as_ref()?.claim().index?;
+    if number == world.main.primary || catalog.warm.contains(&node.id) && node.replicator.is_none() {
         return Some(index);
     }
     let disk = world.disks.get(number)?;
-    let has = |pack: &crate::replication::logic::Pack| {
+    let has = |pack: &Pack| {
         let share = pack.share(index);
         disk.is_synced(&share) || (share.which != Which::Whole && disk.is_synced(&pack.whole()))
     };

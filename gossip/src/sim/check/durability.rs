@@ -1,19 +1,18 @@
-//! Logic: what the server says that a snapshot survives, it survives.
+//! Logic: checks that snapshots survive as many losses as the primary reports.
 
 use std::collections::BTreeSet;
 
 use sustain_proto::SnapshotId;
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::sim::NodeNumber;
 use crate::sim::leadership::Side;
 use crate::sim::world::World;
 
-/// **A snapshot of which the server says that it survives f losses can be rebuilt after the loss of any f nodes.** It
-/// is counted on the disks, by what is synced: as many nodes as f are taken away, those whose loss does most harm, the
-/// server besides. Nodes that crashed keep their disks. Nodes that lie, and those that were lost with their disks while
-/// the server can't know it yet, are among the f. Where another one has taken over from a server that is cut off, nodes
-/// keep for the snapshots of the first what was wanted, and not the more that it had last heard of.
+/// **A snapshot that the primary reports to survive f losses can be rebuilt after losing the primary and any f other
+/// nodes.** The check uses the synced data on the disks and the worst-case choice of nodes. Crashed nodes keep their
+/// disks. Liars, and lost nodes that the primary cannot know about yet, count among the f. For a partitioned primary
+/// that has been replaced, nodes maintain only the tolerance, not the higher level that it last saw.
 pub(super) struct Durability;
 
 impl Checker for Durability {
@@ -21,10 +20,10 @@ impl Checker for Durability {
         "durability"
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
-        match occasion {
-            Occasion::Level(side, id) => check(world, *side, |other| other == *id),
-            Occasion::Dropped(_) | Occasion::Lost(_) | Occasion::Healed => {
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Level(side, id) => check(world, *side, |other| other == *id),
+            Observation::Dropped(_) | Observation::Lost(_) | Observation::Healed => {
                 world.sides().try_for_each(|side| check(world, side, |_| true))
             }
             _ => Ok(()),
@@ -33,32 +32,36 @@ impl Checker for Durability {
 }
 
 fn check(world: &World, side: Side, concerns: impl Fn(SnapshotId) -> bool) -> Result<(), String> {
-    let Some(reign) = world.reign_of(side) else { return Ok(()) };
+    let Some(leadership) = world.leadership_of(side) else { return Ok(()) };
     let Some(catalog) = world.published(side) else { return Ok(()) };
-    // Once they can hear each other, what only one of them lists goes when it is merged.
-    if side == Side::Rival && reign.is_over {
+    // Once the partition heals, the rival's snapshots may be merged and dropped.
+    if side == Side::Rival && leadership.is_over {
         return Ok(());
     }
     let liars = world.nodes.values().filter(|node| node.is_liar).count();
-    // Not known to be lost: the server has not been told.
-    let told = world.nodes.get(&reign.server).map(|node| &node.told_dead);
-    let unknown = world.lost_ms.keys().filter(|node| told.is_some_and(|told| !told.contains(*node))).count();
-    let except: BTreeSet<NodeNumber> = BTreeSet::from([reign.server]);
+    // Losses that the primary has not been told about.
+    let known_dead = world.nodes.get(&leadership.primary).map(|node| &node.considered_dead);
+    let unknown = world
+        .lost_ms
+        .keys()
+        .filter(|node| known_dead.is_some_and(|known_dead| !known_dead.contains(*node)))
+        .count();
+    let except: BTreeSet<NodeNumber> = BTreeSet::from([leadership.primary]);
     for entry in catalog.entries.iter().filter(|entry| concerns(entry.id)) {
-        let Some(Some(said)) = reign.levels.get(&entry.id).copied() else { continue };
-        let level = if side == Side::Rival { said.min(reign.tolerance) } else { said };
+        let Some(Some(reported)) = leadership.levels.get(&entry.id).copied() else { continue };
+        let level = if side == Side::Rival { reported.min(leadership.tolerance) } else { reported };
         let Some(losses) = level.checked_sub(liars + unknown) else { continue };
         for pack in catalog.needed_by(entry).values() {
-            let deadly =
+            let fatal_losses =
                 world.disks.holders(&pack.id).map_or(0, |holders| holders.losses(pack.needed(), &except));
-            let unnoticed = world.lost_unnoticed(reign.server, &pack.id);
+            let unnoticed = world.lost_unnoticed(leadership.primary, &pack.id);
             let Some(losses) = losses.checked_sub(unnoticed) else { continue };
-            if deadly <= losses {
+            if fatal_losses <= losses {
                 return Err(format!(
-                    "number {} of node {} is said to survive {level} losses ({liars} liars, {unknown} lost unnoticed); \
-                     {deadly} more make an end of pack {}",
+                    "entry {} of node {} is reported to survive {level} losses ({liars} liars, {unknown} lost unnoticed); \
+                     {fatal_losses} more destroy pack {}",
                     entry.added,
-                    reign.server,
+                    leadership.primary,
                     pack.id.short(),
                 ));
             }

@@ -1,19 +1,19 @@
-//! Logic: the server's uplink carries what is new about once.
+//! Logic: checks that the primary uploads new data about once.
 
 use std::collections::BTreeMap;
 
 use sustain_proto::PackId;
 
-use super::{Checker, Occasion};
+use super::{Checker, Observation};
 use crate::sim::world::World;
 
-/// Bytes that a pack costs in any case: small ones are given in one piece, and perhaps twice.
+/// A fixed allowance per pack: a small pack is uploaded in one piece, possibly twice.
 const SLACK_BYTES: u64 = 64 << 10;
-/// How long nothing may have gone wrong before and after a pack was made; what is sent of it in that time counts.
+/// The fault-free time required before and after a pack's creation. Only uploads within this time count.
 const CALM_MS: u64 = 20_000;
 
-/// **The server sends at most 1.3 times what is new**, counted over all packs around which nothing went wrong, however
-/// many nodes and fragments there are.
+/// **The primary uploads at most 1.3 times the new data**, summed over the packs created in fault-free periods, for
+/// any number of nodes and fragments.
 #[derive(Default)]
 pub(super) struct Egress {
     sent: BTreeMap<PackId, u64>,
@@ -27,22 +27,22 @@ impl Checker for Egress {
         "egress"
     }
 
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String> {
-        match occasion {
-            Occasion::Served(node, part, bytes) if *node == world.main.server => {
-                // What goes out later is for nodes that came or took another part since.
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Served(node, part, bytes) if *node == world.main.primary => {
+                // Later uploads serve nodes that have joined or moved since.
                 let made_ms = self.made_ms.get(&part.pack).copied().unwrap_or(world.now_ms);
                 if world.now_ms < made_ms + CALM_MS {
                     *self.sent.entry(part.pack).or_default() += bytes;
                 }
             }
-            Occasion::Fault | Occasion::Crashed(_) => self.faults_ms.push(world.now_ms),
-            Occasion::Published => {
+            Observation::Fault | Observation::Crashed(_) => self.faults_ms.push(world.now_ms),
+            Observation::Published => {
                 let new = world.main.service.made.iter().skip(self.seen);
                 self.made_ms.extend(new.map(|(pack, _)| (*pack, world.now_ms)));
                 self.seen = world.main.service.made.len();
             }
-            Occasion::Ended => return self.sum(world),
+            Observation::Ended => return self.check_total(world),
             _ => {}
         }
         Ok(())
@@ -50,7 +50,7 @@ impl Checker for Egress {
 }
 
 impl Egress {
-    fn sum(&self, world: &World) -> Result<(), String> {
+    fn check_total(&self, world: &World) -> Result<(), String> {
         if world.net.link.loss > 0.0 || world.net.link.broken > 0.0 {
             return Ok(());
         }
@@ -66,7 +66,7 @@ impl Egress {
             }
         }
         if sent * 10 > new * 13 {
-            return Err(format!("the server has sent {sent} bytes of packs with {new}"));
+            return Err(format!("the primary uploaded {sent} bytes for {new} bytes of new packs"));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Logic: what must hold in a simulation. Each checker is a type of its own and is asked whenever something happens.
+//! Logic: the invariants of a simulation. Each checker is a separate type that sees every observation.
 
 mod alarms;
 mod audits;
@@ -19,75 +19,75 @@ use super::scenario::Scenario;
 use super::world::World;
 use crate::replication::logic::Part;
 
-/// Something that must hold does not.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// The checker that found it.
     pub checker: &'static str,
-    /// When, in virtual time.
+    /// The virtual time.
     pub at_ms: u64,
-    /// What it is.
+    /// A description.
     pub what: String,
 }
 
-/// What has happened.
+/// An event that the checkers observe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(super) enum Observation {
     /// A node has handled an event.
     Handled(NodeNumber),
-    /// Bytes of a part came to a node.
+    /// A node received bytes of a part.
     Fetched(NodeNumber, Part, u64),
-    /// A node has begun to send bytes of a part.
+    /// A node started to upload bytes of a part.
     Served(NodeNumber, Part, u64),
-    /// A node has synced something.
+    /// A node synced a part.
     Synced(NodeNumber),
-    /// A node has claimed something else than before.
+    /// A node changed its claim.
     Claimed(NodeNumber),
     /// A synced part was dropped.
     Dropped(Part),
-    /// A server says something else of this snapshot.
+    /// A primary reported a new level for this snapshot.
     Level(Side, SnapshotId),
-    /// A node has forgotten a line.
+    /// A node deleted a branch's catalog.
     Forgotten(NodeNumber),
-    /// A node is said to have sent what can't be true.
+    /// A node was reported for misbehaviour.
     Accused(NodeNumber, &'static str),
-    /// The server has published a catalog.
+    /// The primary published a catalog.
     Published,
-    /// The first node takes the second one for alive, or for dead.
-    Told(NodeNumber, NodeNumber, bool),
+    /// The first node now considers the second alive (true) or dead.
+    Liveness(NodeNumber, NodeNumber, bool),
     /// A node has started.
     Started(NodeNumber),
-    /// A node stands still until this time.
+    /// A node is paused until this time.
     Stalled(NodeNumber, u64),
     /// A node has crashed.
     Crashed(NodeNumber),
     /// A node is lost with its disk.
     Lost(NodeNumber),
-    /// Something else went wrong, or ended to do so.
+    /// Another fault started or ended.
     Fault,
-    /// A second has gone by.
+    /// A second has passed.
     Second,
-    /// Faults have ended, and there was time for everything to come right.
+    /// The faults have ended, and the time for convergence has passed.
     Healed,
     /// The run ends.
     Ended,
 }
 
-/// Something that must hold.
+/// An invariant.
 pub(super) trait Checker: Send {
-    /// What it is called.
+    /// The checker's name.
     fn name(&self) -> &'static str;
 
-    /// Looks at what has happened. An error says what does not hold.
-    fn look(&mut self, world: &World, occasion: &Occasion) -> Result<(), String>;
+    /// Checks an observation. An error describes the violation.
+    fn observe(&mut self, world: &World, observation: &Observation) -> Result<(), String>;
 
-    /// What it has counted of [`Checks::moved_bytes`].
+    /// This checker's value for [`Checks::moved_bytes`], if it measures one.
     fn moved_bytes(&self) -> Option<(u64, u64)> {
         None
     }
 }
 
-/// All of them.
+/// All checkers.
 pub(super) struct Checks {
     all: Vec<Box<dyn Checker>>,
 }
@@ -110,15 +110,15 @@ impl Checks {
         }
     }
 
-    /// Bytes that were fetched since nodes came or went, and all that was retained whenever one did, added up.
+    /// The bytes downloaded because of membership changes, and the sum of the retained data at each change.
     pub(super) fn moved_bytes(&self) -> (u64, u64) {
         self.all.iter().find_map(|checker| checker.moved_bytes()).unwrap_or_default()
     }
 
-    pub(super) fn look(&mut self, world: &World, occasion: &Occasion) -> Vec<Violation> {
+    pub(super) fn observe(&mut self, world: &World, observation: &Observation) -> Vec<Violation> {
         let mut found = Vec::new();
         for checker in &mut self.all {
-            if let Err(what) = checker.look(world, occasion) {
+            if let Err(what) = checker.observe(world, observation) {
                 found.push(Violation { checker: checker.name(), at_ms: world.now_ms, what });
             }
         }

@@ -9,7 +9,7 @@ use super::super::message::{Page, Refusal, Report};
 use super::super::part::{Pack, Part, Which};
 use super::super::ranges::Ranges;
 use super::*;
-use crate::sim::signer::Stamp;
+use crate::sim::signer::FakeSigner;
 
 fn node(byte: u8) -> NodeId {
     NodeId::from_bytes([byte; 32])
@@ -96,7 +96,7 @@ pub(crate) fn one_of_each() -> Vec<Message> {
         Message::Have { part, ranges: Ranges::whole(9) },
         Message::Report(report),
         Message::Counted { service: service(), term: term(), life: 2, number: 3, spread_to: 4 },
-        Message::SignedClaims { claims: vec![claim.sign(&Stamp(node(1)))], differing: 5 },
+        Message::SignedClaims { claims: vec![claim.sign(&FakeSigner(node(1)))], differing: 5 },
     ]
 }
 

@@ -126,7 +126,7 @@ fn restart_removes_covered_branches() {
     let second = new.retain(term(2, 9), 1, entries);
     let persisted =
         PersistedState { catalogs: vec![Arc::clone(&second), first], ..PersistedState::default() };
-    let signer = Arc::new(Stamp(id(1)));
+    let signer = Arc::new(FakeSigner(id(1)));
     let mut replicator =
         Replicator::new(id(1), ReplicatorConfig::default(), OverlayCache::default(), 1, persisted, signer);
     let actions = replicator.handle(1, Event::Wake, &mut StdRng::seed_from_u64(1));
@@ -157,12 +157,15 @@ fn forged_claims_are_rejected() {
         let misbehaviour_count = node.misbehaviour_count();
         node.receive(1, Message::Claims { claims: vec![forged], differing: 0 });
         assert_eq!(node.misbehaviour_count(), misbehaviour_count, "an older peer relays unsigned claims");
-        node.receive(1, Message::SignedClaims { claims: vec![forged.sign(&Stamp(id(1)))], differing: 0 });
+        node.receive(
+            1,
+            Message::SignedClaims { claims: vec![forged.sign(&FakeSigner(id(1)))], differing: 0 },
+        );
     }
     node.wait(5_000);
     assert_eq!(node.misbehaviour_count(), 2);
     assert!(node.replicator.claim().life < u64::MAX && node.replicator.claim().index.is_some());
     let claim = Claim { life: 1, number: 1, index: Some(4), ..greatest(2) };
-    node.receive(1, Message::SignedClaims { claims: vec![claim.sign(&Stamp(id(2)))], differing: 0 });
+    node.receive(1, Message::SignedClaims { claims: vec![claim.sign(&FakeSigner(id(2)))], differing: 0 });
     assert_eq!(node.replicator.claims.of(&id(2)), Some(&claim), "any node may relay a signed claim");
 }

@@ -14,7 +14,7 @@ fn reinstalled_node_with_slow_clock_is_discounted_and_corrected() {
         primary.receive(node, report(term, node, catalog.version.number, false));
     }
     let claim = Claim { node: id(2), life: 1, number: 1, index: Some(2), moving: None };
-    primary.receive(1, Message::SignedClaims { claims: vec![claim.sign(&Stamp(id(2)))], differing: 0 });
+    primary.receive(1, Message::SignedClaims { claims: vec![claim.sign(&FakeSigner(id(2)))], differing: 0 });
     let Message::Report(stale) = report(term, 2, 0, false) else { unreachable!() };
     let actions = primary.receive(2, Message::Report(Report { life: 0, ..stale }));
     assert!(actions.contains(&level(Some(0))), "{actions:?}");
@@ -164,7 +164,7 @@ fn dead_neighbours_lower_margin_at_once() {
     let mut node = Node::in_cluster(0, 5, ReplicatorConfig::default());
     for other in 1..5 {
         let claim = Claim { node: id(other), life: 1, number: 1, index: Some(other), moving: None };
-        let claims = vec![claim.sign(&Stamp(id(other)))];
+        let claims = vec![claim.sign(&FakeSigner(id(other)))];
         node.receive(other, Message::SignedClaims { claims, differing: 0 });
     }
     assert_eq!(node.replicator.margin(), 3, "five copies, of which two are required");

@@ -10,7 +10,7 @@ use sustain_proto::{ServiceName, Signature, SnapshotId, Term};
 
 use super::*;
 use crate::limits;
-use crate::sim::signer::Stamp;
+use crate::sim::signer::FakeSigner;
 
 fn id(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
@@ -58,7 +58,7 @@ struct Node {
 
 impl Node {
     fn new(me: u8, config: ReplicatorConfig) -> Self {
-        let signer = Arc::new(Stamp(id(me)));
+        let signer = Arc::new(FakeSigner(id(me)));
         let replicator =
             Replicator::new(id(me), config, OverlayCache::default(), 1, PersistedState::default(), signer);
         Self { replicator, random: StdRng::seed_from_u64(me.into()), now_ms: 0, history: Vec::new() }
