@@ -184,7 +184,7 @@ pub enum Action {
     Misbehaved {
         /// The node.
         node: NodeId,
-        /// What was wrong.
+        /// A description of the data.
         what: &'static str,
     },
     /// A catalog exceeds a limit, and is not published or not accepted.

@@ -22,7 +22,8 @@
 //! is relied on after a restart.
 //!
 //! Public names use older terms: a *line* is a branch, a *server* a primary, a *life* an incarnation, a *cut* an
-//! erasure code and a *sheet* a fragment manifest. A pack is *spread* once it is durable and the replicas have it.
+//! erasure code and a *sheet* a fragment manifest. An entry is *spread* once it is durable and either every live
+//! node has acknowledged it or 30 seconds have passed.
 
 mod branch;
 mod catalog;

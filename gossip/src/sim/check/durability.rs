@@ -58,8 +58,8 @@ fn check(world: &World, side: Side, concerns: impl Fn(SnapshotId) -> bool) -> Re
             let Some(losses) = losses.checked_sub(unnoticed) else { continue };
             if fatal_losses <= losses {
                 return Err(format!(
-                    "entry {} of node {} is reported to survive {level} losses ({liars} liars, {unknown} lost unnoticed); \
-                     {fatal_losses} more destroy pack {}",
+                    "entry {} of node {} is reported to survive {level} losses \
+                     ({liars} liars, {unknown} lost unnoticed); {fatal_losses} more destroy pack {}",
                     entry.added,
                     leadership.primary,
                     pack.id.short(),

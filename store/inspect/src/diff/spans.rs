@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn spans_behave_like_byte_sets(first in any_spans(), second in any_spans(), range in 0_u64..70, len in 0_u64..9) {
+        fn spans_are_byte_sets(first in any_spans(), second in any_spans(), range in 0_u64..70, len in 0_u64..9) {
             prop_assert!(first.windows(2).all(|pair| pair[0].end() < pair[1].offset));
             let set = bytes(&first);
             prop_assert_eq!(set.len() as u64, total(&first));

@@ -91,8 +91,8 @@ fn receiving_syncing_and_importing() {
             let store = time_store(&packs_with_data, &catalog, batch);
             let (replica, remembered) = time_replica_store(&packs_with_data, &catalog, batch);
             eprintln!(
-                "{packs} packs, {all} bytes, batches of {batch}, round {round}: store {store:.2} s, replica store {replica:.2} s, \
-                 including {remembered:.3} s for the catalog"
+                "{packs} packs, {all} bytes, batches of {batch}, round {round}: store {store:.2} s, \
+                 replica store {replica:.2} s, including {remembered:.3} s for the catalog"
             );
         }
     }
