@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId};
-use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader};
+use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader, error_chain};
 use tokio::task::JoinSet;
 
 use crate::error::GatherError;
@@ -27,7 +27,6 @@ use crate::recovery::store_job::{blocking, boxed};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Scope, Search};
-use sustain_store::error_chain;
 
 /// A snapshot that is ready for a VM to start from.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, PackRef};
+use sustain_store::error_chain;
 
 use crate::error::RequestError;
 use crate::net::exchange::Exchange;
 use crate::net::pump;
 use crate::transfer::Transfers;
-use sustain_store::error_chain;
 
 /// Reads a range of a pack into memory. The caller must verify it. Fails if nothing arrives within `stall_timeout`.
 pub(crate) async fn read_part(

@@ -9,6 +9,7 @@ use quinn::{Connection, ConnectionError, VarInt};
 use rand::seq::IteratorRandom;
 use sustain_proto::wire::{Lane, Message, Request, Response};
 use sustain_proto::{Details, Fact, NodeId, Record, Signed};
+use sustain_store::error_chain;
 
 use super::connection;
 use crate::config::Peer;
@@ -23,8 +24,6 @@ use crate::membership::roster::file;
 use crate::membership::roster::{Merged, RemovedNode, Roster};
 use crate::net::peer_score::Violation;
 use crate::net::quic;
-
-use sustain_store::error_chain;
 
 /// The roster of a running node.
 pub(crate) struct Registry {

@@ -2,8 +2,8 @@
 //! up.
 //!
 //! ```text
-//! waiting ──list requested──▶ listing ──list──▶ opening ──local groups known──▶ open ──all groups──▶ complete ──▶ stored
-//!    └──single group: no list needed────────────────▲
+//! waiting ─▶ listing ─▶ opening ─▶ open ─▶ complete ─▶ stored
+//!    └─ single group ──────▲
 //! ```
 //! An *order* is one request to one peer. Each peer has a few orders in progress, each sized to take it a fraction of
 //! a second. When nothing else is left to request, the outstanding groups of slow peers are also requested from fast

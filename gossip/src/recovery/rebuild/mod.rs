@@ -7,7 +7,6 @@
 //! Each group is verified against its fragment's id, and each extent is decoded as soon as enough of it has arrived.
 //! Received data is kept, so a later attempt resumes from it.
 
-mod finishing;
 pub(crate) mod lanes;
 mod round;
 pub(crate) mod schedule;
@@ -19,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::{PackId, PackRef, SnapshotId};
-use sustain_store::{FragmentError, Fragments};
+use sustain_store::{FragmentError, Fragments, PackBuilder, error_chain};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -31,7 +30,7 @@ use crate::recovery::store_job::{blocking, boxed};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::Search;
-use round::{Job, PartialPack, RebuildEvent, Round};
+use round::{Job, Outcomes, PartialPack, RebuildEvent, Round};
 use schedule::{Order, Schedule, Short};
 use survey::{SheetCheck, Source, Survey};
 use work::Work;
@@ -250,6 +249,74 @@ impl Rebuild<'_> {
             RebuildEvent::Store(kind, source) => {
                 return Err(GatherError::Store { id: self.id, action: "store a fragment", source, kind });
             }
+        }
+        Ok(())
+    }
+
+    fn finish_if_ready(&mut self, pack: PackId) {
+        let Some(work) = self.schedule.works.get_mut(&pack) else { return };
+        if work.is_finishing || !work.is_enough() {
+            return;
+        }
+        work.is_finishing = true;
+        self.complete.extend(self.partials.get(&pack).cloned());
+        self.finish_next();
+    }
+
+    /// Finishes the ready packs in one batch. Packs that become ready in the meantime form the next batch.
+    fn finish_next(&mut self) {
+        if self.finishing >= limits::KEPT_AT_ONCE || self.complete.is_empty() {
+            return;
+        }
+        self.finishing += 1;
+        let (complete, sender) = (std::mem::take(&mut self.complete), self.sender.clone());
+        drop(self.transfers.net.tasks.blocking(move || {
+            let builders: Vec<&PackBuilder> = complete.iter().map(|partial| &*partial.builder).collect();
+            let outcomes = PackBuilder::finish_all(&builders);
+            let packs = complete.iter().map(|partial| partial.sheet.pack.id);
+            let _ = sender
+                .blocking_send(RebuildEvent::Made(outcomes.map(|outcomes| packs.zip(outcomes).collect())));
+        }));
+    }
+
+    fn made(&mut self, outcomes: Outcomes) -> Result<(), GatherError> {
+        self.finishing -= 1;
+        for (pack, outcome) in outcomes.map_err(|error| self.store_failure(error))? {
+            self.made_one(pack, outcome)?;
+        }
+        self.finish_next();
+        for round in self.schedule.abandon_unneeded(self.now_ms()) {
+            self.rounds.remove(&round).into_iter().for_each(|task| task.abort());
+        }
+        Ok(())
+    }
+
+    fn made_one(&mut self, pack: PackId, outcome: Result<PackRef, FragmentError>) -> Result<(), GatherError> {
+        match outcome {
+            Ok(_) => {
+                let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };
+                self.partials.remove(&pack);
+                self.report.packs_fetched += 1;
+                self.report.packs_rebuilt += 1;
+                self.progress.advance(work.pack_bytes);
+            }
+            // A locally stored fragment could not be read. Fetch one more.
+            Err(FragmentError::Incomplete { .. }) => {
+                let Some(work) = self.schedule.works.get_mut(&pack) else { return Ok(()) };
+                work.is_finishing = false;
+                work.needed += 1;
+            }
+            Err(error) if error.kind() == sustain_store::ErrorKind::Corrupt => {
+                let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };
+                let error = error_chain(&error);
+                tracing::warn!(%pack, error, "a fragment manifest produced the wrong pack");
+                for peer in work.holders.values().flatten() {
+                    self.schedule.lanes.lied(*peer);
+                }
+                self.false_manifests
+                    .extend(self.partials.remove(&pack).map(|partial| (partial.sheet.pack, partial.check)));
+            }
+            Err(error) => return Err(self.store_failure(error)),
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ async fn report_failing(replication: &Replication, reported: &mut BTreeSet<NodeI
     for node in failing.symmetric_difference(reported) {
         let Some(name) = replication.net.peers.get(node).map(|peer| peer.name) else { continue };
         if failing.contains(node) {
-            tracing::warn!(node = %node.short(), name, "node failed an audit: data that it acknowledged is missing or damaged");
+            tracing::warn!(node = %node.short(), name, "node failed an audit: its data is missing or damaged");
         } else {
             tracing::info!(node = %node.short(), name, "node passes audits again");
         }

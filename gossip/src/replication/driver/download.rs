@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use sustain_proto::NodeId;
 use sustain_proto::limits::GROUP_BYTES;
-use sustain_proto::wire::{Denial, Granted, Request as Question, Response};
+use sustain_proto::wire::{Denial, Granted, Request as WireRequest, Response};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
-use super::Input;
-use super::wire;
+use super::{Input, Replication, wire};
 use crate::limits;
 use crate::net::peer_score::Violation;
 use crate::net::pump;
-use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Pack, Part, Ranges, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
 use crate::transfer::download::{Rejected, write_groups};
@@ -65,7 +63,7 @@ pub(super) async fn run(replication: Arc<Replication>, download: Download) {
 
 async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(), Failure> {
     let Download { request, to, pack, part, missing, is_stuck, receiver } = download;
-    let query = Question::Ask(wire::ask(part, &missing, is_stuck, receiver.is_none()));
+    let query = WireRequest::Ask(wire::ask(part, &missing, is_stuck, receiver.is_none()));
     let opened = replication.net.request_stream(to, &query, replication.net.request_timeout()).await;
     let (answer, mut stream) = opened.map_err(|error| error_chain(&error))?;
     let Granted { range, groups, sheet } = match answer {
@@ -74,9 +72,9 @@ async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(),
         _ => return Err(Failure::Wrong(Violation::Improper, "unexpected response type")),
     };
     let bytes = pack.part_bytes(part.which);
-    let is_whole_groups = range.1 % GROUP_BYTES == 0 || range.1 == bytes;
+    let is_aligned = range.1 % GROUP_BYTES == 0 || range.1 == bytes;
     let is_asked = Ranges::one(range.0, range.1).without(&missing).is_empty();
-    if !is_asked || !is_whole_groups {
+    if !is_asked || !is_aligned {
         return Err(Failure::Wrong(Violation::Improper, "a range that was not requested"));
     }
     replication.submit(Input::Event(wire::granted(to, request, range))).await;
@@ -108,34 +106,34 @@ async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(),
 
 /// Opens a part for receiving, and reports the ranges that an earlier process already wrote.
 async fn begin(
-    keeping: &Replication,
+    replication: &Replication,
     request: Request,
     (part, bytes): (Part, u64),
     list: PartList,
 ) -> Result<Arc<PartReceiver>, Failure> {
     let (answer, opened) = oneshot::channel();
-    keeping.submit(Input::Open { part, list, answer }).await;
+    replication.submit(Input::Open { part, list, answer }).await;
     let opened = opened.await.map_err(|_| Failure::Failed("the part is no longer wanted".to_owned()))?;
     let receiver = opened.map_err(|error| {
-        if is_wrong(&error) {
+        if is_peer_fault(&error) {
             Failure::Wrong(Violation::InvalidList, "an invalid group list or fragment manifest")
         } else {
             Failure::Failed(error_chain(&error))
         }
     })?;
-    for range in here(&receiver.here(), bytes).iter() {
-        keeping.submit(Input::Event(Event::Fetched { request, range, is_last: false })).await;
+    for range in present_ranges(&receiver.here(), bytes).iter() {
+        replication.submit(Input::Event(Event::Fetched { request, range, is_last: false })).await;
     }
     Ok(receiver)
 }
 
 /// Whether the peer caused the error.
-fn is_wrong(error: &ReplicaStoreError) -> bool {
+fn is_peer_fault(error: &ReplicaStoreError) -> bool {
     matches!(error, ReplicaStoreError::List { .. } | ReplicaStoreError::WrongSheet { .. })
 }
 
 /// The byte ranges of the groups that are present.
-fn here(groups: &[bool], bytes: u64) -> Ranges {
+fn present_ranges(groups: &[bool], bytes: u64) -> Ranges {
     let mut ranges = Ranges::default();
     for (start, _) in (0..).step_by(GROUP_BYTES as usize).zip(groups).filter(|(_, is_here)| **is_here) {
         ranges.insert(start, (start + GROUP_BYTES).min(bytes));
