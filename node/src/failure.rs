@@ -8,7 +8,7 @@ use sustain_store::{ErrorKind, error_chain};
 /// A failure as a user sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What failed, with its causes.
+    /// The error, with its causes.
     pub error: String,
     /// The process's exit code.
     pub exit_code: u8,

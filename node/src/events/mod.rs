@@ -182,7 +182,7 @@ pub enum Happening {
         service: Option<ServiceName>,
         /// The pack.
         pack: PackId,
-        /// What was wrong with it.
+        /// The damage that was found.
         reason: String,
     },
     /// A peer became reachable or unreachable.

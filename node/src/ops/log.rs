@@ -28,9 +28,10 @@ pub fn log(store: &Store, service: &ServiceName) -> Result<Vec<Listed>, Failure>
     if known.is_empty() {
         return Err(nothing(store, service));
     }
-    let bad_packs = if known.iter().all(|(_, whole)| *whole) { Vec::new() } else { store.bad_packs() };
-    let listed = |(info, whole): (SnapshotInfo, bool)| {
-        let problem = (!whole).then(|| problem(&info, &bad_packs));
+    let bad_packs =
+        if known.iter().all(|(_, is_complete)| *is_complete) { Vec::new() } else { store.bad_packs() };
+    let listed = |(info, is_complete): (SnapshotInfo, bool)| {
+        let problem = (!is_complete).then(|| problem(&info, &bad_packs));
         Listed { info, problem }
     };
     Ok(known.into_iter().map(listed).collect())

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use crate::config::{CommandConfig, DriverKind, Election, ForwardConfig, ServiceType};
 
-    fn service(folder: std::path::PathBuf) -> ServiceConfig {
+    fn service(directory: std::path::PathBuf) -> ServiceConfig {
         let listen = "192.0.2.1:2525".parse().unwrap();
         ServiceConfig {
             name: ServiceName::new("mail").unwrap(),
@@ -99,7 +99,7 @@ mod tests {
             merge: None,
             probe: None,
             command: Some(CommandConfig {
-                folder,
+                folder: directory,
                 snapshot_timeout: CommandConfig::default_snapshot_timeout(),
                 start_timeout: CommandConfig::default_start_timeout(),
             }),
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn a_service_is_adopted_unchanged_except_for_its_address() {
-        let folder = tempfile::tempdir().unwrap();
-        let service = service(folder.path().to_owned());
+        let directory = tempfile::tempdir().unwrap();
+        let service = service(directory.path().to_owned());
         let adopted = adopt(&offered(&service), &own());
         assert_eq!(adopted.problems, Vec::<String>::new());
         let mut expected = service;

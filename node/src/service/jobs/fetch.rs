@@ -90,7 +90,8 @@ impl Fetcher {
         }
         let (cluster, cancel) = (cx.cluster.clone(), cx.cancel.clone());
         self.branch = Some(cx.spawn(async move {
-            let gathered = cancel.run_until_cancelled(cluster.gather(snapshot, Arc::new(NoProgress))).await?;
+            let gathered =
+                cancel.run_until_cancelled(Box::pin(cluster.gather(snapshot, Arc::new(NoProgress)))).await?;
             let log = |error: &GatherError| {
                 tracing::debug!(error = error_chain(error), "cannot fetch another branch")
             };

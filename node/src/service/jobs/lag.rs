@@ -54,10 +54,14 @@ impl LagMonitor {
         let behind_ms = self.growth.behind_ms((running, durable), now_ms);
         let what = behind_ms.filter(|behind_ms| *behind_ms > late_after_ms(cx.interval)).map(|behind_ms| {
             if !is_leading {
-                return "the primary has no durable snapshot: if that node is lost now, so is the service".to_owned();
+                return "the primary has no durable snapshot: if that node is lost now, so is the service"
+                    .to_owned();
             }
             let (seconds, needed, causes) = (behind_ms / 1_000, cx.tolerance.saturating_add(1), causes(cx));
-            format!("no new snapshot has become durable for {seconds} s: fewer than {needed} other nodes have it{causes}")
+            format!(
+                "no new snapshot has become durable for {seconds} s: fewer than {needed} other nodes have \
+                 it{causes}"
+            )
         });
         cx.track(ProblemKind::Lag, what);
     }
