@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::support::{Bench, guest, snapctl};
+use crate::support::{Bench, guest, run_of};
 
 const DISK_BYTES: u64 = 64 << 20;
 
 /// The guest's number in memory and on disk, requested through this node's port.
-fn instants(cluster: &Cluster, node: u8, query: &str) -> Option<(u64, u64)> {
+pub(crate) fn instants(cluster: &Cluster, node: u8, query: &str) -> Option<(u64, u64)> {
     let value = cluster.get(node, &format!("/instant{query}"))?;
     assert_eq!((&value["mismatches"], &value["errors"]), (&0.into(), &0.into()), "{value}");
     Some((value["memory"].as_u64()?, value["disk"].as_u64().unwrap_or(0)))
 }
 
-fn image(bench: &Bench) -> PathBuf {
+pub(crate) fn image(bench: &Bench) -> PathBuf {
     let image = bench.path("image");
     File::create(&image).unwrap().set_len(DISK_BYTES).unwrap();
     let made = Command::new("/usr/sbin/mke2fs").args(["-q", "-t", "ext4"]).arg(&image).status().unwrap();
@@ -25,9 +25,9 @@ fn image(bench: &Bench) -> PathBuf {
     image
 }
 
-fn add_service(cluster: &Cluster, nodes: usize, image: &Path) {
+pub(crate) fn add_service(cluster: &Cluster, nodes: usize, image: &Path) {
     let guest = guest();
-    let mut add = snapctl();
+    let mut add = run_of(&cluster.programs[0]);
     add.args(["service", "add", "instant", "--memory", "128M", "--interval", "500ms"]);
     add.args(["--forward", "8080", "--disk"]).arg(image);
     add.arg("--kernel").arg(guest.join("vmlinuz")).arg("--initramfs").arg(guest.join("initramfs.cpio.gz"));

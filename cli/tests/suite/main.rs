@@ -12,6 +12,7 @@ mod change_lists;
 mod cluster;
 mod cold_standby;
 mod command_failover;
+mod compat;
 mod concurrency;
 mod copies;
 mod daemons;

@@ -1,5 +1,4 @@
-//! A running cluster goes from the `snapctl` of an earlier commit to this one, node by node, and a node back again.
-//! Run by `make test-upgrade`.
+//! Upgrades from the released `snapctl` to this build. `make test-upgrade` runs these tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,54 +8,55 @@ use rustix::process::Signal;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
+use crate::guest_disk_failover::{add_service, image, instants};
 use crate::support::{Bench, PROGRAM, noise, patch};
 
 const NODES: usize = 4;
 
-/// The state that is pushed: some chunks, of which each push changes one.
+/// The pushed file has several chunks, and each push changes one.
 const STATE_BYTES: usize = 600_000;
 
 struct Upgrade {
     cluster: Cluster,
     bench: Bench,
-    /// What the counter calls itself: it is never begun anew.
+    /// The counter's boot ID, which must never change.
     counter: String,
-    /// Snapshots that were durable, and what was pushed.
+    /// The durable snapshots, each with its contents.
     pushed: Vec<(String, Vec<u8>)>,
     began: Instant,
 }
 
 impl Upgrade {
-    /// Four nodes of the earlier commit, with a service that counts.
+    /// Starts four released nodes with the counter service.
     fn start(old: &Path) -> Self {
         let bench = Bench::new();
         let mut cluster = planned_with(old, &example(&bench), &[]);
         (0..NODES).for_each(|node| cluster.spawn(node as u8));
-        assert_eq!(cluster.server(None), 0, "the greatest priority begins");
+        assert_eq!(cluster.server(None), 0, "the highest priority starts the service");
         let (_, counter) = count_durably(&cluster, 0);
         bench.write("state", &noise(1, STATE_BYTES));
         Self { cluster, bench, counter, pushed: Vec::new(), began: Instant::now() }
     }
 
-    /// Ends a node in good order and starts it as another program; returns who serves meanwhile.
+    /// Stops a node gracefully and restarts it with `program`. Returns the primary in between.
     fn replace(&mut self, node: usize, program: &Path) -> usize {
-        let server = self.cluster.server(None);
-        let counted = count_durably(&self.cluster, server).0;
+        let primary = self.cluster.server(None);
+        let counted = count_durably(&self.cluster, primary).0;
         self.cluster.signal(node, Signal::TERM);
         self.cluster.nodes[node].take().unwrap().wait().unwrap();
         let successor = self.cluster.server(Some(node));
         let now = self.cluster.wait("the service", || self.cluster.ask(successor as u8, "/peek"));
-        assert!(now.0 >= counted && now.1 == self.counter, "{counted} was durable, {now:?} is here");
+        assert!(now.0 >= counted && now.1 == self.counter, "{counted} was durable, but found {now:?}");
         self.cluster.programs[node] = program.to_owned();
         self.cluster.spawn(node as u8);
         successor
     }
 
-    /// What was durable is whole at every node, a push at this one gets there, too, and all talk to all.
+    /// Checks that all nodes are connected, and that each has every durable snapshot and a new one from `node`.
     #[expect(clippy::print_stdout, reason = "progress of a long test, shown by --nocapture")]
     fn check(&mut self, node: usize, what: &str) {
         for each in 0..NODES {
-            self.cluster.wait("all nodes to talk", || {
+            self.cluster.wait("all nodes to connect", || {
                 let status = self.cluster.status(each)?;
                 let peers = status["peers"].as_array()?;
                 assert!(peers.iter().all(|peer| peer["shut_out"].is_null()), "{status}");
@@ -66,12 +66,16 @@ impl Upgrade {
         }
         self.push(node);
         (0..NODES).for_each(|each| self.gather_all(each));
-        let server = self.cluster.server(None);
-        self.cluster.wait_for_durability(server);
-        println!("{:>6.1} s  {what}; node-{} serves", self.began.elapsed().as_secs_f64(), server + 1);
+        let primary = self.cluster.server(None);
+        self.cluster.wait_for_durability(primary);
+        println!(
+            "{:>6.1} s  {what}; node-{} is the primary",
+            self.began.elapsed().as_secs_f64(),
+            primary + 1
+        );
     }
 
-    /// Pushes the next state at a node, as a successor of the last one, until it is durable.
+    /// Pushes the next version of the file at a node, and waits until it is durable.
     fn push(&mut self, node: usize) {
         if let Some((last, _)) = self.pushed.last() {
             self.cluster.wait("the last push", || self.holds(node, last));
@@ -104,21 +108,27 @@ impl Upgrade {
     }
 }
 
+pub(crate) fn released_snapctl() -> PathBuf {
+    std::env::var_os("SUSTAIN_OLD_SNAPCTL")
+        .expect("SUSTAIN_OLD_SNAPCTL must name the released snapctl")
+        .into()
+}
+
 #[test]
-#[ignore = "needs a snapctl of an earlier commit: make test-upgrade"]
-fn a_cluster_goes_from_an_earlier_commit_to_this_one_node_by_node_and_a_node_back() {
-    let old = std::env::var_os("SUSTAIN_OLD_SNAPCTL").map(PathBuf::from).unwrap();
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn a_cluster_is_upgraded_node_by_node_and_one_node_is_downgraded() {
+    let old = released_snapctl();
     let new = PathBuf::from(PROGRAM);
     let mut upgrade = Upgrade::start(&old);
     upgrade.check(0, "all are old");
-    // Servers first: so an old one takes over from an old one, and then a new one from an old one.
+    // Primaries go first, so an old node takes over from an old one, and then a new node from an old one.
     assert_eq!(upgrade.replace(0, &new), 1);
     upgrade.check(0, "node-1 is new");
     assert_eq!(upgrade.replace(1, &new), 0);
     upgrade.check(2, "node-2 is new");
     upgrade.replace(2, &new);
     upgrade.check(3, "node-3 is new");
-    // With a new server and new neighbours, an old one goes on; and the other way round.
+    // A downgraded node takes over from a new primary.
     assert_eq!(upgrade.replace(0, &old), 1);
     upgrade.check(0, "node-1 is old again");
     assert_eq!(upgrade.replace(1, &new), 0);
@@ -126,4 +136,51 @@ fn a_cluster_goes_from_an_earlier_commit_to_this_one_node_by_node_and_a_node_bac
     upgrade.replace(0, &new);
     upgrade.replace(3, &new);
     upgrade.check(3, "all are new");
+}
+
+/// No old process is left when the new build starts, so the VM comes from the stores alone.
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn guest_saved_by_the_release_resumes_with_its_memory_and_disk() {
+    let (old, bench) = (released_snapctl(), Bench::new());
+    let image = image(&bench);
+    let mut cluster = Cluster::planned_with(&old, &std::env::temp_dir(), 3, &[]);
+    add_service(&cluster, 3, &image);
+    (0..3).for_each(|node| cluster.spawn(node));
+    let primary = cluster.server(None);
+    let (_, boot) = cluster.wait("the guest's first response", || cluster.ask(2, "/peek"));
+    cluster.wait("writing to start", || instants(&cluster, 2, "?run=1"));
+    cluster.wait("writes to the disk", || instants(&cluster, 2, "").filter(|(memory, _)| *memory >= 50));
+    let saved = cluster.wait("writing to stop", || instants(&cluster, 2, "?run=0").filter(|(a, b)| a == b));
+    cluster.wait_for_durability(primary);
+    (0..3).filter(|node| *node != primary).for_each(|node| cluster.kill(node));
+    cluster.kill_with_vm(primary);
+    fs::remove_file(&image).unwrap();
+
+    cluster.programs.fill(PROGRAM.into());
+    (0..3).for_each(|node| cluster.spawn(node));
+    // The second round restores a snapshot that the new build took on top of the release's base.
+    let mut expected = saved.0;
+    for round in ["the upgrade", "a failover"] {
+        let (memory, disk) = cluster.wait(round, || instants(&cluster, 2, ""));
+        assert!(
+            memory >= expected && disk >= expected,
+            "{expected} was durable before {round}: {memory}, {disk}"
+        );
+        assert_eq!(
+            cluster.wait("the boot ID", || cluster.ask(2, "/peek")).1,
+            boot,
+            "{round} rebooted the guest"
+        );
+        // The guest checks the previous number on the disk before it writes the next one.
+        cluster.wait("writing to start", || instants(&cluster, 2, "?run=1"));
+        let has_advanced = |(now, _): &(u64, u64)| *now >= memory + 20;
+        expected = cluster.wait("further writes", || instants(&cluster, 2, "").filter(has_advanced)).1;
+        if round == "the upgrade" {
+            let primary = cluster.server(None);
+            cluster.wait_for_durability(primary);
+            cluster.kill_with_vm(primary);
+            cluster.spawn(primary as u8);
+        }
+    }
 }

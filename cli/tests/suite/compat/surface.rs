@@ -1,0 +1,84 @@
+//! An observed interface, as a set of lines.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+
+/// JSON fields whose strings are enumerated values, which programs compare.
+const ENUMERATED: [&str; 7] = ["role", "kind", "event", "driver", "fate", "from", "to"];
+
+#[derive(Debug, Default)]
+pub(super) struct Surface(BTreeSet<String>);
+
+impl Surface {
+    pub(super) fn add(&mut self, line: String) {
+        self.0.insert(line);
+    }
+
+    /// Adds the path and type of every value.
+    pub(super) fn add_json(&mut self, path: &str, value: &Value) {
+        self.add(path.to_owned());
+        let kind = match value {
+            Value::Null => return,
+            Value::Bool(_) => "boolean",
+            Value::Number(_) => "number",
+            Value::String(text) => {
+                let is_word = text.chars().all(|c| c.is_ascii_lowercase() || "-_".contains(c));
+                if is_word && ENUMERATED.iter().any(|field| path.ends_with(&format!(".{field}"))) {
+                    self.add(format!("{path} = {value}"));
+                }
+                "string"
+            }
+            Value::Array(items) => {
+                return items.iter().for_each(|item| self.add_json(&format!("{path}[]"), item));
+            }
+            Value::Object(fields) => {
+                return fields.iter().for_each(|(key, field)| self.add_json(&format!("{path}.{key}"), field));
+            }
+        };
+        self.add(format!("{path}: {kind}"));
+    }
+
+    /// Runs a command with `--json`, and adds its exit code and the JSON that it prints. Returns the last value.
+    pub(super) fn run(&mut self, name: &str, command: &mut Command) -> Value {
+        let output = command.arg("--json").output().unwrap();
+        self.add(format!("{name}: exit code {}", output.status.code().unwrap()));
+        let values = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+        let values = values.map(Result::unwrap).inspect(|value| self.add_json(&format!("{name}: $"), value));
+        values.last().unwrap_or_default()
+    }
+
+    pub(super) fn intersection(self, other: Self) -> Self {
+        Self(&self.0 & &other.0)
+    }
+
+    /// Omits the lines that are the beginning of a more specific one.
+    pub(super) fn save(&self, name: &str) {
+        let is_implied = |line: &String| {
+            let extends = |other: &String| {
+                other.strip_prefix(line).is_some_and(|rest| rest.starts_with([':', '.', '[']))
+            };
+            self.0.iter().any(extends)
+        };
+        let lines: Vec<&str> = self.0.iter().filter(|line| !is_implied(line)).map(String::as_str).collect();
+        fs::write(file(name), lines.join("\n") + "\n").unwrap();
+    }
+
+    pub(super) fn assert_includes_release(&self, name: &str) {
+        let released = fs::read_to_string(file(name)).unwrap();
+        assert!(released.lines().count() > 50, "the record `{name}` is incomplete");
+        let missing: Vec<&str> = released.lines().filter(|line| !self.0.contains(*line)).collect();
+        assert!(
+            missing.is_empty(),
+            "the release had these, and this build does not:\n{}",
+            missing.join("\n")
+        );
+    }
+}
+
+fn file(name: &str) -> PathBuf {
+    format!("{}/../testdata/compat/{name}.txt", env!("CARGO_MANIFEST_DIR")).into()
+}
