@@ -29,7 +29,7 @@ struct Branch {
 impl Branch {
     fn new(common: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
-        for folder in ["home/ann/Maildir", "var/lib"] {
+        for folder in ["home/ann/Maildir", "var/lib", "var/spool/postfix"] {
             fs::create_dir_all(root.path().join(folder)).unwrap();
         }
         let watcher =
