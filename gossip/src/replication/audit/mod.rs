@@ -37,7 +37,9 @@ const INTERVAL_MS: u64 = 600_000;
 const RETRY_MS: u64 = 60_000;
 
 /// The bounds of the delay before a missing part is checked again, unless the auditor is busy.
+#[cfg(any(test, feature = "testing"))]
 pub(crate) const LOOK_AGAIN_MS_MIN: u64 = RETRY_MS / 2;
+#[cfg(any(test, feature = "testing"))]
 pub(crate) const LOOK_AGAIN_MS_MAX: u64 = RETRY_MS / 2 + RETRY_MS;
 
 /// Consecutive passes after which a failed node counts again.
