@@ -80,6 +80,10 @@ impl Observation<'_> {
     }
 
     fn routes(&mut self) {
+        self.cluster.wait("a rebase among the events", || {
+            let events = self.cluster.admin(0, "/v1/events?after=0&wait_ms=0").ok()?;
+            events.as_array()?.iter().any(|event| event["event"] == "rebased").then_some(())
+        });
         for route in ADMIN_ROUTES.split(' ').map(|route| format!("/v1/{route}")) {
             let response = http::get_unix(&self.cluster.admin_socket(0), &route, TIMEOUT).unwrap();
             self.add_response(&route, &response);
