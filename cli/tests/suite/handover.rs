@@ -53,6 +53,8 @@ fn a_cleanly_stopped_cluster_resumes_with_all_writes() {
         assert_eq!(exit_code(&mut cluster, node), Some(0));
     }
     (0..4).for_each(|node| cluster.spawn(node));
+    // An increment that timed out during the start could still be applied, so wait with reads.
+    cluster.wait("the service", || cluster.ask(3, "/peek"));
     let counted = cluster.wait("a response", || cluster.ask(3, "/count"));
     assert_eq!(counted, (before + 1, id));
 }

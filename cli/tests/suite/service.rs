@@ -59,12 +59,12 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
     let (code, reported, errors) = run(&add);
     assert_eq!(code, Some(0), "{errors}");
     for line in [
-        "type            1: it works with part of its data and tolerates delays",
+        "type             1: it works with part of its data and tolerates delays",
         "warning: it has no merge helper (`--merge-helper`): after a partition, the branch that had client traffic",
         "warning: all clients appear to the service to come from one local address",
-        "survives        the loss of its primary and 1 more; 3 nodes needed, 3 configured",
-        "memory          736.0 MiB on the primary",
-        "disk            64.0 MiB for the guest",
+        "survives         the loss of its primary and 1 more; 3 nodes needed, 3 configured",
+        "memory           736.0 MiB on the primary",
+        "disk             64.0 MiB for the guest",
         "the changes of one interval; measure them",
         "127.9.1.1:2525 to 25 in the guest: free",
         "of node node-2",

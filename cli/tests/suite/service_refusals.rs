@@ -74,7 +74,7 @@ fn a_service_that_cannot_run_here_is_added_only_with_force() {
     let detour = format!("{}/../nosuch", bench.path("away").display());
     for (wrong, expected) in [
         (["--kernel", kernel, "--memory", "64M"], "not a Linux kernel for x86"),
-        (["--kernel", kernel, "--memory", "512T"], "memory of 512.0 TiB is not possible"),
+        (["--kernel", kernel, "--memory", "512T"], "memory of 512.0 TiB is invalid"),
         (["--command-dir", &detour, "--memory", "64M"], "nosuch/start"),
     ] {
         let mut arguments = vec!["service", "add", "mail", "--forward", "2525:25", "--config", &configs[0]];
