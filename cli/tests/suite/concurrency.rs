@@ -6,10 +6,10 @@ use std::fs;
 use std::hash::{DefaultHasher, Hasher};
 use std::io::Read;
 use std::process::{Child, Output, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 
@@ -93,7 +93,7 @@ impl Work {
 
     /// Asserts that `bytes` are a state that some thread tried to push.
     fn check(&self, service: &str, bytes: &[u8], what: &str) {
-        let pushed = self.pushed.lock().unwrap();
+        let pushed = self.pushed.lock();
         let hashed = hash(bytes);
         assert!(
             pushed[service].attempts.iter().any(|(_, attempts)| *attempts == hashed),
@@ -109,7 +109,7 @@ impl Work {
             patch(&ram, (seed % 31) << 16, &noise(seed + 7, 70_000));
             let hashed = hash(&fs::read(&ram).unwrap());
             let number = {
-                let mut pushed = self.pushed.lock().unwrap();
+                let mut pushed = self.pushed.lock();
                 let attempts = &mut pushed.get_mut(service).unwrap().attempts;
                 attempts.push((thread, hashed));
                 attempts.len()
@@ -117,7 +117,7 @@ impl Work {
             let Some(output) = self.run(seed, &["push", service, "--region", &region]) else { return false };
             let done = self.expect(&output, &[11], "push");
             if done {
-                let mut pushed = self.pushed.lock().unwrap();
+                let mut pushed = self.pushed.lock();
                 let pushed = pushed.get_mut(service).unwrap();
                 pushed.acknowledged.insert(thread, number);
                 pushed.count += 1;
@@ -233,7 +233,7 @@ fn concurrent_commands_with_random_kills_lose_and_corrupt_nothing() {
     drop(mounted);
     let Work { bench, pushed, kills, .. } = work;
     assert_eq!(bench.json(&["verify"])["bad"].as_array().unwrap().len(), 0);
-    for (service, pushed) in pushed.into_inner().unwrap() {
+    for (service, pushed) in pushed.into_inner() {
         let found = fs::read(bench.gather(&format!("{service}@latest"), "found").join("ram")).unwrap();
         let number = pushed.attempts.iter().rposition(|(_, attempts)| *attempts == hash(&found));
         let number = number.unwrap_or_else(|| panic!("{service}: wrong bytes"));

@@ -2,11 +2,12 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sustain_testkit::mail::{MailServer, try_send};
 use sustain_testkit::network::Network;
 
@@ -53,7 +54,7 @@ impl Writer {
                 let before = mark_of("mail", http, None);
                 if try_send(&server, TIMEOUT, &["user1", "user2"], &id, number).is_ok() {
                     let mark = before.and_then(|before| mark_of("mail", http, Some(&before)));
-                    recorded.lock().unwrap().push(Accepted { id, mark });
+                    recorded.lock().push(Accepted { id, mark });
                 }
                 std::thread::sleep(SEND_INTERVAL);
             }
@@ -63,14 +64,14 @@ impl Writer {
 
     /// The number of messages accepted so far.
     pub(crate) fn count(&self) -> usize {
-        self.accepted.lock().unwrap().len()
+        self.accepted.lock().len()
     }
 
     /// Stops, and returns the accepted messages.
     pub(crate) fn stop(self) -> Vec<Accepted> {
         self.stop.store(true, Ordering::Release);
         self.thread.join().unwrap();
-        std::mem::take(&mut self.accepted.lock().unwrap())
+        std::mem::take(&mut self.accepted.lock())
     }
 }
 
@@ -102,7 +103,7 @@ impl ExternalServer {
 
     /// The IDs of the received messages.
     pub(crate) fn received(&self) -> Vec<String> {
-        self.received.lock().unwrap().clone()
+        self.received.lock().clone()
     }
 }
 
@@ -126,7 +127,7 @@ fn receive(mut stream: &TcpStream, received: &Mutex<Vec<String>>) -> std::io::Re
             if line != "." {
                 continue;
             }
-            received.lock().unwrap().push(std::mem::take(&mut id));
+            received.lock().push(std::mem::take(&mut id));
         }
         is_text = line == "DATA";
         let answer = if is_text { "354 continue" } else { "250 ok" };

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use sustain_node::events::{Happening, NodeEvent};
 
 use crate::cluster::{Cluster, events_at};
@@ -36,7 +37,7 @@ pub(crate) struct Timeline {
 }
 
 fn line(clock: &Mutex<Clock>, time_ms: u64, source: &str, words: &str) {
-    let Clock { from_ms, is_reset } = *clock.lock().unwrap();
+    let Clock { from_ms, is_reset } = *clock.lock();
     let seconds = (time_ms as f64 - from_ms as f64) / 1_000.0;
     let time = if is_reset { format!("{seconds:+8.1} s") } else { format!("{seconds:8.1} s") };
     println!("{time}  {source:8} {words}");
@@ -71,11 +72,11 @@ impl Timeline {
                     new.extend(events.into_iter().map(|event| (node, event)));
                 }
                 new.sort_by_key(|(_, event)| event.time_ms);
-                let is_reset = shared_clock.lock().unwrap().is_reset;
+                let is_reset = shared_clock.lock().is_reset;
                 for (node, event) in new.iter().filter(|(_, event)| is_shown(&event.what, is_reset)) {
                     line(&shared_clock, event.time_ms, &format!("node-{}", node + 1), &event.what.words());
                 }
-                list.lock().unwrap().extend(new);
+                list.lock().extend(new);
                 std::thread::sleep(POLL_INTERVAL);
             }
         };
@@ -89,13 +90,13 @@ impl Timeline {
 
     /// Prints a line, and shows later times relative to it.
     pub(crate) fn print_and_reset_clock(&self, source: &str, words: &str) {
-        *self.clock.lock().unwrap() = Clock { from_ms: now_ms(), is_reset: true };
+        *self.clock.lock() = Clock { from_ms: now_ms(), is_reset: true };
         self.print(source, words);
     }
 
     /// The time of the last matching event.
     pub(crate) fn last_ms(&self, is: impl Fn(&Happening) -> bool) -> Option<u64> {
-        let events = self.events.lock().unwrap();
+        let events = self.events.lock();
         events.iter().rfind(|(_, event)| is(&event.what)).map(|(_, event)| event.time_ms)
     }
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::history::Write;
@@ -34,16 +35,16 @@ impl Journal {
     }
 
     pub(super) fn writes(&self) -> Vec<Write> {
-        self.writes.lock().unwrap().clone()
+        self.writes.lock().clone()
     }
 
     /// Whether a write that was sent after this time meets a condition.
     pub(super) fn any_since(&self, since_ms: u64, condition: impl Fn(&Write) -> bool) -> bool {
-        self.writes.lock().unwrap().iter().rev().take_while(|write| write.sent_ms > since_ms).any(condition)
+        self.writes.lock().iter().rev().take_while(|write| write.sent_ms > since_ms).any(condition)
     }
 
     fn begin(&self, node: u8) -> usize {
-        let mut writes = self.writes.lock().unwrap();
+        let mut writes = self.writes.lock();
         writes.push(Write { node, sent_ms: self.now_ms(), acknowledged_ms: None, durable: false });
         writes.len() - 1
     }
@@ -129,7 +130,7 @@ impl Client {
         };
         let value = self.journal.begin(self.node);
         self.workload.write(connection, value).ok()?;
-        self.journal.writes.lock().unwrap()[value].acknowledged_ms = Some(self.journal.now_ms());
+        self.journal.writes.lock()[value].acknowledged_ms = Some(self.journal.now_ms());
         Some(value)
     }
 
@@ -142,7 +143,7 @@ impl Client {
             let reply = get_text(self.http, &format!("/services/{SERVICE}/marks/{mark}")).unwrap_or_default();
             match serde_json::from_str::<Value>(&reply).unwrap_or_default()["state"].as_str() {
                 Some("durable") => {
-                    let mut writes = self.journal.writes.lock().unwrap();
+                    let mut writes = self.journal.writes.lock();
                     values.iter().for_each(|value| writes[*value].durable = true);
                     false
                 }
