@@ -167,7 +167,7 @@ impl<'a> Download<'a> {
                 }
                 stream.arrived -= group as f64;
                 *left -= group;
-                self.schedule.came(*round, group, self.now_ms);
+                self.schedule.received(*round, group, self.now_ms);
                 if *left == 0 {
                     self.schedule.done(*round, *fragment, 0, self.now_ms);
                     stream.left.pop_front();

@@ -142,7 +142,8 @@ impl Cluster {
         let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
         let make = move || {
             let now_ms = join_server::wall_ms();
-            let secret = layers.membership.invitations.make(holder, now_ms, now_ms.saturating_add(valid_ms));
+            let secret =
+                layers.membership.invitations.create(holder, now_ms, now_ms.saturating_add(valid_ms));
             join_server::update_admission(&layers.membership);
             secret
         };

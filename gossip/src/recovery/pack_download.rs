@@ -113,7 +113,7 @@ impl PackDownload {
             match self.plan.verdict() {
                 Verdict::Finished => return Ok(()),
                 Verdict::Stuck(stuck) if !self.query.awaits(scope) && !self.ask_again(scope) => {
-                    return Err(self.give_up(stuck));
+                    return Err(self.failure(stuck));
                 }
                 Verdict::InProgress | Verdict::Stuck(_) => {}
             }
@@ -240,7 +240,7 @@ impl PackDownload {
                 }
                 receivers.into_iter().for_each(|receiver| self.opened(receiver, report));
             }
-            Event::Received(id, groups) => self.came(id, &groups, report),
+            Event::Received(id, groups) => self.received(id, &groups, report),
             Event::Absent(id, peer, piece) => {
                 let peer = peer.short();
                 tracing::debug!(%peer, ?piece, "a peer lacks a piece that it advertised, or its copy is damaged");
@@ -287,20 +287,20 @@ impl PackDownload {
         }
     }
 
-    fn came(&mut self, id: OrderId, groups: &[u64], report: &mut GatherReport) {
+    fn received(&mut self, id: OrderId, groups: &[u64], report: &mut GatherReport) {
         let bytes: u64 = groups.iter().sum();
         report.bytes_fetched += bytes;
         let Some((peer, _)) = self.orders.get(&id) else { return };
         *report.peers.entry(*peer).or_insert(0) += bytes;
-        let before = self.plan.came_bytes();
+        let before = self.plan.received_bytes();
         for group in groups {
-            if let Some(piece) = self.plan.came(id, *group, self.now_ms()) {
+            if let Some(piece) = self.plan.received(id, *group, self.now_ms()) {
                 self.complete(piece);
             }
         }
         // An earlier gather may have written some of the data in the meantime. Progress counts what this one waited
         // for.
-        self.downloader.progress.advance(self.plan.came_bytes() - before);
+        self.downloader.progress.advance(self.plan.received_bytes() - before);
     }
 
     /// Queues a complete piece for syncing.
@@ -329,7 +329,7 @@ impl PackDownload {
     }
 
     /// The error for a plan that has no sources left.
-    fn give_up(&mut self, stuck: Stuck) -> GatherError {
+    fn failure(&mut self, stuck: Stuck) -> GatherError {
         let (id, asked) = (self.id, self.answers);
         let packs = |pieces: Vec<Piece>| -> Vec<PackId> { pieces.into_iter().filter_map(pack_of).collect() };
         if asked == 0 {

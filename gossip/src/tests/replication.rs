@@ -181,7 +181,7 @@ const MEASURED: [(&str, usize, usize); 3] =
 /// `make bench-keeping`: the time until a snapshot is durable, and the primary's upload for it. The last line of
 /// output is a JSON object of medians.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "benchmark"]
+#[ignore = "a benchmark; make bench-keeping runs it"]
 #[expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn measured() {
     let mut results = Vec::new();

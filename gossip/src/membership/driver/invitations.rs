@@ -50,7 +50,7 @@ impl Invitations {
     }
 
     /// Creates an invitation and returns its secret. Blocks on the disk.
-    pub(crate) fn make(
+    pub(crate) fn create(
         &self,
         holder: bool,
         now_ms: u64,
@@ -128,7 +128,7 @@ mod tests {
         let (one, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let invitations = Invitations::load(file.clone()).unwrap();
         assert!(!invitations.any_open(0));
-        let secret = invitations.make(true, 0, 1_000).unwrap();
+        let secret = invitations.create(true, 0, 1_000).unwrap();
         let bytes = std::fs::read(file.as_ref().unwrap()).unwrap();
         assert!(!bytes.windows(16).any(|window| window == secret), "the file contains no usable secret");
         assert_eq!(invitations.redeem(&[0; 16], one, 5), Err(JoinRefusal::Unknown));
@@ -148,9 +148,9 @@ mod tests {
     fn open_invitations_are_bounded() {
         let invitations = Invitations::load(None).unwrap();
         for _ in 0..limits::INVITATIONS_MAX {
-            invitations.make(false, 0, 1_000).unwrap();
+            invitations.create(false, 0, 1_000).unwrap();
         }
-        assert!(invitations.make(false, 0, 1_000).is_err());
-        invitations.make(false, 1_000, 2_000).unwrap();
+        assert!(invitations.create(false, 0, 1_000).is_err());
+        invitations.create(false, 1_000, 2_000).unwrap();
     }
 }

@@ -175,13 +175,14 @@ impl Plan {
     fn is_held_back(&self, peer: &NodeId) -> bool {
         self.peers.get(peer).is_some_and(|known| {
             let wanted = known.groups(self.limits.groups);
-            self.is_more_coming(known.orders > known.lists) && self.free_for(peer) < wanted.div_ceil(2)
+            self.has_upcoming_groups(known.orders > known.lists)
+                && self.free_groups_for(peer) < wanted.div_ceil(2)
         })
     }
 
     /// Whether more groups will become available without an order failing: imminently or, for a busy peer,
     /// eventually.
-    fn is_more_coming(&self, is_busy: bool) -> bool {
+    fn has_upcoming_groups(&self, is_busy: bool) -> bool {
         let is_coming = |piece: &Piece| {
             self.pieces.get(piece).is_some_and(|state| match state.stage {
                 Stage::Opening => true,
@@ -193,7 +194,7 @@ impl Plan {
     }
 
     /// The number of unrequested groups that this peer can supply.
-    fn free_for(&self, peer: &NodeId) -> usize {
+    fn free_groups_for(&self, peer: &NodeId) -> usize {
         let states = self.begun.iter().filter_map(|piece| self.pieces.get(piece));
         let states = states.filter(|state| !state.free.is_empty() && self.suits(peer, state));
         states.flat_map(|state| &state.free).map(ExactSizeIterator::len).sum()

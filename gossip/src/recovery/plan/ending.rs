@@ -25,11 +25,11 @@ impl Plan {
             state.release(owed.into_iter().map(|(_, group)| group));
             state.holders.entry(peer).or_default().unfit = true;
         }
-        self.wait_again(piece);
+        self.requeue(piece);
     }
 
     /// Returns a piece to the queue if no order requests its list any more.
-    fn wait_again(&mut self, piece: Piece) {
+    fn requeue(&mut self, piece: Piece) {
         if self.lists_asked(&piece) > 0 {
             return;
         }
@@ -73,7 +73,7 @@ impl Plan {
             PlacedKind::Lists(pieces) => pieces.first().copied(),
             PlacedKind::Groups(left) => left.front().map(|(piece, _)| *piece),
         };
-        self.give_back(kind);
+        self.release_order(kind);
         let Some(state) = self.peers.get_mut(&peer) else { return };
         state.orders -= 1;
         state.lists -= usize::from(is_lists);
@@ -119,7 +119,7 @@ impl Plan {
     fn cancel(&mut self, id: OrderId) {
         let Some(placed) = self.orders.remove(&id) else { return };
         let is_lists = matches!(placed.kind, PlacedKind::Lists(_));
-        self.give_back(placed.kind);
+        self.release_order(placed.kind);
         if let Some(state) = self.peers.get_mut(&placed.peer) {
             state.orders -= 1;
             state.lists -= usize::from(is_lists);
@@ -131,10 +131,10 @@ impl Plan {
         self.steps.push_back(Step::Cancel(id));
     }
 
-    fn give_back(&mut self, kind: PlacedKind) {
+    fn release_order(&mut self, kind: PlacedKind) {
         match kind {
             PlacedKind::Lists(pieces) => {
-                pieces.into_iter().for_each(|piece| self.wait_again(piece));
+                pieces.into_iter().for_each(|piece| self.requeue(piece));
             }
             PlacedKind::Groups(left) => {
                 for (piece, group) in left {

@@ -175,7 +175,7 @@ pub(crate) struct Plan {
     begun: Vec<Piece>,
     /// The number of pieces not yet stored.
     unfinished: usize,
-    came_bytes: u64,
+    received_bytes: u64,
     peers: BTreeMap<NodeId, PeerState>,
     orders: BTreeMap<OrderId, Placed>,
     orders_ever: OrderId,
@@ -191,7 +191,7 @@ impl Plan {
             limits,
             waiting: pieces.keys().copied().collect(),
             unfinished: pieces.len(),
-            came_bytes: 0,
+            received_bytes: 0,
             pieces,
             begun: Vec::new(),
             peers: BTreeMap::new(),
@@ -233,7 +233,7 @@ impl Plan {
     }
 
     /// Records that the next group of an order arrived and was verified. Returns its piece if that is now complete.
-    pub(crate) fn came(&mut self, id: OrderId, bytes: u64, now_ms: u64) -> Option<Piece> {
+    pub(crate) fn received(&mut self, id: OrderId, bytes: u64, now_ms: u64) -> Option<Piece> {
         let placed = self.orders.get_mut(&id)?;
         placed.moved_ms = now_ms;
         placed.bytes += bytes;
@@ -249,7 +249,7 @@ impl Plan {
             return None;
         }
         state.left -= 1;
-        self.came_bytes += bytes;
+        self.received_bytes += bytes;
         let complete = state.left == 0;
         if complete {
             state.stage = Stage::Complete;
@@ -261,8 +261,8 @@ impl Plan {
     }
 
     /// Total bytes of the received groups, without duplicates.
-    pub(crate) fn came_bytes(&self) -> u64 {
-        self.came_bytes
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
     /// Records that a complete piece is durably stored.

@@ -175,7 +175,7 @@ impl Simulation {
                 let bytes = GROUP_BYTES.min(self.sizes[&piece] - group as u64 * GROUP_BYTES);
                 self.outcome.bytes += bytes;
                 self.got.insert((piece, group));
-                if let Some(whole) = self.plan.came(id, bytes, now_ms) {
+                if let Some(whole) = self.plan.received(id, bytes, now_ms) {
                     assert_eq!(whole, piece);
                     self.plan.kept(piece);
                 }

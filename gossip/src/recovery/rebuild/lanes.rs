@@ -44,7 +44,7 @@ impl Lanes {
     }
 
     /// Records that `bytes` arrived.
-    pub(crate) fn came(&mut self, peer: NodeId, bytes: u64) {
+    pub(crate) fn received(&mut self, peer: NodeId, bytes: u64) {
         let lane = self.lane(peer);
         lane.owed = lane.owed.saturating_sub(bytes);
         lane.failures = 0;
@@ -145,7 +145,7 @@ mod tests {
         lanes.failed(node(5));
         lanes.failed(node(5));
         assert_eq!(chosen(&lanes, &all, 3), [(1, 3), (0, 1)], "only two usable holders remain");
-        lanes.came(node(5), 1);
+        lanes.received(node(5), 1);
         assert_eq!(chosen(&lanes, &all, 9).len(), 3, "the peer has recovered");
     }
 

@@ -225,7 +225,7 @@ impl Rebuild<'_> {
         match event {
             RebuildEvent::Received { round, bytes } => {
                 self.report.bytes_fetched += bytes;
-                if let Some(peer) = self.schedule.came(round, bytes, now_ms) {
+                if let Some(peer) = self.schedule.received(round, bytes, now_ms) {
                     *self.report.peers.entry(peer).or_insert(0) += bytes;
                 }
             }
@@ -245,7 +245,7 @@ impl Rebuild<'_> {
                     self.schedule.lanes.failed(peer);
                 }
             }
-            RebuildEvent::Made(outcomes) => return self.made(outcomes),
+            RebuildEvent::Made(outcomes) => return self.on_built(outcomes),
             RebuildEvent::Store(kind, source) => {
                 return Err(GatherError::Store { id: self.id, action: "store a fragment", source, kind });
             }
@@ -279,10 +279,10 @@ impl Rebuild<'_> {
         }));
     }
 
-    fn made(&mut self, outcomes: Outcomes) -> Result<(), GatherError> {
+    fn on_built(&mut self, outcomes: Outcomes) -> Result<(), GatherError> {
         self.finishing -= 1;
         for (pack, outcome) in outcomes.map_err(|error| self.store_failure(error))? {
-            self.made_one(pack, outcome)?;
+            self.on_pack_built(pack, outcome)?;
         }
         self.finish_next();
         for round in self.schedule.abandon_unneeded(self.now_ms()) {
@@ -291,7 +291,11 @@ impl Rebuild<'_> {
         Ok(())
     }
 
-    fn made_one(&mut self, pack: PackId, outcome: Result<PackRef, FragmentError>) -> Result<(), GatherError> {
+    fn on_pack_built(
+        &mut self,
+        pack: PackId,
+        outcome: Result<PackRef, FragmentError>,
+    ) -> Result<(), GatherError> {
         match outcome {
             Ok(_) => {
                 let Some(work) = self.schedule.works.remove(&pack) else { return Ok(()) };

@@ -102,11 +102,11 @@ impl Schedule {
     }
 
     /// Records that `bytes` arrived. Returns the peer, unless the round was abandoned.
-    pub(crate) fn came(&mut self, round: u64, bytes: u64, now_ms: u64) -> Option<NodeId> {
+    pub(crate) fn received(&mut self, round: u64, bytes: u64, now_ms: u64) -> Option<NodeId> {
         let placed = self.rounds.get_mut(&round)?;
         placed.came += bytes;
         placed.moved_ms = now_ms;
-        self.lanes.came(placed.peer, bytes);
+        self.lanes.received(placed.peer, bytes);
         Some(placed.peer)
     }
 

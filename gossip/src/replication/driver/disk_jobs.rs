@@ -23,7 +23,7 @@ impl EventLoop {
                     JobResult::Synced { asked, report }
                 }),
                 Start::Make(part, from) => Box::new(move || {
-                    let made = replicas.make(&part, &from);
+                    let made = replicas.build_part(&part, &from);
                     JobResult::Made(part, made)
                 }),
                 Start::Open(part, (list, answer)) => {
@@ -101,7 +101,7 @@ impl EventLoop {
                     self.handle(Event::Synced { part });
                 }
                 Err(error) => {
-                    let (is_lasting, pack) = (error.is_lasting(), part.pack.short());
+                    let (is_permanent, pack) = (error.is_permanent(), part.pack.short());
                     // The part was released while it was being written. If its catalog is merely late, the part is
                     // fetched again.
                     let is_unlisted = matches!(*error, ReplicaStoreError::Unlisted { .. });
@@ -111,7 +111,7 @@ impl EventLoop {
                     } else {
                         tracing::warn!(%pack, error, "cannot store a part");
                     }
-                    if is_lasting {
+                    if is_permanent {
                         continue;
                     }
                     if !is_unlisted {

@@ -153,16 +153,16 @@ fn record(replicas: &ReplicaStore, records: &[Action]) -> Result<Recorded, Repli
     let mut all = Recorded::default();
     for record in records {
         match record {
-            Action::Keep { claim } => replicas.keep(claim)?,
+            Action::Keep { claim } => replicas.save_claim(claim)?,
             Action::Remember { catalog } => {
-                let remembered = replicas.remember(catalog)?;
+                let remembered = replicas.save_catalog(catalog)?;
                 all.imported.extend(remembered.imported);
                 if remembered.unlisted > 0 {
                     all.unlisted.insert(catalog.service.clone());
                 }
             }
             Action::Forget { service, term } => {
-                replicas.forget(service, *term)?;
+                replicas.remove_catalog(service, *term)?;
                 all.unlisted.insert(service.clone());
             }
             _ => {}

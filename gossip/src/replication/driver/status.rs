@@ -95,7 +95,7 @@ impl BranchView {
         let held = |entry: &Entry| (entry.id, Held { term: entry.term, seq: entry.seq });
         let generations = Generations::of(&catalog.entries);
         let is_spread = |entry: &&Entry| entry.added <= spread_to;
-        let is_replaced = |entry: &&Entry| generations.did_away_with(entry, &catalog.entries);
+        let is_replaced = |entry: &&Entry| generations.is_obsolete(entry, &catalog.entries);
         Self {
             term: catalog.version.term,
             server: catalog.server,

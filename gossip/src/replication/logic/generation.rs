@@ -33,7 +33,7 @@ impl Generations {
     }
 
     /// Whether a rebase replaced `entry`, given `all` entries of the catalog from which these bases come.
-    pub(crate) fn did_away_with(&self, entry: &Entry, all: &[Entry]) -> bool {
+    pub(crate) fn is_obsolete(&self, entry: &Entry, all: &[Entry]) -> bool {
         self.replaced(entry, self) && !postdates_bases(entry, all)
     }
 

@@ -63,8 +63,10 @@ use rand::RngCore;
 use sustain_proto::{NodeId, PackId};
 
 pub use branch::Branch;
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use branch::covers;
 pub use catalog::{Catalog, Entry, Signer, Version};
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use claims::mix;
 pub use claims::{Buckets, Claim, Claims};
 pub use config::ReplicatorConfig;

@@ -81,7 +81,7 @@ impl Replicator {
                 && tracker.is_unrecoverable(entry.added)
                 && (tracker.superseded.contains(&entry.id)
                     || was_rewritten(entry)
-                    || generations.did_away_with(entry, &catalog.entries))
+                    || generations.is_obsolete(entry, &catalog.entries))
         };
         let (lost, left): (Vec<Entry>, Vec<Entry>) = catalog.entries.iter().cloned().partition(is_lost);
         if lost.is_empty() {

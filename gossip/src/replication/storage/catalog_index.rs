@@ -154,7 +154,7 @@ impl CatalogIndex {
     fn not_replaced<'a>(&self, catalog: &'a Catalog) -> impl Iterator<Item = &'a Entry> + use<'a> {
         let generations = self.is_primary(catalog).then(|| Generations::of(&catalog.entries));
         let is_replaced = move |entry: &Entry| {
-            generations.as_ref().is_some_and(|generations| generations.did_away_with(entry, &catalog.entries))
+            generations.as_ref().is_some_and(|generations| generations.is_obsolete(entry, &catalog.entries))
         };
         catalog.entries.iter().filter(move |entry| !is_replaced(entry))
     }
@@ -170,7 +170,7 @@ impl CatalogIndex {
                 if generations.is_concurrent(entry, &catalog.entries) {
                     snapshots.insert(entry.id);
                 }
-                if !generations.did_away_with(entry, &catalog.entries) {
+                if !generations.is_obsolete(entry, &catalog.entries) {
                     packs.extend(entry.packs.iter().map(|pack| pack.id));
                 }
             }

@@ -8,7 +8,7 @@ use crate::replication::logic::{Part, Which};
 
 impl ReplicaStore {
     /// Builds `part` from parts that are present, synced or not. The caller must then sync it.
-    pub(crate) fn make(&self, part: &Part, from: &[Part]) -> Result<(), ReplicaStoreError> {
+    pub(crate) fn build_part(&self, part: &Part, from: &[Part]) -> Result<(), ReplicaStoreError> {
         let (_, pack) = self
             .known()
             .pack(&part.pack)

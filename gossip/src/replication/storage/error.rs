@@ -108,13 +108,13 @@ fn name(part: &Part) -> String {
 
 impl ReplicaStoreError {
     /// Whether retrying or downloading again is useless, because the published data itself is wrong.
-    pub(crate) fn is_lasting(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 }
 
 /// Whether importing the same bytes would fail again.
-pub(super) fn is_lasting(error: &ImportError) -> bool {
+pub(super) fn is_permanent(error: &ImportError) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Refused)
         && !matches!(error, ImportError::Read(_) | ImportError::Fault(_))
 }

@@ -63,12 +63,12 @@ impl ReplicaStore {
     }
 
     /// Stores a service's snapshot manifests, if any of its packs is erasure-coded.
-    pub(super) fn keep_manifests(
+    pub(super) fn save_manifests(
         &self,
         known: &CatalogIndex,
         service: &ServiceName,
     ) -> Result<(), ReplicaStoreError> {
-        let kept = self.manifests_kept(service);
+        let kept = self.stored_manifests(service);
         let manifests = known.manifests(service).into_iter().filter(|(id, _)| !kept.contains(id));
         let manifests: Vec<Vec<u8>> = manifests.map(|(_, manifest)| manifest.to_vec()).collect();
         if !manifests.is_empty() {
@@ -77,7 +77,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    fn manifests_kept(&self, service: &ServiceName) -> BTreeSet<SnapshotId> {
+    fn stored_manifests(&self, service: &ServiceName) -> BTreeSet<SnapshotId> {
         self.fragments.manifests(service).iter().map(|kept| kept.id).collect()
     }
 
@@ -88,7 +88,7 @@ impl ReplicaStore {
             return Ok(());
         }
         let needed = known.manifests(service);
-        let mut unneeded = self.manifests_kept(service);
+        let mut unneeded = self.stored_manifests(service);
         unneeded.retain(|id| !needed.contains_key(id));
         if !unneeded.is_empty() {
             self.fragments.release(&unneeded)?;

@@ -7,7 +7,7 @@ use sustain_store::{ImportError, error_chain};
 
 use super::ReplicaStore;
 use super::catalog_index::{CatalogIndex, ImportCandidate};
-use super::error::is_lasting;
+use super::error::is_permanent;
 
 impl ReplicaStore {
     /// Imports every wanted snapshot whose packs are all present. Returns the new ones.
@@ -76,7 +76,7 @@ impl ReplicaStore {
     /// Records a failed import and logs it once. Permanent failures are not retried.
     fn import_failed(&self, id: SnapshotId, error: &ImportError) {
         let why = error_chain(error);
-        if is_lasting(error) {
+        if is_permanent(error) {
             if self.refused.lock().insert(id) {
                 tracing::warn!(snapshot = %id, why, "a snapshot does not match its packs and will not be imported");
             }

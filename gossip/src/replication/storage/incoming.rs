@@ -105,7 +105,7 @@ impl ReplicaStore {
         if let Some(receiver) = self.incoming(part) {
             return Ok(receiver);
         }
-        self.no_longer_dropped(&pack.id);
+        self.cancel_drop(&pack.id);
         let kind = match part.which {
             Which::Whole => self.receive_whole(pack, part, list)?,
             Which::Fragment(index) => self.receive_fragment(pack, part, index, list)?,

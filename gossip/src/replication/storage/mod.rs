@@ -80,9 +80,9 @@ pub(crate) struct ReplicaStore {
     importing: Mutex<()>,
 }
 
-/// The result of [`ReplicaStore::remember`].
+/// The result of [`ReplicaStore::save_catalog`].
 #[derive(Debug, Default)]
-pub(crate) struct Remembered {
+pub(crate) struct CatalogChange {
     /// Snapshots that were imported because all their packs were already present.
     pub(crate) imported: Vec<SnapshotId>,
     /// The number of snapshots that the previous catalog listed and this one does not.
@@ -122,7 +122,7 @@ impl ReplicaStore {
         let services: BTreeSet<&ServiceName> = catalogs.iter().map(|catalog| &catalog.service).collect();
         for service in services {
             replica.update_retention(service);
-            replica.keep_manifests(&replica.known(), service)?;
+            replica.save_manifests(&replica.known(), service)?;
         }
         replica.import_complete();
         let parts = replica.synced_parts();
@@ -131,28 +131,28 @@ impl ReplicaStore {
     }
 
     /// Durably stores the node's claim.
-    pub(crate) fn keep(&self, claim: &Claim) -> Result<(), ReplicaStoreError> {
+    pub(crate) fn save_claim(&self, claim: &Claim) -> Result<(), ReplicaStoreError> {
         records::write_claim(&self.directory, claim)
     }
 
     /// Durably stores a branch's catalog, replacing the previous one.
-    pub(crate) fn remember(&self, catalog: &Arc<Catalog>) -> Result<Remembered, ReplicaStoreError> {
+    pub(crate) fn save_catalog(&self, catalog: &Arc<Catalog>) -> Result<CatalogChange, ReplicaStoreError> {
         let (service, branch) = (&catalog.service, catalog.line());
         let before = self.known();
         let known = before.with(catalog);
         // Store the manifests first: fragments of the listed packs may arrive as soon as the catalog is known.
-        self.keep_manifests(&known, service)?;
+        self.save_manifests(&known, service)?;
         self.catalog_log.write(&self.directory, before.catalog(&branch).map(|before| &**before), catalog)?;
         *self.known.lock() = Arc::new(known);
         let listed: BTreeSet<SnapshotId> = catalog.entries.iter().map(|entry| entry.id).collect();
         let entries = before.catalog(&branch).into_iter().flat_map(|before| &before.entries);
         let unlisted = entries.filter(|entry| !listed.contains(&entry.id)).count();
         self.catalogs_changed(service);
-        Ok(Remembered { imported: self.import_complete(), unlisted })
+        Ok(CatalogChange { imported: self.import_complete(), unlisted })
     }
 
     /// Deletes a branch's catalog.
-    pub(crate) fn forget(&self, service: &ServiceName, term: Term) -> Result<(), ReplicaStoreError> {
+    pub(crate) fn remove_catalog(&self, service: &ServiceName, term: Term) -> Result<(), ReplicaStoreError> {
         let branch = crate::replication::logic::Branch { service: service.clone(), term };
         self.catalog_log.remove(&self.directory, &branch)?;
         let known = self.known().without(&branch);

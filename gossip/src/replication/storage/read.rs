@@ -9,14 +9,8 @@ use sustain_store::error_chain;
 
 use super::incoming::PartList;
 use super::{ReplicaStore, ReplicaStoreError};
-use crate::limits;
 use crate::replication::logic::{Pack, Part, Which};
-
-/// Consumes bytes as they are read. Returns false to stop.
-pub(crate) type Sink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
-
-/// Fills a buffer from an offset.
-type ReadAt<'a> = dyn Fn(u64, &mut [u8]) -> Result<(), ReplicaStoreError> + 'a;
+use crate::transfer::upload::{Sink, read_range};
 
 impl ReplicaStore {
     /// The group list and fragment manifest of a stored or incoming part. `None` if the part is missing or damaged.
@@ -96,20 +90,20 @@ impl ReplicaStore {
             return Err(missing());
         }
         if let Some(receiver) = self.incoming(part).filter(|receiver| receiver.has(&range)) {
-            return copy_range(range, sink, &|at, buffer| {
-                if receiver.read_at(at, buffer)? { Ok(()) } else { Err(missing()) }
-            });
+            let read =
+                |at, buffer: &mut [u8]| if receiver.read_at(at, buffer)? { Ok(()) } else { Err(missing()) };
+            return read_range(range, sink, read).map(drop);
         }
         match part.which {
             Which::Whole => self.read_whole(part, pack, range, sink),
             Which::Fragment(index) => {
                 let id = self.fragment_id(pack, index)?.ok_or_else(missing)?;
                 if let Ok(reader) = self.fragments.open(&id) {
-                    return copy_range(range, sink, &|at, buffer| Ok(reader.read_at(at, buffer)?));
+                    return read_range(range, sink, |at, buffer| Ok(reader.read_at(at, buffer)?)).map(drop);
                 }
                 let cut = pack.cut.filter(|_| self.store.has_pack(&pack.id)).ok_or_else(missing)?;
                 let reader = self.store.open_cut(pack.id, cut, index)?;
-                copy_range(range, sink, &|at, buffer| Ok(reader.read_at(at, buffer)?))
+                read_range(range, sink, |at, buffer| Ok(reader.read_at(at, buffer)?)).map(drop)
             }
         }
     }
@@ -131,7 +125,7 @@ impl ReplicaStore {
             .lists
             .get(part)
             .and_then(|values| GroupList::check(*pack.id.as_bytes(), pack.bytes, values.to_vec()).ok());
-        let outcome = copy_range(range, sink, &|at, buffer| {
+        let outcome = read_range(range, sink, |at, buffer| {
             reader.read_at(at, buffer)?;
             let is_good = list.as_ref().is_none_or(|list| groups_are_valid(list, at, buffer));
             if is_good { Ok(()) } else { Err(ReplicaStoreError::Damaged { part: *part }) }
@@ -142,7 +136,7 @@ impl ReplicaStore {
                 tracing::warn!(pack = %pack.id, error, "could not quarantine a damaged pack");
             }
         }
-        outcome
+        outcome.map(drop)
     }
 }
 
@@ -157,18 +151,4 @@ fn groups_are_valid(list: &GroupList, offset: u64, bytes: &[u8]) -> bool {
             let part = (range.start - offset) as usize..(range.end - offset) as usize;
             bytes.get(part).is_some_and(|bytes| list.verify(group, bytes))
         })
-}
-
-fn copy_range(range: Range<u64>, sink: &mut Sink<'_>, read: &ReadAt<'_>) -> Result<(), ReplicaStoreError> {
-    let mut at = range.start;
-    while at < range.end {
-        let left = usize::try_from(range.end - at).unwrap_or(usize::MAX);
-        let mut buffer = vec![0; left.min(limits::PACK_BUFFER_BYTES)];
-        read(at, &mut buffer)?;
-        at += buffer.len() as u64;
-        if !sink(buffer) {
-            break;
-        }
-    }
-    Ok(())
 }

@@ -66,7 +66,7 @@ impl ReplicaStore {
     }
 
     /// Marks a dropped pack as wanted again.
-    pub(super) fn no_longer_dropped(&self, pack: &PackId) {
+    pub(super) fn cancel_drop(&self, pack: &PackId) {
         self.dropped.lock().remove(pack);
     }
 }

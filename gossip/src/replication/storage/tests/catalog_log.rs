@@ -51,7 +51,7 @@ fn update_writes_only_the_new_entry() {
     let all = catalogs(150);
     let (mut written, mut changes, mut whole) = (0, 0, (0, 0));
     for catalog in &all {
-        node.replica().remember(catalog).unwrap();
+        node.replica().save_catalog(catalog).unwrap();
         for file in fs::read_dir(node.file("")).unwrap() {
             let file = file.unwrap();
             let metadata = file.metadata().unwrap();
@@ -74,13 +74,13 @@ fn update_writes_only_the_new_entry() {
 fn torn_write_is_not_damage() {
     let node = Node::new(2);
     let all = catalogs(4);
-    all[..3].iter().for_each(|catalog| _ = node.replica().remember(catalog).unwrap());
+    all[..3].iter().for_each(|catalog| _ = node.replica().save_catalog(catalog).unwrap());
     let changes = file(&node, ".changes");
     let bytes = fs::read(&changes).unwrap();
     fs::write(&changes, &bytes[..bytes.len() - 9]).unwrap();
     let node = node.reopen();
     assert_eq!(node.persisted.catalogs, all[1..2]);
-    node.replica().remember(&all[3]).unwrap();
+    node.replica().save_catalog(&all[3]).unwrap();
     assert_eq!(node.reopen().persisted.catalogs, all[3..]);
 }
 
@@ -88,7 +88,7 @@ fn torn_write_is_not_damage() {
 fn damaged_log_falls_back_to_earlier_catalog() {
     let node = Node::new(2);
     let all = catalogs(5);
-    all[..4].iter().for_each(|catalog| _ = node.replica().remember(catalog).unwrap());
+    all[..4].iter().for_each(|catalog| _ = node.replica().save_catalog(catalog).unwrap());
     let changes = file(&node, ".changes");
     let mut bytes = fs::read(&changes).unwrap();
     let middle = bytes.len() / 2;
@@ -98,7 +98,7 @@ fn damaged_log_falls_back_to_earlier_catalog() {
     assert_eq!(node.persisted.catalogs, all[1..2], "the catalog before the damaged frame");
     assert!(file(&node, ".changes.damaged").exists());
     assert!(!node.replica().known().is_intact(&service(SERVICE)), "later entries are unknown");
-    node.replica().remember(&all[4]).unwrap();
+    node.replica().save_catalog(&all[4]).unwrap();
     assert!(node.replica().known().is_intact(&service(SERVICE)));
     assert_eq!(node.reopen().persisted.catalogs, all[4..]);
 }

@@ -44,7 +44,7 @@ fn snapshots_are_imported_and_survive_restart() {
     );
     assert!(catalog.entries[2].packs.iter().any(|pack| catalog.entries[1].packs.contains(pack)));
     let to = Node::new(2);
-    assert_eq!(to.replica().remember(&catalog).unwrap().imported, []);
+    assert_eq!(to.replica().save_catalog(&catalog).unwrap().imported, []);
     let report = replicate_all(&primary, &to, &catalog);
     assert_eq!(synced(&report), whole(&catalog).iter().map(|(part, _)| *part).collect());
     assert_eq!(report.imported.len(), 3);
@@ -109,7 +109,7 @@ fn existing_packs_are_imported_when_catalog_arrives() {
         receiver.finish().unwrap();
     }
     let catalog = published(&primary, None, None, &[]);
-    let imported = to.replica().remember(&catalog).unwrap().imported;
+    let imported = to.replica().save_catalog(&catalog).unwrap().imported;
     assert_eq!(imported.len(), 3, "all packs were present: {imported:?}");
     let (part, pack) = whole(&catalog)[0];
     let list = primary.replica().list(&part, &pack).unwrap().unwrap();
@@ -179,7 +179,7 @@ fn inconsistent_snapshot_is_rejected_once_and_never_acknowledged() {
     let (id, encoded) = manifest.encode().unwrap();
     (entries[2].id, entries[2].manifest) = (id, encoded.into());
     let catalog = catalog(1, None, entries, &[]);
-    primary.replica().remember(&catalog).unwrap();
+    primary.replica().save_catalog(&catalog).unwrap();
     let to = Node::with_catalog(2, &catalog);
     let report = replicate_all(&primary, &to, &catalog);
     assert_eq!(report.imported, [pushed[0].0, pushed[1].0]);
@@ -191,7 +191,7 @@ fn inconsistent_snapshot_is_rejected_once_and_never_acknowledged() {
         .collect();
     let failed: Vec<_> = report.parts.iter().filter(|(_, outcome)| outcome.is_err()).collect();
     assert_eq!(failed.iter().map(|(part, _)| *part).collect::<BTreeSet<_>>(), only);
-    assert!(failed.iter().all(|(_, outcome)| outcome.as_ref().is_err_and(|error| error.is_lasting())));
+    assert!(failed.iter().all(|(_, outcome)| outcome.as_ref().is_err_and(|error| error.is_permanent())));
     let report = to.replica().sync(&[]);
     assert!(report.parts.is_empty() && report.imported.is_empty(), "it is reported once: {report:?}");
     let to = to.reopen();
@@ -204,7 +204,7 @@ fn node_without_key_still_replicates() {
     let (primary, pushed) = primary();
     let catalog = published(&primary, None, None, &[]);
     let to = Node::with_key(2, KeySource::None);
-    to.replica().remember(&catalog).unwrap();
+    to.replica().save_catalog(&catalog).unwrap();
     assert_eq!(replicate_all(&primary, &to, &catalog).imported.len(), 3);
     let to = to.reopen();
     assert_eq!(to.parts().len(), catalog.packs().len());
@@ -219,8 +219,8 @@ fn claim_persists_and_damaged_files_are_quarantined_without_data_loss() {
     let catalog = published(&primary, None, None, &[]);
     let to = Node::new(2);
     let claim = Claim { node: to.me, life: 7, number: 3, index: Some(5), moving: None };
-    to.replica().keep(&claim).unwrap();
-    to.replica().remember(&catalog).unwrap();
+    to.replica().save_claim(&claim).unwrap();
+    to.replica().save_catalog(&catalog).unwrap();
     replicate_all(&primary, &to, &catalog);
     let to = to.reopen();
     assert_eq!(to.persisted.claim, Some(claim));
@@ -237,7 +237,7 @@ fn claim_persists_and_damaged_files_are_quarantined_without_data_loss() {
     assert!(to.file("claim.damaged").exists() && to.file(&format!("{name}.damaged")).exists());
     assert_eq!(to.restored(pushed[2].0), pushed[2].1);
     // When the catalog arrives again, all its packs are still present.
-    to.replica().remember(&catalog).unwrap();
+    to.replica().save_catalog(&catalog).unwrap();
     let (part, pack) = whole(&catalog)[0];
     let list = primary.replica().list(&part, &pack).unwrap().unwrap();
     assert!(to.replica().receive(&pack, &part, list).unwrap().is_whole());
@@ -290,13 +290,13 @@ fn listed_snapshots_are_not_pruned() {
     let mut both = old.entries.clone();
     both.extend(new.entries.iter().cloned());
     let both = catalog(1, Some(&old), both, &[]);
-    to.replica().remember(&both).unwrap();
+    to.replica().save_catalog(&both).unwrap();
     replicate_all(&primary, &to, &new);
     let base = new.entries[0].id;
     assert_eq!(to.store.retire_superseded(base).unwrap().dropped, []);
     assert_eq!(to.replica().lost(), []);
     assert_eq!(to.restored(pushed[1].0), pushed[1].1);
-    let unlisted = to.replica().remember(&new).unwrap().unlisted;
+    let unlisted = to.replica().save_catalog(&new).unwrap().unlisted;
     assert_eq!(unlisted, 3);
     assert_eq!(to.store.retire_superseded(base).unwrap().dropped.len(), 3);
     let to = to.reopen();
@@ -315,7 +315,7 @@ fn pushes_concurrent_with_remote_rebase_are_retained() {
     let rebased = published(&collector, None, None, &[]);
     let concurrent: Vec<SnapshotId> =
         (20..23).map(|seed| primary.push(&noise(seed, pushed[0].1.len()))).collect();
-    primary.replica().remember(&rebased).unwrap();
+    primary.replica().save_catalog(&rebased).unwrap();
     replicate_all(&collector, &primary, &rebased);
     published(&primary, Some(&old), None, &[]);
     let base = rebased.entries.iter().find(|entry| entry.base.is_none()).unwrap().id;
@@ -380,8 +380,8 @@ fn forgotten_branches_are_deleted() {
     let (primary, _) = primary();
     let catalog = published(&primary, None, None, &[]);
     let to = Node::with_catalog(2, &catalog);
-    to.replica().forget(&service(SERVICE), term(1, 1)).unwrap();
-    to.replica().forget(&service(SERVICE), term(1, 1)).unwrap();
+    to.replica().remove_catalog(&service(SERVICE), term(1, 1)).unwrap();
+    to.replica().remove_catalog(&service(SERVICE), term(1, 1)).unwrap();
     let to = to.reopen();
     assert_eq!(to.persisted.catalogs.len(), 0);
 }

@@ -61,7 +61,7 @@ fn time_store(packs_with_data: &PackData, catalog: &Catalog, batch: usize) -> f6
 fn time_replica_store(packs_with_data: &PackData, catalog: &Arc<Catalog>, batch: usize) -> (f64, f64) {
     let node = Node::new(2);
     let started = Instant::now();
-    node.replica().remember(catalog).unwrap();
+    node.replica().save_catalog(catalog).unwrap();
     let remembered = started.elapsed().as_secs_f64();
     let mut imported = 0;
     for some in packs_with_data.chunks(batch) {
@@ -79,7 +79,7 @@ fn time_replica_store(packs_with_data: &PackData, catalog: &Arc<Catalog>, batch:
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "a measurement; run cargo test -r -p sustain-gossip --lib tests::cost -- --ignored --nocapture"]
 #[allow(clippy::print_stderr)]
 fn receiving_syncing_and_importing() {
     for (pushes, bytes, batch) in [(500, 64 << 10, 16), (500, 64 << 10, 500), (100, 4 << 20, 16)] {

@@ -172,12 +172,12 @@ impl World {
         match step {
             Step::Keep(number) => {
                 self.claim_in_doubt = Some(number);
-                replica.keep(&claim(number))?;
+                replica.save_claim(&claim(number))?;
                 (self.claim, self.claim_in_doubt) = (Some(number), None);
             }
             Step::Remember(number) => {
                 self.catalog_in_doubt = Some(number);
-                replica.remember(&self.fixture.catalogs[number])?;
+                replica.save_catalog(&self.fixture.catalogs[number])?;
                 (self.catalog, self.catalog_in_doubt) = (Some(number), None);
             }
             Step::Receive(catalog, which, without) => {
@@ -195,7 +195,7 @@ impl World {
                     for part in self.fixture.parts.iter().filter(|(_, part, ..)| from.contains(part)) {
                         receive_part(replica, part)?;
                     }
-                    replica.make(&pack.share(index), &from)?;
+                    replica.build_part(&pack.share(index), &from)?;
                     let fetched: Vec<Part> =
                         from.into_iter().filter(|part| !self.synced.contains(part)).collect();
                     replica.drop_parts(&fetched)?;

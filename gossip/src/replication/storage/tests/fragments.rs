@@ -87,7 +87,7 @@ fn encoder_makes_fragments_from_temporary_packs() {
     let made: Vec<Part> = catalog.packs().iter().map(|pack| pack.share(6)).collect();
     for (part, from) in made.iter().zip(&whole) {
         let from = Part { pack: part.pack, ..*from };
-        to.replica().make(part, &[from]).unwrap();
+        to.replica().build_part(part, &[from]).unwrap();
     }
     assert_eq!(synced(&to.replica().sync(&made)), made.iter().copied().collect());
     to.replica().drop_parts(&whole.iter().copied().collect::<Vec<_>>()).unwrap();
@@ -112,7 +112,7 @@ fn rebuild_uses_stored_and_unsynced_fragments() {
         for part in [&from[0], &from[2]] {
             receive(primary.replica(), to.replica(), part, &pack).unwrap();
         }
-        to.replica().make(&pack.share(0), &from).unwrap();
+        to.replica().build_part(&pack.share(0), &from).unwrap();
         // Drop the fragments that were fetched only for the rebuild.
         to.replica().drop_parts(&[from[0], from[2]]).unwrap();
     }
@@ -124,7 +124,7 @@ fn rebuild_uses_stored_and_unsynced_fragments() {
     for pack in catalog.packs() {
         let from = [2, 3, 4].map(|index| pack.share(index));
         from.iter().for_each(|part| receive(primary.replica(), warm.replica(), part, &pack).unwrap());
-        warm.replica().make(&pack.whole(), &from).unwrap();
+        warm.replica().build_part(&pack.whole(), &from).unwrap();
         warm.replica().drop_parts(&from).unwrap();
     }
     let whole: Vec<Part> = catalog.packs().iter().map(Pack::whole).collect();
@@ -184,21 +184,21 @@ fn unlisted_fragments_are_released_unless_a_catalog_is_damaged() {
         catalog.server = node(5);
         catalog.entries.truncate(1);
     });
-    to.replica().remember(&other).unwrap();
+    to.replica().save_catalog(&other).unwrap();
     let name = format!("mail.2.{}.1.catalog", node(5));
     let mut bytes = std::fs::read(to.file(&name)).unwrap();
     bytes[20] ^= 1;
     std::fs::write(to.file(&name), bytes).unwrap();
     let to = to.reopen();
     assert_eq!(to.persisted.catalogs.len(), 1);
-    to.replica().forget(&service(SERVICE), term(1, 1)).unwrap();
+    to.replica().remove_catalog(&service(SERVICE), term(1, 1)).unwrap();
     let held = |node: &Node| node.store.fragments().unwrap().held(&service(SERVICE)).len();
     assert_eq!(held(&to), all.len(), "the damaged catalog may list them");
-    to.replica().remember(&other).unwrap();
+    to.replica().save_catalog(&other).unwrap();
     assert_eq!(held(&to), other.packs().len(), "the catalog is known again");
     let to = to.reopen();
     assert_eq!(to.parts(), other.packs().iter().map(|pack| pack.share(4)).collect());
-    to.replica().forget(&service(SERVICE), term(2, 5)).unwrap();
+    to.replica().remove_catalog(&service(SERVICE), term(2, 5)).unwrap();
     assert_eq!(held(&to), 0);
 }
 
@@ -212,7 +212,7 @@ fn demoted_warm_standby_prunes_only_replicated_snapshots() {
     // No other node has this node's own push.
     let own = push(&to.store, "news", to.me, &noise(9, GROUP));
     let cold = with(&warm, |catalog| catalog.warm = BTreeSet::new());
-    to.replica().remember(&cold).unwrap();
+    to.replica().save_catalog(&cold).unwrap();
     replicate(&primary, &to, &cold, |pack| pack.share(3));
     let delta: Vec<Part> = cold.entries[1].packs.iter().map(Pack::whole).collect();
     to.replica().drop_parts(&delta).unwrap();

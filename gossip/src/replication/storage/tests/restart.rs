@@ -81,7 +81,7 @@ fn snapshots_pruned_before_publication_do_not_come_back() {
     // The earlier state is published only now.
     let late = catalog(1, None, entries, &[]);
     assert!(late.entries.iter().any(|entry| entry.id == pushed[0].0));
-    primary.replica().remember(&late).unwrap();
+    primary.replica().save_catalog(&late).unwrap();
     assert_eq!(list(Some(&late)).len(), 1);
     assert_eq!(primary.store.snapshots(Some(&service(SERVICE))).unwrap().len(), 1);
 }

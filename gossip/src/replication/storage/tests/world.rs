@@ -84,7 +84,7 @@ impl Node {
     /// A node that has stored `catalog`.
     pub(super) fn with_catalog(number: u8, catalog: &Arc<Catalog>) -> Self {
         let node = Self::new(number);
-        node.replica().remember(catalog).unwrap();
+        node.replica().save_catalog(catalog).unwrap();
         node
     }
 
@@ -178,7 +178,7 @@ pub(super) fn published(
     let entries =
         primary.replica().entries(&service(SERVICE), term(1, primary.me.as_bytes()[0]), cut, known).unwrap();
     let catalog = catalog(primary.me.as_bytes()[0], known, entries, warm);
-    primary.replica().remember(&catalog).unwrap();
+    primary.replica().save_catalog(&catalog).unwrap();
     catalog
 }
 
