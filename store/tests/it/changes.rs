@@ -38,46 +38,62 @@ fn write() -> impl Strategy<Value = (Range<usize>, u64)> {
         .prop_map(|(start, bytes, seed)| (start..BYTES.min(start + bytes), seed))
 }
 
+/// The writes before the first pass of a push, and the write between its passes.
+type Round = (Vec<(Range<usize>, u64)>, (Range<usize>, u64));
+
+fn rounds() -> impl Strategy<Value = Vec<Round>> {
+    proptest::collection::vec((proptest::collection::vec(write(), 0..4), write()), 1..5)
+}
+
 fn apply(content: &mut [u8], range: &Range<usize>, seed: u64) {
     let new = if seed == 0 { vec![0; range.len()] } else { noise(seed, range.len()) };
     content[range.clone()].copy_from_slice(&new);
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+/// Each snapshot is pushed in two passes, the second overriding the first, as for the memory of a running VM. It
+/// must restore to the same contents as a full push.
+#[test]
+fn incremental_and_full_pushes_restore_identically() {
+    compare_random_pushes(6);
+}
 
-    /// Each snapshot is pushed in two passes, the second overriding the first, as for the memory of a running VM. It
-    /// must restore to the same contents as a full push.
-    #[test]
-    fn incremental_and_full_pushes_restore_identically(
-        rounds in proptest::collection::vec((proptest::collection::vec(write(), 0..4), write()), 1..5),
-    ) {
-        let (by_changes, by_whole) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (changes, all) = (create(by_changes.path()), create(by_whole.path()));
-        let mut content = memory_like(3, BYTES);
-        push(&changes, "mail", &whole(&content));
-        push(&all, "mail", &whole(&content));
-        for (writes, late) in rounds {
-            for (range, seed) in &writes {
-                apply(&mut content, range, *seed);
-            }
-            let mut push_changes = begin(&changes, "mail").unwrap();
-            prop_assert!(push_changes.continues());
-            let ranges: Vec<_> = writes.iter().map(|(range, _)| range.start as u64..range.end as u64).collect();
-            push_changes.ingest_changes(&region("ram"), &Counted(&content, AtomicU64::new(0)), &ranges).unwrap();
-            let (range, seed) = late;
-            apply(&mut content, &range, seed);
-            let range = range.start as u64..range.end as u64;
-            let ranges = std::slice::from_ref(&range);
-            push_changes.ingest_changes(&region("ram"), &Counted(&content, AtomicU64::new(0)), ranges).unwrap();
-            let pushed = push_changes.commit().unwrap();
-            let expected = push(&all, "mail", &whole(&content));
-            prop_assert_eq!(pushed.chunks_changed, expected.chunks_changed);
-            prop_assert_eq!(&restore(&changes, pushed.snapshot), &whole(&content));
-            prop_assert_eq!(restore(&all, expected.snapshot), whole(&content));
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_incremental_and_full_pushes_restore_identically() {
+    compare_random_pushes(24);
+}
+
+fn compare_random_pushes(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(rounds in rounds())| compare_pushes(rounds)?);
+}
+
+fn compare_pushes(rounds: Vec<Round>) -> Result<(), TestCaseError> {
+    let (by_changes, by_whole) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (changes, all) = (create(by_changes.path()), create(by_whole.path()));
+    let mut content = memory_like(3, BYTES);
+    push(&changes, "mail", &whole(&content));
+    push(&all, "mail", &whole(&content));
+    for (writes, late) in rounds {
+        for (range, seed) in &writes {
+            apply(&mut content, range, *seed);
         }
-        verify_good(&changes);
+        let mut push_changes = begin(&changes, "mail").unwrap();
+        prop_assert!(push_changes.continues());
+        let ranges: Vec<_> = writes.iter().map(|(range, _)| range.start as u64..range.end as u64).collect();
+        push_changes.ingest_changes(&region("ram"), &Counted(&content, AtomicU64::new(0)), &ranges).unwrap();
+        let (range, seed) = late;
+        apply(&mut content, &range, seed);
+        let range = range.start as u64..range.end as u64;
+        let ranges = std::slice::from_ref(&range);
+        push_changes.ingest_changes(&region("ram"), &Counted(&content, AtomicU64::new(0)), ranges).unwrap();
+        let pushed = push_changes.commit().unwrap();
+        let expected = push(&all, "mail", &whole(&content));
+        prop_assert_eq!(pushed.chunks_changed, expected.chunks_changed);
+        prop_assert_eq!(&restore(&changes, pushed.snapshot), &whole(&content));
+        prop_assert_eq!(restore(&all, expected.snapshot), whole(&content));
     }
+    verify_good(&changes);
+    Ok(())
 }
 
 #[test]

@@ -86,6 +86,16 @@ fn check(dir: &Path, path: &Path, history: &[(SnapshotId, Regions)], context: &s
 
 #[test]
 fn damage_anywhere_is_found_and_never_restored() {
+    damage_every_file(1);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_damage_anywhere_is_found_and_never_restored() {
+    damage_every_file(5);
+}
+
+fn damage_every_file(rounds_per_file: u64) {
     let original = tempfile::tempdir().unwrap();
     let history = build(original.path());
     let mut tried = 0;
@@ -93,7 +103,7 @@ fn damage_anywhere_is_found_and_never_restored() {
         let relative = path.strip_prefix(original.path()).unwrap();
         let good = fs::read(&path).unwrap();
         // The journal has more distinct parts to damage, so it gets more rounds.
-        let rounds = if relative.ends_with("journal") { 40 } else { 5 };
+        let rounds = if relative.ends_with("journal") { 8 * rounds_per_file } else { rounds_per_file };
         for round in 0..rounds {
             for kind in [Damage::Flip, Damage::Cut, Damage::Zero, Damage::Grow] {
                 let mut random = StdRng::seed_from_u64(round * 4 + kind as u64 + 1);
@@ -111,16 +121,26 @@ fn damage_anywhere_is_found_and_never_restored() {
             }
         }
     }
-    assert!(tried > 200, "{tried}");
+    assert!(tried > 40 * rounds_per_file, "{tried}");
 }
 
 #[test]
 fn damage_at_the_start_of_the_journal_is_survived() {
+    damage_the_start_of_the_journal(13);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_damage_at_the_start_of_the_journal_is_survived() {
+    damage_the_start_of_the_journal(3);
+}
+
+fn damage_the_start_of_the_journal(stride: usize) {
     let original = tempfile::tempdir().unwrap();
     let history = build(original.path());
     let index = original.path().join("journal");
     let good = fs::read(&index).unwrap();
-    for at in (0..good.len().min(600)).step_by(3) {
+    for at in (0..good.len().min(600)).step_by(stride) {
         let mut bytes = good.clone();
         bytes[at] ^= 0xff;
         let dir = tempfile::tempdir().unwrap();

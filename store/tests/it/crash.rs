@@ -1,7 +1,8 @@
 //! Injects a failure or a power cut at every disk call of a script. Acknowledged data must survive bit for bit,
 //! everything else must leave no trace, and the store must keep working.
 //!
-//! A sample of the calls is tested by default. `SUSTAIN_CRASH_SEEDS=8` tests every call with eight seeds.
+//! A sample of the calls is tested by default, and a denser one by the `long_` variants. `SUSTAIN_CRASH_SEEDS=8`
+//! tests every call with eight seeds.
 
 use crate::simulated_disk::{Fault, Simulated};
 use crate::world::{Step, World};
@@ -139,6 +140,12 @@ fn sweep_with(fault: Fault, stride: u64, (recover, two): (bool, bool)) {
 
 #[test]
 fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
+    sweep(Fault::PowerCut, 11, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_power_cut_at_any_call_loses_nothing_acknowledged() {
     sweep(Fault::PowerCut, 5, false);
 }
 
@@ -149,41 +156,89 @@ fn power_cuts_during_recovery_lose_nothing_acknowledged() {
 
 #[test]
 fn a_power_cut_loses_nothing_acknowledged_to_either_of_two_processes() {
+    sweep_with(Fault::PowerCut, 43, (false, true));
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_power_cut_loses_nothing_acknowledged_to_either_of_two_processes() {
     sweep_with(Fault::PowerCut, 13, (false, true));
 }
 
 #[test]
 fn a_call_that_fails_once_fails_one_operation_of_one_of_two_processes() {
+    sweep_with(Fault::Fail(EIO), 67, (false, true));
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_call_that_fails_once_fails_one_operation_of_one_of_two_processes() {
     sweep_with(Fault::Fail(EIO), 19, (false, true));
 }
 
 #[test]
 fn a_full_disk_at_any_call_loses_nothing_acknowledged() {
+    sweep(Fault::Full, 59, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_full_disk_at_any_call_loses_nothing_acknowledged() {
     sweep(Fault::Full, 17, false);
 }
 
 #[test]
 fn a_call_that_fails_once_fails_one_operation_and_no_other() {
+    sweep(Fault::Fail(EIO), 37, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_call_that_fails_once_fails_one_operation_and_no_other() {
     sweep(Fault::Fail(EIO), 11, false);
 }
 
 #[test]
 fn a_single_enospc_fails_one_operation_and_no_other() {
+    sweep(Fault::Fail(ENOSPC), 83, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_single_enospc_fails_one_operation_and_no_other() {
     sweep(Fault::Fail(ENOSPC), 29, false);
 }
 
 #[test]
 fn a_permanently_failing_disk_keeps_its_data() {
+    sweep(Fault::Dead(EIO), 79, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_permanently_failing_disk_keeps_its_data() {
     sweep(Fault::Dead(EIO), 31, false);
 }
 
 #[test]
 fn a_read_that_fails_once_fails_one_operation_and_no_other() {
+    sweep(Fault::FailToRead(EIO), 89, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_read_that_fails_once_fails_one_operation_and_no_other() {
     sweep(Fault::FailToRead(EIO), 37, false);
 }
 
 #[test]
 fn a_short_read_loses_nothing_acknowledged() {
+    sweep(Fault::ShortRead, 97, false);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_short_read_loses_nothing_acknowledged() {
     sweep(Fault::ShortRead, 41, false);
 }
 
@@ -199,8 +254,18 @@ fn the_next_open_retries_a_failed_sync_of_a_new_stores_directory() {
 /// of those files.
 #[test]
 fn a_new_store_is_recognised_after_any_power_cut() {
+    cut_power_in_a_new_store(if seeds().is_some() { 8 } else { 1 });
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_new_store_is_recognised_after_any_power_cut() {
+    cut_power_in_a_new_store(8);
+}
+
+fn cut_power_in_a_new_store(seeds_per_call: u64) {
     for nth in 1..60 {
-        for seed in 0..8 {
+        for seed in (nth..nth + seeds_per_call).map(|seed| seed % 8) {
             let run = Run { fault: Fault::PowerCut, nth, seed, recover: false, two: false };
             assert!(run.go(&script()[..1]) || nth > 20, "the script must reach the faulty call");
         }

@@ -91,8 +91,18 @@ fn run(actions: &[Action]) {
 /// and a power cut brought them back.
 #[test]
 fn files_removed_by_a_failed_import_stay_removed() {
+    fail_an_import_at_every_call(1);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_files_removed_by_a_failed_import_stay_removed() {
+    fail_an_import_at_every_call(4);
+}
+
+fn fail_an_import_at_every_call(seeds_per_call: u64) {
     for nth in 1..60 {
-        for seed in 0..4 {
+        for seed in (nth..nth + seeds_per_call).map(|seed| seed % 4) {
             run(&[
                 Action::Do(Step::Push(0, 0, 0)),
                 Action::Fail(nth, Fault::Full, seed),
@@ -116,18 +126,29 @@ fn a_rebase_drops_a_durable_snapshot_if_a_newer_one_is_durable() {
         .collect::<Vec<_>>());
 }
 
-/// Runs a few fixed cases by default, or `SUSTAIN_CRASH_CASES` random ones.
-fn config() -> ProptestConfig {
+/// Runs `cases` fixed cases by default, or `SUSTAIN_CRASH_CASES` random ones.
+fn config(cases: u32) -> ProptestConfig {
     match std::env::var("SUSTAIN_CRASH_CASES").ok().and_then(|text| text.parse().ok()) {
         Some(cases) => ProptestConfig { cases, ..ProptestConfig::default() },
-        None => ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() },
+        None => ProptestConfig { cases, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() },
     }
 }
 
 proptest! {
-    #![proptest_config(config())]
+    #![proptest_config(config(8))]
     #[test]
     fn the_store_matches_the_model_across_crashes(
+        actions in proptest::collection::vec(action(), 1..30),
+    ) {
+        run(&actions);
+    }
+}
+
+proptest! {
+    #![proptest_config(config(24))]
+    #[test]
+    #[ignore = "long; make test-long runs it"]
+    fn long_the_store_matches_the_model_across_crashes(
         actions in proptest::collection::vec(action(), 1..30),
     ) {
         run(&actions);

@@ -227,6 +227,16 @@ fn blocks_and_directories_that_were_exchanged_are_found() {
 /// The pack's hash and name are recomputed, as anyone with the file can do.
 #[test]
 fn a_flipped_bit_anywhere_in_a_renamed_pack_is_found() {
+    flip_bits_in_a_renamed_pack(5);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_flipped_bit_anywhere_in_a_renamed_pack_is_found() {
+    flip_bits_in_a_renamed_pack(1);
+}
+
+fn flip_bits_in_a_renamed_pack(stride: usize) {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (open(&a), open(&b));
     let state = regions(&[("ram", memory_like(1, CHUNK)), ("device", b"a few bytes".to_vec())]);
@@ -235,7 +245,7 @@ fn a_flipped_bit_anywhere_in_a_renamed_pack_is_found() {
     let good = bytes_of(&from, pack.id);
     assert_eq!(restore(&to, import_forged(&from, &to, id, pack, &good).unwrap()), state);
     let ends = (0..64).chain(good.len() - 400..good.len());
-    for position in ends.chain((64..good.len() - 400).step_by(211)) {
+    for position in ends.chain((64..good.len() - 400).step_by(211)).step_by(stride) {
         let mut bytes = good.clone();
         bytes[position] ^= 1 << (position % 8);
         let found = match import_forged(&from, &to, id, pack, &bytes) {

@@ -4,7 +4,9 @@ use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 use sustain_store::{PushLineage, PushRequest, Store};
 
 use crate::common::*;
-use crate::replication::{open, replicate};
+use crate::replication::replicate;
+use crate::simulated_disk::Simulated;
+use crate::world::open;
 
 const CHUNK: usize = 65_536;
 const PAGE: usize = 4_096;
@@ -51,9 +53,19 @@ impl Side {
 /// the pack that lacked its shared pages, so the snapshots could not be restored.
 #[test]
 fn snapshots_after_a_partition_are_readable_whatever_the_other_primary_stored() {
-    for seed in 0..3 {
-        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-        let [north, south, third] = [0, 1, 2].map(|at| open(&dirs[at]));
+    diverge_and_merge(1);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_snapshots_after_a_partition_are_readable_whatever_the_other_primary_stored() {
+    diverge_and_merge(3);
+}
+
+fn diverge_and_merge(seeds: u64) {
+    for seed in 0..seeds {
+        let disks = [(); 3].map(|()| Simulated::default());
+        let [north, south, third] = [0, 1, 2].map(|at| open(&disks[at]).unwrap());
         let ram = noise(seed + 1, CHUNKS * CHUNK);
         let base = push(&north, "mail", &regions(&[("ram", ram.clone())]));
         for other in [&south, &third] {
@@ -82,7 +94,7 @@ fn snapshots_after_a_partition_are_readable_whatever_the_other_primary_stored() 
             }
             if number % 5 == 0 {
                 // Reopen the store to clear the state cached by earlier pushes.
-                south.store = open(&dirs[1]);
+                south.store = open(&disks[1]).unwrap();
             }
             south.save(now, origin);
             replicate(&south.store, &third, south.last.0);

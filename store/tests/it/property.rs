@@ -57,45 +57,57 @@ fn change(current: &mut Regions, operation: &Operation) {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
-    #[test]
-    fn the_store_matches_the_model(operations in operations()) {
-        let dir = tempfile::tempdir().unwrap();
-        let mut store = create(dir.path());
-        let mut current = Regions::new();
-        let mut model: Vec<Regions> = Vec::new();
-        for operation in &operations {
-            match operation {
-                Operation::Push => {
-                    let before = model.last() == Some(&current);
-                    let report = push(&store, "mail", &current);
-                    prop_assert!(!before || report.chunks_new == 0);
-                    model.push(current.clone());
-                }
-                Operation::Rebase(back) => {
-                    let Some(promote) = model.len().checked_sub(back + 1) else { continue };
-                    let list = store.snapshots(None).unwrap();
-                    let report = store.rebase(&service("mail"), Some(list[promote].id)).unwrap();
-                    prop_assert_eq!(report.dropped.len(), promote);
-                    model.drain(..promote);
-                }
-                Operation::Reopen | Operation::LoseJournal => {
-                    drop(store);
-                    if matches!(operation, Operation::LoseJournal) {
-                        std::fs::remove_file(dir.path().join("journal")).unwrap();
-                    }
-                    store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-                    prop_assert_eq!(&store.opened().bad, &[]);
-                }
-                other => change(&mut current, other),
+#[test]
+fn the_store_matches_the_model() {
+    run_cases(8);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_the_store_matches_the_model() {
+    run_cases(24);
+}
+
+fn run_cases(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(operations in operations())| run(&operations)?);
+}
+
+fn run(operations: &[Operation]) -> Result<(), TestCaseError> {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = create(dir.path());
+    let mut current = Regions::new();
+    let mut model: Vec<Regions> = Vec::new();
+    for operation in operations {
+        match operation {
+            Operation::Push => {
+                let before = model.last() == Some(&current);
+                let report = push(&store, "mail", &current);
+                prop_assert!(!before || report.chunks_new == 0);
+                model.push(current.clone());
             }
-            let list = store.snapshots(None).unwrap();
-            prop_assert_eq!(list.len(), model.len());
+            Operation::Rebase(back) => {
+                let Some(promote) = model.len().checked_sub(back + 1) else { continue };
+                let list = store.snapshots(None).unwrap();
+                let report = store.rebase(&service("mail"), Some(list[promote].id)).unwrap();
+                prop_assert_eq!(report.dropped.len(), promote);
+                model.drain(..promote);
+            }
+            Operation::Reopen | Operation::LoseJournal => {
+                drop(store);
+                if matches!(operation, Operation::LoseJournal) {
+                    std::fs::remove_file(dir.path().join("journal")).unwrap();
+                }
+                store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+                prop_assert_eq!(&store.opened().bad, &[]);
+            }
+            other => change(&mut current, other),
         }
-        for (info, expected) in store.snapshots(None).unwrap().iter().zip(&model) {
-            prop_assert_eq!(&restore(&store, info.id), expected);
-        }
-        verify_good(&store);
+        let list = store.snapshots(None).unwrap();
+        prop_assert_eq!(list.len(), model.len());
     }
+    for (info, expected) in store.snapshots(None).unwrap().iter().zip(&model) {
+        prop_assert_eq!(&restore(&store, info.id), expected);
+    }
+    verify_good(&store);
+    Ok(())
 }

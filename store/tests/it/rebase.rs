@@ -43,8 +43,18 @@ fn check(store: &Store, expected: &[(SnapshotId, &Regions)]) {
 
 #[test]
 fn ten_snapshots_with_a_rebase_between_any_two() {
+    rebase_among_ten_snapshots([0, 4, 9]);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_ten_snapshots_with_a_rebase_between_any_two() {
+    rebase_among_ten_snapshots(0..10);
+}
+
+fn rebase_among_ten_snapshots(positions: impl IntoIterator<Item = usize>) {
     let states = states();
-    for rebase_after in 0..states.len() {
+    for rebase_after in positions {
         let dir = tempfile::tempdir().unwrap();
         let mut store = create(dir.path());
         let mut kept: Vec<(SnapshotId, &Regions)> = Vec::new();
@@ -82,8 +92,18 @@ fn ten_snapshots_with_a_rebase_between_any_two() {
 
 #[test]
 fn promoting_an_older_one_keeps_the_newer_ones() {
+    promote_one_of_six([0, 3, 5]);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_promoting_an_older_one_keeps_the_newer_ones() {
+    promote_one_of_six(0..6);
+}
+
+fn promote_one_of_six(positions: impl IntoIterator<Item = usize>) {
     let states = states();
-    for promote in 0..6 {
+    for promote in positions {
         let dir = tempfile::tempdir().unwrap();
         let mut store = create(dir.path());
         let ids: Vec<_> = states[..6].iter().map(|state| push(&store, "mail", state).snapshot).collect();

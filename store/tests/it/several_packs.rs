@@ -29,8 +29,18 @@ fn reopened(disk: &Simulated, store: Store, seed: u64) -> Store {
 
 #[test]
 fn acknowledged_snapshots_survive_a_power_cut() {
+    cut_power_after_a_push_and_a_rebase(1);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_acknowledged_snapshots_survive_a_power_cut() {
+    cut_power_after_a_push_and_a_rebase(3);
+}
+
+fn cut_power_after_a_push_and_a_rebase(seeds: u64) {
     let (first, second) = (content(1), content(2));
-    for seed in 0..3 {
+    for seed in 0..seeds {
         let disk = Simulated::default();
         let store = crate::world::open(&disk).unwrap();
         let id = push(&store, "mail", &first).snapshot;

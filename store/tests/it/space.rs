@@ -83,67 +83,79 @@ fn newest(store: &Store, back: usize) -> Option<(SnapshotId, u64)> {
     list.iter().rev().nth(back).map(|info| (info.id, info.seq))
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
-    #[test]
-    fn a_store_stays_within_its_space_bound((operations, dead_percent) in (operations(), 10..200_u32)) {
-        let dir = tempfile::tempdir().unwrap();
-        let store = create(dir.path());
-        let policy = RebasePolicy { dead_percent, ..RebasePolicy::default() };
-        let mut content = regions(&[("ram", memory_like(1, PAGES * 4_096))]);
-        let mut known: Vec<Known> = Vec::new();
-        let mut generation = 0;
-        for (number, operation) in (0..).zip(operations) {
-            let options = |keep_last| RebaseOptions {
-                retention: Retention { keep_last, ..Retention::NOTHING },
-                policy,
-                ..RebaseOptions::default()
-            };
-            match operation {
-                Operation::Push(at, count, seed) => {
-                    let ram = content.get_mut("ram").unwrap();
-                    let end = (at + count).min(PAGES);
-                    ram[at * 4_096..end * 4_096].copy_from_slice(&memory_like(seed, (end - at) * 4_096));
-                    let report = push(&store, "mail", &content);
-                    let seq = report.seq;
-                    generation += report.bytes_new;
-                    known.push(Known { seq, state: content.clone(), pinned: None });
-                }
-                _ if known.is_empty() => {}
-                Operation::Rebase => {
-                    let prepared = store.prepare_rebase_with(&service("mail"), options(0), &NoProgress).unwrap();
-                    let report = prepared.commit(Duration::ZERO).unwrap();
-                    let begins = report.generation_dropped.is_some();
-                    check(&store, &known, &policy, if begins { 0 } else { generation });
-                    generation = if begins { report.bytes_rewritten } else { generation };
-                }
-                Operation::Collect(keep) => {
-                    let prepared = store.prepare_gc(&service("mail"), options(keep), &NoProgress).unwrap();
-                    let report = prepared.commit(Duration::ZERO).unwrap();
-                    let begins = report.new_generation.is_some();
-                    let there: Vec<u64> = store.snapshots(None).unwrap().iter().map(|info| info.seq).collect();
-                    let pinned = known.iter().filter(|known| known.pinned.is_some());
-                    prop_assert!(pinned.map(|known| known.seq).all(|seq| there.contains(&seq)));
-                    check(&store, &known, &policy, if begins { 0 } else { generation });
-                    generation = if begins { report.bytes_rewritten } else { generation };
-                }
-                Operation::Pin(back) => {
-                    if let Some((id, seq)) = newest(&store, back) {
-                        let name = PinName::new(format!("p{number}")).unwrap();
-                        let one = known.iter_mut().find(|known| known.seq == seq).unwrap();
-                        if one.pinned.is_none() {
-                            store.pin(id, &name).unwrap();
-                            one.pinned = Some(name);
-                        }
-                    }
-                }
-                Operation::Unpin => {
-                    if let Some(name) = known.iter_mut().find_map(|known| known.pinned.take()) {
-                        store.unpin(&name).unwrap();
+#[test]
+fn a_store_stays_within_its_space_bound() {
+    run_cases(6);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_store_stays_within_its_space_bound() {
+    run_cases(24);
+}
+
+fn run_cases(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(operations in operations(), dead_percent in 10..200_u32)| run(operations, dead_percent)?);
+}
+
+fn run(operations: Vec<Operation>, dead_percent: u32) -> Result<(), TestCaseError> {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    let policy = RebasePolicy { dead_percent, ..RebasePolicy::default() };
+    let mut content = regions(&[("ram", memory_like(1, PAGES * 4_096))]);
+    let mut known: Vec<Known> = Vec::new();
+    let mut generation = 0;
+    for (number, operation) in (0..).zip(operations) {
+        let options = |keep_last| RebaseOptions {
+            retention: Retention { keep_last, ..Retention::NOTHING },
+            policy,
+            ..RebaseOptions::default()
+        };
+        match operation {
+            Operation::Push(at, count, seed) => {
+                let ram = content.get_mut("ram").unwrap();
+                let end = (at + count).min(PAGES);
+                ram[at * 4_096..end * 4_096].copy_from_slice(&memory_like(seed, (end - at) * 4_096));
+                let report = push(&store, "mail", &content);
+                let seq = report.seq;
+                generation += report.bytes_new;
+                known.push(Known { seq, state: content.clone(), pinned: None });
+            }
+            _ if known.is_empty() => {}
+            Operation::Rebase => {
+                let prepared = store.prepare_rebase_with(&service("mail"), options(0), &NoProgress).unwrap();
+                let report = prepared.commit(Duration::ZERO).unwrap();
+                let begins = report.generation_dropped.is_some();
+                check(&store, &known, &policy, if begins { 0 } else { generation });
+                generation = if begins { report.bytes_rewritten } else { generation };
+            }
+            Operation::Collect(keep) => {
+                let prepared = store.prepare_gc(&service("mail"), options(keep), &NoProgress).unwrap();
+                let report = prepared.commit(Duration::ZERO).unwrap();
+                let begins = report.new_generation.is_some();
+                let there: Vec<u64> = store.snapshots(None).unwrap().iter().map(|info| info.seq).collect();
+                let pinned = known.iter().filter(|known| known.pinned.is_some());
+                prop_assert!(pinned.map(|known| known.seq).all(|seq| there.contains(&seq)));
+                check(&store, &known, &policy, if begins { 0 } else { generation });
+                generation = if begins { report.bytes_rewritten } else { generation };
+            }
+            Operation::Pin(back) => {
+                if let Some((id, seq)) = newest(&store, back) {
+                    let name = PinName::new(format!("p{number}")).unwrap();
+                    let one = known.iter_mut().find(|known| known.seq == seq).unwrap();
+                    if one.pinned.is_none() {
+                        store.pin(id, &name).unwrap();
+                        one.pinned = Some(name);
                     }
                 }
             }
+            Operation::Unpin => {
+                if let Some(name) = known.iter_mut().find_map(|known| known.pinned.take()) {
+                    store.unpin(&name).unwrap();
+                }
+            }
         }
-        verify_good(&store);
     }
+    verify_good(&store);
+    Ok(())
 }

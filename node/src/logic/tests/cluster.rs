@@ -109,7 +109,17 @@ fn a_vm_moves_to_another_node_only_if_it_exits_immediately() {
 /// down although all older snapshots were stored.
 #[test]
 fn a_snapshot_whose_vm_exits_on_every_node_is_skipped_but_retained() {
-    for seed in 0..50 {
+    skip_a_snapshot_whose_vm_exits(7);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_snapshot_whose_vm_exits_on_every_node_is_skipped_but_retained() {
+    skip_a_snapshot_whose_vm_exits(1);
+}
+
+fn skip_a_snapshot_whose_vm_exits(stride: usize) {
+    for seed in (0..50).step_by(stride) {
         let mut cluster = Cluster::new(seed);
         cluster.loss = 0.01;
         cluster.run(8_000 + 10 * seed);
@@ -132,7 +142,17 @@ fn a_snapshot_whose_vm_exits_on_every_node_is_skipped_but_retained() {
 /// The service hung and was saved for a minute before that was detected. None of those snapshots works on any node.
 #[test]
 fn a_service_saved_while_hung_resumes_from_an_earlier_snapshot() {
-    for seed in 0..20 {
+    resume_after_a_hang(5);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_service_saved_while_hung_resumes_from_an_earlier_snapshot() {
+    resume_after_a_hang(1);
+}
+
+fn resume_after_a_hang(stride: usize) {
+    for seed in (0..20).step_by(stride) {
         let mut cluster = Cluster::new(seed);
         cluster.run(40_000 + 10 * seed);
         let seq = cluster.make_unhealthy(25);
@@ -155,7 +175,17 @@ fn a_service_saved_while_hung_resumes_from_an_earlier_snapshot() {
 /// Here the restore itself fails, because the snapshot is corrupt.
 #[test]
 fn a_snapshot_that_no_node_can_restore_is_skipped() {
-    for seed in 0..50 {
+    skip_a_corrupt_snapshot(7);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_snapshot_that_no_node_can_restore_is_skipped() {
+    skip_a_corrupt_snapshot(1);
+}
+
+fn skip_a_corrupt_snapshot(stride: usize) {
+    for seed in (0..50).step_by(stride) {
         let mut cluster = Cluster::new(seed);
         cluster.is_corrupt = true;
         cluster.run(8_000 + 10 * seed);
@@ -327,7 +357,17 @@ fn a_new_service_waits_for_its_first_primary() {
 
 #[test]
 fn random_faults_converge_to_one_primary() {
-    for seed in 0..300 {
+    converge_after_random_faults(40);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_random_faults_converge_to_one_primary() {
+    converge_after_random_faults(300);
+}
+
+fn converge_after_random_faults(seeds: u64) {
+    for seed in 0..seeds {
         let mut cluster = Cluster::new(seed);
         cluster.loss = 0.05;
         cluster.run(6_000);

@@ -91,7 +91,17 @@ fn a_node_that_shuts_down_during_a_takeover_defers_to_the_next() {
 /// Moves to each node in turn, of both lower and higher priority.
 #[test]
 fn a_service_moves_to_the_chosen_node() {
-    for seed in 0..200 {
+    move_to_every_node(7);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_service_moves_to_the_chosen_node() {
+    move_to_every_node(1);
+}
+
+fn move_to_every_node(stride: usize) {
+    for seed in (0..200).step_by(stride) {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 7 * seed);
         for to in (0..NODES).rev() {

@@ -34,7 +34,17 @@ pub(crate) fn inject_faults(mut cluster: Cluster, seed: u64, faults: usize, paus
 
 #[test]
 fn both_sides_of_a_partition_are_merged_into_one_primary() {
-    for seed in 0..200 {
+    partition_and_merge(11);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_both_sides_of_a_partition_are_merged_into_one_primary() {
+    partition_and_merge(1);
+}
+
+fn partition_and_merge(stride: usize) {
+    for seed in (0..200).step_by(stride) {
         let mut cluster = Cluster::merging(seed);
         cluster.run(8_000);
         cluster.partition([0, 0, 1, 1, 1]);
@@ -51,9 +61,19 @@ fn both_sides_of_a_partition_are_merged_into_one_primary() {
 /// Primaries are killed, isolated and restarted at any point of a merge.
 #[test]
 fn random_faults_lose_no_snapshotted_data() {
+    merge_under_random_faults(40);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_random_faults_lose_no_snapshotted_data() {
+    merge_under_random_faults(400);
+}
+
+fn merge_under_random_faults(seeds: usize) {
     let mut merges = 0;
-    for seed in 0..400 {
+    for seed in 0..seeds as u64 {
         merges += inject_faults(Cluster::merging(seed), seed, 15, 8_000);
     }
-    assert!(merges > 400, "only {merges} merges");
+    assert!(merges > seeds, "only {merges} merges");
 }

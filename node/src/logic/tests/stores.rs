@@ -222,8 +222,18 @@ pub(crate) fn seeds(default: u64) -> std::ops::Range<u64> {
 /// `SUSTAIN_SEEDS` sets the number of clusters (`make sim`), and `SUSTAIN_SEED` replays one.
 #[test]
 fn branches_are_merged_from_real_stores() {
+    merge_from_real_stores(seeds(2));
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_branches_are_merged_from_real_stores() {
+    merge_from_real_stores(seeds(4));
+}
+
+fn merge_from_real_stores(seeds: std::ops::Range<u64>) {
     let inject_faults = |seed| inject_faults(Cluster::storing(seed), seed, 10, 6_000);
-    let (seeds, threads) = (seeds(4), std::thread::available_parallelism().map_or(1, usize::from));
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let merges = std::thread::scope(|scope| {
         let of = |first: usize| seeds.clone().skip(first).step_by(threads).map(inject_faults).sum::<usize>();
         let running: Vec<_> = (0..threads).map(|first| scope.spawn(move || of(first))).collect();
