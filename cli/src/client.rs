@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sustain_node::operations::Failure;
 use tokio::net::UnixStream;
+use tokio::runtime::{Builder, Runtime};
 
 /// Maximum response size. Fits a log of 100,000 snapshots.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -42,7 +43,7 @@ impl Client {
         block_on(async {
             let query = tokio::time::timeout(RESPONSE_TIMEOUT, self.get_async(path));
             query.await.unwrap_or_else(|_| Err(self.timed_out()))
-        })?
+        })
     }
 
     /// Whether a daemon holds the socket, even if it does not respond.
@@ -60,7 +61,7 @@ impl Client {
     /// Starts an operation and waits for its result.
     pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, call: &impl Serialize) -> Result<T, Failure> {
         let body = serde_json::to_vec(call).map_err(|error| Failure::new(1, error.to_string()))?;
-        block_on(self.send(Method::POST, path, body))?
+        block_on(self.send(Method::POST, path, body))
     }
 
     /// Like [`Client::post`], but polls the path `watch` meanwhile and passes each response to `on_progress`. If that
@@ -84,7 +85,7 @@ impl Client {
                     }
                 }
             }
-        })?
+        })
     }
 
     /// As [`Client::get`], inside a runtime.
@@ -143,8 +144,12 @@ fn unreachable(socket: &Path, why: &dyn std::fmt::Display) -> Failure {
         .with_hint("start it with `snapctl node --config FILE`")
 }
 
-fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
-    Ok(runtime.block_on(future))
+fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    runtime(&mut Builder::new_current_thread())?.block_on(future)
+}
+
+/// Builds a runtime with I/O and timers enabled.
+pub(crate) fn runtime(builder: &mut Builder) -> Result<Runtime, Failure> {
+    let runtime = builder.enable_all().build();
+    runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))
 }

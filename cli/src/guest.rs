@@ -23,7 +23,7 @@ pub(crate) struct GuestArgs {
 
     /// Number of node losses that a durable snapshot survives, besides the primary
     #[arg(long, default_value_t = 1)]
-    tolerance: u32,
+    pub(crate) tolerance: u32,
 
     /// Rebase after this many snapshots, dropping the older ones
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=500))]
@@ -36,13 +36,6 @@ pub(crate) struct GuestArgs {
     /// TCP port of the service inside the guest
     #[arg(long, default_value = "8080")]
     guest_port: NonZeroU16,
-}
-
-impl GuestArgs {
-    /// The number of node losses that a durable snapshot must survive.
-    pub(crate) fn tolerance(&self) -> u32 {
-        self.tolerance
-    }
 }
 
 /// Describes the guest in `directory` as a service for every node's configuration.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sustain_node::config::{self, Config};
 use sustain_node::operations::Failure;
-use sustain_store::{KeySource, Store, StoreOptions};
+use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
 
 use crate::client::Client;
 
@@ -31,25 +31,25 @@ impl Selection {
     pub(crate) fn target(&self, create: bool) -> Result<Target, Failure> {
         match &self.store {
             Some(directory) => open_store(directory, create).map(Target::Store),
-            None if self.config.is_empty() && find_config().is_none() => {
-                Err(Failure::new(2, "no store and no configuration given")
-                    .with_hint("name a store with --store DIR, or a node's configuration with --config FILE"))
-            }
-            None => self.client().map(Target::Daemon),
+            None => Ok(Target::Daemon(Client::new(self.config_instead_of_store()?.admin_socket))),
         }
+    }
+
+    /// Loads the configuration for a command that accepts a store as well, and was given none.
+    fn config_instead_of_store(&self) -> Result<Config, Failure> {
+        if self.config.is_empty() && find_config().is_none() {
+            return Err(Failure::new(2, "no store and no configuration given")
+                .with_hint("name a store with --store DIR, or a node's configuration with --config FILE"));
+        }
+        Ok(self.load_config()?.1)
     }
 
     /// Opens the store for commands that read it directly, even if it belongs to a daemon.
     pub(crate) fn readable_store(&self) -> Result<Store, Failure> {
-        if self.store.is_some() || (self.config.is_empty() && find_config().is_none()) {
-            return match self.target(false)? {
-                Target::Store(store) => Ok(store),
-                Target::Daemon(_) => {
-                    Err(Failure::new(2, "no store given").with_hint("name it with --store DIR"))
-                }
-            };
+        match &self.store {
+            Some(directory) => open_store(directory, false),
+            None => store_of(&self.config_instead_of_store()?),
         }
-        store_of(&self.load_config()?.1)
     }
 
     /// Rejects both options, for commands that use neither.
@@ -112,12 +112,12 @@ impl Selection {
 /// Opens a node's store, whether or not the node is running.
 pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
     let keys = config.cluster_keys();
-    let keys = keys.map_err(|error| Failure::new(1, sustain_store::error_chain(&error)))?;
+    let keys = keys.map_err(|error| Failure::new(1, error_chain(&error)))?;
     let key = KeySource::Cluster(keys);
     Store::open(&config.store, StoreOptions { key, ..StoreOptions::default() }).map_err(|error| {
         let failure = Failure::of(&error, error.kind());
         match error {
-            sustain_store::OpenError::NotFound { .. } => {
+            OpenError::NotFound { .. } => {
                 failure.with_hint("the node creates it when it first starts: `snapctl node --config FILE`")
             }
             _ => failure,
@@ -128,7 +128,7 @@ pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
 /// Reads a configuration.
 fn load(path: PathBuf) -> Result<(PathBuf, Config), Failure> {
     let config = config::load(&path).map_err(|error| {
-        Failure::new(1, sustain_store::error_chain(&error))
+        Failure::new(1, error_chain(&error))
             .with_hint("`snapctl init` writes configurations; docs/config.toml explains every key")
     })?;
     Ok((path, config))
@@ -155,19 +155,15 @@ fn open_store(directory: &Path, create: bool) -> Result<Store, Failure> {
     Store::open(directory, options).map_err(|error| {
         let failure = Failure::of(&error, error.kind());
         match &error {
-            sustain_store::OpenError::NotFound { .. } => {
-                failure.with_hint("the first `snapctl push` creates the store")
-            }
-            sustain_store::OpenError::ClusterKey { .. } => {
+            OpenError::NotFound { .. } => failure.with_hint("the first `snapctl push` creates the store"),
+            OpenError::ClusterKey { .. } => {
                 failure.with_hint("name the node's configuration with --config instead of --store")
             }
-            sustain_store::OpenError::Fault(sustain_store::Fault::Damaged { path, .. }) => {
-                failure.with_hint(hint_for_damaged(path))
+            OpenError::Fault(Fault::Damaged { path, .. }) => failure.with_hint(hint_for_damaged(path)),
+            OpenError::Fault(Fault::Busy { process: Some(process), .. }) => {
+                failure.with_hint(format!("if it was stopped, `kill -CONT {process}` resumes it"))
             }
-            sustain_store::OpenError::Fault(sustain_store::Fault::Busy {
-                process: Some(process), ..
-            }) => failure.with_hint(format!("if it was stopped, `kill -CONT {process}` resumes it")),
-            sustain_store::OpenError::Fault(sustain_store::Fault::Disk { path, source, .. })
+            OpenError::Fault(Fault::Disk { path, source, .. })
                 if source.kind() == std::io::ErrorKind::PermissionDenied =>
             {
                 failure.with_hint(format!(
@@ -175,7 +171,7 @@ fn open_store(directory: &Path, create: bool) -> Result<Store, Failure> {
                     path.display()
                 ))
             }
-            sustain_store::OpenError::Foreign { .. } => failure.with_hint(
+            OpenError::Foreign { .. } => failure.with_hint(
                 "name the directory of a store, or an empty or missing one for `snapctl push` to create it \
                  in",
             ),
@@ -201,4 +197,10 @@ fn hint_for_damaged(path: &Path) -> String {
         }
         _ => format!("move {shown} away and run the command again: it is rebuilt from the other files"),
     }
+}
+
+/// Reads the text of a configuration file, to edit it.
+pub(crate) fn read_config(path: &Path) -> Result<String, Failure> {
+    std::fs::read_to_string(path)
+        .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))
 }

@@ -52,6 +52,16 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     text
 }
 
+/// Formats a duration given in milliseconds.
+pub(crate) fn millis(value: u64) -> String {
+    seconds(value as f64 / 1_000.0)
+}
+
+/// Formats a number of node losses.
+pub(crate) fn losses(count: u32) -> String {
+    sustain_proto::human::counted(count.into(), "loss", "losses")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

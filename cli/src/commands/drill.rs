@@ -34,22 +34,21 @@ pub(crate) fn run(args: DrillArgs, selection: &Selection, output: &Output) -> Re
 
 /// Describes the result of a drill. The text follows the service's name.
 pub(super) fn describe(report: &DrillReport) -> String {
-    let time = |ms: u64| text::seconds(ms as f64 / 1_000.0);
     let DrillReport { seq, age_ms, bytes_fetched, gather_ms, restore_ms, answer_ms, failure, .. } = report;
     if let Some(why) = failure {
         return format!("would NOT resume from snapshot {seq}: {why}");
     }
     let fetched = match bytes_fetched {
         0 => String::new(),
-        bytes => format!("{} fetched in {}, ", text::bytes(*bytes), time(*gather_ms)),
+        bytes => format!("{} fetched in {}, ", text::bytes(*bytes), text::millis(*gather_ms)),
     };
     let answered = match answer_ms {
-        Some(ms) => format!("first response after {}", time(*ms)),
+        Some(ms) => format!("first response after {}", text::millis(*ms)),
         None => "and kept running (not checked: it has no probe)".to_owned(),
     };
     format!(
         "would resume from snapshot {seq}, which was {} old: {fetched}restored in {}, {answered}",
-        time(*age_ms),
-        time(*restore_ms),
+        text::millis(*age_ms),
+        text::millis(*restore_ms),
     )
 }

@@ -144,7 +144,7 @@ fn describe_service(report: &Value, dry_run: bool, now_ms: u64) -> String {
                 format!("  {what}"),
                 id,
                 format!("number {}", snapshot["seq"]),
-                format!("{} old", text::seconds(age_ms as f64 / 1_000.0)),
+                format!("{} old", text::millis(age_ms)),
                 why.join(", "),
             ]);
         }

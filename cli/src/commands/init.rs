@@ -14,6 +14,7 @@ use sustain_store::error_chain;
 use super::service::CLIENT_ADDRESS_WARNING;
 use crate::guest::{GuestArgs, planned_service};
 use crate::output::Output;
+use crate::text;
 
 /// Create keys and configurations for a new cluster
 ///
@@ -86,9 +87,9 @@ fn warn(args: &InitArgs, output: &Output) {
         }
     }
     // The primary does not count, and one copy must remain after the tolerated losses.
-    let needed = args.guest.tolerance().saturating_add(2);
+    let needed = args.guest.tolerance.saturating_add(2);
     if u32::from(args.nodes) < needed {
-        let losses = counted(args.guest.tolerance().into(), "loss", "losses");
+        let losses = text::losses(args.guest.tolerance);
         output.message(&format!(
             "warning: snapshots that survive {losses} need {needed} nodes or more; nothing will be durable"
         ));

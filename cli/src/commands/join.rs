@@ -16,8 +16,10 @@ use sustain_proto::join::{JoinRefusal, Offered, Token};
 use sustain_store::error_chain;
 
 use super::service::{CLIENT_ADDRESS_WARNING, as_command};
+use crate::client::runtime;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
+use crate::target::read_config;
 
 /// Default UDP port for cluster traffic.
 const PORT: u16 = 7411;
@@ -100,8 +102,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     }
     checked.check().map_err(|error| Failure::new(2, error.to_string()))?;
     let node = NewNode::prepare(&args.dir).map_err(|error| local_failure(&error))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
+    let runtime = runtime(&mut tokio::runtime::Builder::new_current_thread())?;
     let joined = runtime.block_on(sustain_gossip::join(&node.key, &token, details));
     let mut welcome = joined.map_err(|error| failure(&error))?;
     let services = std::mem::take(&mut welcome.services);
@@ -158,8 +159,7 @@ fn adopt_service(
     let Some(service) = adopted.service.filter(|_| add && report.problems.is_empty()) else {
         return Ok(report);
     };
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))?;
+    let text = read_config(path)?;
     // This can fail, for example if another service on this node uses the port.
     match add_service(&text, path, &service) {
         Ok(text) => {

@@ -166,7 +166,7 @@ fn row(snapshot: &Value, now_ms: u64) -> Vec<String> {
             None => "?",
         }
         .to_owned(),
-        text::seconds(now_ms.saturating_sub(number("time_ms")) as f64 / 1_000.0),
+        text::millis(now_ms.saturating_sub(number("time_ms"))),
     ]
 }
 

@@ -2,7 +2,6 @@
 
 pub(crate) mod cat;
 pub(crate) mod copy;
-mod daemon_paths;
 pub(crate) mod declare_lost;
 pub(crate) mod demo;
 pub(crate) mod diff;

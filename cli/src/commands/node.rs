@@ -12,6 +12,7 @@ use sustain_store::error_chain;
 use sustain_vmdriver::QemuDriver;
 use tokio::signal::unix::{self, Signal, SignalKind};
 
+use crate::client::runtime;
 use crate::cores;
 use crate::interrupt::signal;
 use crate::output::Output;
@@ -38,8 +39,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
             Failure::new(1, format!("cannot restrict the process to {cores} cores: {error}"))
         })?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
+    let runtime = runtime(&mut tokio::runtime::Builder::new_multi_thread())?;
     runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();

@@ -1,19 +1,23 @@
 //! `snapctl push`: creates a snapshot from files.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use serde::Deserialize;
 use serde_json::Value;
 use sustain_node::admin::PushCall;
-use sustain_node::operations::{self, Failure, PushFiles, RegionFile};
+use sustain_node::limits::CHANGED_LIST_BYTES_MAX;
+use sustain_node::operations::{self, Failure, PushFiles, RegionFile, is_process_relative};
 use sustain_proto::human::counted;
 use sustain_proto::{NodeId, RegionName, ServiceName};
 
-use super::daemon_paths::DaemonPaths;
 use super::wait::{Losses, Pushed, check_possible, wait_until_durable};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::{Output, to_value};
@@ -171,4 +175,37 @@ fn describe(value: &Value) -> String {
         counted(number("chunks_changed"), "chunk", "chunks"),
         text::seconds(value["seconds"].as_f64().unwrap_or(0.0)),
     )
+}
+
+/// Translates paths for the daemon, which has its own working directory and file descriptors.
+///
+/// Holds the descriptors that translated paths refer to, so it must outlive the request.
+#[derive(Debug, Default)]
+struct DaemonPaths(Vec<OwnedFd>);
+
+impl DaemonPaths {
+    /// The path by which the daemon can open an existing file.
+    fn file(&mut self, path: &Path) -> io::Result<PathBuf> {
+        let path = std::path::absolute(path)?;
+        let file = rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(if is_process_relative(&path) { self.share(file) } else { path })
+    }
+
+    /// Like [`Self::file`], for a list of changes. A stream is copied, because the daemon reads the list again when
+    /// it retries.
+    fn list(&mut self, path: &Path) -> io::Result<PathBuf> {
+        if path.metadata()?.is_file() {
+            return self.file(path);
+        }
+        let mut copy = File::from(memfd_create("changed", MemfdFlags::CLOEXEC)?);
+        // The extra byte makes the daemon refuse an overlong list instead of using a truncated one.
+        io::copy(&mut File::open(path)?.take(CHANGED_LIST_BYTES_MAX + 1), &mut copy)?;
+        Ok(self.share(copy.into()))
+    }
+
+    fn share(&mut self, file: OwnedFd) -> PathBuf {
+        let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+        self.0.push(file);
+        path.into()
+    }
 }

@@ -12,6 +12,7 @@ use sustain_proto::{SnapshotId, Term};
 
 use crate::client::Client;
 use crate::output::Output;
+use crate::text;
 
 /// Interval between status queries. On a LAN, a small snapshot becomes durable in tens of milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -61,8 +62,7 @@ pub(super) fn check_possible(client: &Client, Losses(wanted): Losses) -> Result<
     if others > wanted as usize {
         return Ok(());
     }
-    let (nodes, losses) =
-        (counted(others as u64 + 1, "node", "nodes"), counted(wanted.into(), "loss", "losses"));
+    let (nodes, losses) = (counted(others as u64 + 1, "node", "nodes"), text::losses(wanted));
     let message = format!(
         "nothing was pushed: in a cluster of {nodes} no snapshot survives {losses} besides this node's"
     );
@@ -92,7 +92,7 @@ pub(super) fn wait_until_durable(
                 output.message(&format!(
                     "the snapshot {}; waiting until it survives {}",
                     describe(now),
-                    losses(wanted)
+                    text::losses(wanted)
                 ));
             }
             _ => {}
@@ -103,7 +103,7 @@ pub(super) fn wait_until_durable(
                 pushed.snapshot.short(),
                 describe(survives),
                 timeout.as_secs(),
-                losses(wanted)
+                text::losses(wanted)
             );
             return Err(Failure::new(3, message).with_hint(
                 "replication continues; `snapctl status` shows which nodes are unreachable or refuse data",
@@ -113,14 +113,10 @@ pub(super) fn wait_until_durable(
     }
 }
 
-fn losses(count: u32) -> String {
-    counted(count.into(), "loss", "losses")
-}
-
 fn describe(survives: Option<u32>) -> String {
     match survives {
         None => "is on no other node yet".to_owned(),
-        Some(losses) => format!("survives {} besides this node's", self::losses(losses)),
+        Some(losses) => format!("survives {} besides this node's", text::losses(losses)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -200,9 +200,7 @@ impl DemoCluster {
                 failure.error.push_str(&format!("\n  {}: {line}", node.name));
             }
         }
-        if failure.hint.is_none() {
-            failure.hint = Some("`snapctl demo --keep` keeps the nodes' logs".to_owned());
-        }
+        failure.hint.get_or_insert_with(|| "`snapctl demo --keep` keeps the nodes' logs".to_owned());
         failure
     }
 
@@ -239,7 +237,8 @@ impl DemoNode {
 
     fn spawn(&mut self) -> Result<(), Failure> {
         let program = std::env::current_exe().map_err(|error| failed("find this program", &error))?;
-        let log = open_log(&self.log()).map_err(|error| failed("open a node's log", &error))?;
+        let log = File::options().create(true).append(true).open(self.log());
+        let log = log.map_err(|error| failed("open a node's log", &error))?;
         let process = Command::new(program)
             .arg("node")
             .arg("--config")
@@ -262,8 +261,4 @@ impl DemoNode {
 /// Whether a process is still running. A zombie has an empty command line.
 fn is_running(pid: u32) -> bool {
     std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
-}
-
-fn open_log(path: &Path) -> std::io::Result<File> {
-    File::options().create(true).append(true).open(path)
 }

@@ -13,6 +13,7 @@ use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
+use crate::client::runtime;
 use crate::guest::GuestArgs;
 use crate::interrupt::signal;
 use crate::output::Output;
@@ -50,8 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the demo, and cleans up its processes and directory whatever the outcome.
 pub(crate) fn run(settings: &Settings, output: &Output) -> Result<u8, Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))?;
+    let runtime = runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(1))?;
     runtime.block_on(async {
         let mut cluster = DemoCluster::start(settings).await?;
         let result = tokio::select! {

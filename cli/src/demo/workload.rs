@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use sustain_node::clock::wall_ms;
 
@@ -52,6 +52,7 @@ pub(crate) struct Observations {
     pub(crate) failures: u64,
 }
 
+#[derive(Default)]
 struct Shared {
     observations: Mutex<Observations>,
     outage: AtomicBool,
@@ -68,25 +69,16 @@ pub(crate) struct Workload {
 impl Workload {
     /// Starts sending requests to `address`.
     pub(crate) fn start(address: SocketAddr) -> Self {
-        let shared = Arc::new(Shared {
-            observations: Mutex::default(),
-            outage: AtomicBool::new(false),
-            lost: AtomicBool::new(false),
-            stop: AtomicBool::new(false),
-        });
+        let shared = Arc::new(Shared::default());
         let work = shared.clone();
         let thread =
             thread::Builder::new().name("client".to_owned()).spawn(move || run_client(&work, address)).ok();
         Self { shared, thread }
     }
 
-    fn observations(&self) -> MutexGuard<'_, Observations> {
-        self.shared.observations.lock()
-    }
-
     /// The number of responses before the outage.
     pub(crate) fn responses(&self) -> usize {
-        self.observations().before.len()
+        self.shared.observations.lock().before.len()
     }
 
     /// Treats the next failed request as the start of the outage.
@@ -102,13 +94,13 @@ impl Workload {
 
     /// Whether the count has continued after the outage.
     pub(crate) fn has_continued(&self) -> bool {
-        self.observations().after.is_some()
+        self.shared.observations.lock().after.is_some()
     }
 
     /// Stops the client and returns its observations.
     pub(crate) fn stop(mut self) -> Observations {
         self.end();
-        self.observations().clone()
+        self.shared.observations.lock().clone()
     }
 
     fn end(&mut self) {

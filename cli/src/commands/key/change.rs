@@ -9,11 +9,11 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{ChangeKeyError, Secret, Secrets, error_chain};
 
-use super::{newest, secret_failure, secret_file};
+use super::{secret_failure, secret_file};
 use crate::commands::service::edit_failure;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
-use crate::target::{Selection, Target};
+use crate::target::{Selection, read_config};
 
 /// Rotate a key: the next rebase re-encrypts all retained data
 ///
@@ -47,9 +47,7 @@ fn in_store(args: ChangeArgs, selection: &Selection, output: &Output) -> Result<
         Failure::new(2, "no service given")
             .with_hint("name the service whose key to change; `snapctl key list` lists them")
     })?;
-    let Target::Store(store) = selection.target(false)? else {
-        return Err(Failure::new(2, "no store given").with_hint("name it with --store DIR"));
-    };
+    let store = selection.readable_store()?;
     let key = store.change_key(&service).map_err(|error| {
         let failure = Failure::of(&error, error.kind());
         match error {
@@ -132,8 +130,7 @@ fn create_service_secret(
     secrets: &Secrets,
 ) -> Result<(), Failure> {
     save_secrets(file, secrets).map_err(|error| secret_failure(&error))?;
-    let text = std::fs::read_to_string(config)
-        .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", config.display())))?;
+    let text = read_config(config)?;
     let text = give_secret(&text, config, service, &secret_file_name(service));
     let text = text.map_err(|error| edit_failure(&error))?;
     save(config, &text).map_err(|error| Failure::new(1, error_chain(&error)))
@@ -142,7 +139,7 @@ fn create_service_secret(
 fn describe(service: Option<&ServiceName>, secrets: &Secrets, files: &[SecretFile]) -> String {
     let mut text = String::new();
     for file in files {
-        text.push_str(&format!("{} has a new secret, {}\n", file.path.display(), newest(secrets)));
+        text.push_str(&format!("{} has a new secret, {}\n", file.path.display(), secrets.newest().id()));
     }
     if let (Some(service), true) = (service, files.iter().any(|file| file.before.is_none())) {
         let name = secret_file_name(service);

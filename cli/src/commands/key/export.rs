@@ -11,7 +11,7 @@ use sustain_proto::ServiceName;
 use super::secret_failure;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
-use crate::target::{Selection, Target};
+use crate::target::Selection;
 
 /// Back up the secrets of a service to a new file
 ///
@@ -34,12 +34,7 @@ pub(crate) struct ExportArgs {
 pub(super) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let ExportArgs { service, to } = args;
     let secrets = if selection.store.is_some() {
-        match selection.target(false)? {
-            Target::Store(store) => {
-                store.secrets(&service).map_err(|fault| Failure::of(&fault, fault.kind()))?
-            }
-            Target::Daemon(_) => None,
-        }
+        selection.readable_store()?.secrets(&service).map_err(|fault| Failure::of(&fault, fault.kind()))?
     } else {
         let (_, config) = selection.load_config()?;
         config.secrets_of(&service).map_err(|error| secret_failure(&error))?

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use sustain_node::config::{Config, SecretError};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
-use sustain_store::{Secrets, error_chain};
+use sustain_store::error_chain;
 
 use crate::output::Output;
 use crate::target::Selection;
@@ -67,9 +67,4 @@ fn secret_file(config: &Config, service: Option<&ServiceName>) -> Result<Option<
             .with_hint("`snapctl service ls` lists the services; omit the name to use the cluster secret")
     })?;
     Ok(known.secret_file.clone())
-}
-
-/// The ID of the newest secret, for display.
-fn newest(secrets: &Secrets) -> String {
-    secrets.newest().id().to_string()
 }

@@ -2,15 +2,17 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_node::config::{Config, DriverKind, ServiceConfig, ServiceType, lacks_secret, load_secrets};
+use sustain_node::{driver_of, of_pushed_files};
 use sustain_proto::ServiceName;
-use sustain_proto::human::{Size, counted};
-use sustain_vmdriver::{Accel, CheckReport, ImageInfo, Verb, inspect_image, limits};
+use sustain_proto::human::Size;
+use sustain_vmdriver::{Accel, CheckReport, ImageInfo, QemuDriver, Verb, VmDriver, inspect_image, limits};
 
 use super::host::{FREE, HostReport, is_local, port_state};
-use super::newest::{Newest, check_newest};
+use crate::target::store_of;
 use crate::text;
 
 /// Printed by every command that configures a service with a forwarded port.
@@ -139,7 +141,7 @@ fn risks(service: &ServiceConfig, nodes: usize) -> Vec<String> {
     let mut warnings: Vec<String> = unmerged.map(str::to_owned).into_iter().collect();
     let nodes_needed = service.nodes_needed();
     if (nodes as u64) < u64::from(nodes_needed) {
-        let losses = counted(service.tolerance.into(), "loss", "losses");
+        let losses = text::losses(service.tolerance);
         warnings.push(format!(
             "snapshots that survive {losses} need {nodes_needed} nodes, there are {nodes}: none will be durable"
         ));
@@ -200,7 +202,7 @@ impl Explanation {
             format!("{}, driver {}, as seen from node {}", self.service, self.driver.as_str(), self.node),
         );
         row("type", format!("{}: {}", self.kind, self.type_words));
-        let interval = text::seconds(self.interval_ms as f64 / 1e3);
+        let interval = text::millis(self.interval_ms);
         row("loses", format!("at most about {interval} of work, plus snapshots that are not yet durable"));
         row(
             "survives",
@@ -275,4 +277,30 @@ impl Explanation {
 /// Prefixes each line with `mark`.
 pub(super) fn marked(mark: &str, lines: &[String]) -> String {
     lines.iter().map(|line| format!("{mark}: {line}\n")).collect()
+}
+
+/// A message about the newest snapshot stored under the name of a new service.
+enum Newest {
+    /// The snapshot holds pushed files, from which the service cannot resume.
+    Files(String),
+    /// The service will resume from the snapshot instead of booting.
+    Resumes(String),
+}
+
+/// Checks the node's store. Returns `None` if the store cannot be opened: a node that never ran has none, and the
+/// daemon reports other errors.
+fn check_newest(config: &Config, service: &ServiceConfig) -> Option<Newest> {
+    let store = store_of(config).ok()?;
+    let newest = store.snapshots(Some(&service.name)).ok()?.pop()?;
+    let (manifest, _) = store.manifest(newest.id).ok()?;
+    let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
+    if let Some(problem) = of_pushed_files(&*driver_of(service, &vms), &manifest) {
+        return Some(Newest::Files(problem));
+    }
+    let names: Vec<&str> = manifest.regions.iter().map(|region| region.name.as_str()).collect();
+    let (name, seq, names) = (&service.name, newest.seq, names.join(", "));
+    Some(Newest::Resumes(format!(
+        "snapshots of {name} exist: it will resume from the newest (number {seq}, with {names}) instead of \
+         booting; if those are unrelated pushed files, choose another name"
+    )))
 }

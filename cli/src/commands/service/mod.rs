@@ -3,13 +3,10 @@
 mod add;
 mod as_command;
 mod check;
-mod collision;
 mod definition;
 mod explain;
 mod host;
-mod kernel;
 mod ls;
-mod newest;
 mod proposal;
 mod rm;
 

@@ -1,5 +1,7 @@
 //! Builds and validates each node's configuration with a new service, before anything is written.
 
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use sustain_node::config::{Config, EditError, ServiceConfig, add_service};
@@ -8,8 +10,8 @@ use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 use sustain_vmdriver::inspect_image;
 
-use super::collision::{Listener, collision};
 use super::definition::DefinitionArgs;
+use crate::target::read_config;
 
 /// The proposed change to one node.
 #[derive(Debug)]
@@ -41,8 +43,7 @@ pub(super) fn propose(
     }
     let mut proposals = Vec::new();
     for ((path, config), service) in configs.into_iter().zip(services) {
-        let text = std::fs::read_to_string(&path)
-            .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))?;
+        let text = read_config(&path)?;
         let text = add_service(&text, &path, &service).map_err(|error| edit_failure(&error))?;
         proposals.push(Proposal { path, config, service, text });
     }
@@ -98,4 +99,72 @@ fn reject_collisions(proposals: &[Proposal]) -> Result<(), Failure> {
         "nodes that share an address use consecutive ports from the given one: space the ports by at least \
          the number of nodes",
     ))
+}
+
+/// An address on which a node will listen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Listener<'a> {
+    /// The node's name.
+    node: &'a str,
+    /// The node's cluster address, which identifies its machine.
+    machine: IpAddr,
+    /// The service that uses the port.
+    service: &'a ServiceName,
+    /// The listen address.
+    listen: SocketAddr,
+}
+
+impl fmt::Display for Listener<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (service {}, {})", self.node, self.service, self.listen)
+    }
+}
+
+/// Returns the first pair of listeners that conflict.
+fn collision<'a>(listeners: &[Listener<'a>]) -> Option<(Listener<'a>, Listener<'a>)> {
+    listeners
+        .iter()
+        .enumerate()
+        .flat_map(|(at, one)| listeners[at + 1..].iter().map(move |two| (*one, *two)))
+        .find(|(one, two)| collide(one, two))
+}
+
+fn collide(one: &Listener<'_>, two: &Listener<'_>) -> bool {
+    let both_loopback = one.machine.is_loopback() && two.machine.is_loopback();
+    let same_machine = one.machine == two.machine || both_loopback;
+    let (first, second) = (one.listen.ip(), two.listen.ip());
+    let overlap = first == second || first.is_unspecified() || second.is_unspecified();
+    same_machine && overlap && one.listen.port() == two.listen.port()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether nodes `a` and `b` conflict, given their machines and listen addresses.
+    fn found(machines: [&str; 2], listen: [&str; 2]) -> bool {
+        let service: ServiceName = "web".parse().unwrap();
+        let listener = |at: usize| Listener {
+            node: ["a", "b"][at],
+            machine: machines[at].parse().unwrap(),
+            service: &service,
+            listen: listen[at].parse().unwrap(),
+        };
+        collision(&[listener(0), listener(1)]).is_some()
+    }
+
+    #[test]
+    fn ports_collide_on_one_machine_only() {
+        let (here, there) = ("192.0.2.1", "192.0.2.2");
+        assert!(found([here, here], ["192.0.2.1:80", "192.0.2.1:80"]));
+        assert!(found([here, here], ["0.0.0.0:80", "192.0.2.1:80"]), "the wildcard covers that address");
+        assert!(!found([here, here], ["192.0.2.1:80", "192.0.2.1:81"]));
+        assert!(!found([here, there], ["0.0.0.0:80", "0.0.0.0:80"]));
+        assert!(!found([here, there], ["127.0.0.1:80", "127.0.0.1:80"]), "each machine has its own loopback");
+        assert!(
+            found(["127.0.0.1", "127.0.0.2"], ["0.0.0.0:80", "0.0.0.0:80"]),
+            "both nodes are on this machine"
+        );
+        assert!(!found(["127.0.0.1", "127.0.0.2"], ["127.0.0.1:80", "127.0.0.2:80"]));
+    }
 }

@@ -11,7 +11,7 @@ use sustain_store::error_chain;
 use super::ls::daemon_status;
 use super::proposal::edit_failure;
 use crate::output::Output;
-use crate::target::Selection;
+use crate::target::{Selection, read_config};
 
 /// Remove a service from node configurations, keeping its snapshots
 ///
@@ -31,8 +31,7 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
     let configs = selection.load_configs()?;
     let mut texts = Vec::new();
     for (path, config) in &configs {
-        let text = std::fs::read_to_string(path)
-            .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))?;
+        let text = read_config(path)?;
         texts.push(remove_service(&text, path, &args.name).map_err(|error| edit_failure(&error))?);
         if !args.force && runs_here(config, &args.name)? {
             let node = &config.name;

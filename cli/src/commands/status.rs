@@ -1,7 +1,5 @@
 //! `snapctl status`: shows a node, its peers and its services.
 
-mod health;
-
 use std::collections::BTreeMap;
 
 use clap::Args;
@@ -11,9 +9,9 @@ use sustain_gossip::membership::Health;
 use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
 use sustain_node::admin::{NodeHealth, NodeStatus, PeerView, RemovedView, ShutOutView};
 use sustain_node::operations::Failure;
-use sustain_node::{Problem, ScrubStatus, ServiceStatus, Unmerged};
+use sustain_node::{ConflictKind, Problem, ScrubStatus, ServiceHealth, ServiceStatus, Unmerged};
 use sustain_proto::human::counted;
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{NodeId, ServiceName, SnapshotId};
 
 use crate::output::Output;
 use crate::target::Selection;
@@ -31,7 +29,7 @@ pub(crate) struct StatusArgs {
 pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let json: Value = selection.client()?.get("/v1/status")?;
     let (status, health) = parse(&json)?;
-    let notes: String = health.services.iter().map(health::describe).collect();
+    let notes: String = health.services.iter().map(describe_health).collect();
     output.result(&json, |_| describe(&status) + &notes)?;
     if !args.check {
         return Ok(0);
@@ -63,7 +61,7 @@ fn describe(status: &NodeStatus) -> String {
             text.push_str(&format!("{} does not store all snapshots from this node: {reason}\n", peer.name));
         }
         if let Some(ShutOutView { reason, left_ms }) = &peer.shut_out {
-            let left = text::seconds(*left_ms as f64 / 1_000.0);
+            let left = text::millis(*left_ms);
             text.push_str(&format!("{} is banned for another {left}: {reason}\n", peer.name));
         }
         if peer.fails_audits {
@@ -89,7 +87,7 @@ fn describe(status: &NodeStatus) -> String {
         text.push_str(line);
         text.push('\n');
         if let Some(Problem { what, age_ms }) = problem {
-            let age = text::seconds(*age_ms as f64 / 1_000.0);
+            let age = text::millis(*age_ms);
             text.push_str(&format!("  problem: {what} (for {age})\n"));
         }
     }
@@ -112,7 +110,7 @@ fn files_table(status: &NodeStatus) -> String {
             None if *is_counted => "on no other node".to_owned(),
             None => "?".to_owned(),
             Some(losses) => {
-                let losses = counted(losses.into(), "loss", "losses");
+                let losses = text::losses(losses);
                 if *is_counted { losses } else { format!("{losses} or more") }
             }
         };
@@ -137,7 +135,7 @@ fn service_notes(status: &NodeStatus, service: &ServiceStatus) -> String {
     }
     if let Some(drill) = &service.drill {
         let ago_ms = sustain_node::clock::wall_ms().saturating_sub(drill.at_ms);
-        let (ago, name) = (text::seconds(ago_ms as f64 / 1_000.0), &service.service);
+        let (ago, name) = (text::millis(ago_ms), &service.service);
         text.push_str(&format!("\ndrill {ago} ago: {name} {}\n", super::drill::describe(drill)));
     }
     for Unmerged { node, seq } in &service.unmerged {
@@ -199,7 +197,7 @@ fn describe_replication(keeping: Option<&KeepingStatus>) -> String {
             .into_iter()
             .map(|(survives, count)| match survives {
                 None => format!("{count} on no other node"),
-                Some(losses) => format!("{count} survive {}", counted(losses.into(), "loss", "losses")),
+                Some(losses) => format!("{count} survive {}", text::losses(losses)),
             })
             .collect();
         text.push_str(&format!("snapshots of {service}: {}\n", counts.join(", ")));
@@ -230,7 +228,7 @@ fn levels(snapshots: &[SnapshotLevel]) -> BTreeMap<&ServiceName, BTreeMap<Option
 /// Describes when the packs were last scrubbed, and any damage.
 fn describe_scrub(scrub: &ScrubStatus) -> String {
     let now_ms = sustain_node::clock::wall_ms();
-    let ago = |ms: u64| format!("{} ago", text::seconds(now_ms.saturating_sub(ms) as f64 / 1_000.0));
+    let ago = |ms: u64| format!("{} ago", text::millis(now_ms.saturating_sub(ms)));
     let (all, checked) = (scrub.packs, scrub.packs.saturating_sub(scrub.packs_unchecked));
     let mut text = match scrub.full_ms {
         _ if all == 0 => "\nthere are no packs to check yet".to_owned(),
@@ -285,9 +283,10 @@ fn node_table(peers: &[PeerView], removed: &[RemovedView]) -> String {
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(peers.iter().map(peer_row));
     let mut text = text::table(&rows);
-    let since = |ms: u64| text::seconds(ms as f64 / 1_000.0);
+
     let lost = peers.iter().filter(|peer| !peer.reachable);
-    let lost: Vec<String> = lost.map(|peer| format!("{} (for {})", peer.name, since(peer.for_ms))).collect();
+    let lost: Vec<String> =
+        lost.map(|peer| format!("{} (for {})", peer.name, text::millis(peer.for_ms))).collect();
     if !lost.is_empty() {
         text.push_str(&format!("lost: {}\n", lost.join(", ")));
     }
@@ -309,7 +308,7 @@ fn peer_row(peer: &PeerView) -> Vec<String> {
     let health = match peer.health {
         Health::Alive => "alive".to_owned(),
         health => {
-            format!("{} for {}", health.as_str(), text::seconds(peer.health_for_ms as f64 / 1_000.0))
+            format!("{} for {}", health.as_str(), text::millis(peer.health_for_ms))
         }
     };
     vec![
@@ -345,12 +344,37 @@ fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
         number(service.durable_seq),
         match service.durable_survives {
             None => "-".to_owned(),
-            Some(losses) => counted(losses.into(), "loss", "losses"),
+            Some(losses) => text::losses(losses),
         },
         service.snapshots_held.to_string(),
         service.pause_ms_median.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.0} ms")),
         service.listen.map_or_else(|| "-".to_owned(), |listen| listen.to_string()),
     ]
+}
+
+/// Lists the conflicts, standbys and warnings of a service.
+fn describe_health(health: &ServiceHealth) -> String {
+    let (name, mut lines) = (&health.service, Vec::new());
+    let keep = |snapshot: Option<SnapshotId>| match snapshot {
+        Some(id) => format!("`snapctl resolve {name} --keep {}`", id.short()),
+        None => "this node has no snapshot of it".to_owned(),
+    };
+    for conflict in &health.conflicts {
+        let kind = if conflict.kind == ConflictKind::Rollback { "rollback" } else { "conflict" };
+        let (node, seq, keep) = (&conflict.node, conflict.seq, keep(conflict.snapshot));
+        lines.push(format!("{kind}: to continue from the branch of {node}, up to snapshot {seq}: {keep}"));
+    }
+    if !health.conflicts.is_empty() {
+        lines.push(format!("to keep the running branch: {}", keep(health.running_snapshot)));
+    }
+    for standby in &health.standbys {
+        lines.extend(
+            standby.obstacle.iter().map(|why| format!("{} could not take over: {why}", standby.node)),
+        );
+    }
+    lines.extend(health.warnings.iter().map(|what| format!("warning: {what}")));
+    let text: String = lines.iter().map(|line| format!("{name}: {line}\n")).collect();
+    if text.is_empty() { text } else { format!("\n{text}") }
 }
 
 #[cfg(test)]
