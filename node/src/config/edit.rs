@@ -69,13 +69,13 @@ pub enum EditError {
 /// If a service with that name exists, or the result would be invalid.
 pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<String, EditError> {
     let mut document = open(text, path)?;
-    let layout = |what| EditError::Layout { path: path.to_owned(), what };
-    let services = services(&mut document).ok_or_else(|| layout(INLINE))?;
+    let services = services(&mut document, path)?;
     if position(services, &service.name).is_some() {
         return Err(EditError::Exists { path: path.to_owned(), service: service.name.clone() });
     }
     let table = toml_edit::ser::to_document(service).ok().map(|document| document.as_table().clone());
-    let mut table = table.ok_or_else(|| layout("the service cannot be serialized"))?;
+    let what = "the service cannot be serialized";
+    let mut table = table.ok_or_else(|| EditError::Layout { path: path.to_owned(), what })?;
     expand_inline_tables(&mut table);
     table.decor_mut().set_prefix("\n");
     services.push(table);
@@ -88,8 +88,7 @@ pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<S
 /// If the service does not exist, or the result would be invalid.
 pub fn remove_service(text: &str, path: &Path, service: &ServiceName) -> Result<String, EditError> {
     let mut document = open(text, path)?;
-    let layout = |what| EditError::Layout { path: path.to_owned(), what };
-    let services = services(&mut document).ok_or_else(|| layout(INLINE))?;
+    let services = services(&mut document, path)?;
     let absent = || EditError::Absent { path: path.to_owned(), service: service.clone() };
     let found = position(services, service).ok_or_else(absent)?;
     services.remove(found);
@@ -102,8 +101,7 @@ pub fn remove_service(text: &str, path: &Path, service: &ServiceName) -> Result<
 /// If the service does not exist, or the result would be invalid.
 pub fn give_secret(text: &str, path: &Path, service: &ServiceName, file: &str) -> Result<String, EditError> {
     let mut document = open(text, path)?;
-    let layout = |what| EditError::Layout { path: path.to_owned(), what };
-    let services = services(&mut document).ok_or_else(|| layout(INLINE))?;
+    let services = services(&mut document, path)?;
     let absent = || EditError::Absent { path: path.to_owned(), service: service.clone() };
     let found = position(services, service).and_then(|found| services.get_mut(found)).ok_or_else(absent)?;
     found.insert("secret-file", toml_edit::value(file));
@@ -127,14 +125,15 @@ fn close(document: &DocumentMut, path: &Path) -> Result<String, EditError> {
 }
 
 /// The services' tables. `None` if they are written as a non-empty inline array.
-fn services(document: &mut DocumentMut) -> Option<&mut ArrayOfTables> {
+fn services<'a>(document: &'a mut DocumentMut, path: &Path) -> Result<&'a mut ArrayOfTables, EditError> {
     let table = document.as_table_mut();
     if table.get("services").and_then(Item::as_array).is_some_and(toml_edit::Array::is_empty) {
         // Remove the empty array, so that the tables are appended instead of taking its position.
         table.remove("services");
     }
     let none = || Item::ArrayOfTables(ArrayOfTables::new());
-    table.entry("services").or_insert_with(none).as_array_of_tables_mut()
+    let services = table.entry("services").or_insert_with(none).as_array_of_tables_mut();
+    services.ok_or_else(|| EditError::Layout { path: path.to_owned(), what: INLINE })
 }
 
 fn position(services: &ArrayOfTables, name: &ServiceName) -> Option<usize> {

@@ -119,4 +119,26 @@ impl Config {
     pub fn roster_file(&self) -> PathBuf {
         self.key_file.with_extension("roster")
     }
+
+    /// Returns a configuration without secrets or services, with default settings and file names.
+    pub(crate) fn new(cluster: String, name: String, nodes: Vec<NodeConfig>) -> Self {
+        Self {
+            cluster,
+            name,
+            key_file: "node.key".into(),
+            secret_file: None,
+            store: "store".into(),
+            admin_socket: "admin.sock".into(),
+            run: "run".into(),
+            listen: None,
+            http: None,
+            dns: None,
+            timing: Timing::default(),
+            overlay: OverlayConfig::default(),
+            scrub: ScrubConfig::default(),
+            share: ShareConfig::default(),
+            nodes,
+            services: Vec::new(),
+        }
+    }
 }

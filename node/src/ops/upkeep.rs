@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{PinName, ServiceName};
 use sustain_store::{
     FragmentsFreed, GcReport, Growth, NamedPin, Pace, Progress, ReadError, RebaseError, RebaseOptions,
-    RebasePolicy, RebaseReport, Retention, Store, Trigger, UnlistedReport, limits,
+    RebasePolicy, RebaseReport, Retention, Store, UnlistedReport, limits,
 };
 
 use crate::clock;
@@ -107,7 +107,7 @@ pub fn rebase(
     let options = RebaseOptions { now_ms, pace, is_followed, ..RebaseOptions::default() };
     if *if_due {
         let growth = store.growth(service, &options).map_err(|error| Failure::of(&error, error.kind()))?;
-        if due(&growth).is_none() {
+        if RebasePolicy::default().due(&growth).is_none() {
             return Ok(RebaseOutput::NotDue { growth });
         }
     }
@@ -120,10 +120,6 @@ pub fn rebase(
 /// On a node, maintenance runs at background priority.
 fn pace(is_followed: bool) -> Pace {
     if is_followed { Pace::Behind } else { Pace::Full }
-}
-
-fn due(growth: &Growth) -> Option<Trigger> {
-    RebasePolicy::default().due(growth)
 }
 
 fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure {
@@ -187,13 +183,8 @@ pub fn gc(store: &Store, call: &GcCall, progress: &dyn Progress) -> Result<GcOut
     let mut output = GcOutput { dry_run: call.dry_run, unlisted: Some(unlisted), ..GcOutput::default() };
     for service in services {
         let rules = (call.keep.retention(), RebasePolicy::default());
-        output.services.push(collect(
-            store,
-            &service,
-            rules,
-            Manner { dry_run: call.dry_run, is_followed: false },
-            progress,
-        )?);
+        let manner = Manner { dry_run: call.dry_run, is_followed: false };
+        output.services.push(collect(store, &service, rules, manner, progress)?);
     }
     // Last, because collecting the services may leave more fragments unlisted.
     let swept = store.sweep_fragments(call.dry_run);

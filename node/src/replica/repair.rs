@@ -59,7 +59,11 @@ impl Repairer {
 
     /// Verifies one pack of a snapshot, and fetches it again if it is damaged.
     pub(crate) fn pack(&self, snapshot: SnapshotId, pack: PackId) -> Result<(), RepairError> {
-        if self.quarantine_if_damaged(pack)? { self.gather(snapshot) } else { Ok(()) }
+        if self.quarantine_if_damaged(pack)? {
+            log_damaged(snapshot, 1);
+            self.wait_for(self.cluster.gather(snapshot, Arc::new(NoProgress)))?;
+        }
+        Ok(())
     }
 
     /// Verifies a pack and quarantines it if it is damaged, so that the next gather fetches it. Returns whether the
@@ -68,11 +72,6 @@ impl Repairer {
         let is_lacking =
             self.store.set_aside_if_damaged(pack).map_err(|error| RepairError::Store(error.into()))?;
         Ok(is_lacking || !self.store.has_pack(&pack))
-    }
-
-    fn gather(&self, snapshot: SnapshotId) -> Result<(), RepairError> {
-        log_damaged(snapshot, 1);
-        self.wait_for(self.cluster.gather(snapshot, Arc::new(NoProgress))).map(drop)
     }
 
     fn wait_for<T>(&self, gather: impl Future<Output = Result<T, GatherError>>) -> Result<T, RepairError> {

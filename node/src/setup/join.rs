@@ -12,8 +12,7 @@ use sustain_proto::NodeId;
 use sustain_proto::join::Welcome;
 use sustain_store::Secrets;
 
-use crate::config::{Config, NodeConfig, OverlayConfig, ScrubConfig, ShareConfig, save_secrets};
-use crate::logic::Timing;
+use crate::config::{Config, NodeConfig, save_secrets};
 
 /// Why a joined node's directory cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -109,22 +108,10 @@ impl NewNode {
         roster.merge(welcome.facts);
         sustain_gossip::save_roster(&self.directory.join("node.roster"), &roster)?;
         let config = Config {
-            cluster: welcome.cluster,
-            name: welcome.details.name.clone(),
-            key_file: "node.key".into(),
             secret_file: secrets.map(|_| "cluster.secret".into()),
-            store: "store".into(),
-            admin_socket: "admin.sock".into(),
-            run: "run".into(),
-            http: None,
-            dns: None,
-            timing: Timing::default(),
-            overlay: OverlayConfig::default(),
-            scrub: ScrubConfig::default(),
-            share: ShareConfig::default(),
+
             listen: listen.filter(|listen| *listen != welcome.details.address),
-            nodes: nodes_of(&roster),
-            services: Vec::new(),
+            ..Config::new(welcome.cluster, welcome.details.name.clone(), nodes_of(&roster))
         };
         let text = toml::to_string(&config).map_err(|error| invalid(error.to_string()))?;
         let path = self.directory.join("config.toml");

@@ -11,10 +11,9 @@ use sustain_proto::ServiceName;
 use sustain_store::{Secret, Secrets};
 
 use crate::config::{
-    Config, DriverKind, Duration, Election, ForwardConfig, NodeConfig, OverlayConfig, ScrubConfig,
-    SecretError, ServiceConfig, ServiceType, ShareConfig, VmConfig, save_secrets,
+    Config, DriverKind, Duration, Election, ForwardConfig, NodeConfig, SecretError, ServiceConfig,
+    ServiceType, VmConfig, save_secrets,
 };
-use crate::logic::Timing;
 
 /// The most nodes in a plan. Above a few hundred, the full mesh of heartbeats costs more than it gives.
 pub const NODES_MAX: usize = 255;
@@ -157,22 +156,10 @@ impl ClusterPlan {
             probe: None,
         };
         Config {
-            cluster: self.cluster.clone(),
-            name: nodes[number].name.clone(),
-            key_file: "node.key".into(),
             secret_file: Some("cluster.secret".into()),
-            store: "store".into(),
-            admin_socket: "admin.sock".into(),
-            run: "run".into(),
-            http: None,
-            dns: None,
-            timing: Timing::default(),
-            overlay: OverlayConfig::default(),
-            scrub: ScrubConfig::default(),
-            share: ShareConfig::default(),
-            listen: None,
-            nodes: nodes.to_vec(),
+
             services: self.services.iter().map(service).collect(),
+            ..Config::new(self.cluster.clone(), nodes[number].name.clone(), nodes.to_vec())
         }
     }
 }

@@ -6,16 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use axum::Json;
-use axum::extract::rejection::{JsonRejection, QueryRejection};
-use axum::extract::{Query, State};
-use parking_lot::{Mutex, MutexGuard};
+use axum::extract::State;
+use parking_lot::Mutex;
 use sustain_gossip::{ErrorKind, GatherError, GatherReport};
 use sustain_proto::{Held, ServiceName, SnapshotId};
 use sustain_store::{Progress, SnapshotInfo, SnapshotReader, error_chain};
 use tokio::sync::oneshot;
 
 use super::catch_up::wait_for_peers;
-use super::routes::{AdminState, ApiResult, Shared, blocking, body, query};
+use super::routes::{AdminState, ApiResult, Body, Params, Shared, blocking};
 use super::types::{GatherCall, GatherProgress, GatherQuery};
 use crate::limits;
 use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver};
@@ -23,12 +22,6 @@ use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver
 /// The gathers whose progress can be queried, by the number that the caller chose.
 #[derive(Debug, Default)]
 pub(crate) struct Gathers(Mutex<BTreeMap<u64, Arc<Watch>>>);
-
-impl Gathers {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Watch>>> {
-        self.0.lock()
-    }
-}
 
 /// The progress of one gather. Its [`Progress`] implementation tracks the fetch phase, or a push.
 #[derive(Debug, Default)]
@@ -97,7 +90,7 @@ pub(super) struct Call<'a> {
 impl<'a> Call<'a> {
     pub(super) fn begin(gathers: &'a Gathers, number: Option<u64>) -> Self {
         let watch = Arc::new(Watch::default());
-        let mut all = gathers.all();
+        let mut all = gathers.0.lock();
         let number = number.filter(|_| all.len() < limits::GATHERS_WATCHED_MAX);
         number.into_iter().for_each(|number| drop(all.insert(number, watch.clone())));
         drop(all);
@@ -108,17 +101,16 @@ impl<'a> Call<'a> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.watch.cancelled.store(true, Ordering::Relaxed);
-        self.number.into_iter().for_each(|number| drop(self.gathers.all().remove(&number)));
+        self.number.into_iter().for_each(|number| drop(self.gathers.0.lock().remove(&number)));
     }
 }
 
 /// Returns the progress of the gather with the given number.
 pub(super) async fn progress(
     State(state): Shared,
-    call: Result<Query<GatherQuery>, QueryRejection>,
+    Params(call): Params<GatherQuery>,
 ) -> ApiResult<Option<GatherProgress>> {
-    let call = query(call)?;
-    let watch = state.gathers.all().get(&call.watch).cloned();
+    let watch = state.gathers.0.lock().get(&call.watch).cloned();
     Ok(Json(watch.map(|watch| {
         let writes = watch.writing.load(Ordering::Relaxed);
         let (doing, meter) = if writes { ("write", &watch.written) } else { ("fetch", &watch.fetched) };
@@ -132,11 +124,10 @@ pub(super) async fn progress(
 
 pub(super) async fn gather(
     State(state): Shared,
-    view: Result<Query<CallerView>, QueryRejection>,
-    call: Result<Json<GatherCall>, JsonRejection>,
+    view: Result<Params<CallerView>, Failure>,
+    Body(call): Body<GatherCall>,
 ) -> ApiResult<GatherOutput> {
-    let call = body(call)?;
-    let (view, to) = (query(view)?, call.to.clone());
+    let (Params(view), to) = (view?, call.to.clone());
     blocking(move || view.check([&to])).await?;
     let started = Instant::now();
     let watched = Call::begin(&state.gathers, call.watch);

@@ -1,4 +1,4 @@
-//! The fields of `/v1/status` that the released [`NodeStatus`] has no room for.
+//! The fields of `/v1/status` that cannot be added to the released [`NodeStatus`].
 
 use axum::Json;
 use axum::extract::State;

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use sustain_proto::{Held, SnapshotId};
 
 use super::move_service::{handle_of, primary_of};
-use super::routes::{AdminState, ApiResult, Shared, blocking, body};
+use super::routes::{AdminState, ApiResult, Body, Shared, blocking};
 use super::types::DeclareLostCall;
 use crate::failure::Failure;
 use crate::logic::Head;
@@ -17,11 +16,7 @@ use crate::service::Loss;
 /// Minimum length of an ID prefix.
 const ID_CHARS_MIN: usize = 4;
 
-pub(super) async fn declare(
-    State(state): Shared,
-    call: Result<Json<DeclareLostCall>, JsonRejection>,
-) -> ApiResult<Loss> {
-    let call = body(call)?;
+pub(super) async fn declare(State(state): Shared, Body(call): Body<DeclareLostCall>) -> ApiResult<Loss> {
     let handle = handle_of(&state, &call.service)?;
     let (server, name) = primary_of(&state, handle).await?;
     if server != state.cluster.node_id() {

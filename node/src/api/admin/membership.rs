@@ -4,22 +4,18 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
 use sustain_proto::NodeId;
 use sustain_store::error_chain;
 
-use super::routes::{AdminState, ApiResult, Shared, body};
+use super::routes::{AdminState, ApiResult, Body, Shared};
 use super::types::{InviteCall, Invited, RemoveCall, Removed};
 use crate::clock;
 use crate::failure::Failure;
 
 /// Creates an invitation.
-pub(super) async fn invite(
-    State(state): Shared,
-    call: Result<Json<InviteCall>, JsonRejection>,
-) -> ApiResult<Invited> {
-    let InviteCall { holder, valid_ms } = body(call)?;
+pub(super) async fn invite(State(state): Shared, Body(call): Body<InviteCall>) -> ApiResult<Invited> {
+    let InviteCall { holder, valid_ms } = call;
     if !holder && state.config.secret_file.is_none() {
         return Err(Failure::new(2, "this node has no cluster secret to share").with_hint(
             "invite a storage-only node with `--holder`, or invite on a node that has a `secret-file`",
@@ -33,11 +29,8 @@ pub(super) async fn invite(
 }
 
 /// Removes a node.
-pub(super) async fn remove(
-    State(state): Shared,
-    call: Result<Json<RemoveCall>, JsonRejection>,
-) -> ApiResult<Removed> {
-    let RemoveCall { node, force, dry_run } = body(call)?;
+pub(super) async fn remove(State(state): Shared, Body(call): Body<RemoveCall>) -> ApiResult<Removed> {
+    let RemoveCall { node, force, dry_run } = call;
     let peer = find(&state, &node)?;
     if !force {
         check_removable(&state, &peer).await?;

@@ -30,7 +30,6 @@
 
 mod catch_up;
 mod copy;
-mod drill;
 mod gather;
 mod health;
 mod losses;

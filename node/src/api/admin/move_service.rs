@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
 
 use super::membership::is_named;
-use super::routes::{AdminState, ApiResult, Shared, body};
+use super::routes::{AdminState, ApiResult, Body, Shared};
 use super::types::{MoveCall, Moving};
 use crate::failure::Failure;
 use crate::limits;
@@ -36,17 +35,14 @@ pub(super) async fn primary_of(
         let what = format!("{} currently has no primary", handle.name());
         return Err(Failure::new(11, what).with_hint("`snapctl status` shows the reason"));
     };
-    let peers = state.cluster.peers().into_iter().map(|status| status.peer);
-    let name = peers.into_iter().find(|peer| peer.id == server).map(|peer| peer.name);
+    let mut peers = state.cluster.peers().into_iter().map(|status| status.peer);
+    let name = peers.find(|peer| peer.id == server).map(|peer| peer.name);
     Ok((server, name.unwrap_or_else(|| state.config.name.clone())))
 }
 
 /// Starts a handover, forwarding the request to the primary if necessary.
-pub(super) async fn move_service(
-    State(state): Shared,
-    call: Result<Json<MoveCall>, JsonRejection>,
-) -> ApiResult<Moving> {
-    let MoveCall { service, to } = body(call)?;
+pub(super) async fn move_service(State(state): Shared, Body(call): Body<MoveCall>) -> ApiResult<Moving> {
+    let MoveCall { service, to } = call;
     let (id, to) = find(&state, &to)?;
     let handle = handle_of(&state, &service)?;
     let (server, from) = primary_of(&state, handle).await?;
@@ -61,12 +57,7 @@ pub(super) async fn move_service(
     } else if server == state.cluster.node_id() {
         handle.move_to(id).await
     } else {
-        let timeout = Duration::from_millis(limits::MOVE_PATIENCE_MS);
-        match state.cluster.request(server, Request::Move { service, to: id }, timeout).await {
-            Ok(Response::Agreed) => Ok(()),
-            Ok(_) => Err("the node sent an unexpected response".to_owned()),
-            Err(error) => Err(error_chain(&error)),
-        }
+        ask(&state, server, Request::Move { service, to: id }).await
     };
     let refused = |reason| {
         let what = format!("cannot move {} from {}: {reason}", moving.service, moving.from);
@@ -88,4 +79,13 @@ pub(super) fn find(state: &AdminState, text: &str) -> Result<(NodeId, String), F
         (None, _) => Failure::new(10, format!("{text} is not a member of this cluster")),
     };
     Err(failure.with_hint("`snapctl status` lists the members"))
+}
+
+/// Sends a request to another node and returns the reason if the node does not agree.
+pub(super) async fn ask(state: &AdminState, node: NodeId, request: Request) -> Result<(), String> {
+    match state.cluster.request(node, request, Duration::from_millis(limits::MOVE_PATIENCE_MS)).await {
+        Ok(Response::Agreed) => Ok(()),
+        Ok(_) => Err("the node sent an unexpected response".to_owned()),
+        Err(error) => Err(error_chain(&error)),
+    }
 }

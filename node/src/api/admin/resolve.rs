@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::{Call, Reply, Resolution};
 use sustain_proto::{Held, PinName, ServiceName, SnapshotId, Term};
@@ -12,7 +11,7 @@ use sustain_store::{ReadError, error_chain};
 use tokio::time::{Instant, sleep};
 
 use super::move_service::{handle_of, primary_of};
-use super::routes::{AdminState, ApiResult, Shared, blocking, body};
+use super::routes::{AdminState, ApiResult, Body, Shared, blocking};
 use crate::failure::Failure;
 use crate::service::{ServiceHandle, printable};
 
@@ -69,11 +68,8 @@ pub struct PinnedBranch {
     pub snapshot: SnapshotId,
 }
 
-pub(super) async fn resolve(
-    State(state): Shared,
-    call: Result<Json<ResolveCall>, JsonRejection>,
-) -> ApiResult<Resolved> {
-    let ResolveCall { service, keep, force } = body(call)?;
+pub(super) async fn resolve(State(state): Shared, Body(call): Body<ResolveCall>) -> ApiResult<Resolved> {
+    let ResolveCall { service, keep, force } = call;
     let handle = handle_of(&state, &service)?;
     let (named, keep) = find(&state, &service, keep).await?;
     let Resolution { term, restored, pinned } =

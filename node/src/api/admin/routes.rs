@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::rejection::{JsonRejection, QueryRejection};
-use axum::extract::{DefaultBodyLimit, Query, State};
+use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Query, Request, State};
 use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use serde::de::DeserializeOwned;
 use sustain_gossip::{Cluster, LineView};
 use sustain_proto::human::counted;
 use sustain_proto::{Forks, NodeId, ServiceName};
@@ -21,7 +22,7 @@ use super::gather::{self, Gathers};
 use super::types::{
     EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
 };
-use super::{copy, drill, health, losses, membership, move_service, resolve, upkeep};
+use super::{copy, health, losses, membership, move_service, resolve, upkeep};
 use crate::config::Config;
 use crate::events::{EventLog, NodeEvent};
 use crate::limits;
@@ -30,7 +31,7 @@ use crate::ops::operations::{self, CallerView, Failure, PushFiles, PushOutput, R
 use crate::ops::verify::{self, VerifyCall};
 use crate::replica::retain::retain_files;
 use crate::replica::scrub::ScrubWatch;
-use crate::service::{ServiceHandle, ServiceStatus};
+use crate::service::{DrillReport, ServiceHandle, ServiceStatus};
 
 /// The state shared by all routes.
 pub(crate) struct AdminState {
@@ -66,7 +67,7 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
         .route("/v1/move", post(move_service::move_service))
         .route("/v1/copy", post(copy::copy))
         .route("/v1/resolve", post(resolve::resolve))
-        .route("/v1/drill", post(drill::drill))
+        .route("/v1/drill", post(drill))
         .route("/v1/declare-lost", post(losses::declare))
         .route("/v1/log", get(log))
         .route("/v1/verify", post(verify))
@@ -86,12 +87,28 @@ impl IntoResponse for Failure {
     }
 }
 
-pub(super) fn body<T>(parsed: Result<Json<T>, JsonRejection>) -> Result<T, Failure> {
-    parsed.map(|Json(call)| call).map_err(|error| Failure::new(2, error.body_text()))
+/// A JSON request body. A malformed one is a usage error.
+pub(super) struct Body<T>(pub(super) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
+        let parsed = Json::from_request(request, state).await;
+        parsed.map(|Json(call)| Self(call)).map_err(|error| Failure::new(2, error.body_text()))
+    }
 }
 
-pub(super) fn query<T>(parsed: Result<Query<T>, QueryRejection>) -> Result<T, Failure> {
-    parsed.map(|Query(call)| call).map_err(|error| Failure::new(2, error.body_text()))
+/// The parameters of a query string. Malformed ones are a usage error.
+pub(super) struct Params<T>(pub(super) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
+        let parsed = Query::from_request_parts(parts, state).await;
+        parsed.map(|Query(call)| Self(call)).map_err(|error| Failure::new(2, error.body_text()))
+    }
 }
 
 /// Runs `work` on the blocking thread pool.
@@ -171,11 +188,7 @@ pub(super) async fn node_status(state: &AdminState, services: Vec<ServiceStatus>
     }
 }
 
-async fn events(
-    State(state): Shared,
-    call: Result<Query<EventsQuery>, QueryRejection>,
-) -> ApiResult<Vec<NodeEvent>> {
-    let call = query(call)?;
+async fn events(State(state): Shared, Params(call): Params<EventsQuery>) -> ApiResult<Vec<NodeEvent>> {
     let timeout = Duration::from_millis(call.wait_ms).min(limits::EVENTS_WAIT_MAX);
     Ok(Json(state.events.wait_after(call.after, timeout).await))
 }
@@ -197,13 +210,12 @@ pub(super) fn reject_configured_service(
 
 async fn push(
     State(state): Shared,
-    view: Result<Query<CallerView>, QueryRejection>,
-    call: Result<Json<PushCall>, JsonRejection>,
+    view: Result<Params<CallerView>, Failure>,
+    Body(call): Body<PushCall>,
 ) -> ApiResult<PushOutput> {
-    let call = body(call)?;
     let hint = "push files under another service name";
     reject_configured_service(&state, &call.service, "takes its snapshots", hint)?;
-    let (view, regions) = (query(view)?, call.regions.clone());
+    let (Params(view), regions) = (view?, call.regions.clone());
     blocking(move || view.check(regions.iter().flat_map(RegionFile::paths))).await?;
     let (store, service) = (state.store.clone(), call.service.clone());
     let lineage = before_push(&state, &service).await;
@@ -243,11 +255,7 @@ async fn not_local_failure(state: &AdminState, service: &ServiceName) -> Option<
     (replicated > 0).then(|| Failure::new(10, what).with_hint(hint))
 }
 
-async fn log(
-    State(state): Shared,
-    call: Result<Query<ServiceCall>, QueryRejection>,
-) -> ApiResult<Vec<LogEntry>> {
-    let call = query(call)?;
+async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<Vec<LogEntry>> {
     let (store, node) = (state.store.clone(), state.cluster.node_id());
     // A primary announces durability to all nodes that configure the service. For pushed files, the node that stored
     // them learns it immediately, and the others some time after all nodes have them.
@@ -279,10 +287,17 @@ async fn keys(State(state): Shared) -> ApiResult<Vec<ServiceKeys>> {
 }
 
 /// Verifies the store while services keep running. Other nodes then resend quarantined packs.
-async fn verify(
-    State(state): Shared,
-    call: Result<Json<VerifyCall>, JsonRejection>,
-) -> ApiResult<VerifyReport> {
-    let (store, call) = (state.store.clone(), body(call)?);
+async fn verify(State(state): Shared, Body(call): Body<VerifyCall>) -> ApiResult<VerifyReport> {
+    let store = state.store.clone();
     blocking(move || verify::verify(&store, &call, Pace::Behind, &NoProgress)).await.map(Json)
+}
+
+/// Runs a drill: a trial restore of a service's newest durable snapshot on this node.
+async fn drill(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult<DrillReport> {
+    let ServiceCall { service } = call;
+    let report = move_service::handle_of(&state, &service)?.drill().await;
+    report.map(Json).map_err(|reason| {
+        Failure::new(11, format!("cannot drill {service}: {reason}"))
+            .with_hint("`snapctl status` shows the primary and the newest durable snapshot")
+    })
 }

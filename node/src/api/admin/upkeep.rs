@@ -4,24 +4,19 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use sustain_proto::ServiceName;
 use sustain_store::{NamedPin, NoProgress, RebasePolicy};
 
 use super::catch_up::before_collection;
 use super::routes::{
-    AdminState, ApiResult, Shared, blocking, body, change_files, reject_configured_service, retry_while_busy,
+    AdminState, ApiResult, Body, Shared, blocking, change_files, reject_configured_service, retry_while_busy,
 };
 use crate::failure::Failure;
 use crate::ops::upkeep::{
     self, GcCall, GcOutput, Keep, Manner, PinCall, RebaseCall, RebaseOutput, UnpinCall,
 };
 
-pub(super) async fn rebase(
-    State(state): Shared,
-    call: Result<Json<RebaseCall>, JsonRejection>,
-) -> ApiResult<RebaseOutput> {
-    let call = body(call)?;
+pub(super) async fn rebase(State(state): Shared, Body(call): Body<RebaseCall>) -> ApiResult<RebaseOutput> {
     let hint = "`rebase-after` in its configuration sets the number of snapshots between rebases";
     reject_configured_service(&state, &call.service, "rebases it automatically", hint)?;
     before_collection(&state, &call.service).await?;
@@ -35,11 +30,7 @@ pub(super) async fn rebase(
 }
 
 /// Collects pushed files. Configured services are collected by their primaries; for those, only a dry run is allowed.
-pub(super) async fn gc(
-    State(state): Shared,
-    call: Result<Json<GcCall>, JsonRejection>,
-) -> ApiResult<GcOutput> {
-    let call = body(call)?;
+pub(super) async fn gc(State(state): Shared, Body(call): Body<GcCall>) -> ApiResult<GcOutput> {
     if let (Some(service), false) = (&call.service, call.dry_run) {
         let hint = "`--dry-run` shows what its next rebase drops; the `keep-*` keys in its configuration control \
              that";
@@ -87,19 +78,13 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
     Ok(output)
 }
 
-pub(super) async fn pin(
-    State(state): Shared,
-    call: Result<Json<PinCall>, JsonRejection>,
-) -> ApiResult<NamedPin> {
-    let (call, store) = (body(call)?, state.store.clone());
+pub(super) async fn pin(State(state): Shared, Body(call): Body<PinCall>) -> ApiResult<NamedPin> {
+    let store = state.store.clone();
     blocking(move || upkeep::pin(&store, &call)).await.map(Json)
 }
 
-pub(super) async fn unpin(
-    State(state): Shared,
-    call: Result<Json<UnpinCall>, JsonRejection>,
-) -> ApiResult<()> {
-    let (call, store) = (body(call)?, state.store.clone());
+pub(super) async fn unpin(State(state): Shared, Body(call): Body<UnpinCall>) -> ApiResult<()> {
+    let store = state.store.clone();
     blocking(move || upkeep::unpin(&store, &call)).await.map(Json)
 }
 

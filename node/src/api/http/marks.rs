@@ -5,6 +5,8 @@
 //! snapshot is. If the primary fails first and a successor resumes from an older snapshot, the client is told so and
 //! retries.
 
+use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,11 +15,10 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::{Request, Response};
-use sustain_proto::{Held, NodeId, ServiceName};
+use sustain_proto::{Held, NodeId, ServiceName, Term};
 use sustain_store::error_chain;
 use tokio::time::Instant;
 
-use super::mark::Mark;
 use crate::api::admin::AdminState;
 use crate::limits;
 use crate::service::{Fate, ServiceHandle};
@@ -95,5 +96,49 @@ pub(super) async fn fate(
             return Ok(Json(fate));
         }
         tokio::time::sleep(limits::FATE_LOOK).await;
+    }
+}
+
+/// A mark. Its text form is `NUMBER-COUNTER-NONCE-NODE`, with the nonce and the node in hexadecimal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Mark(Held);
+
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Held { term: Term { counter, node, nonce }, seq } = &self.0;
+        write!(f, "{seq}-{counter}-{nonce:x}-{node}")
+    }
+}
+
+impl FromStr for Mark {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        let read = || {
+            let mut parts = text.split('-');
+            let (seq, counter, nonce, node) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+            let node: NodeId = node.parse().ok()?;
+            let nonce = u64::from_str_radix(nonce, 16).ok()?;
+            let term = Term { counter: counter.parse().ok()?, node, nonce };
+            Some(Self(Held { term, seq: seq.parse().ok()? })).filter(|_| parts.next().is_none())
+        };
+        read().ok_or("invalid mark: use the text that `mark` returned")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_round_trip_and_invalid_text_is_rejected() {
+        let term = Term { counter: 3, node: NodeId::from_bytes([0xab; 32]), nonce: u64::MAX };
+        let mark = Mark(Held { term, seq: 17 });
+        let text = mark.to_string();
+        assert!(text.starts_with("17-3-ffffffffffffffff-abab"), "{text}");
+        assert_eq!(text.parse(), Ok(mark));
+        for wrong in ["", "17", "17-3-f", "17-3-f-ab", &format!("{text}-1"), &text.replace('f', "g")] {
+            assert!(wrong.parse::<Mark>().is_err(), "{wrong}");
+        }
     }
 }

@@ -9,7 +9,6 @@
 //! | `GET /metrics` | metrics of the node and its services, in the Prometheus text format |
 
 mod connections;
-mod mark;
 mod marks;
 mod metrics;
 

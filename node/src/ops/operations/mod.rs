@@ -125,8 +125,8 @@ pub fn push(
 ) -> Result<PushOutput, Failure> {
     let started = Instant::now();
     let sources = files.regions.iter().map(open_region).collect::<Result<Vec<_>, _>>()?;
-    let bytes = |region: &RegionFile, source: &FileSource| read_list(region, source.bytes());
-    let lists = files.regions.iter().zip(&sources).map(|(region, source)| bytes(region, source));
+
+    let lists = files.regions.iter().zip(&sources).map(|(region, source)| read_list(region, source.bytes()));
     let lists = lists.collect::<Result<Vec<_>, _>>()?;
     let is_whole = lists.iter().all(Option::is_none);
     progress.total(sources.iter().map(RegionSource::bytes).sum());

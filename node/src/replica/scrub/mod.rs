@@ -144,7 +144,7 @@ impl Scrubber {
             for id in retries.due(&ids, clock.now_ms()) {
                 let Some(pack) = bad.iter().find(|bad| bad.id == id).cloned() else { continue };
                 let outcome = self.blocking(|scrubber| scrubber.repair_pack(pack)).await;
-                if let Some(Repair::Failed { what }) = outcome {
+                if let Some(what) = outcome {
                     if retries.failed(id, clock.now_ms()) {
                         self.events.add(what);
                     }
@@ -153,14 +153,15 @@ impl Scrubber {
         }
     }
 
-    fn repair_pack(&self, pack: BadPack) -> Option<Repair> {
+    /// Tries to repair a pack. Returns the problem to report if the repair failed.
+    fn repair_pack(&self, pack: BadPack) -> Option<Happening> {
         let service = pack.services.first().cloned();
         let snapshot = *pack.snapshots.iter().find(|id| self.store.manifest(**id).is_ok())?;
         let outcome = self.repairer.pack(snapshot, pack.id);
         if !self.store.bad_packs().iter().any(|bad| bad.id == pack.id) {
             self.watch.mended.fetch_add(1, Ordering::Relaxed);
             self.events.add(Happening::Mended { service, pack: pack.id, reason: pack.reason });
-            return Some(Repair::Done);
+            return None;
         }
         let cause = outcome
             .err()
@@ -169,12 +170,6 @@ impl Scrubber {
         let (short, reason) = (pack.id.short(), pack.reason);
         let what =
             format!("pack {short} is damaged ({reason}), {snapshots} it, and no peer supplies it: {cause}");
-        Some(Repair::Failed { what: Happening::Problem { service, what } })
+        Some(Happening::Problem { service, what })
     }
-}
-
-/// The outcome of a repair.
-enum Repair {
-    Done,
-    Failed { what: Happening },
 }

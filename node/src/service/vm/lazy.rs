@@ -73,9 +73,7 @@ impl LazySource {
     fn settle(self) {
         let Some(disk) = &self.disk else { return };
         match self.repairer.disk(self.snapshot) {
-            Ok(Some(complete)) => {
-                *disk.source.write() = Source::Complete(complete);
-            }
+            Ok(Some(complete)) => *disk.source.write() = Source::Complete(complete),
             Ok(None) => {}
             // The previous source stays, and it also reads local packs.
             Err(error) => {
@@ -156,9 +154,7 @@ impl LazyDisk {
             ChunkRead::Zero => ChunkContent::Zero,
         })
     }
-}
 
-impl LazyDisk {
     fn fetch(&self, remote: &RemoteSnapshot, pack: PackRef, chunk: ChunkId) -> Result<Vec<u8>, Unavailable> {
         let plain = self.repairer.runtime.block_on(self.repairer.cluster.fetch_chunk(remote, pack, chunk));
         plain.map_err(|error| Unavailable::new(error_chain(&error)))

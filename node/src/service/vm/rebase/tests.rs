@@ -263,8 +263,8 @@ fn a_rebase_ends_with_its_vm() {
 /// Measures the gaps that a rebase causes between snapshots, with SUSTAIN_REBASE_MIB of memory and a snapshot every
 /// 100 ms. In the first run the VM thread waits for the rebase.
 #[test]
-#[ignore = "a measurement"]
-#[expect(clippy::print_stdout, reason = "what it shows is its purpose")]
+#[ignore = "a measurement: cargo test --release -p sustain-node --lib gaps_around -- --ignored --nocapture"]
+#[expect(clippy::print_stdout, reason = "the measurement prints its results")]
 fn gaps_around_a_rebase() {
     let mib: usize = std::env::var("SUSTAIN_REBASE_MIB").map_or(512, |text| text.parse().unwrap());
     for in_background in [false, true] {
