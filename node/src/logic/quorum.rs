@@ -35,9 +35,7 @@ impl Machine {
 
     /// Records that a peer knows of no greater term than `term`.
     pub(super) fn acknowledge(&mut self, from: NodeId, term: Term) {
-        if self.state.reign().is_some_and(|leadership| leadership.term == term)
-            && self.config.peers.contains(&from)
-        {
+        if self.state.leading_term() == Some(term) && self.config.peers.contains(&from) {
             self.acknowledged.insert(from);
         }
     }

@@ -121,6 +121,11 @@ impl State {
         }
     }
 
+    /// Returns the term of [`Self::reign`].
+    pub(crate) fn leading_term(&self) -> Option<Term> {
+        self.reign().map(|leadership| leadership.term)
+    }
+
     /// The leadership whose snapshots this node replicates, including one that has ended and awaits its merge.
     #[must_use]
     pub const fn kept_reign(&self) -> Option<&Leadership> {

@@ -32,11 +32,7 @@ impl Machine {
         let fresh = |heard: &Heard| now_ms.saturating_sub(heard.at_ms) <= fresh_ms;
         let first = self.known.len().saturating_sub(limits::CONTROL_SNAPSHOTS_MAX);
         Ballot {
-            hears: self
-                .state
-                .reign()
-                .map(|leadership| leadership.term)
-                .or_else(|| self.heard.filter(fresh).map(|heard| heard.term)),
+            hears: self.state.leading_term().or_else(|| self.heard.filter(fresh).map(|heard| heard.term)),
             term_known: self.greatest,
             priority: self.priority(),
             eligible: self.eligible(now_ms),

@@ -90,7 +90,7 @@ impl Machine {
         arbitration.heartbeats.retain(|node, _| self.config.peers.contains(node));
         arbitration.open.take_if(|(_, deadline_ms)| now_ms >= *deadline_ms);
         let is_due = now_ms >= arbitration.retry_ms && self.arbitrates() && !self.is_switching();
-        let Some(own) = self.state.reign().map(|leadership| leadership.term).filter(|_| is_due) else {
+        let Some(own) = self.state.leading_term().filter(|_| is_due) else {
             return;
         };
         // A rival that cannot hear this node has no current view here, and causes no hold.
@@ -123,9 +123,7 @@ impl Machine {
         let is_current = arbitration.decided.get(&rival.node).is_none_or(|last| *last < (rival, attempt))
             && self.heard_primaries(now_ms).any(|term| term == rival);
         let is_free = self.arbitrates() && arbitration.open.is_none() && !self.is_switching();
-        let Some(own) =
-            self.state.reign().map(|leadership| leadership.term).filter(|_| is_current && is_free)
-        else {
+        let Some(own) = self.state.leading_term().filter(|_| is_current && is_free) else {
             return (None, Vec::new());
         };
         let rank = |term: Term, other: Term, has_majority: bool, priority: u32| {

@@ -81,7 +81,7 @@ impl Machine {
 
     /// The branch that ends at `tip` was merged, resolved or declared lost.
     pub(crate) fn settle(&mut self, tip: Held) {
-        let Some(running) = self.state.reign().map(|leadership| leadership.term).or(self.following()) else {
+        let Some(running) = self.state.leading_term().or(self.following()) else {
             return;
         };
         let ledger = &mut self.branches.ledger;

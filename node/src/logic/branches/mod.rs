@@ -210,7 +210,7 @@ impl Machine {
         let timeout_ms = self.adaptive_timeout_ms(self.config.timing.suspect_ms);
         let heard = self.heard.filter(|heard| now_ms.saturating_sub(heard.at_ms) <= timeout_ms);
         let heard = heard.map(|heard| heard.term).filter(|term| !self.branches.ledger.has_ended(*term));
-        self.state.reign().map(|leadership| leadership.term).or(heard)
+        self.state.leading_term().or(heard)
     }
 
     /// Runs at every tick; the previous one was `gap_ms` ago.

@@ -81,7 +81,7 @@ impl Machine {
 
     /// Abandons a takeover without counting the failure against the snapshot. The driver disqualifies the node.
     pub(super) fn node_failed(&mut self, now_ms: u64, term: Term) {
-        if self.state.reign().is_some_and(|leadership| leadership.term == term) {
+        if self.state.leading_term() == Some(term) {
             self.actions.push(Action::Stop);
             self.elect(now_ms, Some(term), "this node cannot run the service");
         }

@@ -212,7 +212,7 @@ impl Driver {
 
     /// A takeover failed because of this node, not because of the snapshot.
     fn on_node_failure(&mut self, term: Term, what: String) {
-        if self.machine.state().reign().is_some_and(|leadership| leadership.term == term) {
+        if self.machine.state().leading_term() == Some(term) {
             self.host.disqualify(what, self.cx.now_ms() + self.cx.timing.penalty_ms);
             self.input(Input::NodeFailed { term });
         }

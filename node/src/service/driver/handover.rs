@@ -130,7 +130,7 @@ impl Driver {
     }
 
     fn step_down(&mut self) {
-        let Some(term) = self.machine.state().reign().map(|leadership| leadership.term) else { return };
+        let Some(term) = self.machine.state().leading_term() else { return };
         let mark = self.machine.watermark().map(|mark| (mark.running_seq, mark.durable));
         let (seq, durable) = mark.unwrap_or_default();
         let durable_seq = durable.map(|(_, seq)| seq);

@@ -247,14 +247,13 @@ impl Driver {
 
     /// This node's term, if it is the primary.
     fn primary_term(&self) -> Option<Term> {
-        let leadership = self.machine.state().reign().filter(|_| self.machine.role() == Role::Server);
-        leadership.map(|leadership| leadership.term)
+        self.machine.state().leading_term().filter(|_| self.machine.role() == Role::Server)
     }
 
     /// This node's term, if it serves clients from a complete snapshot and is not handing over.
     fn serving_term(&self) -> Option<Term> {
         let is_serving = self.machine.serves() && self.local.incomplete.is_none() && self.handover.is_none();
-        self.machine.state().reign().filter(|_| is_serving).map(|leadership| leadership.term)
+        self.machine.state().leading_term().filter(|_| is_serving)
     }
 
     /// The serving term, unless the primary is switching branches.

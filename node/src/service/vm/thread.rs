@@ -30,7 +30,7 @@ pub(crate) struct VmThread {
     commands: SyncSender<VmCommand>,
     cancelled: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
-    thread: Option<JoinHandle<()>>,
+    thread: JoinHandle<()>,
 }
 
 impl VmThread {
@@ -49,7 +49,7 @@ impl VmThread {
             vm: Slot::Nothing,
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
-        Ok((Self { commands, cancelled, next, thread: Some(thread) }, outbox))
+        Ok((Self { commands, cancelled, next, thread }, outbox))
     }
 
     /// The number of the first snapshot that includes all that the service has done so far; none if no snapshot will
@@ -68,14 +68,11 @@ impl VmThread {
     }
 
     /// Stops the VM and ends the thread. Blocks until both are done.
-    pub(crate) fn join(mut self) {
+    pub(crate) fn join(self) {
         self.cancelled.store(true, Ordering::Release);
-        let (closed, _) = sync_channel(1);
-        drop(std::mem::replace(&mut self.commands, closed));
-        if let Some(thread) = self.thread.take() {
-            if thread.join().is_err() {
-                tracing::error!("the VM thread panicked");
-            }
+        drop(self.commands);
+        if self.thread.join().is_err() {
+            tracing::error!("the VM thread panicked");
         }
     }
 }

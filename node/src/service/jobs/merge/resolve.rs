@@ -149,7 +149,7 @@ impl Resolver {
         let mut new: Vec<_> =
             left_behind(cx, machine).filter(|(held, _)| !command.pinned_before.contains(held)).collect();
         new.dedup_by_key(|(held, _)| *held);
-        let term = machine.state().reign().map(|leadership| leadership.term);
+        let term = machine.state().leading_term();
         let term = term.filter(|term| command.restored.is_none() || term.run() != command.term.run());
         // The listing of the store may not have the last snapshot of the branch that was left yet.
         let is_complete =
