@@ -71,7 +71,7 @@ impl SealKey {
             bytes.split_last_chunk_mut::<TAG_BYTES>().ok_or("the ciphertext is too short")?;
         let (nonce, tag) = (Nonce::from(nonce), Tag::from(*tag));
         let decrypted = self.cipher.decrypt_inout_detached(&nonce, context, ciphertext.into(), &tag);
-        decrypted.map_err(|_| "authentication failed: the seal is broken")?;
+        decrypted.map_err(|_| "authentication failed")?;
         bytes.truncate(bytes.len() - TAG_BYTES);
         Ok(())
     }
