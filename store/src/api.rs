@@ -600,15 +600,7 @@ impl Store {
         pace: Pace,
         sink: &mut FragmentSink<'_>,
     ) -> Result<Sheet, FragmentError> {
-        fragments::encode::cut_pack(
-            (&self.parts.catalog, &self.parts.fragments.codes),
-            service,
-            pack,
-            cut,
-            wanted,
-            pace,
-            sink,
-        )
+        fragments::encode::cut_pack(&self.parts.fragments, service, pack, cut, wanted, pace, sink)
     }
 
     /// Encodes some fragments of a local pack and passes them to the sink. They are verified against the fragment
@@ -623,14 +615,7 @@ impl Store {
         pace: Pace,
         sink: &mut FragmentSink<'_>,
     ) -> Result<(), FragmentError> {
-        fragments::encode::make_fragments(
-            &self.parts.catalog,
-            &self.parts.fragments.codes,
-            sheet,
-            wanted,
-            pace,
-            sink,
-        )
+        fragments::encode::make_fragments(&self.parts.fragments, sheet, wanted, pace, sink)
     }
 
     /// Opens a fragment of a local pack for encoding on demand.
@@ -638,7 +623,7 @@ impl Store {
     /// # Errors
     /// If the pack is absent, or `index` is out of range.
     pub fn open_cut(&self, pack: PackId, cut: Cut, index: u8) -> Result<CutReader, FragmentError> {
-        cut_reader::open_cut(&self.parts.catalog, &self.parts.fragments.codes, pack, cut, index)
+        cut_reader::open_cut(&self.parts.fragments, pack, cut, index)
     }
 }
 

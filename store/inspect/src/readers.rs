@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::SnapshotId;
 use sustain_store::{ReadError, SnapshotReader, Store};
 
@@ -50,10 +50,6 @@ impl Readers {
         &self.store
     }
 
-    fn table(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Open>> {
-        self.open.lock()
-    }
-
     /// The reader of a snapshot, or of its replacement if a rebase has renamed it.
     pub(crate) fn get(&self, id: SnapshotId, now: Instant) -> Result<Arc<SnapshotReader>, OpenFault> {
         if let Some(reader) = self.cached(id, now) {
@@ -75,7 +71,7 @@ impl Readers {
             }
         };
         let reader = Arc::new(reader);
-        let mut table = self.table();
+        let mut table = self.open.lock();
         // Another thread may have opened it in the meantime.
         let open = table.entry(reader.snapshot()).or_insert(Open { reader, used: now });
         open.used = now;
@@ -93,7 +89,7 @@ impl Readers {
     }
 
     fn cached(&self, id: SnapshotId, now: Instant) -> Option<Arc<SnapshotReader>> {
-        let mut table = self.table();
+        let mut table = self.open.lock();
         let open = table.get_mut(&id)?;
         open.used = now;
         Some(open.reader.clone())
@@ -101,7 +97,7 @@ impl Readers {
 
     /// Closes snapshots that have been idle for [`limits::IDLE_SNAPSHOT`].
     pub(crate) fn expire(&self, now: Instant) {
-        self.table().retain(|_, open| {
+        self.open.lock().retain(|_, open| {
             !open.is_idle() || now.saturating_duration_since(open.used) < limits::IDLE_SNAPSHOT
         });
     }
@@ -109,7 +105,7 @@ impl Readers {
     /// The number of open snapshots.
     #[cfg(test)]
     pub(crate) fn count(&self) -> usize {
-        self.table().len()
+        self.open.lock().len()
     }
 }
 

@@ -13,6 +13,7 @@ use zstd::zstd_safe::{CCtx, CParameter, DCtx, MAGIC_DICTIONARY};
 use super::entries::block_context;
 use super::pages::{PageMap, SharedPage};
 use super::service_key::ServiceKey;
+use crate::error::Fault;
 use crate::limits;
 use crate::limits::BLOCK_CHUNKS_MAX;
 
@@ -22,15 +23,15 @@ pub(crate) const BLOCK_BYTES_MAX: usize = BLOCK_CHUNKS_MAX * CHUNK_BYTES;
 /// The zstd window covers a full block and its dictionary.
 const WINDOW_LOG: u32 = (2 * BLOCK_BYTES_MAX).ilog2();
 
-/// How a block's bytes are stored.
+/// How a block's bytes are stored. The discriminants are the stored values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoding {
     /// Uncompressed.
-    Raw,
+    Raw = 0,
     /// A zstd frame.
-    Zstd,
+    Zstd = 1,
     /// A zstd frame whose dictionary is the pages that the block's chunks refer to.
-    Delta,
+    Delta = 2,
 }
 
 /// A chunk's metadata within its block.
@@ -143,6 +144,18 @@ impl Encoder {
         self.chunks.clear();
         self.data.clear();
         self.prefix.clear();
+    }
+
+    /// Passes the finished block to `append`, unless it is empty, and starts the next one.
+    pub(crate) fn flush(
+        &mut self,
+        append: impl FnOnce(&NewBlock<'_>) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        if let Some(block) = self.finish()? {
+            append(&block)?;
+        }
+        self.clear();
+        Ok(())
     }
 
     /// Encodes an index as a block.

@@ -33,11 +33,11 @@ pub(crate) fn block_context(content: BlockContent<'_>, encoding: Encoding) -> Ve
     let mut context = b"block".to_vec();
     match content {
         BlockContent::Index(root, plain_bytes) => {
-            context.extend_from_slice(&[KIND_INDEX | encoding_code(encoding), 0]);
+            context.extend_from_slice(&[KIND_INDEX | encoding as u8, 0]);
             encode_index(root, plain_bytes, &mut context);
         }
         BlockContent::Chunks(chunks) => {
-            context.extend_from_slice(&[encoding_code(encoding), chunks.len() as u8]);
+            context.extend_from_slice(&[encoding as u8, chunks.len() as u8]);
             chunks.iter().for_each(|chunk| encode_chunk(chunk, &mut context));
         }
     }
@@ -82,14 +82,6 @@ fn owners(shared: &[SharedPage]) -> Vec<ChunkId> {
         }
     }
     owners
-}
-
-pub(crate) fn encoding_code(encoding: Encoding) -> u8 {
-    match encoding {
-        Encoding::Raw => 0,
-        Encoding::Zstd => 1,
-        Encoding::Delta => 2,
-    }
 }
 
 pub(crate) fn encode_index(root: IndexRoot, plain_bytes: u32, bytes: &mut Vec<u8>) {

@@ -7,6 +7,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::truncated;
+
 /// The size of the journal header: magic number, version, two zero bytes and the salt.
 pub(crate) const HEADER_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"SUSj";
@@ -71,8 +73,8 @@ pub fn read_frame<T: DeserializeOwned>(salt: Salt, place: u64, bytes: &[u8]) -> 
         return None;
     }
     let (value, unused) = postcard::take_from_bytes(body).ok()?;
-    let whole = (FRAME_HEADER_BYTES + length).next_multiple_of(ALIGNMENT);
-    (unused.is_empty() && whole <= bytes.len()).then_some((value, whole))
+    let frame_bytes = (FRAME_HEADER_BYTES + length).next_multiple_of(ALIGNMENT);
+    (unused.is_empty() && frame_bytes <= bytes.len()).then_some((value, frame_bytes))
 }
 
 /// Whether a valid frame follows anywhere after an offset that has none.
@@ -88,9 +90,7 @@ fn check(salt: Salt, place: u64, body: &[u8]) -> [u8; 16] {
         .update(&place.to_le_bytes())
         .update(&(body.len() as u64).to_le_bytes())
         .update(body);
-    let mut check = [0; 16];
-    check.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
-    check
+    truncated(hasher.finalize().as_bytes())
 }
 
 #[cfg(test)]

@@ -13,14 +13,14 @@ pub(crate) fn complete_base(index: &SnapshotIndex, regions: &[Region]) -> Snapsh
 /// A delta's complete index: the base's index overlaid with the delta's and truncated to the regions.
 pub(crate) fn overlay(base: &SnapshotIndex, delta: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
     let none = RegionIndex::new();
-    let whole = regions.iter().map(|region| {
+    let complete = regions.iter().map(|region| {
         let [base, delta] = [base, delta].map(|index| index.regions.get(&region.name).unwrap_or(&none));
         let mut chunks = base.overlaid_by(delta);
         let count = chunk_count(region.bytes);
         chunks.retain(|position, chunk| chunk.is_some() && position < count);
         (region.name.clone(), chunks)
     });
-    SnapshotIndex { regions: whole.collect() }
+    SnapshotIndex { regions: complete.collect() }
 }
 
 /// Compares two lists of positions and chunks in ascending order, and yields the second list's value wherever they
@@ -55,12 +55,12 @@ pub(crate) fn differing(
 /// Computes the delta from which [`overlay`] reproduces the complete index, given the base's chunks of each region.
 pub(crate) fn difference<'a>(
     base: impl Iterator<Item = (&'a Region, impl Iterator<Item = (u64, ChunkId)>)>,
-    whole: &SnapshotIndex,
+    complete: &SnapshotIndex,
 ) -> SnapshotIndex {
     let none = RegionIndex::new();
     let mut delta = BTreeMap::new();
     for (region, old) in base {
-        let new = whole.regions.get(&region.name).unwrap_or(&none);
+        let new = complete.regions.get(&region.name).unwrap_or(&none);
         let count = chunk_count(region.bytes);
         let old = old.take_while(|(position, _)| *position < count);
         let chunks: RegionIndex = differing(old, new.chunks()).collect();
@@ -77,10 +77,10 @@ mod tests {
     use proptest::prelude::*;
     use sustain_proto::RegionName;
 
-    fn against(base: &SnapshotIndex, whole: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
+    fn against(base: &SnapshotIndex, complete: &SnapshotIndex, regions: &[Region]) -> SnapshotIndex {
         let chunks =
             |region: &Region| base.regions.get(&region.name).into_iter().flat_map(RegionIndex::chunks);
-        difference(regions.iter().map(|region| (region, chunks(region))), whole)
+        difference(regions.iter().map(|region| (region, chunks(region))), complete)
     }
 
     fn indexes() -> impl Strategy<Value = (SnapshotIndex, Vec<Region>)> {
@@ -116,10 +116,10 @@ mod tests {
             (index, regions) in indexes(),
         ) {
             let base = complete_base(&base, &base_regions);
-            let whole = complete_base(&index, &regions);
-            let delta = against(&base, &whole, &regions);
-            prop_assert_eq!(&overlay(&base, &delta, &regions), &whole);
-            prop_assert!(against(&whole, &whole, &regions).regions.is_empty());
+            let complete = complete_base(&index, &regions);
+            let delta = against(&base, &complete, &regions);
+            prop_assert_eq!(&overlay(&base, &delta, &regions), &complete);
+            prop_assert!(against(&complete, &complete, &regions).regions.is_empty());
         }
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct IndexPart {
     pub(crate) index: Arc<SnapshotIndex>,
 }
 
-fn entries(index: &SnapshotIndex) -> usize {
+pub(crate) fn entries(index: &SnapshotIndex) -> usize {
     index.regions.values().map(RegionIndex::len).sum()
 }
 

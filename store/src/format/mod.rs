@@ -13,3 +13,8 @@ pub(crate) mod pack_ends;
 pub(crate) mod pages;
 pub(crate) mod secret;
 pub(crate) mod service_key;
+
+/// Truncates a hash to its first `N` bytes, for use as a checksum.
+pub(crate) fn truncated<const N: usize>(hash: &[u8; 32]) -> [u8; N] {
+    std::array::from_fn(|at| hash[at])
+}

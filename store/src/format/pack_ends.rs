@@ -5,7 +5,7 @@ use sustain_proto::KeyId;
 use sustain_proto::limits::PACK_BYTES_MAX;
 use sustain_seal::NONCE_BYTES;
 
-use super::directory;
+use super::{directory, truncated};
 
 pub(crate) const HEADER_BYTES: usize = 8;
 pub(crate) const TRAILER_BYTES: usize = 36;
@@ -101,10 +101,7 @@ impl Trailer {
 }
 
 fn check(trailer: &[u8; TRAILER_BYTES]) -> [u8; 4] {
-    let hash = blake3::hash(&trailer[..CHECK_AT]);
-    let mut check = [0; 4];
-    check.copy_from_slice(&hash.as_bytes()[..4]);
-    check
+    truncated(blake3::hash(&trailer[..CHECK_AT]).as_bytes())
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use sustain_proto::{KeyId, ServiceName};
 use super::service_key::ServiceKey;
 use crate::error::Fault;
 use crate::limits;
+use crate::sys::random;
 
 const TITLE: &str = "sustain secrets, version 1";
 /// The context for deriving a service's secret from a root secret and the service's name.
@@ -25,9 +26,7 @@ impl Secret {
     /// # Errors
     /// If the random source fails.
     pub fn generate() -> Result<Self, Fault> {
-        let mut bytes = [0; 32];
-        getrandom::fill(&mut bytes).map_err(|error| Fault::Random { reason: error.to_string() })?;
-        Ok(Self(bytes))
+        random().map(Self)
     }
 
     /// Wraps existing bytes.
@@ -107,8 +106,8 @@ impl Secrets {
     }
 
     /// Removes the older secrets for which the predicate is true.
-    pub fn remove_older(&mut self, mut goes: impl FnMut(&Secret) -> bool) {
-        self.older.retain(|secret| !goes(secret));
+    pub fn remove_older(&mut self, mut is_removed: impl FnMut(&Secret) -> bool) {
+        self.older.retain(|secret| !is_removed(secret));
     }
 
     /// Derives a service's secrets from these.

@@ -1,15 +1,17 @@
 //! Appends records to segments. A record counts only after it has been synced.
 
 use sustain_proto::limits::GROUP_BYTES;
-use sustain_proto::{FragmentId, GroupHasher, GroupList, ServiceName};
+use sustain_proto::{FragmentId, GroupHasher, GroupList, ServiceName, Sheet};
 
 use super::error::FragmentError;
-use super::record::{Header, Key, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Salt, segment_header};
+use super::record::{Header, Key, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_header};
 use super::scan::Found;
 use super::table::{Current, FragmentTable, Pending, Place};
 use super::{FragmentStore, Fragments, StoredSheet};
 use crate::error::{DiskContext, Fault};
+use crate::format::frames::Salt;
 use crate::limits;
+use crate::sys::random;
 use crate::sys::temporary::TemporaryFile;
 
 /// An appended fragment or fragment manifest. It does not count until it is passed to [`Fragments::sync`].
@@ -55,11 +57,7 @@ impl Fragments {
         let mut hasher = GroupHasher::default();
         hasher.update(bytes);
         let list = hasher.finish();
-        if list.root() != id.as_bytes()
-            || list.bytes() != sheet.sheet.cut.fragment_bytes(sheet.sheet.pack.bytes)
-        {
-            return Err(FragmentError::Wrong { id });
-        }
+        check_list(&sheet.sheet, id, &list)?;
         let read = |offset: u64, buf: &mut [u8]| {
             buf.copy_from_slice(&bytes[offset as usize..][..buf.len()]);
             Ok(())
@@ -87,11 +85,21 @@ pub(super) fn check_sheet(sheet: &StoredSheet) -> Result<(), FragmentError> {
     Ok(())
 }
 
-/// Looks up a fragment's id in its fragment manifest.
+/// Validates a fragment manifest, and looks up a fragment's id in it.
 pub(super) fn named(sheet: &StoredSheet, index: u8) -> Result<FragmentId, FragmentError> {
     check_sheet(sheet)?;
-    let found = sheet.sheet.fragments.get(usize::from(index));
-    found.copied().ok_or(FragmentError::NoIndex { index, total: sheet.sheet.cut.total })
+    fragment_id(&sheet.sheet, index)
+}
+
+pub(super) fn fragment_id(sheet: &Sheet, index: u8) -> Result<FragmentId, FragmentError> {
+    let found = sheet.fragments.get(usize::from(index));
+    found.copied().ok_or(FragmentError::NoIndex { index, total: sheet.cut.total })
+}
+
+/// Fails unless the group list has the root and the size of the fragment `id`.
+pub(super) fn check_list(sheet: &Sheet, id: FragmentId, list: &GroupList) -> Result<(), FragmentError> {
+    let matches = list.root() == id.as_bytes() && list.bytes() == sheet.cut.fragment_bytes(sheet.pack.bytes);
+    if matches { Ok(()) } else { Err(FragmentError::Wrong { id }) }
 }
 
 impl FragmentStore {
@@ -123,9 +131,8 @@ impl FragmentStore {
     /// Creates a service's directory durably.
     pub(super) fn create_service_dir(&self, service: &ServiceName) -> Result<(), Fault> {
         let (disk, dir) = (self.catalog.disk.as_ref(), self.catalog.layout.fragments_of(service));
-        disk.create_folder(&dir).during("create", &dir)?;
-        let parent = self.catalog.layout.fragments();
-        disk.sync_folder(&parent).during("sync", &parent)
+        disk.create_dir(&dir)?;
+        disk.sync_dir(&self.catalog.layout.fragments())
     }
 
     /// Starts a new segment, unless the current one has space.
@@ -133,9 +140,7 @@ impl FragmentStore {
         if table.current.as_ref().is_some_and(|current| current.end < limits::SEGMENT_BYTES) {
             return Ok(());
         }
-        let mut salt = [0; 16];
-        getrandom::fill(&mut salt).map_err(|error| Fault::Random { reason: error.to_string() })?;
-        let salt = Salt(salt);
+        let salt = Salt(random()?);
 
         // The header is written before the rename, because a segment without one would be unreadable.
         let header = segment_header(salt);

@@ -17,7 +17,7 @@ use crate::error::DiskContext;
 use crate::receive::group_file::Received;
 use crate::receive::pack::{PackReceiver, SyncedPack, receive_pack};
 use crate::sys::parallel::concurrently;
-use crate::sys::temporary::{TemporaryFile, new_name};
+use crate::sys::temporary::TemporaryFile;
 
 /// Builds a pack from its fragments. Dropping it early keeps the fragment data received so far.
 pub struct PackBuilder {
@@ -93,8 +93,8 @@ impl Fragments {
         let sources = Sources::new(&self.0, &sheet.sheet)?;
         self.add_held(&sources);
         let catalog = &self.0.catalog;
-        let path = catalog.layout.temporaries().join(new_name("fragment")?);
-        let out = (TemporaryFile::create(&catalog.disk, path)?, GroupHasher::default());
+        let file = TemporaryFile::create(&catalog.disk, &catalog.layout.temporaries(), "fragment")?;
+        let out = (file, GroupHasher::default());
         let done = Mutex::new(Decoding { extent: 0, scratch: Scratch::default(), out });
         Ok(FragmentBuilder { sources, stored: sheet, index, id, done })
     }

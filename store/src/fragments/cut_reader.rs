@@ -5,10 +5,10 @@ use std::fmt;
 use sustain_proto::{Cut, GroupHasher, GroupList, PackId};
 
 use super::error::FragmentError;
-use crate::format::coding::{Codes, Recipe};
+use super::open::FragmentOpener;
+use crate::format::coding::Recipe;
 use crate::limits;
 use crate::read::query::{PackReader, read_pack};
-use crate::state::catalog::Catalog;
 
 /// Reads a fragment by encoding it from a local pack. The pack is not verified here; the receiver verifies each
 /// group.
@@ -26,8 +26,7 @@ impl fmt::Debug for CutReader {
 
 /// Implements [`Store::open_cut`](crate::Store::open_cut).
 pub(crate) fn open_cut(
-    catalog: &Catalog,
-    codes: &Codes,
+    FragmentOpener { catalog, codes, .. }: &FragmentOpener,
     pack: PackId,
     cut: Cut,
     index: u8,

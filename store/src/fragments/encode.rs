@@ -6,10 +6,10 @@ use sustain_proto::{Cut, FragmentId, GroupHasher, PackId, PackRef, ServiceName, 
 
 use super::StoredSheet;
 use super::error::FragmentError;
+use super::open::FragmentOpener;
 use crate::format::coding::{Codes, CodingError, Recipe};
 use crate::limits;
 use crate::read::query::{PackReader, read_pack};
-use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::set_aside_if_damaged;
 use crate::sys::parallel::{Pace, for_each_batch};
 
@@ -34,7 +34,7 @@ struct Window {
 
 /// Implements [`Store::cut_pack`](crate::Store::cut_pack).
 pub(crate) fn cut_pack(
-    (catalog, codes): (&Catalog, &Codes),
+    FragmentOpener { catalog, codes, .. }: &FragmentOpener,
     service: &ServiceName,
     pack: PackId,
     cut: Cut,
@@ -58,8 +58,7 @@ pub(crate) fn cut_pack(
 
 /// Implements [`Store::make_fragments`](crate::Store::make_fragments).
 pub(crate) fn make_fragments(
-    catalog: &Catalog,
-    codes: &Codes,
+    FragmentOpener { catalog, codes, .. }: &FragmentOpener,
     sheet: &Sheet,
     wanted: &[u8],
     pace: Pace,

@@ -75,7 +75,7 @@ impl Fragments {
         let usage = |table: &FragmentTable| FragmentUsage {
             fragments: table.records.keys().filter(|key| key.index.is_some()).count(),
             bytes: table.records.iter().map(bytes).sum(),
-            aside: table.aside.len(),
+            aside: table.quarantined.len(),
         };
         self.0.tables().iter().map(|(service, table)| (service.clone(), usage(table))).collect()
     }
@@ -159,7 +159,7 @@ impl FragmentStore {
             };
         }
         table.hide(&key);
-        table.aside.push((key, place));
+        table.quarantined.push((key, place));
         drop(tables);
         tracing::warn!(fragment = %id, pack = %place.pack.id, %fault, "quarantined a damaged fragment");
         let path = self.catalog.layout.segment(service, place.segment);

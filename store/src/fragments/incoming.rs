@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use sustain_proto::{FragmentId, GroupList, ServiceName};
 
-use super::append::{Appended, Record, named};
+use super::append::{Appended, Record, check_list, named};
 use super::error::FragmentError;
 use super::{FragmentStore, Fragments, StoredSheet};
-use crate::error::DiskContext;
 use crate::limits;
 use crate::receive::group_file::{GroupFile, Received, open_or_create};
 
@@ -94,11 +93,7 @@ impl Fragments {
         list: GroupList,
     ) -> Result<FragmentReceiver, FragmentError> {
         let id = named(&sheet, index)?;
-        if list.root() != id.as_bytes()
-            || list.bytes() != sheet.sheet.cut.fragment_bytes(sheet.sheet.pack.bytes)
-        {
-            return Err(FragmentError::Wrong { id });
-        }
+        check_list(&sheet.sheet, id, &list)?;
         let part = Part::open(&self.0, &sheet.sheet.service, id, list)?;
         Ok(FragmentReceiver { part: Arc::new(part), sheet, index })
     }
@@ -182,8 +177,7 @@ impl FragmentStore {
         if !tables.contains_key(service) {
             self.create_service_dir(service)?;
         }
-        let dir = self.catalog.layout.fragment_parts(service);
-        self.catalog.disk.create_folder(&dir).during("create", &dir)?;
+        self.catalog.disk.create_dir(&self.catalog.layout.fragment_parts(service))?;
         let table = tables.entry(service.clone()).or_default();
         if !table.receiving.insert(id) {
             return Err(FragmentError::Receiving { id });

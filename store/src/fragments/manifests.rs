@@ -34,7 +34,7 @@ impl Fragments {
             given.push(Arc::new(KeptManifest { id, manifest, encoded: encoded.clone() }));
         }
         let ids = given.iter().map(|kept| kept.id).collect();
-        let _one = inner.sync_lock.lock();
+        let _syncing = inner.sync_lock.lock();
         {
             let tables = inner.tables();
             given.retain(|kept| {
@@ -50,8 +50,7 @@ impl Fragments {
             write(&inner.catalog, kept)?;
         }
         for service in &services {
-            let dir = inner.catalog.layout.kept_manifests(service);
-            inner.catalog.disk.sync_folder(&dir).during("sync", &dir)?;
+            inner.catalog.disk.sync_dir(&inner.catalog.layout.kept_manifests(service))?;
         }
         let mut tables = inner.tables();
         for kept in &given {
@@ -96,8 +95,8 @@ impl Fragments {
     pub fn release(&self, ids: &BTreeSet<SnapshotId>) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.require_owner()?;
-        let _one = inner.sync_lock.lock();
-        let going = {
+        let _syncing = inner.sync_lock.lock();
+        let released = {
             let tables = inner.tables();
             for kept in tables.values().flat_map(|table| table.manifests.values()) {
                 let base = kept.manifest.base().filter(|base| ids.contains(base) && !ids.contains(&kept.id));
@@ -105,9 +104,9 @@ impl Fragments {
                     return Err(FragmentError::BaseNeeded { base, delta: kept.id });
                 }
             }
-            going(&tables, ids)
+            released(&tables, ids)
         };
-        for (service, ids) in going {
+        for (service, ids) in released {
             inner.remove_manifests(&service, &ids)?;
         }
         inner.sweep()
@@ -115,20 +114,20 @@ impl Fragments {
 }
 
 /// Groups the manifests to remove by service: first the deltas, then bases and unreadable manifests.
-fn going(
+fn released(
     tables: &BTreeMap<ServiceName, FragmentTable>,
     ids: &BTreeSet<SnapshotId>,
 ) -> BTreeMap<ServiceName, [Vec<SnapshotId>; 2]> {
-    let mut going = BTreeMap::new();
+    let mut released = BTreeMap::new();
     for (service, table) in tables {
         let found = ids.iter().filter(|id| table.manifests.contains_key(id) || table.unreadable.contains(id));
         let is_delta = |id: &SnapshotId| table.manifests.get(id).is_some_and(|k| k.manifest.base().is_some());
         let (deltas, others): (Vec<_>, Vec<_>) = found.copied().partition(is_delta);
         if !(deltas.is_empty() && others.is_empty()) {
-            going.insert(service.clone(), [deltas, others]);
+            released.insert(service.clone(), [deltas, others]);
         }
     }
-    going
+    released
 }
 
 fn write(catalog: &Catalog, kept: &KeptManifest) -> Result<(), Fault> {
@@ -143,20 +142,18 @@ impl FragmentStore {
         }
         self.create_service_dir(service)?;
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
-        let dir = layout.kept_manifests(service);
-        disk.create_folder(&dir).during("create", &dir)?;
+        disk.create_dir(&layout.kept_manifests(service))?;
         // The directory may exist without being durable.
-        let above = layout.fragments_of(service);
-        disk.sync_folder(&above).during("sync", &above)?;
+        disk.sync_dir(&layout.fragments_of(service))?;
         self.tables().entry(service.clone()).or_default().has_manifests = true;
         Ok(())
     }
 
     /// Removes manifest files in the given order, so that no delta is ever left without its base.
-    fn remove_manifests(&self, service: &ServiceName, going: &[Vec<SnapshotId>; 2]) -> Result<(), Fault> {
+    fn remove_manifests(&self, service: &ServiceName, released: &[Vec<SnapshotId>; 2]) -> Result<(), Fault> {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
         let dir = layout.kept_manifests(service);
-        for ids in going.iter().filter(|ids| !ids.is_empty()) {
+        for ids in released.iter().filter(|ids| !ids.is_empty()) {
             for id in ids {
                 let path = layout.kept_manifest(service, id);
                 match disk.remove(&path) {
@@ -168,7 +165,7 @@ impl FragmentStore {
                     table.unreadable.remove(id);
                 }
             }
-            disk.sync_folder(&dir).during("sync", &dir)?;
+            disk.sync_dir(&dir)?;
         }
         Ok(())
     }
@@ -185,7 +182,7 @@ pub(super) fn read(
     let dir = catalog.layout.kept_manifests(service);
     let Some(entries) = list_if_exists(catalog.disk.as_ref(), &dir)? else { return Ok(()) };
     if is_owner {
-        catalog.disk.sync_folder(&dir).during("sync", &dir)?;
+        catalog.disk.sync_dir(&dir)?;
     }
     for entry in entries {
         let Some(id) = Layout::parse_manifest(&entry.name) else { continue };

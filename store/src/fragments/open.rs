@@ -23,8 +23,8 @@ use crate::sys::layout::Layout;
 
 /// Opens the fragments of a store on demand, so that all handles in a process share one state.
 pub(crate) struct FragmentOpener {
-    catalog: Arc<Catalog>,
-    pub(crate) codes: Arc<Codes>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) codes: Arc<Codes>,
     current: Mutex<Weak<FragmentStore>>,
 }
 
@@ -42,9 +42,8 @@ pub(crate) fn fragments(opener: &FragmentOpener) -> Result<Fragments, FragmentEr
         return Ok(Fragments(inner));
     }
     let dir = catalog.layout.fragments();
-    catalog.disk.create_folder(&dir).during("create", &dir)?;
-    let root = catalog.layout.root();
-    catalog.disk.sync_folder(root).during("sync", root)?;
+    catalog.disk.create_dir(&dir)?;
+    catalog.disk.sync_dir(catalog.layout.root())?;
     let lock = match catalog.disk.lock(&dir) {
         Ok(lock) => lock,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -91,8 +90,7 @@ fn open(opener: &FragmentOpener, lock: Option<Box<dyn DiskLock>>) -> Result<Frag
         }
     }
     if lock.is_some() {
-        let dir = catalog.layout.fragments();
-        disk.sync_folder(&dir).during("sync", &dir)?;
+        disk.sync_dir(&catalog.layout.fragments())?;
     }
     for bad in &bad {
         tracing::warn!(path = %bad.path.display(), reason = bad.reason, "a fragment file is damaged");
@@ -122,7 +120,7 @@ fn open_table(
         entries.iter().filter(|entry| !entry.folder).filter_map(|e| Layout::parse_segment(&e.name)).collect();
     numbers.sort_unstable();
     table.last_number = numbers.last().copied().unwrap_or_default();
-    let mut doubles = Vec::new();
+    let mut duplicates = Vec::new();
     for number in &numbers {
         let path = layout.segment(service, *number);
         // Retry once, so that a transient read error does not cost a segment.
@@ -136,7 +134,7 @@ fn open_table(
             Ok((records, current)) => {
                 table.segments.insert(*number, records.len());
                 for record in records {
-                    take(&mut table, *number, &record, &mut doubles);
+                    take(&mut table, *number, &record, &mut duplicates);
                 }
                 table.current = current;
             }
@@ -153,8 +151,8 @@ fn open_table(
     }
     if is_owner {
         // Directory entries may exist without being durable.
-        disk.sync_folder(&dir).during("sync", &dir)?;
-        drop_duplicates(catalog, service, &mut table, doubles)?;
+        disk.sync_dir(&dir)?;
+        drop_duplicates(catalog, service, &mut table, duplicates)?;
         find_parts(catalog, service, &mut table)?;
     }
     Ok(table)
@@ -175,11 +173,11 @@ fn open_segment(
         let reason = format!("the record at byte {} is damaged", gap.start);
         bad.push(BadFile { path: path.clone(), reason });
     }
-    let is_whole = scanned.damaged().next().is_none();
+    let is_intact = scanned.damaged().next().is_none();
     if is_owner {
         settle(&path, file.as_ref(), &mut scanned)?;
     }
-    let current = (is_owner && is_whole && scanned.end < limits::SEGMENT_BYTES).then(|| Current {
+    let current = (is_owner && is_intact && scanned.end < limits::SEGMENT_BYTES).then(|| Current {
         number,
         file: file.into(),
         salt: scanned.salt,
@@ -192,12 +190,12 @@ fn open_segment(
     Ok((records, current))
 }
 
-fn take(table: &mut FragmentTable, number: u32, record: &Found, doubles: &mut Vec<Place>) {
+fn take(table: &mut FragmentTable, number: u32, record: &Found, duplicates: &mut Vec<Place>) {
     let (key, place) = (record.header.key(), Place::of(number, record));
     if record.state == State::Quarantined {
-        table.aside.push((key, place));
+        table.quarantined.push((key, place));
     } else if table.has(&key) {
-        doubles.push(place);
+        duplicates.push(place);
     } else {
         table.show(key, place);
     }

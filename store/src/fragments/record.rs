@@ -2,6 +2,8 @@
 
 use sustain_proto::{Cut, FragmentId, PackId, PackRef, Sheet, group_count};
 
+use crate::format::frames::Salt;
+use crate::format::truncated;
 use crate::limits;
 
 const SEGMENT_MAGIC: [u8; 4] = *b"SUSg";
@@ -19,11 +21,8 @@ const CHECK_AT: usize = 120;
 /// Records start at multiples of this.
 pub(crate) const ALIGNMENT: u64 = 8;
 
-/// Random bytes unique to a segment, so that a fragment's data cannot pass for one of its records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Salt(pub(crate) [u8; 16]);
-
-/// Encodes a segment header.
+/// Encodes a segment header. The salt is unique to the segment, so that a fragment's data cannot pass for one of its
+/// records.
 pub(crate) fn segment_header(salt: Salt) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut header = [0; SEGMENT_HEADER_BYTES];
     header[..4].copy_from_slice(&SEGMENT_MAGIC);
@@ -60,30 +59,20 @@ pub(crate) enum Kind {
     Mark,
 }
 
-/// The state of a record.
+/// The state of a record. The discriminants are the stored values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
     /// It is valid.
-    Present,
+    Present = 0,
     /// It is damaged and quarantined.
-    Quarantined,
+    Quarantined = 1,
     /// It was dropped.
-    Dropped,
+    Dropped = 2,
     /// It was dropped and its space was freed.
-    Free,
+    Free = 3,
 }
 
 impl State {
-    /// The stored value.
-    pub(crate) const fn byte(self) -> u8 {
-        match self {
-            Self::Present => 0,
-            Self::Quarantined => 1,
-            Self::Dropped => 2,
-            Self::Free => 3,
-        }
-    }
-
     /// An unknown value is damage. It reads as present, so that no data is lost.
     const fn of(byte: u8) -> Self {
         match byte {
@@ -121,9 +110,7 @@ pub(crate) struct Header {
 
 /// The first half of the BLAKE3 hash.
 pub(crate) fn half_hash(bytes: &[u8]) -> [u8; 16] {
-    let mut half = [0; 16];
-    half.copy_from_slice(&blake3::hash(bytes).as_bytes()[..16]);
-    half
+    truncated(blake3::hash(bytes).as_bytes())
 }
 
 impl Header {
@@ -269,9 +256,7 @@ pub(crate) fn with_check(segment: &[u8]) -> Option<Vec<u8>> {
 fn check(salt: Salt, place: u64, header: &[u8]) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&salt.0).update(&place.to_le_bytes()).update(header);
-    let mut check = [0; 16];
-    check.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
-    check
+    truncated(hasher.finalize().as_bytes())
 }
 
 #[cfg(test)]
@@ -300,7 +285,7 @@ mod tests {
         assert_eq!(Header::decode(SALT, 1_000, &bytes), Some((header.clone(), State::Present)));
         assert_eq!(Header::decode(SALT, 1_008, &bytes), None);
         assert_eq!(Header::decode(Salt([6; 16]), 1_000, &bytes), None);
-        bytes[STATE_AT] = State::Dropped.byte();
+        bytes[STATE_AT] = State::Dropped as u8;
         assert_eq!(Header::decode(SALT, 1_000, &bytes), Some((header.clone(), State::Dropped)));
         for at in 0..STATE_AT {
             let mut bytes = bytes;

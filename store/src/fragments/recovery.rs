@@ -32,9 +32,9 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
         return Ok(());
     }
     // A power cut during a write damages the last records.
-    let whole =
+    let intact =
         doubtful.iter().rposition(|record| record.state != State::Quarantined).map_or(0, |last| last + 1);
-    doubtful.truncate(whole);
+    doubtful.truncate(intact);
     if !(doubtful.is_empty() && scanned.marked) {
         let end = doubtful.last().or(scanned.records.last()).map_or(scanned.synced, Found::end);
         (scanned.end, scanned.marked) = (end.max(scanned.synced), false);
@@ -75,7 +75,7 @@ fn rewrite(path: &Path, file: &dyn DiskFile, record: &Found) -> Result<(), Fault
 
 /// Writes a record's state into its header. The caller syncs.
 pub(super) fn write_state(path: &Path, file: &dyn DiskFile, place: u64, state: State) -> Result<(), Fault> {
-    file.write_at(place + STATE_AT as u64, &[state.byte()]).during("write", path)
+    file.write_at(place + STATE_AT as u64, &[state as u8]).during("write", path)
 }
 
 /// Drops duplicate records, which a failed sync can leave.
@@ -83,9 +83,9 @@ pub(super) fn drop_duplicates(
     catalog: &Catalog,
     service: &ServiceName,
     table: &mut FragmentTable,
-    doubles: Vec<Place>,
+    duplicates: Vec<Place>,
 ) -> Result<(), Fault> {
-    for place in doubles {
+    for place in duplicates {
         let path = catalog.layout.segment(service, place.segment);
         let file = catalog.disk.open(&path, true).during("open", &path)?;
         write_state(&path, file.as_ref(), place.at, State::Dropped)?;

@@ -5,10 +5,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::record::{
-    ALIGNMENT, Header, Kind, RECORD_HEADER_BYTES, RECORD_MAGIC, SEGMENT_HEADER_BYTES, Salt, State,
+    ALIGNMENT, Header, Kind, RECORD_HEADER_BYTES, RECORD_MAGIC, SEGMENT_HEADER_BYTES, State,
     read_segment_header,
 };
 use crate::error::Fault;
+use crate::format::frames::Salt;
 use crate::sys::disk::DiskFile;
 
 /// A record found by a scan.

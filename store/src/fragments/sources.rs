@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::{GroupList, Sheet};
 
 use super::FragmentStore;
+use super::append::{check_list, fragment_id};
 use super::error::FragmentError;
 use super::incoming::{FragmentReceiver, Part};
 use super::reader::FragmentReader;
@@ -64,37 +65,25 @@ impl Sources {
         Ok(Self { inner: inner.clone(), sheet: sheet.clone(), code, by_index: Mutex::default() })
     }
 
-    fn by_index(&self) -> MutexGuard<'_, BTreeMap<u8, Arc<Source>>> {
-        self.by_index.lock()
-    }
-
     /// Adds a fragment that is held.
     pub(super) fn add_held(&self, index: u8) -> Result<(), FragmentError> {
-        let total = self.sheet.cut.total;
-        let id =
-            self.sheet.fragments.get(usize::from(index)).ok_or(FragmentError::NoIndex { index, total })?;
-        let reader = super::Fragments(self.inner.clone()).open(id)?;
-        self.by_index().insert(index, Arc::new(Source::Held(reader)));
+        let id = fragment_id(&self.sheet, index)?;
+        let reader = super::Fragments(self.inner.clone()).open(&id)?;
+        self.by_index.lock().insert(index, Arc::new(Source::Held(reader)));
         Ok(())
     }
 
     /// Adds a fragment that arrives group by group. Returns, for each group, whether it is already present.
     pub(super) fn add_incoming(&self, index: u8, list: GroupList) -> Result<Vec<bool>, FragmentError> {
-        let total = self.sheet.cut.total;
-        let id =
-            *self.sheet.fragments.get(usize::from(index)).ok_or(FragmentError::NoIndex { index, total })?;
-        if list.root() != id.as_bytes()
-            || list.bytes() != self.sheet.cut.fragment_bytes(self.sheet.pack.bytes)
-        {
-            return Err(FragmentError::Wrong { id });
-        }
-        if let Some(Source::Incoming(part)) = self.by_index().get(&index).map(Arc::as_ref) {
+        let id = fragment_id(&self.sheet, index)?;
+        check_list(&self.sheet, id, &list)?;
+        if let Some(Source::Incoming(part)) = self.by_index.lock().get(&index).map(Arc::as_ref) {
             // The transfer continues from another peer.
             return Ok(part.groups.present());
         }
         let part = Part::open(&self.inner, &self.sheet.service, id, list)?;
         let here = part.groups.present();
-        self.by_index().insert(index, Arc::new(Source::Incoming(part)));
+        self.by_index.lock().insert(index, Arc::new(Source::Incoming(part)));
         Ok(here)
     }
 
@@ -104,12 +93,12 @@ impl Sources {
         if self.sheet.fragments.get(usize::from(index)) != Some(&receiver.part.id()) {
             return Err(FragmentError::Wrong { id: receiver.part.id() });
         }
-        self.by_index().insert(index, Arc::new(Source::Received(receiver.part.clone())));
+        self.by_index.lock().insert(index, Arc::new(Source::Received(receiver.part.clone())));
         Ok(())
     }
 
     pub(super) fn write(&self, index: u8, group: usize, bytes: &[u8]) -> Result<Received, FragmentError> {
-        let source = self.by_index().get(&index).cloned();
+        let source = self.by_index.lock().get(&index).cloned();
         match source.as_deref() {
             Some(Source::Incoming(part)) => Ok(part.groups.write(group, bytes)?),
             Some(Source::Received(part)) => Ok(part.groups.write(group, bytes)?),
@@ -142,7 +131,7 @@ impl Sources {
         let range = start..start + shard;
         let needed = usize::from(cut.needed);
         let ready: Vec<(u8, Arc<Source>)> = {
-            let by_index = self.by_index();
+            let by_index = self.by_index.lock();
             let ready = by_index.iter().filter(|(_, source)| source.has(&range));
             // Prefer the lowest numbers: they are the pack's own shards and need no decoding.
             ready.take(needed).map(|(index, source)| (*index, source.clone())).collect()
@@ -160,7 +149,7 @@ impl Sources {
         for ((index, source), input) in ready.iter().zip(scratch.inputs.chunks_exact_mut(shard)) {
             if let Err(error) = source.read_at(start, input) {
                 // Another fragment may be able to replace it.
-                self.by_index().remove(index);
+                self.by_index.lock().remove(index);
                 tracing::debug!(%error, index, "skipping an unreadable fragment");
                 return self.make(extent, wanted, scratch);
             }
@@ -174,7 +163,7 @@ impl Sources {
 
     /// Removes the files of the received inputs, which are no longer needed.
     pub(super) fn remove_parts(&self) {
-        let by_index = std::mem::take(&mut *self.by_index());
+        let by_index = std::mem::take(&mut *self.by_index.lock());
         for source in by_index.into_values() {
             if let Source::Incoming(part) = &*source {
                 part.remove();

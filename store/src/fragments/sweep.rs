@@ -36,7 +36,7 @@ impl Fragments {
     pub fn sweep(&self) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.require_owner()?;
-        let _one = inner.sync_lock.lock();
+        let _syncing = inner.sync_lock.lock();
         inner.sweep()
     }
 
@@ -52,14 +52,14 @@ impl Fragments {
     ) -> Result<FragmentsFreed, FragmentError> {
         let inner = &self.0;
         inner.require_owner()?;
-        let goes = |key: &Key| key.index.is_some_and(|index| fragments.contains(&(key.pack, index)));
-        let _one = inner.sync_lock.lock();
-        let is_pending = |table: &FragmentTable| table.pending.keys().any(goes);
+        let is_dropped = |key: &Key| key.index.is_some_and(|index| fragments.contains(&(key.pack, index)));
+        let _syncing = inner.sync_lock.lock();
+        let is_pending = |table: &FragmentTable| table.pending.keys().any(is_dropped);
         if inner.tables().get(service).is_some_and(is_pending) {
             inner.sync_all()?;
         }
         let mut freed = FragmentsFreed::default();
-        inner.drop_matching(service, &goes, &mut freed)?;
+        inner.drop_matching(service, &is_dropped, &mut freed)?;
         Ok(freed)
     }
 
@@ -95,11 +95,11 @@ pub(crate) fn sweep_fragments(
     opener: &FragmentOpener,
     dry_run: bool,
 ) -> Result<Option<FragmentsFreed>, FragmentError> {
-    let Some(looked) = look_at_fragments(opener)? else { return Ok(None) };
+    let Some(view) = look_at_fragments(opener)? else { return Ok(None) };
     if dry_run {
-        return Ok(Some(looked.unlisted()));
+        return Ok(Some(view.unlisted()));
     }
-    drop(looked);
+    drop(view);
     match fragments(opener) {
         Err(FragmentError::Busy { .. }) => Ok(None),
         fragments => fragments?.sweep().map(Some),
@@ -146,15 +146,15 @@ impl FragmentStore {
     fn drop_matching(
         &self,
         service: &ServiceName,
-        goes: &dyn Fn(&Key) -> bool,
+        is_dropped: &dyn Fn(&Key) -> bool,
         freed: &mut FragmentsFreed,
     ) -> Result<(), FragmentError> {
-        let (going, whole) = self.hide(service, goes);
-        if going.is_empty() {
+        let (to_drop, emptied) = self.hide(service, is_dropped);
+        if to_drop.is_empty() {
             return Ok(());
         }
-        for (number, records) in &going {
-            let outcome = if whole.contains(number) {
+        for (number, records) in &to_drop {
+            let outcome = if emptied.contains(number) {
                 let path = self.catalog.layout.segment(service, *number);
                 self.catalog.disk.remove(&path).during("remove", &path)
             } else {
@@ -168,43 +168,42 @@ impl FragmentStore {
             freed.fragments += records.len();
             freed.bytes += records.iter().map(|(key, place)| place.header(key).record_bytes()).sum::<u64>();
         }
-        if !whole.is_empty() {
-            let dir = self.catalog.layout.fragments_of(service);
-            self.catalog.disk.sync_folder(&dir).during("sync", &dir)?;
+        if !emptied.is_empty() {
+            self.catalog.disk.sync_dir(&self.catalog.layout.fragments_of(service))?;
         }
         Ok(())
     }
 
     /// Hides the records to drop, so that no new read starts. Also returns the segments that hold nothing else.
-    fn hide(&self, service: &ServiceName, goes: &dyn Fn(&Key) -> bool) -> (ToDrop, BTreeSet<u32>) {
-        let (mut going, mut whole) = (ToDrop::new(), BTreeSet::new());
+    fn hide(&self, service: &ServiceName, is_dropped: &dyn Fn(&Key) -> bool) -> (ToDrop, BTreeSet<u32>) {
+        let (mut to_drop, mut emptied) = (ToDrop::new(), BTreeSet::new());
         let mut tables = self.tables();
-        let Some(table) = tables.get_mut(service) else { return (going, whole) };
-        let gone: Vec<Key> = table.records.keys().filter(|key| goes(key)).copied().collect();
+        let Some(table) = tables.get_mut(service) else { return (to_drop, emptied) };
+        let gone: Vec<Key> = table.records.keys().filter(|key| is_dropped(key)).copied().collect();
         let gone = gone.into_iter().filter_map(|key| table.hide(&key).map(|place| (key, place)));
         let mut gone: Vec<(Key, Place)> = gone.collect();
-        let FragmentTable { aside, records, .. } = table;
+        let FragmentTable { quarantined, records, .. } = table;
         // A quarantined record is also dropped once it has been replaced.
-        aside.retain(|(key, place)| {
-            let stays = !goes(key) && !records.contains_key(key);
-            if !stays {
+        quarantined.retain(|(key, place)| {
+            let is_kept = !is_dropped(key) && !records.contains_key(key);
+            if !is_kept {
                 gone.push((*key, *place));
             }
-            stays
+            is_kept
         });
         for (key, place) in gone {
             if table.release(place.segment) {
-                whole.insert(place.segment);
+                emptied.insert(place.segment);
             }
-            going.entry(place.segment).or_default().push((key, place));
+            to_drop.entry(place.segment).or_default().push((key, place));
         }
-        for number in &whole {
+        for number in &emptied {
             table.segments.remove(number);
             if table.current.as_ref().is_some_and(|current| current.number == *number) {
                 table.current = None;
             }
         }
-        (going, whole)
+        (to_drop, emptied)
     }
 
     fn drop_from(&self, service: &ServiceName, number: u32, records: &[(Key, Place)]) -> Result<(), Fault> {

@@ -29,7 +29,6 @@ struct Written {
 struct Batch {
     files: Vec<Written>,
     dirs: Vec<PathBuf>,
-    services: Vec<ServiceName>,
     pending: BTreeMap<ServiceName, BTreeMap<Key, Pending>>,
 }
 
@@ -42,14 +41,14 @@ impl Fragments {
     pub fn sync(&self, appended: &[Appended]) -> Result<(), FragmentError> {
         let inner = &self.0;
         inner.require_owner()?;
-        let one = inner.sync_lock.lock();
+        let syncing = inner.sync_lock.lock();
         inner.sync_all()?;
-        drop(one);
+        drop(syncing);
         let tables = inner.tables();
-        let is_present = |appended: &&Appended| {
+        let is_lost = |appended: &&Appended| {
             !tables.get(&appended.service).is_some_and(|table| table.records.contains_key(&appended.key))
         };
-        match appended.iter().find(is_present) {
+        match appended.iter().find(is_lost) {
             Some(lost) => Err(FragmentError::NotDurable { id: lost.fragment }),
             None => Ok(()),
         }
@@ -62,7 +61,7 @@ impl FragmentStore {
         let batch = self.take_batch();
         let disk = self.catalog.disk.as_ref();
         let outcome = concurrently(&batch.files, |written| written.file.sync().during("sync", &written.path))
-            .and_then(|()| concurrently(&batch.dirs, |dir| disk.sync_folder(dir).during("sync", dir)));
+            .and_then(|()| concurrently(&batch.dirs, |dir| disk.sync_dir(dir)));
         match outcome {
             Ok(()) => {
                 self.finish(batch);
@@ -97,7 +96,6 @@ impl FragmentStore {
             if std::mem::take(&mut table.new_names) {
                 batch.dirs.push(self.catalog.layout.fragments_of(service));
             }
-            batch.services.push(service.clone());
             batch.pending.insert(service.clone(), pending);
         }
         batch
@@ -139,9 +137,8 @@ impl FragmentStore {
 
     /// Discards a batch whose sync failed.
     fn discard_batch(&self, batch: &Batch) {
-        for service in &batch.services {
-            let lost = batch.pending.get(service).into_iter().flat_map(BTreeMap::values);
-            self.abandon(service, lost.map(|pending| pending.place.segment).collect());
+        for (service, lost) in &batch.pending {
+            self.abandon(service, lost.values().map(|pending| pending.place.segment).collect());
         }
     }
 
@@ -165,7 +162,7 @@ impl FragmentStore {
 
     /// Marks the synced segments, so that the next open need not verify their records.
     pub(super) fn close(&self) {
-        let _one = self.sync_lock.lock();
+        let _syncing = self.sync_lock.lock();
         for (service, table) in self.tables().iter_mut() {
             let FragmentTable { current, full, .. } = table;
             full.iter_mut().chain(current).for_each(|current| self.mark(service, current));

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use sustain_proto::{FragmentId, Manifest, PackRef, SnapshotId};
 
-use super::record::{Header, Key, Kind, Salt};
+use super::record::{Header, Key, Kind};
 use super::scan::Found;
+use crate::format::frames::Salt;
 use crate::sys::disk::DiskFile;
 
 /// A record's location and the metadata needed without reading it.
@@ -82,7 +83,7 @@ pub(crate) struct FragmentTable {
     pub(crate) records: BTreeMap<Key, Place>,
     pub(crate) names: BTreeMap<FragmentId, Key>,
     /// Quarantined records that have not been dropped yet.
-    pub(crate) aside: Vec<(Key, Place)>,
+    pub(crate) quarantined: Vec<(Key, Place)>,
     pub(crate) manifests: BTreeMap<SnapshotId, Arc<KeptManifest>>,
     /// Unreadable manifests, which may list any pack.
     pub(crate) unreadable: BTreeSet<SnapshotId>,

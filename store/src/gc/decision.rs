@@ -64,14 +64,14 @@ impl Decision {
         let ancestry = Ancestry::of(all, state.lineage(&promoted.manifest.service));
         let rewritten: BTreeSet<SnapshotId> = self.rewritten.iter().map(|snapshot| snapshot.id).collect();
         let dropped: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
-        let stays = |s: &Snapshot| {
+        let is_kept = |s: &Snapshot| {
             // A snapshot with missing files may still be repaired.
             let is_broken = !state.is_complete(s);
             let drops_incomplete = is_broken && drops_incomplete(&ancestry, s, promoted, target);
             !rewritten.contains(&s.id) && !dropped.contains(&s.id) && !drops_incomplete && s.id != promoted.id
         };
         let of_service = state.all_of_service(&promoted.manifest.service);
-        let needed = of_service.iter().filter(|s| stays(s)).map(|s| s.generation());
+        let needed = of_service.iter().filter(|s| is_kept(s)).map(|s| s.generation());
         let needed: BTreeSet<SnapshotId> = needed.chain(target).collect();
         self.dropped.retain(|snapshot| !needed.contains(&snapshot.id));
         for base in needed.into_iter().filter(|base| dropped.contains(base)) {
@@ -83,9 +83,9 @@ impl Decision {
     fn drop_incomplete(&mut self, state: &State, promoted: &Snapshot, target: Option<SnapshotId>) {
         let all = state.all_of_service(&promoted.manifest.service);
         let ancestry = Ancestry::of(&all, state.lineage(&promoted.manifest.service));
-        let goes =
+        let is_dropped =
             |s: &&Arc<Snapshot>| !state.is_complete(s) && drops_incomplete(&ancestry, s, promoted, target);
-        self.dropped.extend(all.iter().filter(goes).cloned());
+        self.dropped.extend(all.iter().filter(is_dropped).cloned());
     }
 
     /// The new ids of the kept snapshots that do not descend from the base.

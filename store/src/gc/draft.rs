@@ -13,9 +13,8 @@ use super::rekey::{ChunkIdMap, change_key};
 use super::rewrite::{BaseOptions, BasePacks, chunks_of, write_base_packs};
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
-use crate::read::loaded::{LoadedSnapshot, with_base};
+use crate::read::loaded::{LoadedSnapshot, base_of};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::publish::sync_packs;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::writer::FinishedPack;
 use crate::sys::progress::Progress;
@@ -62,8 +61,8 @@ impl Draft {
         held: Vec<Held>,
         options: &BaseOptions<'_>,
     ) -> Result<Self, RebaseError> {
-        let (base, snapshot) = with_base(&catalog.lost, state, promoted)?;
-        let loaded = LoadedSnapshot::load(&catalog.pack_store, &base, &snapshot)?;
+        let base = base_of(&catalog.lost, state, promoted)?;
+        let loaded = LoadedSnapshot::load(&catalog.pack_store, &base, promoted)?;
         let names = ChunkIdMap::under(key);
         let BasePacks { mut listed, packs, index } =
             write_base_packs(&catalog.pack_store, &loaded, &names, options)?;
@@ -103,8 +102,8 @@ impl Draft {
     ) -> Result<(), RebaseError> {
         for old in snapshots {
             if !self.described.contains_key(&old.id) {
-                let (base, old) = with_base(&catalog.lost, state, old)?;
-                let old = LoadedSnapshot::load(&catalog.pack_store, &base, &old)?;
+                let base = base_of(&catalog.lost, state, old)?;
+                let old = LoadedSnapshot::load(&catalog.pack_store, &base, old)?;
                 let new = self.rewrite(&catalog.pack_store, &old, progress)?;
                 self.described.insert(old.snapshot.id, new);
             }
@@ -114,7 +113,7 @@ impl Draft {
 
     /// Syncs the packs written since the last call.
     pub(crate) fn sync(&mut self) -> Result<(), Fault> {
-        sync_packs(&self.packs[self.synced..])?;
+        self.packs[self.synced..].iter().try_for_each(FinishedPack::sync)?;
         self.synced = self.packs.len();
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sustain_proto::{PackId, ServiceName};
 
-use super::holds::{Ancestry, KeepRules, Reason, holds};
+use super::holds::{Ancestry, KeepRules, holds};
 use super::named_pins::NamedPins;
 use super::policy::Growth;
 use super::rebase::RebaseOptions;
@@ -75,7 +75,7 @@ pub(crate) fn measure(state: &State, promoted: &Snapshot, rules: KeepRules<'_>) 
     // Older snapshots that were kept do not count as growth.
     beside.extend(packs(&mut held.into_iter()).into_keys());
     let deltas = packs(&mut following.iter().copied());
-    let live = packs(&mut of_generation.iter().filter(|s| s.id == base.id || is_live(&reasons, s)));
+    let live = packs(&mut of_generation.iter().filter(|s| s.id == base.id || reasons.contains_key(&s.id)));
     let listed = packs(&mut of_generation.iter());
     let sum = |packs: &BTreeMap<PackId, u64>, without: &dyn Fn(&PackId) -> bool| -> u64 {
         packs.iter().filter(|(id, _)| !without(id)).map(|(_, bytes)| bytes).sum()
@@ -88,8 +88,4 @@ pub(crate) fn measure(state: &State, promoted: &Snapshot, rules: KeepRules<'_>) 
         dead_bytes: sum(&listed, &|id| live.contains_key(id)),
         changes_key: false,
     }
-}
-
-fn is_live(reasons: &BTreeMap<sustain_proto::SnapshotId, BTreeSet<Reason>>, snapshot: &Snapshot) -> bool {
-    reasons.contains_key(&snapshot.id)
 }

@@ -137,12 +137,12 @@ pub(crate) fn holds(
             || ancestry.precedes(s, promoted)
             || ancestry.precedes(promoted, s)
     };
-    let line: Vec<Dated> = all
+    let branch: Vec<Dated> = all
         .iter()
         .filter(on_branch)
         .map(|s| Dated { id: s.id, seq: s.manifest.seq, time_ms: s.manifest.time_ms })
         .collect();
-    let retained = rules.retention.keeps(&line, rules.now_ms);
+    let retained = rules.retention.keeps(&branch, rules.now_ms);
     let mut holds = BTreeMap::new();
     for snapshot in all {
         let mut reasons = ends.get(&at(snapshot)).cloned().unwrap_or_default();

@@ -13,6 +13,7 @@ use sustain_proto::{
 };
 
 use crate::error::{DiskContext, ErrorKind, Fault, ReadError};
+use crate::format::truncated;
 use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
@@ -85,14 +86,7 @@ fn read_files(disk: &dyn Disk, layout: &Layout) -> Result<Vec<(PinName, PinFile)
 
 fn read_file(disk: &dyn Disk, layout: &Layout, name: &PinName) -> Result<PinFile, Fault> {
     let path = layout.pin(name);
-    let reading = |error| Fault::reading(&path, error);
-    let file = disk.open(&path, false).map_err(reading)?;
-    let bytes = file.bytes().map_err(reading)?;
-    if bytes > limits::PIN_BYTES_MAX as u64 {
-        return Err(Fault::damaged(&path, format!("{bytes} bytes is not a valid size for a pin")));
-    }
-    let mut encoded = vec![0; bytes as usize];
-    file.read_at(0, &mut encoded).map_err(reading)?;
+    let encoded = disk.read_file(&path, limits::PIN_BYTES_MAX, "pin")?;
     PinFile::decode(&encoded).map_err(|reason| Fault::damaged(&path, reason))
 }
 
@@ -100,8 +94,7 @@ fn read_file(disk: &dyn Disk, layout: &Layout, name: &PinName) -> Result<PinFile
 const CHECK_BYTES: usize = 16;
 
 fn check(encoded: &[u8]) -> [u8; CHECK_BYTES] {
-    let hash = blake3::hash(encoded);
-    std::array::from_fn(|at| hash.as_bytes()[at])
+    truncated(blake3::hash(encoded).as_bytes())
 }
 
 impl PinFile {
@@ -211,12 +204,11 @@ pub(crate) fn pin(catalog: &Catalog, snapshot: SnapshotId, name: &PinName) -> Re
     let file = PinFile { identity, pinned_as: snapshot.id };
     let encoded = file.encode()?;
     let dir = catalog.layout.pins();
-    catalog.disk.create_folder(&dir).during("create", &dir)?;
-    let root = catalog.layout.root();
-    catalog.disk.sync_folder(root).during("sync", root)?;
+    catalog.disk.create_dir(&dir)?;
+    catalog.disk.sync_dir(catalog.layout.root())?;
     let temporary = TemporaryFile::write(&catalog.disk, &catalog.layout, "pin", &encoded)?;
     temporary.rename(&catalog.layout.pin(name))?;
-    catalog.disk.sync_folder(&dir).during("sync", &dir)?;
+    catalog.disk.sync_dir(&dir)?;
     Ok(describe(&catalog.state(), name.clone(), &file))
 }
 
@@ -231,8 +223,7 @@ pub(crate) fn unpin(catalog: &Catalog, name: &PinName) -> Result<(), PinError> {
         }
         Err(error) => return Err(error).during("remove", &path).map_err(Into::into),
     }
-    let dir = catalog.layout.pins();
-    Ok(catalog.disk.sync_folder(&dir).during("sync", &dir)?)
+    Ok(catalog.disk.sync_dir(&catalog.layout.pins())?)
 }
 
 /// Implements [`Store::pins`](crate::Store::pins).

@@ -39,24 +39,28 @@ pub(crate) fn let_go(
     let _change = catalog.gates.take(Work::Change, service).ok_or_else(busy)?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let mut commit = catalog.begin_commit()?;
-    let going = going(&catalog.cached_state(), service, |snapshot: &Snapshot| {
+    let prunable = prunable(&catalog.cached_state(), service, |snapshot: &Snapshot| {
         let is_only_here = snapshot.manifest.term.node == own && snapshot.level.is_none();
         snapshots.contains(&snapshot.id) && !is_only_here && pins.of(snapshot).is_empty()
     });
-    if going.is_empty() {
+    if prunable.is_empty() {
         return Ok(LetGo::default());
     }
-    let freed = replace(catalog, &mut commit, Vec::new(), &[], &going, &[])?;
-    Ok(LetGo { dropped: going.iter().map(|snapshot| snapshot.id).collect(), bytes_freed: freed.bytes })
+    let freed = replace(&mut commit, Vec::new(), &[], &prunable, &[])?;
+    Ok(LetGo { dropped: prunable.iter().map(|snapshot| snapshot.id).collect(), bytes_freed: freed.bytes })
 }
 
 /// The snapshots that may be dropped, except for the bases of those that remain.
-fn going(state: &State, service: &ServiceName, may_go: impl Fn(&Snapshot) -> bool) -> Vec<Arc<Snapshot>> {
+fn prunable(
+    state: &State,
+    service: &ServiceName,
+    may_prune: impl Fn(&Snapshot) -> bool,
+) -> Vec<Arc<Snapshot>> {
     let all = state.all_of_service(service);
-    let (mut going, stays): (Vec<_>, Vec<_>) = all.into_iter().partition(|snapshot| may_go(snapshot));
-    let needed: BTreeSet<SnapshotId> = stays.iter().map(|snapshot| snapshot.generation()).collect();
-    going.retain(|snapshot| !needed.contains(&snapshot.id));
-    going
+    let (mut prunable, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|snapshot| may_prune(snapshot));
+    let needed: BTreeSet<SnapshotId> = kept.iter().map(|snapshot| snapshot.generation()).collect();
+    prunable.retain(|snapshot| !needed.contains(&snapshot.id));
+    prunable
 }
 
 /// Implements [`Store::forget_lost`](crate::Store::forget_lost).
@@ -81,7 +85,7 @@ pub(crate) fn forget_lost(catalog: &Catalog, dry_run: bool) -> Result<BTreeSet<S
     changes.remove.snapshots = lost.iter().map(|id| (*id, None)).collect();
     changes.add.gone = lost.iter().map(|id| (*id, ())).collect();
     commit.apply(&changes, Vec::new())?;
-    replace(catalog, &mut commit, Vec::new(), &[], &deltas, &[])?;
+    replace(&mut commit, Vec::new(), &[], &deltas, &[])?;
     for path in lost.iter().map(|id| catalog.layout.manifest(id)) {
         match catalog.disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::{ChunkId, KeyId, Manifest, RegionIndex, SnapshotIndex};
 
 use super::rebase::error::RebaseError;
@@ -36,24 +36,20 @@ impl ChunkIdMap {
         manifest.key != self.key.id()
     }
 
-    fn names(&self) -> MutexGuard<'_, HashMap<ChunkId, ChunkId>> {
-        self.names.lock()
-    }
-
     /// Returns a chunk's new id. `plain` must have been verified against the former id.
     pub(crate) fn name(&self, former: ChunkId, plain: &[u8]) -> ChunkId {
-        if let Some(name) = self.names().get(&former) {
+        if let Some(name) = self.names.lock().get(&former) {
             return *name;
         }
         // Hash outside the lock, so that other threads can look up ids.
         let name = self.key.chunk_id(plain);
-        self.names().insert(former, name);
+        self.names.lock().insert(former, name);
         name
     }
 
     /// The new id of a chunk that has been mapped or is already under the new key.
     pub(crate) fn now(&self, chunk: ChunkId) -> ChunkId {
-        self.names().get(&chunk).copied().unwrap_or(chunk)
+        self.names.lock().get(&chunk).copied().unwrap_or(chunk)
     }
 
     /// Returns a snapshot's index under the new key, reading any chunks that are not mapped yet.
@@ -68,7 +64,7 @@ impl ChunkIdMap {
             return Ok(index);
         }
         self.read_unknown(pack_store, loaded, progress)?;
-        let names = self.names();
+        let names = self.names.lock();
         for chunks in index.regions.values_mut() {
             let renamed = chunks.chunks().map(|(position, former)| {
                 let new = names.get(&former).ok_or_else(|| absent(loaded, former))?;
@@ -89,7 +85,7 @@ impl ChunkIdMap {
     ) -> Result<(), RebaseError> {
         let mut unknown: BTreeSet<Place> = loaded.located.places(&loaded.chunk_index).collect();
         {
-            let names = self.names();
+            let names = self.names.lock();
             unknown.retain(|place| !names.contains_key(&loaded.chunk_index.id_at(*place)));
         }
         let from = Chunks::new(pack_store, &loaded.chunk_index);

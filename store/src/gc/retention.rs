@@ -56,8 +56,8 @@ impl Retention {
     /// Returns the snapshots of one branch to keep, with the rules that keep each. A timestamp in the future counts
     /// as `now_ms`, so that it does not displace later hours and days.
     #[must_use]
-    pub fn keeps(&self, line: &[Dated], now_ms: u64) -> BTreeMap<SnapshotId, BTreeSet<Rule>> {
-        let mut newest_first = line.to_vec();
+    pub fn keeps(&self, branch: &[Dated], now_ms: u64) -> BTreeMap<SnapshotId, BTreeSet<Rule>> {
+        let mut newest_first = branch.to_vec();
         newest_first.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.seq, snapshot.id)));
         let mut kept: BTreeMap<SnapshotId, BTreeSet<Rule>> = BTreeMap::new();
         let mut keep = |id, rule| {
@@ -92,45 +92,49 @@ mod tests {
         Dated { id: SnapshotId::from_bytes(id), seq, time_ms }
     }
 
-    fn seqs(retention: Retention, line: &[Dated], now_ms: u64) -> Vec<u64> {
-        let kept = retention.keeps(line, now_ms);
-        line.iter().filter(|snapshot| kept.contains_key(&snapshot.id)).map(|snapshot| snapshot.seq).collect()
+    fn seqs(retention: Retention, branch: &[Dated], now_ms: u64) -> Vec<u64> {
+        let kept = retention.keeps(branch, now_ms);
+        branch
+            .iter()
+            .filter(|snapshot| kept.contains_key(&snapshot.id))
+            .map(|snapshot| snapshot.seq)
+            .collect()
     }
 
     #[test]
     fn retention_rules_are_additive() {
         // Every twenty minutes for three days.
-        let line: Vec<_> = (0..216).map(|number| dated(number, number * HOUR_MS / 3)).collect();
+        let branch: Vec<_> = (0..216).map(|number| dated(number, number * HOUR_MS / 3)).collect();
         let now_ms = 3 * DAY_MS;
         let only = |keep_last, keep_hourly, keep_daily| Retention { keep_last, keep_hourly, keep_daily };
-        assert_eq!(seqs(Retention::NOTHING, &line, now_ms), Vec::<u64>::new());
-        assert_eq!(seqs(only(2, 0, 0), &line, now_ms), [214, 215]);
-        assert_eq!(seqs(only(0, 3, 0), &line, now_ms), [209, 212, 215]);
-        assert_eq!(seqs(only(0, 0, 9), &line, now_ms), [71, 143, 215]);
-        assert_eq!(seqs(only(2, 2, 2), &line, now_ms), [143, 212, 214, 215]);
-        let why = only(1, 1, 1).keeps(&line, now_ms);
-        assert_eq!(why[&line[215].id], [Rule::KeepLast, Rule::KeepHourly, Rule::KeepDaily].into());
-        assert_eq!(seqs(Retention::EVERYTHING, &line, now_ms).len(), line.len());
+        assert_eq!(seqs(Retention::NOTHING, &branch, now_ms), Vec::<u64>::new());
+        assert_eq!(seqs(only(2, 0, 0), &branch, now_ms), [214, 215]);
+        assert_eq!(seqs(only(0, 3, 0), &branch, now_ms), [209, 212, 215]);
+        assert_eq!(seqs(only(0, 0, 9), &branch, now_ms), [71, 143, 215]);
+        assert_eq!(seqs(only(2, 2, 2), &branch, now_ms), [143, 212, 214, 215]);
+        let why = only(1, 1, 1).keeps(&branch, now_ms);
+        assert_eq!(why[&branch[215].id], [Rule::KeepLast, Rule::KeepHourly, Rule::KeepDaily].into());
+        assert_eq!(seqs(Retention::EVERYTHING, &branch, now_ms).len(), branch.len());
     }
 
     /// Hours without snapshots do not count, so a service that was stopped for a week keeps its last hours.
     #[test]
     fn hours_without_snapshots_do_not_count() {
-        let line = [dated(1, HOUR_MS), dated(2, 2 * HOUR_MS), dated(3, 500 * HOUR_MS)];
+        let branch = [dated(1, HOUR_MS), dated(2, 2 * HOUR_MS), dated(3, 500 * HOUR_MS)];
         let retention = Retention { keep_hourly: 3, ..Retention::NOTHING };
-        assert_eq!(seqs(retention, &line, 900 * HOUR_MS), [1, 2, 3]);
+        assert_eq!(seqs(retention, &branch, 900 * HOUR_MS), [1, 2, 3]);
     }
 
     /// A primary's clock was a year ahead for a while.
     #[test]
     fn future_timestamps_displace_no_snapshot() {
-        let line: Vec<_> = (0..50)
+        let branch: Vec<_> = (0..50)
             .map(|number| {
                 dated(number, if number < 40 { (9_000 + number) * HOUR_MS } else { number * HOUR_MS })
             })
             .collect();
         let retention = Retention { keep_hourly: 3, ..Retention::NOTHING };
-        assert_eq!(seqs(retention, &line, 49 * HOUR_MS), [47, 48, 49]);
+        assert_eq!(seqs(retention, &branch, 49 * HOUR_MS), [47, 48, 49]);
     }
 
     proptest! {
@@ -140,9 +144,9 @@ mod tests {
             (keep_last, keep_hourly, keep_daily) in (0..9_u32, 0..9_u32, 0..9_u32),
             now_ms in 0..200 * HOUR_MS,
         ) {
-            let line: Vec<_> = (0..).zip(&times).map(|(seq, time_ms)| dated(seq, *time_ms)).collect();
+            let branch: Vec<_> = (0..).zip(&times).map(|(seq, time_ms)| dated(seq, *time_ms)).collect();
             let retention = Retention { keep_last, keep_hourly, keep_daily };
-            let kept = retention.keeps(&line, now_ms);
+            let kept = retention.keeps(&branch, now_ms);
             prop_assert!(kept.len() <= (keep_last + keep_hourly + keep_daily) as usize);
             for (rule, limit) in [
                 (Rule::KeepLast, keep_last),
@@ -153,7 +157,7 @@ mod tests {
                 prop_assert!(by_rule <= limit as usize);
             }
             if keep_last > 0 {
-                prop_assert!(kept.contains_key(&line[line.len() - 1].id));
+                prop_assert!(kept.contains_key(&branch[branch.len() - 1].id));
             }
         }
     }

@@ -61,11 +61,11 @@ impl Outcome {
 
     /// Exempts old bases that remaining snapshots need. `described` tells which snapshots are rewritten.
     fn keep_bases(&mut self, state: &State, base: &Snapshot, described: impl Fn(&SnapshotId) -> bool) {
-        let mut going: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
-        going.extend(self.duplicates.iter().map(|(duplicate, _)| duplicate.id));
+        let mut removed: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
+        removed.extend(self.duplicates.iter().map(|(duplicate, _)| duplicate.id));
         let of_service = state.all_of_service(&base.manifest.service);
-        let stays = of_service.iter().filter(|s| !going.contains(&s.id) && !described(&s.id));
-        let needed: BTreeSet<SnapshotId> = stays.map(|s| s.generation()).collect();
+        let kept = of_service.iter().filter(|s| !removed.contains(&s.id) && !described(&s.id));
+        let needed: BTreeSet<SnapshotId> = kept.map(|s| s.generation()).collect();
         self.dropped.retain(|s| !needed.contains(&s.id));
         self.duplicates.retain(|(s, _)| !needed.contains(&s.id));
         self.own.retain(|s| described(&s.id) && !needed.contains(&s.id));
@@ -229,7 +229,7 @@ fn commit(
     renamed.extend(duplicates.iter().map(|(old, same)| (old.id, same.id)));
     let mut new: Vec<_> = snapshots.into_iter().map(|planned| planned.new).collect();
     new.extend(marked(&catalog.state(), &duplicates));
-    let freed = replace(catalog, lock, new, &refs, &old, &renamed)?;
+    let freed = replace(lock, new, &refs, &old, &renamed)?;
     let dropped = old.iter().map(|s| s.id).filter(|id| !replaced.contains(id)).collect();
     Ok(RetireReport { dropped, kept, bytes_freed: freed.bytes })
 }

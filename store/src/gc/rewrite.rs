@@ -15,7 +15,7 @@ use super::draft::Draft;
 use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
 use super::rekey::{ChunkIdMap, absent, change_key};
-use crate::error::{Fault, ReadError};
+use crate::error::ReadError;
 use crate::format::block::Encoder;
 use crate::format::index_diff::difference;
 use crate::limits;
@@ -132,13 +132,7 @@ fn check_and_move(
 ) -> Result<(), RebaseError> {
     let key = sink.key().clone();
     let sink = Mutex::new(sink);
-    let append = |encoder: &mut Encoder| -> Result<(), Fault> {
-        if let Some(block) = encoder.finish()? {
-            sink.lock().append(&block)?;
-        }
-        encoder.clear();
-        Ok(())
-    };
+    let append = |encoder: &mut Encoder| encoder.flush(|block| sink.lock().append(block));
     let make = || Ok::<_, RebaseError>((ChunkReader::new()?, from.pack_store.encoder(&key)?));
     let work = |(reader, encoder): &mut (ChunkReader, Encoder), batch: Range<u64>| {
         for job in &jobs[batch.start as usize..batch.end as usize] {
@@ -156,14 +150,6 @@ fn check_and_move(
         Ok(append(encoder)?)
     };
     for_each_batch(options.pace, jobs.len() as u64, limits::BATCH_JOBS as u64, make, work)?;
-    Ok(())
-}
-
-fn append(encoder: &mut Encoder, sink: &mut PackSink) -> Result<(), Fault> {
-    if let Some(block) = encoder.finish()? {
-        sink.append(&block)?;
-    }
-    encoder.clear();
     Ok(())
 }
 
@@ -230,10 +216,10 @@ impl Draft {
                 let plain = reader.chunk(from, place)?;
                 encoder.add(chunk, plain, reference, |_, _| None);
                 if encoder.chunk_count() == limits::BLOCK_CHUNKS_MAX {
-                    append(&mut encoder, &mut sink)?;
+                    encoder.flush(|block| sink.append(block))?;
                 }
             }
-            append(&mut encoder, &mut sink)?;
+            encoder.flush(|block| sink.append(block))?;
         }
         if !self.indexes.contains_key(&root) {
             append_index(pack_store, &mut sink, root, encoded)?;

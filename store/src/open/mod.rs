@@ -185,16 +185,10 @@ fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dy
             if !create {
                 return Err(not_found());
             }
-            disk.create_folder(root).during("create", root)?;
+            disk.create_dir(root)?;
             Vec::new()
         }
-        Err(error) => {
-            return Err(OpenError::Fault(Fault::Disk {
-                doing: "list",
-                path: root.to_owned(),
-                source: error,
-            }));
-        }
+        Err(error) => Err(error).during("list", root)?,
     };
     if !entries.iter().any(|entry| MARKS.contains(&entry.name.as_str())) {
         if entries.iter().any(|entry| !HARMLESS.contains(&entry.name.as_str())) {
@@ -213,7 +207,7 @@ fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dy
         })?;
     }
     // Sync before writing anything else: the next open recognises a store by these subdirectories.
-    disk.sync_folder(root).during("sync", root)?;
+    disk.sync_dir(root)?;
     Ok(lock)
 }
 

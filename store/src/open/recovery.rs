@@ -47,15 +47,15 @@ pub(crate) fn sweep_temporaries(
 const DIR_DEPTH_MAX: u32 = 16;
 
 /// Removes a directory recursively. A directory that is nested too deeply remains, along with its parents.
-fn sweep_dir(disk: &dyn Disk, dir: &Path, deep: u32) -> Result<usize, Fault> {
+fn sweep_dir(disk: &dyn Disk, dir: &Path, depth: u32) -> Result<usize, Fault> {
     let mut swept = 0;
     for entry in disk.list(dir).during("list", dir)? {
         let path = dir.join(entry.name);
         if !entry.folder {
             disk.remove(&path).during("remove", &path)?;
             swept += 1;
-        } else if deep > 0 {
-            swept += sweep_dir(disk, &path, deep - 1)?;
+        } else if depth > 0 {
+            swept += sweep_dir(disk, &path, depth - 1)?;
         }
     }
     match disk.remove_folder(dir) {
@@ -127,7 +127,7 @@ pub(crate) fn reconcile(
 /// back.
 fn has_no_packs(disk: &dyn Disk, layout: &Layout) -> Result<bool, Fault> {
     Ok(list_packs(disk, layout)?.is_empty()
-        && quarantine::list(disk, layout).is_ok_and(|aside| aside.is_empty()))
+        && quarantine::list(disk, layout).is_ok_and(|quarantined| quarantined.is_empty()))
 }
 
 /// Finds snapshots whose manifests are missing or unreadable and that the journal does not know. The journal lists
@@ -207,8 +207,7 @@ fn remove_dropped(
     }
     // Sync before the journal forgets these removals. This also keeps a power cut from bringing back a manifest that
     // a failed push removed.
-    let dir = layout.manifests();
-    disk.sync_folder(&dir).during("sync", &dir)
+    disk.sync_dir(&layout.manifests())
 }
 
 /// Finds manifests of failed pushes that were repeated with different contents and acknowledged. Of two snapshots at
@@ -259,9 +258,9 @@ fn settle_packs(
             // A pack that only a lost manifest may list is kept in doubt, for as long as that may come back. Without
             // the journal, the number of lost manifests is unknown, so the pack stays until it is collected.
             None if received.get(&id).is_some_and(|order| *order < IN_DOUBT) || !may_sweep => {
-                let turn = if trusted { IN_DOUBT } else { 0 };
+                let order = if trusted { IN_DOUBT } else { 0 };
                 state.packs.insert(id, bytes);
-                state.received.insert(id, received.get(&id).copied().unwrap_or(turn));
+                state.received.insert(id, received.get(&id).copied().unwrap_or(order));
             }
             // The pack was dropped, and its last reader will remove it.
             None if pins.has(id.as_bytes()) => {}
@@ -300,14 +299,14 @@ fn clean_quarantine(
     state: &State,
     report: &mut OpenReport,
 ) -> Result<(), Fault> {
-    let aside = match quarantine::list(disk, layout) {
+    let quarantined = match quarantine::list(disk, layout) {
         Err(Fault::Damaged { path, reason }) => {
             report.bad.push(BadFile { path, reason });
             return Ok(());
         }
         other => other?,
     };
-    for id in aside {
+    for id in quarantined {
         if state.packs.contains_key(&id) || (may_sweep && !listed.contains_key(&id)) {
             quarantine::remove(disk, layout, &id);
             report.swept += 1;

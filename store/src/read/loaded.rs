@@ -4,14 +4,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use sustain_proto::limits::INDEX_ENTRIES_MAX;
-use sustain_proto::{
-    ChunkId, IndexRoot, Manifest, RegionIndex, RegionName, SnapshotId, SnapshotIndex, chunk_bytes_at,
-};
+use sustain_proto::{ChunkId, IndexRoot, Manifest, RegionName, SnapshotId, SnapshotIndex, chunk_bytes_at};
 
 use super::located::Located;
 use crate::error::{Fault, ReadError};
 use crate::format::index_diff::{complete_base, overlay};
-use crate::format::index_parts::{IndexPart, merged};
+use crate::format::index_parts::{self, IndexPart, merged};
 use crate::state::catalog::lost::Lost;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::PackStore;
@@ -31,17 +29,10 @@ pub(crate) struct LoadedSnapshot {
     pub(crate) chunk_index: ChunkIndex,
 }
 
-/// Returns a snapshot's base and the snapshot; for a base, both are the same. A missing base is damage.
-pub(crate) fn with_base(
-    lost: &Lost,
-    state: &State,
-    snapshot: &Arc<Snapshot>,
-) -> Result<(Arc<Snapshot>, Arc<Snapshot>), ReadError> {
-    let base = state
-        .snapshots
-        .get(&snapshot.generation())
-        .ok_or_else(|| lost.absence(state, snapshot.generation()))?;
-    Ok((base.clone(), snapshot.clone()))
+/// Finds a snapshot's base; for a base, that is the snapshot itself. A missing base is damage.
+pub(crate) fn base_of(lost: &Lost, state: &State, snapshot: &Snapshot) -> Result<Arc<Snapshot>, ReadError> {
+    let base = snapshot.generation();
+    state.snapshots.get(&base).cloned().ok_or_else(|| lost.absence(state, base))
 }
 
 impl LoadedSnapshot {
@@ -70,7 +61,10 @@ impl LoadedSnapshot {
             reason,
         };
         let read = |of: &Snapshot| {
-            read_parts(pack_store, &chunk_index, &of.manifest).map_err(|error| error.in_read(inconsistent))
+            read_parts(pack_store, &chunk_index, &of.manifest).map_err(|error| match error {
+                IndexFault::Invalid(reason) => inconsistent(reason),
+                IndexFault::Fault(fault) => fault.into(),
+            })
         };
         let base_index = complete_base(&merge_parts(&read(base)?), &base.manifest.regions);
         if base.id == snapshot.id {
@@ -107,28 +101,10 @@ fn absent(region: &RegionName, chunk: &ChunkId) -> String {
 /// The reason why an index cannot be read.
 #[derive(Debug)]
 pub(crate) enum IndexFault {
-    Absent(IndexRoot),
-    Undecodable(sustain_proto::CodecError),
-    TooLarge,
+    /// The index is absent from the listed packs, undecodable or too large.
+    Invalid(String),
+    /// The pack that holds it cannot be read.
     Fault(Fault),
-}
-
-impl IndexFault {
-    pub(crate) fn reason(&self) -> String {
-        match self {
-            Self::Absent(root) => format!("no listed pack holds the index {}", root.short()),
-            Self::Undecodable(error) => error.to_string(),
-            Self::TooLarge => format!("its index has more than {INDEX_ENTRIES_MAX} entries"),
-            Self::Fault(fault) => fault.to_string(),
-        }
-    }
-
-    fn in_read(self, inconsistent: impl Fn(String) -> ReadError) -> ReadError {
-        match self {
-            Self::Fault(fault) => fault.into(),
-            other => inconsistent(other.reason()),
-        }
-    }
 }
 
 /// Reads the parts of a snapshot's index.
@@ -140,9 +116,9 @@ pub(crate) fn read_parts(
     let mut entries = 0;
     let read = |root: &IndexRoot| {
         let index = read_index(pack_store, chunk_index, root)?;
-        entries += index.regions.values().map(RegionIndex::len).sum::<usize>();
+        entries += index_parts::entries(&index);
         if entries > INDEX_ENTRIES_MAX {
-            return Err(IndexFault::TooLarge);
+            return Err(IndexFault::Invalid(format!("its index has more than {INDEX_ENTRIES_MAX} entries")));
         }
         Ok(IndexPart { root: *root, index: Arc::new(index) })
     };
@@ -160,14 +136,15 @@ fn read_index(
     chunk_index: &ChunkIndex,
     root: &IndexRoot,
 ) -> Result<SnapshotIndex, IndexFault> {
-    let place = chunk_index.index(root).ok_or(IndexFault::Absent(*root))?;
+    let absent = || IndexFault::Invalid(format!("no listed pack holds the index {}", root.short()));
+    let place = chunk_index.index(root).ok_or_else(absent)?;
     let pack = chunk_index.pack(place.pack);
     let read = || {
         let file = pack_store.open(&pack.id)?;
         file.index(chunk_index.directory(place.pack), place.block, root)
     };
     let bytes = read().map_err(IndexFault::Fault)?;
-    SnapshotIndex::decode(&bytes).map_err(IndexFault::Undecodable)
+    SnapshotIndex::decode(&bytes).map_err(|error| IndexFault::Invalid(error.to_string()))
 }
 
 /// Locates every chunk of an index. Checks that the index matches the manifest, and that each chunk is in a listed

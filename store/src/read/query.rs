@@ -6,7 +6,7 @@ use serde::Serialize;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId, Term, TermOrigin};
 
-use super::loaded::{visible, with_base};
+use super::loaded::{base_of, visible};
 use crate::error::ReadError;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::Snapshot;
@@ -125,7 +125,8 @@ pub(crate) fn manifest(catalog: &Catalog, id: SnapshotId) -> Result<(Manifest, V
 /// Implements [`Store::manifests_for`](crate::Store::manifests_for).
 pub(crate) fn manifests_for(catalog: &Catalog, id: SnapshotId) -> Result<Vec<Vec<u8>>, ReadError> {
     let state = catalog.state();
-    let (base, snapshot) = with_base(&catalog.lost, &state, &visible(&state, id)?)?;
+    let snapshot = visible(&state, id)?;
+    let base = base_of(&catalog.lost, &state, &snapshot)?;
     let mut manifests = vec![base.encoded.clone()];
     if base.id != snapshot.id {
         manifests.push(snapshot.encoded.clone());
@@ -136,7 +137,8 @@ pub(crate) fn manifests_for(catalog: &Catalog, id: SnapshotId) -> Result<Vec<Vec
 /// Implements [`Store::packs_needed`](crate::Store::packs_needed).
 pub(crate) fn packs_needed(catalog: &Catalog, id: SnapshotId) -> Result<Vec<PackRef>, ReadError> {
     let state = catalog.state();
-    let (base, snapshot) = with_base(&catalog.lost, &state, &visible(&state, id)?)?;
+    let snapshot = visible(&state, id)?;
+    let base = base_of(&catalog.lost, &state, &snapshot)?;
     let mut seen = BTreeSet::new();
     let packs = base.manifest.packs.iter().chain(&snapshot.manifest.packs);
     Ok(packs.filter(|pack| seen.insert(pack.id)).copied().collect())

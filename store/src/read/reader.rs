@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
 use super::chunk_reader::{ChunkReader, Chunks, Supplied};
-use super::loaded::{LoadedSnapshot, visible, with_base};
+use super::loaded::{LoadedSnapshot, base_of, visible};
 use crate::error::{Fault, ReadError};
 use crate::limits;
 use crate::state::catalog::Catalog;
@@ -44,7 +44,8 @@ impl fmt::Debug for SnapshotReader {
 impl SnapshotReader {
     pub(crate) fn open(catalog: &Arc<Catalog>, id: SnapshotId) -> Result<Self, ReadError> {
         let choose = |state: &State| {
-            let (base, snapshot) = with_base(&catalog.lost, state, &visible(state, id)?)?;
+            let snapshot = visible(state, id)?;
+            let base = base_of(&catalog.lost, state, &snapshot)?;
             let packs = base.manifest.packs.iter().chain(&snapshot.manifest.packs);
             let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
             Ok::<_, ReadError>(((base, snapshot), pinned))

@@ -237,7 +237,7 @@ fn check(pack_store: &PackStore, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>)
     let load = |of: &Snapshot| -> Result<SnapshotIndex, ImportError> {
         let parts = read_parts(pack_store, &chunk_index, &of.manifest).map_err(|error| match error {
             IndexFault::Fault(fault) => ImportError::Fault(fault),
-            other => contradiction(other.reason()),
+            IndexFault::Invalid(reason) => contradiction(reason),
         })?;
         let index = merge_parts(&parts);
         let known = |name: &RegionName| of.manifest.regions.iter().any(|region| region.name == *name);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use sustain_proto::{PackId, PackRef};
 
 use super::group_file::open_or_create;
@@ -19,7 +19,7 @@ use crate::state::catalog::Catalog;
 use crate::state::catalog::view::State;
 use crate::sys::disk::{Disk, DiskFile, DiskLock};
 use crate::sys::layout::Layout;
-use crate::sys::temporary::{TemporaryFile, new_name};
+use crate::sys::temporary::TemporaryFile;
 
 /// This process's use of the `incoming/` directory.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Incoming {
     /// Returns a pack's active receiver. Waits while its file is being opened and verified, because a caller that
     /// used another file would download the existing groups again.
     pub(crate) fn receiver(&self, id: &PackId) -> Option<Arc<GroupReceiver>> {
-        let mut used = self.used();
+        let mut used = self.used.lock();
         while used.claimed.get(id).is_some_and(|claim| claim.receiver.is_none()) {
             self.opened.wait(&mut used);
         }
@@ -76,14 +76,10 @@ impl Incoming {
 
     /// Registers a pack's receiver, so that other callers can share it.
     pub(crate) fn note(&self, id: &PackId, receiver: &Arc<GroupReceiver>) {
-        if let Some(claimed) = self.used().claimed.get_mut(id) {
+        if let Some(claimed) = self.used.lock().claimed.get_mut(id) {
             claimed.receiver = Some(Arc::downgrade(receiver));
         }
         self.opened.notify_all();
-    }
-
-    fn used(&self) -> MutexGuard<'_, Used> {
-        self.used.lock()
     }
 }
 
@@ -108,7 +104,7 @@ pub(crate) enum IncomingFile {
 impl Drop for IncomingFile {
     fn drop(&mut self) {
         if let Self::Kept { incoming, id, claim, .. } = self {
-            let mut used = incoming.used();
+            let mut used = incoming.used.lock();
             if used.own(id, *claim).is_some() {
                 used.claimed.remove(id);
             }
@@ -124,7 +120,7 @@ impl IncomingFile {
         let (disk, layout, id) = (&catalog.disk, &catalog.layout, pack.id);
         // A claim is released only after its pack is committed, so under this lock at least one of the two is
         // visible.
-        let mut used = incoming.used();
+        let mut used = incoming.used.lock();
         if catalog.state().packs.get(&id) == Some(&pack.bytes) {
             return Ok(None);
         }
@@ -138,8 +134,7 @@ impl IncomingFile {
             return Ok(Some(Self::Kept { incoming: incoming.clone(), id, claim, file }));
         }
         drop(used);
-        let path = layout.temporaries().join(new_name("received")?);
-        TemporaryFile::create(disk, path).map(|file| Some(Self::Temporary(file)))
+        TemporaryFile::create(disk, &layout.temporaries(), "received").map(|file| Some(Self::Temporary(file)))
     }
 
     pub(crate) fn file(&self) -> &dyn DiskFile {
@@ -170,7 +165,7 @@ impl IncomingFile {
             Self::Temporary(file) => file.rename_to(&to),
             Self::Kept { incoming, claim, .. } => {
                 catalog.disk.rename(&self.path(), &to).during("rename to", &to)?;
-                let mut used = incoming.used();
+                let mut used = incoming.used.lock();
                 used.files.remove(id);
                 used.own(id, *claim).into_iter().for_each(|own| own.named = true);
                 Ok(())
@@ -182,7 +177,7 @@ impl IncomingFile {
     /// find the pack starts from scratch.
     pub(crate) fn settled(&self) {
         if let Self::Kept { incoming, id, claim, .. } = self {
-            let mut used = incoming.used();
+            let mut used = incoming.used.lock();
             if used.own(id, *claim).is_some_and(|own| own.named) {
                 used.claimed.remove(id);
             }
@@ -192,7 +187,7 @@ impl IncomingFile {
     /// Removes the file, unless it has already been renamed.
     pub(crate) fn remove(&self) {
         if let Self::Kept { incoming, id, claim, .. } = self {
-            let mut used = incoming.used();
+            let mut used = incoming.used.lock();
             if used.own(id, *claim).is_some_and(|own| !own.named) {
                 // After a failure, the next open removes the file.
                 let _ = incoming.catalog.disk.remove(&self.path());
@@ -254,7 +249,7 @@ impl Used {
 /// Implements [`Store::remove_incoming`](crate::Store::remove_incoming).
 pub(crate) fn remove_incoming(incoming: &Incoming) {
     let (disk, layout) = (incoming.catalog.disk.as_ref(), &incoming.catalog.layout);
-    let mut used = incoming.used();
+    let mut used = incoming.used.lock();
     if disk.list(&layout.incoming()).is_ok_and(|files| !files.is_empty()) && used.enter(disk, layout) {
         used.remove_unclaimed(disk, layout);
     }

@@ -17,11 +17,11 @@ use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::commit::Commit;
 use crate::state::catalog::view::IN_DOUBT;
-use crate::state::journal::contents::{Changes, Contents};
+use crate::state::journal::contents::Changes;
 use crate::state::keys::Keys;
 use crate::state::packs::file::read_directory;
 use crate::sys::disk::DiskFile;
-use crate::sys::temporary::{TemporaryFile, new_name};
+use crate::sys::temporary::TemporaryFile;
 
 /// Receives a pack sequentially. Dropping it discards the received data.
 pub struct PackReceiver {
@@ -51,8 +51,7 @@ pub(crate) fn receive_pack(
     if bytes > PACK_BYTES_MAX {
         return Err(ImportError::PackTooLarge { id, bytes, bytes_max: PACK_BYTES_MAX });
     }
-    let path = catalog.layout.temporaries().join(new_name("received")?);
-    let file = TemporaryFile::create(&catalog.disk, path)?;
+    let file = TemporaryFile::create(&catalog.disk, &catalog.layout.temporaries(), "received")?;
     let expected = PackRef { id, bytes };
     Ok(PackReceiver { catalog: catalog.clone(), expected, file, hasher: blake3::Hasher::new(), written: 0 })
 }
@@ -180,10 +179,9 @@ pub(crate) fn check_directory(
 /// Commits received packs, and evicts the oldest ones if too many are waiting to be imported.
 fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Result<(), Fault> {
     let state = catalog.state();
-    let mut changes = Changes { add: Contents::default(), remove: Contents::default() };
+    let mut changes = Changes::default();
     let listed = state.listed_packs();
-    let turns = state.received.values().filter(|order| **order < IN_DOUBT);
-    let mut order = turns.max().map_or(1, |last| last.saturating_add(1));
+    let mut order = state.next_received();
     for pack in packs {
         changes.add.packs.insert(pack.id, pack.bytes);
         if !listed.contains(&pack.id) {
@@ -194,11 +192,11 @@ fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Re
     let surplus =
         (state.received.len() + changes.add.received.len()).saturating_sub(limits::RECEIVED_PACKS_MAX);
     let expected = catalog.expected.packs();
-    let may_go = state.received.iter().filter(|(id, _)| !expected.contains(*id));
-    let mut oldest: Vec<_> = may_go.map(|(id, order)| (order.wrapping_add(1), *id)).collect();
+    let evictable = state.received.iter().filter(|(id, _)| !expected.contains(*id));
+    let mut oldest: Vec<_> = evictable.map(|(id, order)| (order.wrapping_add(1), *id)).collect();
     oldest.sort_unstable();
-    let goes = oldest.into_iter().take(surplus).map(|(turn, id)| (id, turn.wrapping_sub(1)));
-    changes.remove.received.extend(goes);
+    let evicted = oldest.into_iter().take(surplus).map(|(order, id)| (id, order.wrapping_sub(1)));
+    changes.remove.received.extend(evicted);
     drop(state);
     changes.remove.packs.clone_from(&changes.remove.received);
     commit.apply(&changes, Vec::new())?;
@@ -221,9 +219,9 @@ pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> R
     {
         let state = catalog.cached_state();
         // Packs in doubt stay, because a lost manifest may list them.
-        let waits = |id: &&PackId| state.received.get(id).is_some_and(|turn| *turn < IN_DOUBT);
+        let waits = |id: &&PackId| state.received.get(id).is_some_and(|order| *order < IN_DOUBT);
         for id in packs.iter().filter(waits).filter(|id| !state.lists(id)) {
-            changes.remove.received.extend(state.received.get(id).map(|turn| (*id, *turn)));
+            changes.remove.received.extend(state.received.get(id).map(|order| (*id, *order)));
             changes.remove.packs.extend(state.packs.get(id).map(|bytes| (*id, *bytes)));
         }
     }

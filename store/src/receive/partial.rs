@@ -116,8 +116,8 @@ fn lacking_for_regions(loaded: &LoadedSnapshot, lazy: &[RegionName]) -> Vec<Pack
     };
     let mut blocks = chunk_index.blocks_needed(places(false).map(|place| chunk_index.block_of(place)));
     // Self-contained chunks can be fetched individually, whether they are wanted directly or as references.
-    let merge_parts = places(true).filter(|place| !chunk_index.is_self_contained(*place));
-    let needed = chunk_index.blocks_needed(merge_parts.map(|place| chunk_index.block_of(place)));
+    let dependent = places(true).filter(|place| !chunk_index.is_self_contained(*place));
+    let needed = chunk_index.blocks_needed(dependent.map(|place| chunk_index.block_of(place)));
     blocks.extend(needed.into_iter().filter(|block| !chunk_index.is_block_self_contained(*block)));
     let packs: BTreeSet<u32> = blocks.into_iter().map(|block| block.pack).collect();
     packs

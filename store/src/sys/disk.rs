@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-use crate::error::Fault;
+use crate::error::{DiskContext, Fault};
 
 /// An entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -291,6 +291,31 @@ pub(crate) fn list_if_exists(disk: &dyn Disk, dir: &Path) -> Result<Option<Vec<D
         Ok(entries) => Ok(Some(entries)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Fault::listing(dir, error)),
+    }
+}
+
+impl dyn Disk + '_ {
+    /// Like [`Disk::create_folder`], with the path in the error.
+    pub(crate) fn create_dir(&self, dir: &Path) -> Result<(), Fault> {
+        self.create_folder(dir).during("create", dir)
+    }
+
+    /// Like [`Disk::sync_folder`], with the path in the error.
+    pub(crate) fn sync_dir(&self, dir: &Path) -> Result<(), Fault> {
+        self.sync_folder(dir).during("sync", dir)
+    }
+
+    /// Reads a file of at most `bytes_max` bytes. A larger file counts as damaged; `what` names it in the error.
+    pub(crate) fn read_file(&self, path: &Path, bytes_max: usize, what: &str) -> Result<Vec<u8>, Fault> {
+        let reading = |error| Fault::reading(path, error);
+        let file = self.open(path, false).map_err(reading)?;
+        let bytes = file.bytes().map_err(reading)?;
+        if bytes > bytes_max as u64 {
+            return Err(Fault::damaged(path, format!("{bytes} bytes is not a valid size for a {what}")));
+        }
+        let mut contents = vec![0; bytes as usize];
+        file.read_at(0, &mut contents).map_err(reading)?;
+        Ok(contents)
     }
 }
 

@@ -11,3 +11,12 @@ pub(crate) mod rate;
 pub(crate) mod read_only;
 pub(crate) mod reserve;
 pub(crate) mod temporary;
+
+use crate::error::Fault;
+
+/// Fills an array with random bytes from the operating system.
+pub(crate) fn random<const N: usize>() -> Result<[u8; N], Fault> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|error| Fault::Random { reason: error.to_string() })?;
+    Ok(bytes)
+}

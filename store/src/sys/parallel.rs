@@ -66,16 +66,13 @@ pub(crate) fn for_each_batch_then<S: Send, E: Send>(
         Pace::Behind => workers,
     };
     thread::scope(|scope| {
-        let behind = || {
-            lower_priority();
+        let worker = || {
+            if pace == Pace::Behind {
+                lower_priority();
+            }
             run()
         };
-        let handles: Vec<_> = (0..spawned)
-            .map(|_| match pace {
-                Pace::Full => scope.spawn(run),
-                Pace::Behind => scope.spawn(behind),
-            })
-            .collect();
+        let handles: Vec<_> = (0..spawned).map(|_| scope.spawn(worker)).collect();
         let mut outcomes = Vec::with_capacity(handles.len() + 1);
         if pace == Pace::Full {
             outcomes.push(run());

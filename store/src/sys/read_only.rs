@@ -43,10 +43,6 @@ impl ReadOnlyOverlay {
         self.frozen.store(true, Ordering::Release);
     }
 
-    fn shadow(&self) -> MutexGuard<'_, Shadow> {
-        self.shadow.lock()
-    }
-
     /// Whether this failed call should be emulated.
     fn refused<T>(&self, outcome: &io::Result<T>) -> bool {
         let read_only =
@@ -56,7 +52,7 @@ impl ReadOnlyOverlay {
 
     fn keep(&self, path: &Path, bytes: Vec<u8>) -> Box<dyn DiskFile> {
         let file = MemoryFile { bytes: Arc::new(Mutex::new(bytes)), frozen: self.frozen.clone() };
-        self.shadow().files.insert(path.to_owned(), Some(file.clone()));
+        self.shadow.lock().files.insert(path.to_owned(), Some(file.clone()));
         Box::new(file)
     }
 }
@@ -67,13 +63,13 @@ impl Disk for ReadOnlyOverlay {
         if !self.refused(&outcome) {
             return outcome;
         }
-        self.shadow().dirs.insert(path.to_owned());
+        self.shadow.lock().dirs.insert(path.to_owned());
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
         let outcome = self.inner.list(dir);
-        let shadow = self.shadow();
+        let shadow = self.shadow.lock();
         let mut entries = match outcome {
             Err(error) if error.kind() == io::ErrorKind::NotFound && shadow.dirs.contains(dir) => Vec::new(),
             outcome => outcome?,
@@ -88,13 +84,13 @@ impl Disk for ReadOnlyOverlay {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let in_memory = path.parent().is_some_and(|dir| self.shadow().dirs.contains(dir));
+        let in_memory = path.parent().is_some_and(|dir| self.shadow.lock().dirs.contains(dir));
         let outcome = if in_memory { Err(rustix::io::Errno::ROFS.into()) } else { self.inner.create(path) };
         if self.refused(&outcome) { Ok(self.keep(path, Vec::new())) } else { outcome }
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
-        match self.shadow().files.get(path) {
+        match self.shadow.lock().files.get(path) {
             Some(Some(file)) => return Ok(Box::new(file.clone())),
             Some(None) => return Err(io::ErrorKind::NotFound.into()),
             None => {}
@@ -114,7 +110,7 @@ impl Disk for ReadOnlyOverlay {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut shadow = self.shadow();
+        let mut shadow = self.shadow.lock();
         if let Some(file) = shadow.files.remove(from) {
             shadow.files.insert(to.to_owned(), file);
             return Ok(());
@@ -124,7 +120,7 @@ impl Disk for ReadOnlyOverlay {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if let Some(file) = self.shadow().files.get_mut(path) {
+        if let Some(file) = self.shadow.lock().files.get_mut(path) {
             return file.take().map(drop).ok_or_else(|| io::ErrorKind::NotFound.into());
         }
         let outcome = self.inner.remove(path);
@@ -132,21 +128,21 @@ impl Disk for ReadOnlyOverlay {
             return outcome;
         }
         self.inner.open(path, false)?;
-        self.shadow().files.insert(path.to_owned(), None);
+        self.shadow.lock().files.insert(path.to_owned(), None);
         Ok(())
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
         let outcome = self.inner.sync_folder(path);
-        if self.refused(&outcome) || self.shadow().dirs.contains(path) { Ok(()) } else { outcome }
+        if self.refused(&outcome) || self.shadow.lock().dirs.contains(path) { Ok(()) } else { outcome }
     }
 
     fn remove_folder(&self, path: &Path) -> io::Result<()> {
-        if self.shadow().dirs.remove(path) { Ok(()) } else { self.inner.remove_folder(path) }
+        if self.shadow.lock().dirs.remove(path) { Ok(()) } else { self.inner.remove_folder(path) }
     }
 
     fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
-        match self.shadow().files.get(path) {
+        match self.shadow.lock().files.get(path) {
             Some(Some(file)) => Ok(DiskStamp { number: IN_MEMORY, bytes: file.bytes()? }),
             Some(None) => Err(io::ErrorKind::NotFound.into()),
             None => self.inner.stamp(path),
@@ -154,7 +150,7 @@ impl Disk for ReadOnlyOverlay {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        match self.shadow().files.get(path) {
+        match self.shadow.lock().files.get(path) {
             // No other process can see an in-memory file.
             Some(Some(_)) => Ok(Box::new(NoLock)),
             Some(None) => Err(io::ErrorKind::NotFound.into()),
@@ -181,10 +177,6 @@ struct MemoryFile {
 }
 
 impl MemoryFile {
-    fn all(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.bytes.lock()
-    }
-
     /// Locks the bytes for modification, and converts `place` to an index.
     fn change(&self, place: u64) -> io::Result<(MutexGuard<'_, Vec<u8>>, usize)> {
         if self.frozen.load(Ordering::Acquire) {
@@ -193,7 +185,7 @@ impl MemoryFile {
         if place > limits::READ_ONLY_COPY_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        Ok((self.all(), usize::try_from(place).map_err(io::Error::other)?))
+        Ok((self.bytes.lock(), usize::try_from(place).map_err(io::Error::other)?))
     }
 }
 
@@ -203,11 +195,11 @@ impl DiskFile for MemoryFile {
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        Ok(self.all().len() as u64)
+        Ok(self.bytes.lock().len() as u64)
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let all = self.all();
+        let all = self.bytes.lock();
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let found = start.checked_add(buf.len()).and_then(|end| all.get(start..end));
         buf.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);

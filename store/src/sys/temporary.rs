@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::disk::{Disk, DiskFile};
 use super::layout::Layout;
+use super::random;
 use crate::error::{DiskContext, Fault};
 
 /// Generates a unique file name.
 pub(crate) fn new_name(prefix: &str) -> Result<String, Fault> {
-    let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(|error| Fault::Random { reason: error.to_string() })?;
-    Ok(format!("{prefix}-{:016x}", u64::from_le_bytes(random)))
+    Ok(format!("{prefix}-{:016x}", u64::from_le_bytes(random()?)))
 }
 
 /// A file that is removed on drop unless it has been renamed.
@@ -26,12 +25,13 @@ pub(crate) struct TemporaryFile {
 }
 
 impl TemporaryFile {
-    pub(crate) fn create(disk: &Arc<dyn Disk>, path: PathBuf) -> Result<Self, Fault> {
+    /// Creates a file in `dir`, under a unique name that starts with `prefix`.
+    pub(crate) fn create(disk: &Arc<dyn Disk>, dir: &Path, prefix: &str) -> Result<Self, Fault> {
+        let path = dir.join(new_name(prefix)?);
         let file = match disk.create(&path) {
             // There was no space for the process's directory when it started.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let dir = path.parent().unwrap_or(&path);
-                disk.create_folder(dir).during("create", dir)?;
+                disk.create_dir(dir)?;
                 disk.create(&path)
             }
             outcome => outcome,
@@ -47,7 +47,7 @@ impl TemporaryFile {
         prefix: &str,
         bytes: &[u8],
     ) -> Result<Self, Fault> {
-        let temporary = Self::create(disk, layout.temporaries().join(new_name(prefix)?))?;
+        let temporary = Self::create(disk, &layout.temporaries(), prefix)?;
         temporary.file.write_at(0, bytes).during("write", &temporary.path)?;
         temporary.file.sync().during("sync", &temporary.path)?;
         Ok(temporary)

@@ -12,7 +12,7 @@ use crate::error::{Fault, ReadError};
 use crate::format::secret::Secret;
 use crate::gc::named_pins::NamedPins;
 use crate::read::chunk_reader::{ChunkReader, Chunks};
-use crate::read::loaded::{LoadedSnapshot, with_base};
+use crate::read::loaded::{LoadedSnapshot, base_of};
 use crate::state::catalog::manifest_file::read_manifest;
 use crate::state::catalog::view::Snapshot;
 use crate::state::keys::key_files;
@@ -130,8 +130,8 @@ impl Run<'_> {
     fn chunks_as_listed(&self, id: &PackId, error: VerifyError) -> Result<(), VerifyError> {
         let lists = |snapshot: &&Arc<Snapshot>| snapshot.manifest.packs.iter().any(|pack| pack.id == *id);
         let loaded = self.state.snapshots.values().find(lists).and_then(|snapshot| {
-            let (base, snapshot) = with_base(&self.catalog.lost, &self.state, snapshot).ok()?;
-            LoadedSnapshot::load(&self.catalog.pack_store, &base, &snapshot).ok()
+            let base = base_of(&self.catalog.lost, &self.state, snapshot).ok()?;
+            LoadedSnapshot::load(&self.catalog.pack_store, &base, snapshot).ok()
         });
         let Some(LoadedSnapshot { chunk_index, .. }) = loaded else { return Err(error) };
         let number = (0..).zip(chunk_index.packs()).find(|(_, (pack, _))| pack.id == *id);
@@ -191,8 +191,8 @@ impl Run<'_> {
     fn manifest(&self, snapshot: &Arc<Snapshot>) -> Result<(), Fault> {
         let path = self.catalog.layout.manifest(&snapshot.id);
         read_manifest(self.catalog.disk.as_ref(), &path, snapshot.id)?;
-        let loaded = with_base(&self.catalog.lost, &self.state, snapshot)
-            .and_then(|(base, snapshot)| LoadedSnapshot::load(&self.catalog.pack_store, &base, &snapshot));
+        let loaded = base_of(&self.catalog.lost, &self.state, snapshot)
+            .and_then(|base| LoadedSnapshot::load(&self.catalog.pack_store, &base, snapshot));
         match loaded {
             Ok(_) => Ok(()),
             Err(ReadError::Fault(fault)) => Err(fault),

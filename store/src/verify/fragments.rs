@@ -2,6 +2,7 @@
 
 use sustain_proto::ServiceName;
 
+use super::plan::shuffled;
 use super::run::Run;
 use super::{Depth, Scope, VerifyError, VerifyOptions};
 use crate::error::{Fault, error_chain};
@@ -30,15 +31,15 @@ impl ToVerify {
             Scope::Service(service) => Some(service),
             Scope::Snapshot(_) => return Ok(None),
         };
-        let Some(looked) = look_at_fragments(opener).map_err(as_fault)? else { return Ok(None) };
+        let Some(view) = look_at_fragments(opener).map_err(as_fault)? else { return Ok(None) };
         let fragments = if options.set_aside {
             match fragments(opener) {
                 // The owning process quarantines damaged fragments when it reads them.
-                Err(FragmentError::Busy { .. }) => looked,
+                Err(FragmentError::Busy { .. }) => view,
                 kept => kept.map_err(as_fault)?,
             }
         } else {
-            looked
+            view
         };
         let mut records = Vec::new();
         for (name, table) in fragments.0.tables().iter() {
@@ -48,12 +49,7 @@ impl ToVerify {
         }
         if let Depth::Sample(how_many) = options.depth {
             let count = how_many.of(records.len() as u64) as usize;
-            let drawn = |place: &Place| {
-                let mut hasher = blake3::Hasher::new();
-                hasher.update(&options.seed.to_le_bytes()).update(place.fragment.as_bytes());
-                *hasher.finalize().as_bytes()
-            };
-            records.sort_by_cached_key(|(_, _, place)| drawn(place));
+            records.sort_by_cached_key(|(_, _, place)| shuffled(place.fragment.as_bytes(), options.seed));
             records.truncate(count);
         }
         Ok(Some(Self { fragments, records }))
@@ -109,7 +105,7 @@ impl Run<'_> {
         });
         match read {
             Ok(()) => {
-                self.good_fragment();
+                self.findings.lock().fragments += 1;
                 Ok(())
             }
             Err(VerifyError::Fault(fault)) if fault.is_unreadable() => {

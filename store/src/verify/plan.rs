@@ -39,7 +39,7 @@ pub(crate) struct Candidate {
 /// Orders packs by their last check, oldest first. A check in the future counts as none, because the clock was wrong.
 pub(crate) fn oldest_first(mut candidates: Vec<Candidate>, now_ms: u64, seed: u64) -> Vec<PackId> {
     candidates.sort_by_cached_key(|candidate| {
-        (candidate.checked_ms.filter(|ms| *ms <= now_ms), shuffled(&candidate.id, seed))
+        (candidate.checked_ms.filter(|ms| *ms <= now_ms), shuffled(candidate.id.as_bytes(), seed))
     });
     candidates.into_iter().map(|candidate| candidate.id).collect()
 }
@@ -50,15 +50,16 @@ pub(crate) fn sample(candidates: Vec<Candidate>, how_many: Sample, now_ms: u64, 
     let count = how_many.of(candidates.len() as u64) as usize;
     let mut order = oldest_first(candidates, now_ms, seed);
     let rest = order.split_off(count.div_ceil(2));
-    let mut rest: Vec<([u8; 32], PackId)> = rest.into_iter().map(|id| (shuffled(&id, seed), id)).collect();
+    let mut rest: Vec<([u8; 32], PackId)> =
+        rest.into_iter().map(|id| (shuffled(id.as_bytes(), seed), id)).collect();
     rest.sort_unstable();
     order.extend(rest.into_iter().take(count / 2).map(|(_, id)| id));
     order
 }
 
-/// A sort key that shuffles packs deterministically by seed.
-fn shuffled(id: &PackId, seed: u64) -> [u8; 32] {
-    *blake3::Hasher::new().update(&seed.to_le_bytes()).update(id.as_bytes()).finalize().as_bytes()
+/// A sort key that shuffles packs or fragments deterministically by seed.
+pub(super) fn shuffled(id: &[u8; 32], seed: u64) -> [u8; 32] {
+    *blake3::Hasher::new().update(&seed.to_le_bytes()).update(id).finalize().as_bytes()
 }
 
 #[cfg(test)]

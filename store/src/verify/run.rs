@@ -223,8 +223,8 @@ impl<'a> Run<'a> {
 
     pub(crate) fn blame(&self, path: &Path, reason: &str) {
         let layout = &self.catalog.layout;
-        let aside = path.parent() == Some(&layout.quarantine());
-        let pack = Layout::pack_of(path).filter(|_| aside);
+        let quarantined = path.parent() == Some(&layout.quarantine());
+        let pack = Layout::pack_of(path).filter(|_| quarantined);
         let path = pack.map_or_else(|| path.to_owned(), |id| layout.pack(&id));
         // Keep the first reason, which is closest to the cause.
         self.findings.lock().bad.entry(path).or_insert_with(|| reason.to_owned());
@@ -238,11 +238,6 @@ impl<'a> Run<'a> {
             *all += if all.is_empty() { "" } else { "; " };
             *all += reason;
         }
-    }
-
-    /// Records that a fragment is intact.
-    pub(crate) fn good_fragment(&self) {
-        self.findings.lock().fragments += 1;
     }
 
     /// Adds damage to the report. Any other fault ends the run.
@@ -343,10 +338,10 @@ fn describe(snapshot: &Snapshot) -> DamagedSnapshot {
 
 /// Describes a damaged file by its current path, since a pack may have been quarantined.
 fn bad_file(catalog: &Catalog, path: PathBuf, reason: String) -> BadFile {
-    let aside = Layout::pack_of(&path).map(|id| catalog.layout.quarantined_pack(&id));
+    let quarantined = Layout::pack_of(&path).map(|id| catalog.layout.quarantined_pack(&id));
     let is_there = |path: &Path| catalog.disk.stamp(path).is_ok();
-    match aside.filter(|aside| !is_there(&path) && is_there(aside)) {
-        Some(aside) => BadFile { path: aside, reason },
+    match quarantined.filter(|quarantined| !is_there(&path) && is_there(quarantined)) {
+        Some(quarantined) => BadFile { path: quarantined, reason },
         None => BadFile { path, reason },
     }
 }
@@ -374,7 +369,7 @@ fn still_bad(catalog: &Catalog, state: &State, path: &Path) -> bool {
     if let Some(id) = Layout::pack_of(path) {
         return !state.packs.contains_key(&id) && state.listed_packs().contains(&id);
     }
-    match path.file_name().and_then(|name| name.to_str()).and_then(Layout::parse_manifest) {
+    match Layout::manifest_of(path) {
         Some(id) => read_manifest(catalog.disk.as_ref(), path, id).is_err(),
         None => true,
     }

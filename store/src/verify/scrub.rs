@@ -22,11 +22,11 @@ impl Run<'_> {
     }
 
     fn hash(&self, id: &PackId, scratch: &mut Vec<u8>) -> Result<(), VerifyError> {
-        let look = |state: &State| {
+        let choose = |state: &State| {
             let is_present = state.packs.contains_key(id);
             Ok::<_, Fault>((is_present, vec![*id.as_bytes()]))
         };
-        let (is_present, _pin) = self.catalog.pinned(look)?;
+        let (is_present, _pin) = self.catalog.pinned(choose)?;
         // Skip a pack that has been dropped. A pack that was already bad before this run is still read.
         if self.state.packs.contains_key(id) && !is_present {
             return Ok(());

@@ -57,25 +57,19 @@ pub(crate) fn scrubbed(catalog: &Catalog) -> Scrubbed {
 impl ScrubLog {
     /// Reads the log. A missing or damaged log is treated as empty.
     pub(crate) fn read(disk: &dyn Disk, layout: &Layout) -> Self {
-        let read = || {
-            let file = disk.open(&layout.checked(), false).ok()?;
-            let bytes = file.bytes().ok().filter(|bytes| *bytes <= limits::CHECKED_BYTES_MAX as u64)?;
-            let mut encoded = vec![0; usize::try_from(bytes).ok()?];
-            file.read_at(0, &mut encoded).ok()?;
-            decode(FORMAT, &encoded).ok()
-        };
-        read().unwrap_or_default()
+        let encoded = disk.read_file(&layout.checked(), limits::CHECKED_BYTES_MAX, FORMAT.name).ok();
+        encoded.and_then(|encoded| decode(FORMAT, &encoded).ok()).unwrap_or_default()
     }
 
     /// Replaces the log atomically.
     pub(crate) fn write(&self, disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(), Fault> {
         let path = layout.checked();
         // Packs beyond the limit are left out, so they are checked again sooner.
-        let mut cut = self.clone();
-        while cut.packs.len() > limits::CHECKED_PACKS_MAX {
-            cut.packs.pop_last();
+        let mut bounded = self.clone();
+        while bounded.packs.len() > limits::CHECKED_PACKS_MAX {
+            bounded.packs.pop_last();
         }
-        let encoded = encode(FORMAT, &cut).map_err(|error| Fault::damaged(&path, error))?;
+        let encoded = encode(FORMAT, &bounded).map_err(|error| Fault::damaged(&path, error))?;
         TemporaryFile::write(disk, layout, "checked", &encoded)?.rename(&path)
     }
 }

@@ -43,11 +43,6 @@ pub(crate) struct IngestContext<'a> {
     pub(crate) parent: Option<&'a LocatedRegion>,
 }
 
-/// The chunks found in a region.
-pub(crate) struct Ingested {
-    pub(crate) chunks: RegionIndex,
-}
-
 /// The new chunks and the packs they go to. The locks are separate so that lookups do not wait for writes.
 struct Output<'a> {
     sink: Mutex<&'a mut PackSink>,
@@ -72,7 +67,7 @@ pub(crate) fn ingest(
     spans: &Spans,
     workers: &mut Vec<Worker>,
     (sink, new): (&mut PackSink, &mut HashSet<ChunkId>),
-) -> Result<Ingested, PushError> {
+) -> Result<RegionIndex, PushError> {
     let source_error = |source| PushError::Source { region: region.name.clone(), source };
     let output = Output { sink: Mutex::new(sink), new: Mutex::new(new) };
     let found_count = AtomicU64::new(0);
@@ -119,8 +114,7 @@ pub(crate) fn ingest(
     let mut found: Vec<(u64, ChunkId)> =
         workers.iter_mut().flat_map(|worker| worker.found.drain(..)).collect();
     found.sort_unstable_by_key(|(position, _)| *position);
-    let chunks = found.into_iter().map(|(position, id)| (position, Some(id))).collect();
-    Ok(Ingested { chunks })
+    Ok(found.into_iter().map(|(position, id)| (position, Some(id))).collect())
 }
 
 /// Adds a chunk to the worker's current block.
@@ -155,7 +149,7 @@ fn add_chunk(
         before.as_ref().and_then(|before| before.has(number, mark))
     });
     if context.base.is_some() {
-        context.marks.put(id, marks);
+        context.marks.insert(id, Arc::new(marks));
     }
     let most = if context.base.is_some() { limits::BLOCK_CHUNKS_MAX } else { limits::BASE_BLOCK_CHUNKS };
     if encoder.chunk_count() == most { store_block(output, encoder) } else { Ok(()) }
@@ -220,11 +214,7 @@ fn stored_pages(chunk: &StoredChunk) -> [Option<SharedPage>; PAGES_MAX] {
 }
 
 fn store_block(output: &Output<'_>, encoder: &mut Encoder) -> Result<(), Fault> {
-    if let Some(block) = encoder.finish()? {
-        output.sink.lock().append(&block)?;
-    }
-    encoder.clear();
-    Ok(())
+    encoder.flush(|block| output.sink.lock().append(block))
 }
 
 /// The chunk positions that byte ranges overlap, numbered consecutively.

@@ -11,6 +11,7 @@ pub(crate) mod source;
 
 use std::sync::Arc;
 
+use crate::limits;
 use crate::state::catalog::Catalog;
 use page_marks::MarkCache;
 use recent::PushCache;
@@ -25,6 +26,6 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
-        Self { catalog, marks: MarkCache::default(), push_cache: PushCache::default() }
+        Self { catalog, marks: MarkCache::new(limits::MARKED_CHUNKS_MAX), push_cache: PushCache::default() }
     }
 }

@@ -4,7 +4,6 @@
 //! dictionary. At one snapshot per second, those reads dominate the time (docs/performance/benchmarks.md). A chunk
 //! without marks, as after opening the store, is still read.
 
-use std::fmt;
 use std::sync::Arc;
 
 use quick_cache::sync::Cache;
@@ -12,7 +11,7 @@ use sustain_proto::ChunkId;
 
 use crate::format::pages::PAGES_MAX;
 use crate::format::service_key::ServiceKey;
-use crate::limits;
+use crate::format::truncated;
 
 /// A page's truncated hash under the service's key. Two pages collide with probability 2^-128, and a collision cannot
 /// be constructed without the key.
@@ -21,9 +20,7 @@ pub(crate) struct PageMark([u8; 16]);
 
 impl PageMark {
     pub(crate) fn of(key: &ServiceKey, page: &[u8]) -> Self {
-        let mut mark = [0; 16];
-        mark.copy_from_slice(&key.chunk_id(page).as_bytes()[..16]);
-        Self(mark)
+        Self(truncated(key.chunk_id(page).as_bytes()))
     }
 }
 
@@ -31,26 +28,4 @@ impl PageMark {
 pub(crate) type PageMarks = [Option<PageMark>; PAGES_MAX];
 
 /// The marks of the most recently stored chunks.
-pub(crate) struct MarkCache(Cache<ChunkId, Arc<PageMarks>>);
-
-impl Default for MarkCache {
-    fn default() -> Self {
-        Self(Cache::new(limits::MARKED_CHUNKS_MAX))
-    }
-}
-
-impl fmt::Debug for MarkCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MarkCache").field("chunks", &self.0.len()).finish_non_exhaustive()
-    }
-}
-
-impl MarkCache {
-    pub(crate) fn get(&self, chunk: &ChunkId) -> Option<Arc<PageMarks>> {
-        self.0.get(chunk)
-    }
-
-    pub(crate) fn put(&self, chunk: ChunkId, marks: PageMarks) {
-        self.0.insert(chunk, Arc::new(marks));
-    }
-}
+pub(crate) type MarkCache = Cache<ChunkId, Arc<PageMarks>>;

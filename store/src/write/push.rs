@@ -21,13 +21,13 @@ use super::source::RegionSource;
 use crate::format::index_diff::{difference, differing};
 use crate::format::index_parts::{IndexPart, extend};
 use crate::format::service_key::ServiceKey;
-use crate::read::loaded::{LoadedSnapshot, with_base};
+use crate::read::loaded::{LoadedSnapshot, base_of};
 use crate::read::located::{Located, LocatedRegion};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::gate::{Gate, Work};
 use crate::state::catalog::pins::Pin;
 use crate::state::catalog::processes::Pinned;
-use crate::state::catalog::publish::{Unpublished, add_snapshots, rename_packs, sync_packs, write_manifests};
+use crate::state::catalog::publish::{Unpublished, add_snapshots, rename_packs, write_manifests};
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::catalog::write_key::key_to_write;
 use crate::state::packs::block_cache::BlockCache;
@@ -44,10 +44,7 @@ pub struct Push {
     _pin: Pin,
     key: ServiceKey,
     service: ServiceName,
-    term: Term,
-    origin: Option<TermOrigin>,
-    parents: Vec<SnapshotId>,
-    seq: u64,
+    position: Position,
     /// Set if the push continues whichever snapshot is newest at commit time.
     follows_newest: Option<Author>,
     /// Set if data was inherited from the parent without being read, so that the parent cannot change.
@@ -69,7 +66,8 @@ pub struct Push {
 
 impl fmt::Debug for Push {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Push").field("service", &self.service).field("seq", &self.seq).finish_non_exhaustive()
+        let Self { service, position, .. } = self;
+        f.debug_struct("Push").field("service", service).field("seq", &position.seq).finish_non_exhaustive()
     }
 }
 
@@ -139,7 +137,8 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
     let gate = gate.ok_or_else(|| PushError::Busy { service: service.clone() })?;
     let choose = |state: &State| {
         let (position, snapshot) = place(&catalog, state, &service, &lineage);
-        let found = snapshot.map(|snapshot| with_base(&catalog.lost, state, &snapshot)).transpose()?;
+        let base = snapshot.as_ref().map(|snapshot| base_of(&catalog.lost, state, snapshot)).transpose()?;
+        let found = base.zip(snapshot);
         let siblings = found.as_ref().map(|(base, _)| state.of_generation(base.id)).unwrap_or_default();
         let packs = siblings.iter().flat_map(|sibling| &sibling.manifest.packs);
         let mut pinned: Vec<Pinned> = packs.map(|pack| *pack.id.as_bytes()).collect();
@@ -173,7 +172,6 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
         parent = Some(recent.parent);
     }
     let sink = catalog.pack_store.sink(key.clone());
-    let Position { term, origin, parents, seq } = position;
     Ok(Push {
         catalog,
         writer: writer.clone(),
@@ -181,10 +179,7 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
         _pin: pin,
         key,
         service,
-        term,
-        origin,
-        parents,
-        seq,
+        position,
         follows_newest: match lineage {
             PushLineage::ContinueNewest { node, nonce } => Some(Author { node, nonce }),
             PushLineage::Explicit { .. } => None,
@@ -246,7 +241,7 @@ impl Push {
         let owners = packs.iter().flat_map(|pack| pack.directory.owners()).collect();
         let listed = manifest_packs(&self.chunk_index, base_packs, &stored, &roots, &new, &owners);
         let manifest = self.describe(roots, listed)?;
-        sync_packs(&packs)?;
+        packs.iter().try_for_each(FinishedPack::sync)?;
         let report = self.publish(manifest, packs, chunks_new)?;
         self.cache_for_next_push(report.snapshot, parts, &new);
         Ok(report)
@@ -298,12 +293,12 @@ impl Push {
         Ok(Manifest {
             service: self.service.clone(),
             key: self.key.id(),
-            term: self.term,
-            origin: self.origin,
-            seq: self.seq,
+            term: self.position.term,
+            origin: self.position.origin,
+            seq: self.position.seq,
             time_ms: self.time_ms,
             kind,
-            parents: self.parents.clone(),
+            parents: self.position.parents.clone(),
             regions: self.regions.clone(),
             indexes,
             content: self.index.content_hash(&self.regions),
@@ -367,7 +362,7 @@ impl Push {
     /// snapshot.
     #[must_use]
     pub fn continued(&self) -> Option<SnapshotId> {
-        self.parents.first().copied()
+        self.position.parents.first().copied()
     }
 
     /// Reads, hashes, compresses and writes a region. Full packs are synced in the background, and the call waits for
@@ -461,11 +456,11 @@ impl Push {
             IngestContext { pack_store, marks: &self.writer.marks, chunk_index, cache, key, base, parent };
         let output = (&mut self.sink, &mut self.new);
         let stored = ingest(&context, region, source, spans, &mut self.workers, output);
-        let stored = stored.and_then(|ingested| {
+        let stored = stored.and_then(|chunks| {
             if self.sink.finished_count() > MANIFEST_PACKS_MAX {
                 return Err(PushError::TooManyPacks { service: self.service.clone() });
             }
-            Ok(ingested.chunks)
+            Ok(chunks)
         });
         self.broken |= stored.is_err();
         stored
@@ -481,7 +476,7 @@ impl Push {
         }
         let Some(author) = self.follows_newest else { return Ok(()) };
         let newest = state.all_of_service(&self.service).pop();
-        if newest.as_ref().map(|newest| newest.id) == self.parents.first().copied() {
+        if newest.as_ref().map(|newest| newest.id) == self.position.parents.first().copied() {
             return Ok(());
         }
         if self.relies_on_parent {

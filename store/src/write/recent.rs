@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::{Region, ServiceName, SnapshotId};
 
 use crate::format::index_parts::IndexPart;
@@ -29,10 +29,6 @@ pub(crate) struct PushCache {
 }
 
 impl PushCache {
-    fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, PushState>> {
-        self.services.lock()
-    }
-
     /// Takes the cached state for this parent, if all its packs are still present.
     pub(crate) fn take(
         &self,
@@ -40,14 +36,14 @@ impl PushCache {
         snapshot: SnapshotId,
         state: &State,
     ) -> Option<PushState> {
-        let recent = self.services().remove(service)?;
+        let recent = self.services.lock().remove(service)?;
         let here = recent.chunk_index.packs().iter().all(|(pack, _)| state.packs.contains_key(&pack.id));
         (recent.snapshot == snapshot && here).then_some(recent)
     }
 
     /// Caches the state for the next push, evicting another service's if there are too many.
     pub(crate) fn put(&self, service: ServiceName, recent: PushState) {
-        let mut services = self.services();
+        let mut services = self.services.lock();
         if services.len() >= limits::RECENT_SERVICES_MAX && !services.contains_key(&service) {
             services.pop_first();
         }

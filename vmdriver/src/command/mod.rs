@@ -12,7 +12,6 @@
 mod agent;
 mod job;
 mod output;
-mod prepared;
 mod programs;
 mod regions;
 mod stream;
@@ -29,9 +28,8 @@ use crate::error::{CheckError, StartError};
 use crate::limits;
 use crate::spec::{Accel, VmSpec};
 use crate::sys::host;
-use prepared::PreparedCommand;
 use programs::Programs;
-use vm::CommandVm;
+use vm::{CommandVm, PreparedCommand};
 
 /// Configuration of the command driver.
 #[derive(Debug, Clone, PartialEq, Eq)]

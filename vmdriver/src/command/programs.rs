@@ -1,8 +1,7 @@
 //! Locates a service's programs and builds their environments.
 
-use std::ffi::OsString;
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,10 +67,10 @@ impl Verb {
 /// The programs of one service.
 #[derive(Debug, Clone)]
 pub(crate) struct Programs {
-    settings: CommandSettings,
-    service: ServiceName,
+    pub(super) settings: CommandSettings,
+    pub(super) service: ServiceName,
     dirs: Option<Arc<Dirs>>,
-    forwards: Vec<PortForward>,
+    pub(super) forwards: Vec<PortForward>,
     /// See [`Call`].
     output_held: Arc<AtomicBool>,
 }
@@ -156,18 +155,6 @@ impl Programs {
         Ok(self)
     }
 
-    pub(super) fn settings(&self) -> &CommandSettings {
-        &self.settings
-    }
-
-    pub(super) fn service(&self) -> &ServiceName {
-        &self.service
-    }
-
-    pub(super) fn forwards(&self) -> &[PortForward] {
-        &self.forwards
-    }
-
     /// The directory for snapshot files.
     pub(super) fn snapshot_dir(&self) -> Result<&Path, ProgramError> {
         self.dirs.as_ref().map(|dirs| dirs.snapshot.as_path()).ok_or(ProgramError::Incomplete)
@@ -205,16 +192,12 @@ impl Programs {
         }
         for (position, forward) in self.forwards.iter().enumerate() {
             if position == 0 {
-                call = call.with("SUSTAIN_LISTEN", text(forward.host));
+                call = call.with("SUSTAIN_LISTEN", forward.host.to_string());
             }
-            call = call.with(&format!("SUSTAIN_LISTEN_{}", forward.guest_port), text(forward.host));
+            call = call.with(&format!("SUSTAIN_LISTEN_{}", forward.guest_port), forward.host.to_string());
         }
         Some(call)
     }
-}
-
-fn text(address: SocketAddr) -> OsString {
-    address.to_string().into()
 }
 
 /// Replaces whatever is at the path with an empty directory of mode 0700.

@@ -41,7 +41,8 @@ impl Call {
             let copied = copy_part(&mut pipe, limits::COMMAND_LOOK_INTERVAL, output)?;
             output_bytes += copied.unwrap_or_default() as u64;
             let at_end = copied.is_none();
-            let ended = if at_end { job.wait(left(deadline)) } else { job.exited() };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let ended = if at_end { job.wait(left) } else { job.exited() };
             match ended {
                 Some(report) => break report,
                 None if Instant::now() < deadline => {}
@@ -67,10 +68,6 @@ impl Call {
         });
         failure.map_or(Ok(Streamed { report, output_bytes, stderr }), Err)
     }
-}
-
-fn left(until: Instant) -> Duration {
-    until.saturating_duration_since(Instant::now())
 }
 
 /// Copies one read from the pipe. Returns the number of bytes, or `None` at end of file.

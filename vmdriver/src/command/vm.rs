@@ -1,14 +1,18 @@
-//! A running service of the command driver.
+//! A service of the command driver, running or being restored.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_store::RestoreTarget;
+
 use super::agent::RunInGuest;
 use super::job::{Call, Finished, Job};
 use super::programs::{Programs, Verb};
-use super::regions::{self, DirStamp, RegionFile};
-use crate::driver::{GuestAgent, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, milliseconds};
-use crate::error::{GuestError, ProgramError, SnapshotError, StopError};
+use super::regions::{self, DirStamp, DirTarget, RegionFile};
+use crate::driver::{
+    GuestAgent, PreparedVm, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, milliseconds,
+};
+use crate::error::{GuestError, ProgramError, SnapshotError, StartError, StopError};
 use crate::limits;
 use crate::spec::PortForward;
 
@@ -30,7 +34,7 @@ pub(super) struct CommandVm {
 impl CommandVm {
     /// Starts the service and waits until it is alive.
     pub(super) fn start(programs: Programs, restored: bool) -> Result<Self, ProgramError> {
-        let path = programs.settings().folder.join(Verb::Start.as_str());
+        let path = programs.settings.folder.join(Verb::Start.as_str());
         let mut call = programs.call(Verb::Start).ok_or(ProgramError::Missing { path })?;
         if restored {
             call = call.with("SUSTAIN_RESTORED", "1");
@@ -38,7 +42,7 @@ impl CommandVm {
         let job = call.start()?;
         let vm = Self { programs, job, asked: Instant::now(), failures: 0, listed: None, stay_paused: false };
         vm.wait_until_alive()?;
-        tracing::info!(service = %vm.programs.service(), pid = vm.job.pid(), restored, "service started");
+        tracing::info!(service = %vm.programs.service, pid = vm.job.pid(), restored, "service started");
         Ok(vm)
     }
 
@@ -48,7 +52,7 @@ impl CommandVm {
     }
 
     fn wait_until_alive(&self) -> Result<(), ProgramError> {
-        let timeout = self.programs.settings().start_timeout;
+        let timeout = self.programs.settings.start_timeout;
         let deadline = Instant::now() + timeout;
         let Some(alive) = self.call(Verb::Alive) else { return Ok(()) };
         loop {
@@ -69,7 +73,7 @@ impl CommandVm {
 
     /// Calls `alive` if it is due, and returns whether it has failed too many times in a row.
     fn is_hung(&mut self) -> bool {
-        if self.stay_paused || self.asked.elapsed() < self.programs.settings().alive_interval {
+        if self.stay_paused || self.asked.elapsed() < self.programs.settings.alive_interval {
             return false;
         }
         let Some(alive) = self.call(Verb::Alive) else { return false };
@@ -77,7 +81,7 @@ impl CommandVm {
         self.failures = failures_after(self.failures, &asked);
         if let Err(error) = asked {
             let error = sustain_store::error_chain(&error);
-            tracing::warn!(service = %self.programs.service(), error, failures = self.failures, "`alive` failed");
+            tracing::warn!(service = %self.programs.service, error, failures = self.failures, "`alive` failed");
         }
         self.asked = Instant::now();
         self.failures >= limits::COMMAND_ALIVE_FAILURES
@@ -88,7 +92,7 @@ impl CommandVm {
         timings: &mut SnapshotTimings,
         sink: &dyn SnapshotSink,
     ) -> Result<Vec<RegionFile>, ProgramError> {
-        let path = self.programs.settings().folder.join(Verb::Snapshot.as_str());
+        let path = self.programs.settings.folder.join(Verb::Snapshot.as_str());
         let mut call = self.call(Verb::Snapshot).ok_or(ProgramError::Missing { path })?;
         if self.stay_paused {
             call = call.with("SUSTAIN_LAST", "1");
@@ -105,7 +109,7 @@ impl CommandVm {
             let gone = |report| ProgramError::Gone { report: Box::new(report) };
             self.job.exited().map(gone).or_else(|| sink.is_cancelled().then_some(ProgramError::Cancelled))
         };
-        let finished = call.run_unless(self.programs.settings().snapshot_timeout, &mut abort)?;
+        let finished = call.run_unless(self.programs.settings.snapshot_timeout, &mut abort)?;
         // Without the keywords, assume that the service was paused for the entire call.
         let paused = finished.paused.unwrap_or(started);
         let resumed = finished.resumed.unwrap_or_else(Instant::now);
@@ -125,7 +129,7 @@ impl Vm for CommandVm {
     }
 
     fn forwards(&self) -> &[PortForward] {
-        self.programs.forwards()
+        &self.programs.forwards
     }
 
     fn state(&mut self) -> VmState {
@@ -133,7 +137,7 @@ impl Vm for CommandVm {
             return VmState::Exited(report);
         }
         if self.is_hung() {
-            let silent = self.programs.settings().alive_interval * self.failures;
+            let silent = self.programs.settings.alive_interval * self.failures;
             return VmState::Hung { silent };
         }
         VmState::Running
@@ -153,7 +157,7 @@ impl Vm for CommandVm {
             Err(error) => {
                 // The program may have been killed while the service was paused.
                 if let Err(error) = self.job.resume() {
-                    tracing::error!(service = %self.programs.service(), %error, "cannot resume the service");
+                    tracing::error!(service = %self.programs.service, %error, "cannot resume the service");
                 }
                 self.programs.empty_snapshot_dir()?;
                 return Err(error.into());
@@ -200,7 +204,7 @@ impl Vm for CommandVm {
                 // Give the service time to exit.
                 Ok(_) => drop(self.job.wait(limits::QUIT_TIMEOUT)),
                 Err(error) => {
-                    tracing::warn!(service = %self.programs.service(), %error, "the service did not stop cleanly")
+                    tracing::warn!(service = %self.programs.service, %error, "the service did not stop cleanly")
                 }
             }
         }
@@ -219,6 +223,35 @@ fn failures_after(failures: u32, asked: &Result<Finished, ProgramError>) -> u32 
         Ok(_) => 0,
         Err(ProgramError::Start { .. }) => failures,
         Err(_) => failures + 1,
+    }
+}
+
+/// The directories that a snapshot is restored into.
+#[derive(Debug)]
+pub(super) struct PreparedCommand {
+    programs: Programs,
+    target: DirTarget,
+}
+
+impl PreparedCommand {
+    pub(super) fn new(programs: Programs) -> Result<Self, ProgramError> {
+        let target = DirTarget::new(programs.snapshot_dir()?.to_owned());
+        Ok(Self { programs, target })
+    }
+}
+
+impl PreparedVm for PreparedCommand {
+    fn target(&self) -> &dyn RestoreTarget {
+        &self.target
+    }
+
+    fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
+        if !self.target.is_complete() {
+            return Err(ProgramError::Incomplete.into());
+        }
+        let call = self.programs.call(Verb::Restore).ok_or(ProgramError::Incomplete)?;
+        call.run(self.programs.settings.start_timeout)?;
+        Ok(Box::new(CommandVm::start(self.programs, true)?))
     }
 }
 

@@ -249,13 +249,7 @@ fn watch(process: &Process, shared: &Shared) -> String {
 
 /// Sleeps unless shutdown begins. Returns whether it has begun.
 fn wait_for_stop(shared: &Shared, backoff: Duration) -> bool {
-    let deadline = Instant::now() + backoff;
     let mut state = shared.state.lock();
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if state.stopping || left.is_zero() {
-            return state.stopping;
-        }
-        shared.changed.wait_for(&mut state, left);
-    }
+    shared.changed.wait_while_for(&mut state, |state| !state.stopping, backoff);
+    state.stopping
 }

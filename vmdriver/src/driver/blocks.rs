@@ -33,7 +33,8 @@ pub enum ChunkContent {
 }
 
 /// A chunk is currently unavailable.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unavailable: {reason}")]
 pub struct Unavailable {
     /// The reason.
     pub reason: String,
@@ -45,14 +46,6 @@ impl Unavailable {
         Self { reason: reason.to_string() }
     }
 }
-
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "unavailable: {}", self.reason)
-    }
-}
-
-impl std::error::Error for Unavailable {}
 
 /// The size of a chunk, or `None` if it lies beyond the end of the disk.
 pub(crate) fn chunk_bytes(chunk: u64, disk_bytes: u64) -> Option<usize> {

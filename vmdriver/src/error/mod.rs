@@ -206,6 +206,7 @@ pub enum StartError {
     #[error("cannot start the service with its programs")]
     Program {
         /// The underlying error.
+        #[from]
         source: ProgramError,
     },
     /// QEMU rejected the device state.
@@ -260,6 +261,7 @@ pub enum SnapshotError {
     #[error("the service's programs failed to take a snapshot")]
     Program {
         /// The underlying error.
+        #[from]
         source: ProgramError,
     },
     /// A memory file cannot be created or read.
@@ -393,17 +395,5 @@ impl fmt::Display for ExitReport {
             (None, None) => write!(f, "no exit code")?,
         }
         if self.output_tail.is_empty() { Ok(()) } else { write!(f, "; output: {}", self.output_tail) }
-    }
-}
-
-impl From<ProgramError> for StartError {
-    fn from(source: ProgramError) -> Self {
-        Self::Program { source }
-    }
-}
-
-impl From<ProgramError> for SnapshotError {
-    fn from(source: ProgramError) -> Self {
-        Self::Program { source }
     }
 }

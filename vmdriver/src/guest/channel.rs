@@ -9,7 +9,7 @@
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use crate::driver::ChannelEnd;
@@ -59,11 +59,7 @@ impl ChannelLink {
     /// exited.
     #[must_use]
     pub fn send(&self, line: &str) -> bool {
-        let Some(queue) = &self.queue else { return false };
-        !matches!(
-            queue.try_send(format!("{line}\n")),
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_))
-        )
+        self.queue.as_ref().is_some_and(|queue| queue.try_send(format!("{line}\n")).is_ok())
     }
 }
 

@@ -9,7 +9,7 @@ use sustain_proto::ServiceName;
 
 use super::agent::Agent;
 use super::clock::{Clock, ClockHistory};
-use super::ports::{self, OpenPorts, Ports};
+use super::ports::{self, OpenPorts};
 use super::wake::wake;
 use crate::driver::{ChannelEnd, GuestAgent, WakeReport, WakeStep};
 use crate::error::{GuestError, QmpError};
@@ -35,10 +35,10 @@ impl Drop for Guest {
 impl Guest {
     /// Attaches the ports to a paused QEMU, before any state is loaded.
     pub(crate) fn plug(qmp: &mut Client) -> Result<Self, QmpError> {
-        let ports = Ports::plug(qmp)?;
-        let channel = Some(ChannelEnd { stream: ports.channel, waiting: false });
+        let (agent, stream) = ports::plug_both(qmp)?;
+        let channel = Some(ChannelEnd { stream, waiting: false });
         Ok(Self {
-            agent: Agent::new(ports.agent),
+            agent: Agent::new(agent),
             channel,
             woken: Arc::default(),
             clock: Arc::default(),

@@ -39,18 +39,10 @@ struct Port {
 const AGENT: Port = Port { name: AGENT_PORT, number: 1, device: "agent0", chardev: "agent-socket0" };
 const CHANNEL: Port = Port { name: CHANNEL_PORT, number: 2, device: "channel0", chardev: "channel-socket0" };
 
-/// The host ends of a VM's ports.
-#[derive(Debug)]
-pub(crate) struct Ports {
-    pub(crate) agent: UnixStream,
-    pub(crate) channel: UnixStream,
-}
-
-impl Ports {
-    /// Attaches both ports to a paused QEMU, before any state is loaded.
-    pub(crate) fn plug(qmp: &mut Client) -> Result<Self, QmpError> {
-        Ok(Self { agent: plug(qmp, &AGENT)?, channel: plug(qmp, &CHANNEL)? })
-    }
+/// Attaches both ports to a paused QEMU, before any state is loaded. Returns the host ends of the agent's port and
+/// of the channel's.
+pub(crate) fn plug_both(qmp: &mut Client) -> Result<(UnixStream, UnixStream), QmpError> {
+    Ok((plug(qmp, &AGENT)?, plug(qmp, &CHANNEL)?))
 }
 
 fn plug(qmp: &mut Client, port: &Port) -> Result<UnixStream, QmpError> {

@@ -86,6 +86,13 @@ impl QemuDriver {
         Ok(Checked { qemu, features, accel, memory_available_bytes, tracking })
     }
 
+    /// Checks the host, and collects everything that launching QEMU needs.
+    fn plan(&self, spec: &VmSpec, run_dir: &Path, boots: bool) -> Result<Plan, CheckError> {
+        let Checked { qemu, features, accel, .. } = self.check_host(spec, boots)?;
+        let (spec, run_dir) = (spec.clone(), run_dir.to_owned());
+        Ok(Plan { spec, qemu, features, settings: self.settings, accel, run_dir })
+    }
+
     fn tracking(&self, qemu: &Path, features: &QemuFeatures) -> TrackingReport {
         if self.settings.compare {
             let (reason, hint) = ("the driver is configured to compare".to_owned(), String::new());
@@ -117,13 +124,10 @@ impl VmDriver for QemuDriver {
     }
 
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let Checked { qemu, features, accel, .. } = self.check_host(spec, true)?;
+        let plan = self.plan(spec, run_dir, true)?;
         let bytes = spec.memory_bytes;
         let memory = memory_file::create_sized("sustain-ram", bytes)
             .map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })?;
-        let settings = self.settings;
-        let run_dir = run_dir.to_owned();
-        let plan = Plan { spec: spec.clone(), qemu, features, settings, accel, run_dir };
         let disk = disk::for_boot(spec, &plan.run_dir, &self.disk)?;
         let (mut machine, memory) = plan.join(plan.launch(Origin::Boot, memory, disk)?)?;
         let description = plan.describe(&mut machine)?;
@@ -132,10 +136,10 @@ impl VmDriver for QemuDriver {
             .qmp
             .execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)
             .map_err(|source| start_failure(&machine.process, "starting the guest", source))?;
-        let accel = accel.as_str();
+        let accel = plan.accel.as_str();
         tracing::info!(service = %spec.service, pid = machine.process.pid(), accel, "VM started");
         machine.guest.booted();
-        Ok(Box::new(QemuVm::new(machine, memory, description, settings)))
+        Ok(Box::new(QemuVm::new(machine, memory, description, plan.settings)))
     }
 
     fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {
@@ -148,9 +152,7 @@ impl VmDriver for QemuDriver {
     }
 
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let Checked { qemu, features, accel, .. } = self.check_host(spec, false)?;
-        let (spec, run_dir, settings) = (spec.clone(), run_dir.to_owned(), self.settings);
-        let plan = Plan { spec, qemu, features, settings, accel, run_dir };
+        let plan = self.plan(spec, run_dir, false)?;
         Ok(Box::new(PreparedQemu::new(plan, self.disk.clone())?))
     }
 }

@@ -8,7 +8,6 @@
 //! its writes are not counted as guest writes. The file must not shrink while it is mapped, so it has its final size
 //! from the start.
 
-use std::fmt;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -177,14 +176,7 @@ impl PreparedQemu {
         saved.check_spec(&self.plan.description(String::new())).map_err(incompatible)?;
         Ok((saved, start))
     }
-}
 
-fn incompatible(mismatch: Mismatch) -> StartError {
-    let Mismatch { what, saved, here } = mismatch;
-    StartError::Incompatible { what, saved, here }
-}
-
-impl PreparedQemu {
     /// Checks that the block source matches the snapshot, if the VM has a disk.
     fn check_disk(&self) -> Result<(), StartError> {
         if self.plan.spec.disk.is_none() {
@@ -201,10 +193,9 @@ impl PreparedQemu {
     }
 }
 
-impl fmt::Debug for PreparedQemu {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PreparedQemu").field("spec", &self.plan.spec).finish_non_exhaustive()
-    }
+fn incompatible(mismatch: Mismatch) -> StartError {
+    let Mismatch { what, saved, here } = mismatch;
+    StartError::Incompatible { what, saved, here }
 }
 
 impl PreparedVm for PreparedQemu {

@@ -18,7 +18,7 @@ use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -102,18 +102,9 @@ impl Process {
 
     /// Waits for the process to exit.
     pub(crate) fn wait(&self, timeout: Duration) -> Option<ExitReport> {
-        let deadline = Instant::now() + timeout;
         let mut status = self.exit.status.lock();
-        loop {
-            if let Some(status) = *status {
-                return Some(self.report(status));
-            }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return None;
-            }
-            self.exit.changed.wait_for(&mut status, left);
-        }
+        self.exit.changed.wait_while_for(&mut status, |status| status.is_none(), timeout);
+        status.map(|status| self.report(status))
     }
 
     /// Kills the process. Has no effect if it has exited.
@@ -192,7 +183,7 @@ impl Supervisor {
         if started.send(Ok((child.id(), descriptor))).is_err() {
             let _ = child.kill();
         }
-        let pumped = child.stderr.take().map(|output| pump_aside(output, self.console, &self.tail));
+        let pumped = child.stderr.take().map(|output| spawn_pump(output, self.console, &self.tail));
         let ended = end_of(&mut child);
         if let Some(pumped) = pumped {
             // Wait for the last output, but not forever: an orphaned child may hold the pipe open.
@@ -243,7 +234,7 @@ impl Read for UntilStopped {
 }
 
 /// Copies an output on a new thread.
-fn pump_aside(output: ChildStderr, console: Option<ConsoleFile>, tail: &Tail) -> Pumping {
+fn spawn_pump(output: ChildStderr, console: Option<ConsoleFile>, tail: &Tail) -> Pumping {
     let (sender, receiver) = mpsc::sync_channel(1);
     let tail = tail.clone();
     let (stopped, stop) = match rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC) {
@@ -313,6 +304,8 @@ const OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     fn start(script: &str) -> Process {
@@ -386,7 +379,7 @@ mod tests {
     #[test]
     fn reading_stops_even_if_the_output_stays_open() {
         let mut child = Command::new("sleep").arg("600").stderr(Stdio::piped()).spawn().unwrap();
-        let pumping = pump_aside(child.stderr.take().unwrap(), None, &Tail::default());
+        let pumping = spawn_pump(child.stderr.take().unwrap(), None, &Tail::default());
         let Pumping { done, _stop: stop } = pumping;
         assert_eq!(done.recv_timeout(Duration::from_millis(20)), Err(mpsc::RecvTimeoutError::Timeout));
         drop(stop);

@@ -1,7 +1,6 @@
 //! Finds the changed pages of a region. Chunks with equal ids are skipped; the others are decoded and compared.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
@@ -69,13 +68,9 @@ pub(crate) fn compare(
 /// The positions of the chunks that differ within the common length.
 fn differing(region: &RegionName, before: Side<'_>, after: Side<'_>) -> Vec<u64> {
     let end = before.bytes.min(after.bytes).div_ceil(CHUNK_BYTES as u64);
-    let chunks = |side: Side<'_>| {
-        let region = region.clone();
-        let chunks: Vec<_> =
-            side.reader.chunks_from(&region, 0).take_while(|(position, _)| *position < end).collect();
-        chunks.into_iter()
-    };
-    let (mut old, mut new) = (chunks(before).peekable(), chunks(after).peekable());
+    let [mut old, mut new] = [before.reader, after.reader].map(|reader| {
+        reader.chunks_from(region, 0).take_while(move |(position, _)| *position < end).peekable()
+    });
     let mut positions = Vec::new();
     loop {
         let position = match (old.peek(), new.peek()) {
@@ -162,20 +157,9 @@ impl Comparison<'_> {
 
 /// A bitmap of the pages that differ within the common length.
 fn differing_pages(old: &[u8], new: &[u8]) -> u16 {
-    let common = old.len().min(new.len());
-    let pages = |chunk: &'_ [u8]| -> Vec<Range<usize>> {
-        let page = PAGE_BYTES as usize;
-        (0..chunk.len().div_ceil(page))
-            .map(|number| number * page..chunk.len().min((number + 1) * page))
-            .collect()
-    };
-    let mut bits = 0;
-    for (number, page) in pages(&old[..common]).into_iter().enumerate() {
-        if old[page.clone()] != new[page] {
-            bits |= 1 << number;
-        }
-    }
-    bits
+    let (common, page) = (old.len().min(new.len()), PAGE_BYTES as usize);
+    let pairs = old[..common].chunks(page).zip(new[..common].chunks(page));
+    pairs.enumerate().filter(|(_, (old, new))| old != new).fold(0, |bits, (number, _)| bits | 1 << number)
 }
 
 #[cfg(test)]

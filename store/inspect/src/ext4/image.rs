@@ -96,11 +96,8 @@ impl<B: Bytes> Image<B> {
 
     /// Charges one extent to the budget, which bounds the work on a malicious image.
     pub(super) fn count_extent(&self) -> Result<(), Ext4Fault> {
-        let left = self.extents_left.get();
-        if left == 0 {
-            return Err(damaged("too many extents"));
-        }
-        self.extents_left.set(left - 1);
+        let left = self.extents_left.get().checked_sub(1).ok_or_else(|| damaged("too many extents"))?;
+        self.extents_left.set(left);
         Ok(())
     }
 

@@ -162,13 +162,8 @@ fn revokes(block: &[u8], features: u32) -> Vec<u64> {
     let bytes = if features & WIDE != 0 { 8 } else { 4 };
     let end = (be32(block, HEADER_BYTES) as usize).min(block.len());
     let entries = block.get(HEADER_BYTES + 4..end).unwrap_or_default().chunks_exact(bytes);
-    entries
-        .map(
-            |entry| {
-                if bytes == 8 { joined(be32(entry, 0), be32(entry, 4)) } else { u64::from(be32(entry, 0)) }
-            },
-        )
-        .collect()
+    let high = |entry| if bytes == 8 { be32(entry, 0) } else { 0 };
+    entries.map(|entry| joined(high(entry), be32(entry, bytes - 4))).collect()
 }
 
 #[cfg(test)]

@@ -42,10 +42,7 @@ pub(crate) fn mount(path: &Path, options: &str) -> Result<OwnedFd, MountError> {
     let received = receive(&ours);
     drop(ours);
     let message = wait_for_stderr(&mut child);
-    match received {
-        Some(channel) => Ok(channel),
-        None => Err(MountError::Helper { program, reason: message }),
-    }
+    received.ok_or(MountError::Helper { program, reason: message })
 }
 
 /// Waits for the helper to exit and returns its error output.

@@ -86,13 +86,8 @@ impl Mount {
         config.clone_fd = true;
         // The kernel enforces access according to the mount options.
         let session = Session::from_fd(files, channel, SessionACL::All, config).and_then(Session::spawn);
-        match session {
-            Ok(session) => {
-                mount.session = Some(session);
-                Ok(mount)
-            }
-            Err(source) => Err(failed(source)),
-        }
+        mount.session = Some(session.map_err(failed)?);
+        Ok(mount)
     }
 
     /// The canonical path of the mount point.

@@ -1,6 +1,6 @@
-//! Logic: matrices over GF(2^8) that map a pack's shards to its fragments and back.
+//! Logic: matrices over GF(2^8) that map a pack's shards to its fragments and back, and their application to bytes.
 
-use reed_solomon_erasure::galois_8::{div, exp, mul};
+use reed_solomon_erasure::galois_8::{div, exp, mul, mul_slice, mul_slice_xor};
 
 /// Rows of coefficients.
 pub(super) type Matrix = Vec<Vec<u8>>;
@@ -56,6 +56,28 @@ pub(super) fn invert(mut matrix: Matrix) -> Option<Matrix> {
 fn subtract(from: &mut [u8], row: &[u8], factor: u8) {
     for (element, other) in from.iter_mut().zip(row) {
         *element ^= mul(*other, factor);
+    }
+}
+
+/// The bytes processed at a time, chosen so that all inputs and one output stay in the L1 cache.
+const TILE_BYTES: usize = 2_048;
+
+/// Sets each output to a linear combination of the inputs, with the coefficients in its row. All inputs and outputs
+/// have the same length.
+pub(super) fn mix(rows: &[&[u8]], inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    let bytes = inputs.first().map_or(0, |input| input.len());
+    for start in (0..bytes).step_by(TILE_BYTES) {
+        let tile = start..bytes.min(start + TILE_BYTES);
+        for (row, output) in rows.iter().zip(outputs.iter_mut()) {
+            let output = &mut output[tile.clone()];
+            let mut products = row.iter().zip(inputs).map(|(factor, input)| (*factor, &input[tile.clone()]));
+            if let Some((factor, input)) = products.next() {
+                mul_slice(factor, input, output);
+            }
+            for (factor, input) in products {
+                mul_slice_xor(factor, input, output);
+            }
+        }
     }
 }
 

@@ -5,7 +5,6 @@
 //! offset in the shards. The coefficients depend only on the fragment counts; see docs/reference/format.md.
 
 mod matrix;
-mod mix;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +13,7 @@ use parking_lot::Mutex;
 use sustain_proto::Cut;
 
 use crate::limits;
-use matrix::{Matrix, generator, invert, times};
-use mix::mix;
+use matrix::{Matrix, generator, invert, mix, times};
 
 /// An error from encoding or decoding fragments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

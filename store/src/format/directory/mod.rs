@@ -31,7 +31,7 @@ use sustain_seal::{TAG_BYTES, TooLong};
 use super::block::{BlockContent, Encoding, NewBlock, StoredChunk};
 use super::entries::{
     BLOCK_BYTES, INDEX_ENTRY_BYTES, KIND_INDEX, block_context, chunk_entry_bytes, encode_chunk, encode_index,
-    encoded_bytes_max, encoding_code,
+    encoded_bytes_max,
 };
 use super::pack_ends::{HEADER_BYTES, Reader, TRAILER_BYTES, Trailer};
 use super::pages::{Page, PageMap, SharedPage};
@@ -324,7 +324,7 @@ impl PackDirectory {
             debug_assert_eq!(u64::from(block.offset), offset, "blocks have no gaps");
             offset += u64::from(block.stored_bytes);
             let kind = if block.chunks == 0 { KIND_INDEX } else { 0 };
-            bytes.push(kind | encoding_code(block.encoding));
+            bytes.push(kind | block.encoding as u8);
             bytes.push(block.chunks);
             bytes.extend_from_slice(&block.stored_bytes.to_le_bytes());
             for chunk in self.chunks_of(number as u32) {

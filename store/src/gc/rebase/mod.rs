@@ -19,7 +19,7 @@ use super::retention::Retention;
 use super::rewrite::BaseOptions;
 use crate::error::{Fault, ReadError};
 use crate::limits;
-use crate::read::loaded::{visible, with_base};
+use crate::read::loaded::{base_of, visible};
 use crate::read::reader::SnapshotReader;
 use crate::read::restore::{self, RestoreError};
 use crate::read::selector::refuse_if_lost;
@@ -150,7 +150,7 @@ fn draft(
         }
         Goal::ItsGeneration => {
             check_restorable(catalog, promoted.id, progress, options.pace)?;
-            let base = with_base(&catalog.lost, state, promoted)?.0;
+            let base = base_of(&catalog.lost, state, promoted)?;
             let is_needed = !decision.rewritten.is_empty();
             is_needed.then(|| Draft::onto(catalog, &base)).transpose()?
         }
@@ -264,8 +264,7 @@ impl PreparedRebase {
         decision: &Decision,
     ) -> Result<(), RebaseError> {
         if self.draft.is_none() && !decision.rewritten.is_empty() {
-            self.draft =
-                Some(Draft::onto(&self.catalog, &with_base(&self.catalog.lost, state, promoted)?.0)?);
+            self.draft = Some(Draft::onto(&self.catalog, &base_of(&self.catalog.lost, state, promoted)?)?);
         }
         if let Some(draft) = &mut self.draft {
             draft.extend(&self.catalog, state, &decision.rewritten, &NoProgress)?;
@@ -300,7 +299,7 @@ impl PreparedRebase {
         let renamed = renamed(&report, decision);
         // From here on, the commit lock protects the packs.
         drop(pin);
-        let freed = replace(&catalog, commit, new, &refs, &gone, &renamed)?;
+        let freed = replace(commit, new, &refs, &gone, &renamed)?;
         (report.packs_freed, report.bytes_freed) = (freed.packs, freed.bytes);
         (report.packs_held, report.bytes_held) = (freed.packs_held, freed.bytes_held);
         (report.packs_later, report.bytes_later) = (freed.packs_later, freed.bytes_later);

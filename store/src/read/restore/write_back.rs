@@ -61,8 +61,8 @@ impl Drop for WriteBack {
 fn run(shared: &Mutex<Shared>, ended: &Condvar) {
     loop {
         let mut guard = shared.lock();
-        let goes_on = |shared: &mut Shared| !shared.ended && shared.failed.is_none();
-        ended.wait_while_for(&mut guard, goes_on, limits::WRITE_BACK_EVERY);
+        let is_running = |shared: &mut Shared| !shared.ended && shared.failed.is_none();
+        ended.wait_while_for(&mut guard, is_running, limits::WRITE_BACK_EVERY);
         if guard.ended || guard.failed.is_some() {
             return;
         }

@@ -97,13 +97,13 @@ impl Commit<'_> {
     /// Removes quarantined packs that have been replaced or that no snapshot lists any more.
     pub(crate) fn clean_quarantine(&self) {
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
-        let Ok(aside) = quarantine::list(disk, layout) else { return };
-        if aside.is_empty() {
+        let Ok(quarantined) = quarantine::list(disk, layout) else { return };
+        if quarantined.is_empty() {
             return;
         }
         let state = self.catalog.cached_state();
         let listed = state.listed_packs();
-        for id in aside.iter().filter(|id| !listed.contains(id) || state.packs.contains_key(id)) {
+        for id in quarantined.iter().filter(|id| !listed.contains(id) || state.packs.contains_key(id)) {
             quarantine::remove(disk, layout, id);
         }
     }

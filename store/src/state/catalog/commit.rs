@@ -73,14 +73,14 @@ impl<'a> Commit<'a> {
     /// Whether another process holds this pin.
     pub(crate) fn others_pin(&mut self, pinned: &Pinned) -> bool {
         let catalog = self.catalog;
-        let look = || match OtherProcesses::probe(catalog.disk.as_ref(), &catalog.layout) {
+        let probe = || match OtherProcesses::probe(catalog.disk.as_ref(), &catalog.layout) {
             Ok(others) => others.pins(catalog.disk.as_ref(), &catalog.layout),
             Err(error) => {
                 tracing::warn!(%error, "cannot inspect other processes; no packs will be removed");
                 OtherPins::Everything
             }
         };
-        self.others_pins.get_or_insert_with(look).has(pinned)
+        self.others_pins.get_or_insert_with(probe).has(pinned)
     }
 
     /// Whether no other process has the store open.

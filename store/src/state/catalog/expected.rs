@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::{PackId, ServiceName, SnapshotId};
 
 #[derive(Debug, Default)]
@@ -17,10 +17,6 @@ struct OfService {
 pub(crate) struct Expected(Mutex<BTreeMap<ServiceName, OfService>>);
 
 impl Expected {
-    fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, OfService>> {
-        self.0.lock()
-    }
-
     /// Replaces the expected snapshots and packs of a service.
     pub(crate) fn set(
         &self,
@@ -28,7 +24,7 @@ impl Expected {
         snapshots: BTreeSet<SnapshotId>,
         packs: BTreeSet<PackId>,
     ) {
-        let mut services = self.services();
+        let mut services = self.0.lock();
         if snapshots.is_empty() && packs.is_empty() {
             services.remove(service);
         } else {
@@ -37,10 +33,10 @@ impl Expected {
     }
 
     pub(crate) fn snapshots(&self) -> BTreeSet<SnapshotId> {
-        self.services().values().flat_map(|of| &of.snapshots).copied().collect()
+        self.0.lock().values().flat_map(|of| &of.snapshots).copied().collect()
     }
 
     pub(crate) fn packs(&self) -> BTreeSet<PackId> {
-        self.services().values().flat_map(|of| &of.packs).copied().collect()
+        self.0.lock().values().flat_map(|of| &of.packs).copied().collect()
     }
 }

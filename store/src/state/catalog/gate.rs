@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use sustain_proto::ServiceName;
 
 /// The kinds of work of which a service can have only one at a time.
@@ -25,10 +25,6 @@ pub(crate) struct Gates {
 }
 
 impl Gates {
-    fn taken(&self) -> MutexGuard<'_, BTreeSet<(Work, ServiceName)>> {
-        self.taken.lock()
-    }
-
     /// Takes a service's gate if it is free.
     pub(crate) fn take(self: &Arc<Self>, work: Work, service: &ServiceName) -> Option<Gate> {
         self.wait(work, service, Duration::ZERO)
@@ -42,7 +38,7 @@ impl Gates {
         timeout: Duration,
     ) -> Option<Gate> {
         let key = (work, service.clone());
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         self.freed.wait_while_for(&mut taken, |taken| taken.contains(&key), timeout);
         let free = taken.insert(key.clone());
         drop(taken);
@@ -59,7 +55,7 @@ pub(crate) struct Gate {
 
 impl Drop for Gate {
     fn drop(&mut self) {
-        self.gates.taken().remove(&self.key);
+        self.gates.taken.lock().remove(&self.key);
         self.gates.freed.notify_all();
     }
 }

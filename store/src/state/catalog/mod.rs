@@ -90,7 +90,7 @@ impl Catalog {
 
     /// Replaces the caller's knowledge of where a service's terms branched off.
     pub(crate) fn know_lineage(&self, service: &ServiceName, lineage: Lineage) {
-        self.state.write().know_lineage(service.clone(), lineage);
+        self.state.write().lineages.insert(service.clone(), lineage);
     }
 
     /// Returns the visible state, after catching up with other processes' commits.

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sustain_proto::PackId;
 
 use super::Catalog;
@@ -46,12 +46,8 @@ impl Pins {
         Self { registration, table: Mutex::default(), warned: AtomicBool::new(false) }
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
-    }
-
     fn add(&self, pinned: &[Pinned]) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let mut new = BTreeMap::new();
         for id in pinned {
             if let Some(held) = table.held.get_mut(id) {
@@ -68,7 +64,7 @@ impl Pins {
 
     /// Releases pins, and returns the items that are no longer pinned.
     fn subtract(&self, pinned: &[Pinned]) -> Vec<Pinned> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let (mut cleared, mut unpinned) = (BTreeMap::new(), Vec::new());
         for id in pinned {
             let Some(held) = table.held.get_mut(id) else { continue };
@@ -114,23 +110,23 @@ impl Pins {
         if self.are_published() {
             return Ok(());
         }
-        let table = self.table();
+        let table = self.table.lock();
         self.registration.enter()?;
         self.write(&table.held.iter().map(|(pinned, held)| (held.place, *pinned)).collect());
         Ok(())
     }
 
     pub(crate) fn has(&self, pack: &PackId) -> bool {
-        self.table().held.contains_key(pack.as_bytes())
+        self.table.lock().held.contains_key(pack.as_bytes())
     }
 
     fn defer_removal(&self, packs: impl Iterator<Item = PackId>) {
-        self.table().deferred.extend(packs);
+        self.table.lock().deferred.extend(packs);
     }
 
     /// Takes the packs that were unpinned during a commit.
     pub(crate) fn take_deferred(&self) -> BTreeSet<PackId> {
-        std::mem::take(&mut self.table().deferred)
+        std::mem::take(&mut self.table.lock().deferred)
     }
 }
 

@@ -89,7 +89,7 @@ impl Registration {
         // The commit lock prevents a concurrent set.
         let _ = self.entry.set(entry);
         let dir = layout.temporaries();
-        match disk.create_folder(&dir).during("create", &dir) {
+        match disk.create_dir(&dir) {
             // Creating a temporary file retries this.
             Err(fault) if fault.kind() == ErrorKind::NoSpace => Ok(()),
             other => other,

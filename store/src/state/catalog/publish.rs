@@ -9,7 +9,7 @@ use sustain_proto::{PackRef, SnapshotId};
 use super::Catalog;
 use super::commit::Commit;
 use super::view::Snapshot;
-use crate::error::{DiskContext, Fault};
+use crate::error::Fault;
 use crate::state::journal::contents::{Changes, Contents};
 use crate::state::packs::writer::FinishedPack;
 use crate::sys::disk::Disk;
@@ -40,11 +40,6 @@ impl Drop for Unpublished {
             let _ = self.disk.remove(path);
         }
     }
-}
-
-/// Waits until written packs are synced. This is slow and needs no lock.
-pub(crate) fn sync_packs(packs: &[FinishedPack]) -> Result<(), Fault> {
-    packs.iter().try_for_each(FinishedPack::sync)
 }
 
 /// Renames synced packs into place. The caller holds the commit lock.
@@ -85,8 +80,7 @@ pub(crate) fn write_manifests<'a>(
             undo.paths.push(path);
         }
     }
-    let dir = catalog.layout.manifests();
-    catalog.disk.sync_folder(&dir).during("sync", &dir)
+    catalog.disk.sync_dir(&catalog.layout.manifests())
 }
 
 /// Records the intent to write manifests, each with the snapshots that it replaces. After a crash before the commit,

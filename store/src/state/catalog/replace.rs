@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use sustain_proto::{PackId, PackRef, SnapshotId};
 
-use super::Catalog;
 use super::commit::Commit;
 use super::view::{IN_DOUBT, Snapshot, State};
 use crate::error::Fault;
@@ -27,13 +26,13 @@ pub(crate) struct Freed {
 /// Makes new snapshots visible and drops old ones in one commit, and then removes the files that are no longer
 /// needed. Former ids become aliases of their replacements.
 pub(crate) fn replace(
-    catalog: &Catalog,
     commit: &mut Commit<'_>,
     new: Vec<Arc<Snapshot>>,
     new_packs: &[PackRef],
     old: &[Arc<Snapshot>],
     renamed: &[(SnapshotId, SnapshotId)],
 ) -> Result<Freed, Fault> {
+    let catalog = commit.catalog;
     let mut changes = Changes::default();
     for snapshot in old {
         changes.remove.snapshots.insert(snapshot.id, None);
@@ -53,31 +52,24 @@ pub(crate) fn replace(
         changes.add.received.extend(freed.drain(..).map(|pack| (pack.id, IN_DOUBT)));
     }
     let expected = catalog.expected.packs();
-    let turn = catalog
-        .cached_state()
-        .received
-        .values()
-        .filter(|turn| **turn < IN_DOUBT)
-        .max()
-        .map_or(1, |last| last + 1);
+    let order = catalog.cached_state().next_received();
     // Expected packs are treated as received for snapshots that are still to be imported.
     let (later, freed): (Vec<PackRef>, Vec<PackRef>) =
         freed.into_iter().partition(|pack| expected.contains(&pack.id));
-    changes.add.received.extend(later.iter().map(|pack| (pack.id, turn)));
+    changes.add.received.extend(later.iter().map(|pack| (pack.id, order)));
     changes.add.packs.extend(new_packs.iter().map(|pack| (pack.id, pack.bytes)));
     changes.remove.packs.extend(freed.iter().map(|pack| (pack.id, pack.bytes)));
     commit.apply(&changes, new)?;
     commit.clean_quarantine();
     let bytes_later = later.iter().map(|pack| pack.bytes).sum();
-    Ok(Freed { packs_later: later.len(), bytes_later, ..remove_files(catalog, commit, old, &freed) })
+    Ok(Freed { packs_later: later.len(), bytes_later, ..remove_files(commit, old, &freed) })
 }
 
 /// The packs that only the old snapshots list.
 pub(crate) fn freed(state: &State, new: &[Arc<Snapshot>], old: &[Arc<Snapshot>]) -> Vec<PackRef> {
-    let goes: BTreeSet<SnapshotId> = old.iter().map(|snapshot| snapshot.id).collect();
-    let stays = state.snapshots.values().filter(|snapshot| !goes.contains(&snapshot.id)).chain(new);
-    let mut seen: BTreeSet<PackId> =
-        stays.flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
+    let removed: BTreeSet<SnapshotId> = old.iter().map(|snapshot| snapshot.id).collect();
+    let kept = state.snapshots.values().filter(|snapshot| !removed.contains(&snapshot.id)).chain(new);
+    let mut seen: BTreeSet<PackId> = kept.flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
     let candidates = old.iter().flat_map(|snapshot| &snapshot.manifest.packs);
     candidates.filter(|pack| seen.insert(pack.id) && state.packs.contains_key(&pack.id)).copied().collect()
 }
@@ -96,12 +88,8 @@ fn redirect_aliases(state: &State, renamed: &[(SnapshotId, SnapshotId)], changes
 }
 
 /// Removes the files of dropped snapshots. Failures are only logged, because the next open removes what remains.
-fn remove_files(
-    catalog: &Catalog,
-    commit: &mut Commit<'_>,
-    old: &[Arc<Snapshot>],
-    freed: &[PackRef],
-) -> Freed {
+fn remove_files(commit: &mut Commit<'_>, old: &[Arc<Snapshot>], freed: &[PackRef]) -> Freed {
+    let catalog = commit.catalog;
     let mut removed = Freed::default();
     let mut forgotten = Contents::default();
     for snapshot in old {

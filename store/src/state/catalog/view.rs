@@ -65,10 +65,6 @@ impl State {
         self.lineages.get(service).unwrap_or(&self.no_lineage)
     }
 
-    pub(crate) fn know_lineage(&mut self, service: ServiceName, lineage: Lineage) {
-        self.lineages.insert(service, lineage);
-    }
-
     /// Applies one commit. `new` holds the added snapshots; any that it lacks have since been dropped by another
     /// commit.
     pub(crate) fn change(&mut self, changes: &Changes, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
@@ -172,6 +168,11 @@ impl State {
     /// The packs that any visible snapshot lists.
     pub(crate) fn listed_packs(&self) -> BTreeSet<PackId> {
         self.snapshots.values().flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect()
+    }
+
+    /// The arrival order to give to the next received pack.
+    pub(crate) fn next_received(&self) -> u64 {
+        self.received.values().filter(|order| **order < IN_DOUBT).max().map_or(1, |last| last + 1)
     }
 
     /// Resolves an id, following rebases to the snapshot that now has its contents.

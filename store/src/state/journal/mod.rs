@@ -17,6 +17,7 @@ use crate::format::frames::{self, HEADER_BYTES, Salt};
 use crate::limits;
 use crate::sys::disk::{Disk, DiskFile};
 use crate::sys::layout::Layout;
+use crate::sys::random;
 use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::TemporaryFile;
 use contents::{Changes, Contents};
@@ -313,9 +314,7 @@ impl Journal {
     /// is in place, though possibly not durably.
     fn rewrite(&mut self) -> Result<(), (Fault, bool)> {
         let prepare = || {
-            let mut salt = [0; 16];
-            getrandom::fill(&mut salt).map_err(|error| Fault::Random { reason: error.to_string() })?;
-            let salt = Salt(salt);
+            let salt = Salt(random()?);
             let all = Changes { add: self.contents.clone(), ..Changes::default() };
             let frame = frames::frame(salt, HEADER_BYTES as u64, &all);
             let mut bytes = frames::header(salt);
@@ -328,7 +327,7 @@ impl Journal {
         self.current = None;
         let mut finish = || {
             if let Some(dir) = self.path.parent() {
-                self.disk.sync_folder(dir).during("sync", dir)?;
+                self.disk.sync_dir(dir)?;
             }
             let file = self.disk.open(&self.path, false).during("open", &self.path)?;
             self.current = Some(JournalFile::new(file, &self.path, salt, (end, end))?);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sustain_proto::ServiceName;
 
 use super::source::{read_text, write_text};
-use crate::error::{DiskContext, Fault};
+use crate::error::Fault;
 use crate::format::secret::Secrets;
 use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;
@@ -51,8 +51,8 @@ pub(crate) fn write(
     secrets: &Secrets,
 ) -> Result<(), Fault> {
     let dir = layout.keys();
-    disk.create_folder(&dir).during("create", &dir)?;
+    disk.create_dir(&dir)?;
     write_text(disk, layout, &layout.service_key(service), &secrets.format())?;
     let dirs = [dir.as_path(), layout.root()];
-    concurrently(&dirs, |dir| disk.sync_folder(dir).during("sync", dir))
+    concurrently(&dirs, |dir| disk.sync_dir(dir))
 }

@@ -222,8 +222,8 @@ impl Keys {
         }
     }
 
-    pub(crate) fn with<T>(&self, look: impl FnOnce(&KeyRing) -> T) -> T {
-        look(&self.ring.read())
+    pub(crate) fn with<T>(&self, read: impl FnOnce(&KeyRing) -> T) -> T {
+        read(&self.ring.read())
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut KeyRing) -> T) -> T {

@@ -109,7 +109,7 @@ pub(crate) fn read_note(disk: &dyn Disk, layout: &Layout) -> Result<Option<KeyId
 /// Writes the key note atomically and durably.
 pub(crate) fn write_note(disk: &Arc<dyn Disk>, layout: &Layout, id: KeyId) -> Result<(), Fault> {
     write_text(disk, layout, &layout.key(), &format(id))?;
-    disk.sync_folder(layout.root()).during("sync", layout.root())
+    disk.sync_dir(layout.root())
 }
 
 /// Reads a small text file, if it exists.

@@ -1,7 +1,6 @@
 //! A cache of decoded blocks that other chunks depend on. A block that is referenced once tends to be referenced
 //! again.
 
-use std::fmt;
 use std::sync::Arc;
 
 use quick_cache::sync::Cache;
@@ -23,14 +22,9 @@ impl Weighter<Key, Arc<Vec<u8>>> for Bytes {
 }
 
 /// Decoded blocks, keyed by pack and block number, with a limit in bytes.
+#[derive(Debug)]
 pub(crate) struct BlockCache {
     blocks: Cache<Key, Arc<Vec<u8>>, Bytes>,
-}
-
-impl fmt::Debug for BlockCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlockCache").field("bytes", &self.blocks.weight()).finish_non_exhaustive()
-    }
 }
 
 impl Default for BlockCache {

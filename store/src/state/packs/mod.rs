@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use sustain_proto::{PackId, PackRef};
 
 use super::keys::Keys;
-use crate::error::{DiskContext, Fault, no_memory};
+use crate::error::{Fault, no_memory};
 use crate::format::block::Encoder;
 use crate::format::directory::PackDirectory;
 use crate::format::service_key::ServiceKey;
@@ -81,7 +81,7 @@ impl PackStore {
     pub(crate) fn create_pack_dirs(&self, dirs: &BTreeSet<PathBuf>) -> Result<(), Fault> {
         let known = self.pack_dirs.lock();
         let mut new = dirs.difference(&known);
-        new.try_for_each(|dir| self.disk.create_folder(dir).during("create", dir))
+        new.try_for_each(|dir| self.disk.create_dir(dir))
     }
 
     /// Makes pack subdirectories and their entries durable.
@@ -89,7 +89,7 @@ impl PackStore {
         let mut known = self.pack_dirs.lock();
         let is_new = !dirs.is_subset(&known);
         let all: Vec<PathBuf> = dirs.iter().cloned().chain(is_new.then(|| self.layout.packs())).collect();
-        concurrently(&all, |dir| self.disk.sync_folder(dir).during("sync", dir))?;
+        concurrently(&all, |dir| self.disk.sync_dir(dir))?;
         known.extend(dirs);
         Ok(())
     }

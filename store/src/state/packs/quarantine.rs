@@ -41,17 +41,16 @@ pub(crate) fn add(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(
     if pack_store.disk.open(&path, false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(());
     }
-    pack_store.disk.create_folder(&dir).during("create", &dir)?;
-    pack_store.disk.sync_folder(pack_store.layout.root()).during("sync", pack_store.layout.root())?;
-    let aside = pack_store.layout.quarantined_pack(id);
-    pack_store.disk.rename(&path, &aside).during("rename to", &aside)?;
+    pack_store.disk.create_dir(&dir)?;
+    pack_store.disk.sync_dir(pack_store.layout.root())?;
+    let quarantined = pack_store.layout.quarantined_pack(id);
+    pack_store.disk.rename(&path, &quarantined).during("rename to", &quarantined)?;
     // A full disk must not prevent the quarantine, so the reason is optional.
     if let Err(error) = write_reason(pack_store, id, reason) {
         tracing::debug!(%error, "cannot record why a pack was quarantined");
     }
-    pack_store.disk.sync_folder(&dir).during("sync", &dir)?;
-    let from = pack_store.layout.pack_dir(id);
-    pack_store.disk.sync_folder(&from).during("sync", &from)
+    pack_store.disk.sync_dir(&dir)?;
+    pack_store.disk.sync_dir(&pack_store.layout.pack_dir(id))
 }
 
 fn write_reason(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
@@ -69,10 +68,8 @@ pub(crate) fn reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<St
 
 /// Reads the reason file.
 fn read_reason(disk: &dyn Disk, layout: &Layout, id: &PackId) -> Option<String> {
-    let file = disk.open(&layout.quarantine_reason(id), false).ok()?;
-    let bytes = file.bytes().ok().filter(|bytes| *bytes <= limits::ASIDE_REASON_BYTES_MAX as u64)?;
-    let mut text = vec![0; bytes as usize];
-    file.read_at(0, &mut text).ok()?;
+    let text =
+        disk.read_file(&layout.quarantine_reason(id), limits::ASIDE_REASON_BYTES_MAX, "reason").ok()?;
     String::from_utf8(text).ok()
 }
 

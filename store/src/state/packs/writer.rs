@@ -1,6 +1,6 @@
 //! Writes blocks into pack files, starting a new pack whenever one is full.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sustain_proto::limits::{CHUNK_BYTES, PACK_BYTES_TARGET, PACK_RECORDS_MAX};
@@ -14,7 +14,7 @@ use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::sys::background_sync::BackgroundSync;
 use crate::sys::disk::Disk;
-use crate::sys::temporary::{TemporaryFile, new_name};
+use crate::sys::temporary::TemporaryFile;
 
 /// A written pack that still has its temporary name and may not be synced yet.
 #[derive(Debug)]
@@ -64,10 +64,7 @@ impl PackSink {
     pub(crate) fn append(&mut self, block: &NewBlock<'_>) -> Result<(), Fault> {
         let writer = match &mut self.current {
             Some(writer) => writer,
-            None => {
-                let path = self.dir.join(new_name("pack")?);
-                self.current.insert(PackWriter::create(&self.disk, path, self.key.clone())?)
-            }
+            None => self.current.insert(PackWriter::create(&self.disk, &self.dir, self.key.clone())?),
         };
         let before = writer.directory.records();
         writer.append(block)?;
@@ -122,10 +119,10 @@ struct PackWriter {
 }
 
 impl PackWriter {
-    fn create(disk: &Arc<dyn Disk>, path: PathBuf, key: ServiceKey) -> Result<Self, Fault> {
+    fn create(disk: &Arc<dyn Disk>, dir: &Path, key: ServiceKey) -> Result<Self, Fault> {
         let mut buffer = Vec::with_capacity(limits::PACK_BUFFER_BYTES + CHUNK_BYTES);
         buffer.extend_from_slice(&pack_ends::header());
-        let file = TemporaryFile::create(disk, path)?;
+        let file = TemporaryFile::create(disk, dir, "pack")?;
         let hasher = blake3::Hasher::new();
         Ok(Self { file, hasher, buffer, flushed: 0, directory: PackDirectory::new(key) })
     }

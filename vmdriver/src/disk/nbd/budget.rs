@@ -54,9 +54,7 @@ impl Budget {
     /// Waits until `bytes` are available and takes them. `bytes` must not exceed the budget's size.
     fn acquire(self: &Arc<Self>, bytes: u64) -> Part {
         let mut left = self.left.lock();
-        while *left < bytes {
-            self.returned.wait(&mut left);
-        }
+        self.returned.wait_while(&mut left, |left| *left < bytes);
         *left -= bytes;
         Part { budget: Arc::clone(self), bytes }
     }

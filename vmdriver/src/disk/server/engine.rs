@@ -165,9 +165,7 @@ impl Engine {
         loop {
             {
                 let mut work = self.work.lock();
-                while !work.prepare {
-                    self.work_added.wait(&mut work);
-                }
+                self.work_added.wait_while(&mut work, |work| !work.prepare);
                 work.prepare = false;
             }
             if let Err(error) = self.prepare() {

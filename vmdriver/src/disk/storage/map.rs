@@ -33,25 +33,15 @@ const UNITS_PER_PAGE: u64 = UNITS_PER_WORD * WORDS_PER_PAGE as u64;
 /// The lower bit of each unit.
 const LOWER_BITS: u64 = 0x5555_5555_5555_5555;
 
-/// The state of a unit in a layer.
+/// The state of a unit in a layer. The discriminants are the two bits that the map stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unit {
     /// Not in this layer; read from the layer below.
-    Absent,
+    Absent = 0,
     /// Stored in the data file.
-    Data,
+    Data = 1,
     /// All zeros, not stored.
-    Zero,
-}
-
-impl Unit {
-    fn bits(self) -> u64 {
-        match self {
-            Self::Absent => 0,
-            Self::Data => 1,
-            Self::Zero => 2,
-        }
-    }
+    Zero = 2,
 }
 
 /// Identifies a map. A file with a different geometry or layer id is rejected.
@@ -194,7 +184,7 @@ impl Map {
             let count = units.end.min(base + UNITS_PER_WORD) - base - from;
             let mask = (u64::MAX >> (64 - 2 * count)) << (2 * from);
             let old = page[index].load(Ordering::Acquire);
-            words.push((old & !mask) | ((LOWER_BITS * to.bits()) & mask));
+            words.push((old & !mask) | ((LOWER_BITS * to as u64) & mask));
         }
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         reserve::write_at(&self.file, &bytes, HEAD_BYTES + number * HEAD_BYTES + first as u64 * 8)?;

@@ -29,10 +29,7 @@ pub(crate) enum AgentError {
     Closed,
     /// The socket failed.
     #[error("the connection to the agent failed")]
-    Io {
-        /// The underlying error.
-        source: io::Error,
-    },
+    Io(#[from] io::Error),
     /// The agent returned an error.
     #[error("the agent rejected {command}: {description}")]
     Refused {
@@ -104,16 +101,6 @@ impl Connection {
         Err(AgentError::Invalid { command, what: "too many stale responses" })
     }
 
-    /// Executes a command that returns no value.
-    pub(crate) fn execute(
-        &mut self,
-        command: &'static str,
-        arguments: Value,
-        timeout: Duration,
-    ) -> Result<(), AgentError> {
-        self.call(command, &arguments, timeout).map(drop)
-    }
-
     fn take_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
@@ -136,7 +123,7 @@ impl Connection {
 
     fn send(&mut self, bytes: &[u8], waiting: &Deadline) -> Result<(), AgentError> {
         // If the timeout truncates a line, the first byte of the next sync resets the agent's parser.
-        self.stream.set_write_timeout(Some(waiting.left()?)).map_err(AgentError::io)?;
+        self.stream.set_write_timeout(Some(waiting.left()?))?;
         self.stream.write_all(bytes).map_err(|error| waiting.or_io(error))
     }
 
@@ -147,7 +134,7 @@ impl Connection {
             if let Some(line) = self.lines.next().unwrap_or_default() {
                 return Ok(line);
             }
-            self.stream.set_read_timeout(Some(waiting.left()?)).map_err(AgentError::io)?;
+            self.stream.set_read_timeout(Some(waiting.left()?))?;
             match self.stream.read(&mut buffer) {
                 Ok(0) => return Err(AgentError::Closed),
                 Ok(bytes) => self.lines.push(&buffer[..bytes]),
@@ -205,13 +192,7 @@ impl Deadline {
         match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => self.silent(),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => AgentError::Closed,
-            _ => AgentError::io(error),
+            _ => AgentError::Io(error),
         }
-    }
-}
-
-impl AgentError {
-    fn io(source: io::Error) -> Self {
-        Self::Io { source }
     }
 }

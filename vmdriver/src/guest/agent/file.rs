@@ -64,7 +64,7 @@ impl GuestFile {
 
     /// Flushes and closes the file.
     pub(crate) fn close(self, connection: &mut Connection, timeout: Duration) -> Result<(), AgentError> {
-        connection.execute("guest-file-close", json!({ "handle": self.handle }), timeout)
+        connection.call("guest-file-close", &json!({ "handle": self.handle }), timeout).map(drop)
     }
 }
 

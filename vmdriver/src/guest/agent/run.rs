@@ -75,7 +75,7 @@ impl Run<'_> {
 
     fn explain(&self, doing: &'static str, error: AgentError) -> GuestError {
         match error {
-            AgentError::Closed | AgentError::Io { .. } => GuestError::Lost { source: error.into() },
+            AgentError::Closed | AgentError::Io(_) => GuestError::Lost { source: error.into() },
             AgentError::Silent { .. } if self.answered && Instant::now() >= self.deadline => self.timed_out(),
             AgentError::Silent { .. } => GuestError::Silent { source: error.into() },
             AgentError::Refused { .. } | AgentError::Invalid { .. } => {

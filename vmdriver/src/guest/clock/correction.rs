@@ -90,9 +90,9 @@ impl Clock {
             return Ok(self.measure(connection)?);
         }
         let time = json!({ "time": (host_ms() + CLOCK_LEAD_MS).saturating_mul(1_000_000) });
-        let refused = match connection.execute("guest-set-time", time, AGENT_ANSWER_TIMEOUT) {
+        let refused = match connection.call("guest-set-time", &time, AGENT_ANSWER_TIMEOUT) {
             Err(AgentError::Refused { .. }) => true,
-            outcome => outcome.map(|()| false)?,
+            outcome => outcome.map(|_| false)?,
         };
         // The agent also reports an error if it has set the system clock but not the hardware clock.
         let lag = self.measure(connection)?;

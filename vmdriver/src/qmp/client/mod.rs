@@ -68,7 +68,8 @@ impl Client {
         arguments: Value,
         timeout: Duration,
     ) -> Result<Value, QmpError> {
-        self.request(command, &arguments, timeout, None)
+        let pending = self.begin(command, &arguments, timeout)?;
+        self.finish(pending)
     }
 
     /// Executes a command with a file descriptor attached.
@@ -79,7 +80,8 @@ impl Client {
         descriptor: BorrowedFd<'_>,
         timeout: Duration,
     ) -> Result<Value, QmpError> {
-        self.request(command, &arguments, timeout, Some(descriptor))
+        let pending = self.begin_with(command, &arguments, timeout, Some(descriptor))?;
+        self.finish(pending)
     }
 
     /// Reads what has arrived, without blocking, and takes all queued events.
@@ -185,17 +187,6 @@ impl Client {
         let deadline = Deadline::new(command, timeout);
         self.send(line.as_bytes(), descriptor, &deadline)?;
         Ok(Pending { id, command, deadline })
-    }
-
-    fn request(
-        &mut self,
-        command: &'static str,
-        arguments: &Value,
-        timeout: Duration,
-        descriptor: Option<BorrowedFd<'_>>,
-    ) -> Result<Value, QmpError> {
-        let pending = self.begin_with(command, arguments, timeout, descriptor)?;
-        self.finish(pending)
     }
 
     fn send(
