@@ -222,9 +222,17 @@ mod tests {
 
     #[test]
     fn every_neighbourhood_is_repaired_at_any_size() {
-        for (nodes, degree, tolerance) in
-            [(5, 8, 1), (9, 8, 2), (10, 8, 1), (14, 8, 1), (25, 8, 2), (60, 16, 3)]
-        {
+        assert_repaired(&[(5, 8, 1), (9, 8, 2), (10, 8, 1), (14, 8, 1), (25, 8, 2)]);
+    }
+
+    #[test]
+    #[ignore = "long; make test-long runs it"]
+    fn long_every_neighbourhood_is_repaired_with_sixteen_neighbours() {
+        assert_repaired(&[(60, 16, 3)]);
+    }
+
+    fn assert_repaired(clusters: &[(usize, usize, usize)]) {
+        for &(nodes, degree, tolerance) in clusters {
             let study = answer(nodes, degree, tolerance);
             assert_eq!(study.coded.short_for_good, 0, "{nodes} {degree} {tolerance}: {study:?}");
         }

@@ -40,8 +40,18 @@ fn a_seed_replays_to_the_last_event() {
 /// predicts.
 #[test]
 fn hundred_nodes_match_the_placement_study() {
+    assert_matches_the_placement_study(0..1);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_hundred_nodes_match_the_placement_study() {
+    assert_matches_the_placement_study(0..3);
+}
+
+fn assert_matches_the_placement_study(seeds: std::ops::Range<u64>) {
     let (mut stored, mut moved) = (Vec::new(), (0, 0));
-    for seed in 0..3 {
+    for seed in seeds {
         let usual = Scenario::of_seed(4 * seed, Size::Middle);
         let outcome = run_mutant(
             Scenario {

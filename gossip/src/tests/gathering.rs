@@ -212,11 +212,21 @@ async fn a_silent_node_is_queried_again_once_the_others_are_gone() {
 /// Regression: each pack took its own request and sync, so 300 small deltas were many times slower than one delta of
 /// the same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
+async fn a_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
+    compare_with_one_delta(100).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long; make test-long runs it"]
+async fn long_three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
+    compare_with_one_delta(300).await;
+}
+
+async fn compare_with_one_delta(deltas: usize) {
     let mut requests = Vec::new();
-    for pushes in [1_usize, 300] {
+    for pushes in [1, deltas] {
         let nodes = harness::start(3, &Tuning::default()).await;
-        let mut bytes = vec![0; 300 * 65_536];
+        let mut bytes = vec![0; deltas * 65_536];
         nodes[0].push("mail", &bytes);
         let mut id = None;
         for push in 0..pushes {
@@ -229,7 +239,7 @@ async fn three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
         assert!(packs(&nodes[0], id).len() >= pushes);
         let before = nodes[2].cluster.layers().net.requests_sent();
         let report = nodes[2].cluster.gather(id, silent()).await.unwrap();
-        assert!(report.bytes_fetched > 300 * 65_536);
+        assert!(report.bytes_fetched > deltas as u64 * 65_536);
         requests.push(nodes[2].cluster.layers().net.requests_sent() - before);
         assert_eq!(nodes[2].restored(id), bytes);
         harness::stop(&nodes).await;

@@ -92,12 +92,22 @@ impl Traffic {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_upgraded_node_by_node_while_data_flows() {
+    upgrade_node_by_node(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long; make test-long runs it"]
+async fn long_five_nodes_are_upgraded_one_by_one_while_data_flows() {
+    upgrade_node_by_node(5).await;
+}
+
+async fn upgrade_node_by_node(count: usize) {
     let (old, both, new) = (versions(3, 3), versions(3, 4), versions(4, 4));
-    let mut nodes = harness::start(5, &tuning(old)).await;
+    let mut nodes = harness::start(count, &tuning(old)).await;
     let mut seed = 0;
     for step in [both, new] {
-        for number in 0..5 {
-            let (one, other) = ((number + 1) % 5, (number + 2) % 5);
+        for number in 0..count {
+            let (one, other) = ((number + 1) % count, (number + 2) % count);
             let traffic = Traffic::between(&nodes[one].cluster, nodes[other].id());
             nodes[number].cluster.shutdown().await;
             data_flow(&nodes[one], &nodes[other], seed).await;
