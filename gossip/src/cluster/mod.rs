@@ -17,6 +17,7 @@ use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Reply, Request, Response};
 use sustain_proto::{ChunkId, Held, NodeId, PackRef, RegionName, ServiceName, SnapshotId};
 use sustain_store::{SnapshotReader, Store};
+use tokio_util::sync::DropGuard;
 
 use crate::config::ClusterConfig;
 use crate::error::{ChunkError, GatherError, MembershipError, RequestError, StartError};
@@ -34,7 +35,8 @@ use crate::recovery::report::GatherReport;
 use crate::recovery::start::{self, Started};
 use crate::replication::driver::{self, BranchView, Replication, ReplicationStatus, Retain};
 use crate::transfer::{SharedProgress, Transfers};
-use crate::util::tasks::{StopOnDrop, Tasks};
+use crate::util::tasks::Tasks;
+use crate::util::wall_ms;
 use handler::{Handler, Observer};
 use peer_status::PeerStatus;
 
@@ -53,7 +55,7 @@ pub(crate) struct Layers {
 pub struct Cluster {
     layers: Arc<Layers>,
     address: SocketAddr,
-    _stop: Arc<StopOnDrop>,
+    _stop: Arc<DropGuard>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -141,7 +143,7 @@ impl Cluster {
         let layers = self.layers.clone();
         let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
         let make = move || {
-            let now_ms = join_server::wall_ms();
+            let now_ms = wall_ms();
             let secret =
                 layers.membership.invitations.create(holder, now_ms, now_ms.saturating_add(valid_ms));
             join_server::update_admission(&layers.membership);
@@ -175,13 +177,7 @@ impl Cluster {
 
     /// Queues a one-way message for every peer. Returns the number of peers for which it was queued.
     pub fn broadcast(&self, message: &Message) -> usize {
-        self.layers
-            .net
-            .peers
-            .ids()
-            .into_iter()
-            .filter(|peer| self.layers.net.send(*peer, message.clone()))
-            .count()
+        self.layers.net.peers.ids().into_iter().filter(|peer| self.send(*peer, message.clone())).count()
     }
 
     /// Sends a request and waits for its response.

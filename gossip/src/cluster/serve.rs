@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
 use sustain_proto::NodeId;
-use sustain_proto::wire::{Lane, Request, Response};
+use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
 
 use crate::cluster::Layers;
-use crate::net::responder::{read_request, respond};
+use crate::net::responder::{read_any, respond};
 use crate::replication::driver::{self, messages};
 use crate::transfer::{queries, serve};
 
@@ -29,21 +29,14 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
 }
 
 async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
-    let Some(request) = read_request(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await else {
-        return;
-    };
+    let request = read_any(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await;
+    let Some(AnyRequest::Request(request)) = request else { return };
     // The semaphore is never closed.
     let Ok(_permit) = layers.transfers.bulk_served.acquire().await else { return };
     let response = match request {
         Request::GetPack { id, offset, bytes } => {
-            return serve::get_pack(
-                &layers.transfers,
-                peer,
-                id,
-                offset..offset.saturating_add(bytes),
-                &mut send,
-            )
-            .await;
+            let part = offset..offset.saturating_add(bytes);
+            return serve::get_pack(&layers.transfers, peer, id, part, &mut send).await;
         }
         Request::Ask(ask) => return driver::serve_ask(&layers.replication, peer, ask, &mut send).await,
         Request::GetGroups { pieces } => {
@@ -54,17 +47,12 @@ async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut re
         }
         request => {
             let store = layers.transfers.store.clone();
-            blocking(layers, move || queries::answer(&store, request)).await
+            let answered = layers.net.tasks.blocking(move || queries::answer(&store, request)).await;
+            answered.unwrap_or_else(|_| Response::refused("the store operation was interrupted"))
         }
     };
     if let Response::Refused { reason } = &response {
         tracing::debug!(peer = %peer.short(), reason, "request refused");
     }
     respond(Lane::Bulk, &mut send, &response).await;
-}
-
-/// Runs a store operation on a blocking thread.
-async fn blocking(layers: &Layers, work: impl FnOnce() -> Response + Send + 'static) -> Response {
-    let done = layers.net.tasks.blocking(work).await;
-    done.unwrap_or_else(|_| Response::refused("the store operation was interrupted"))
 }

@@ -123,7 +123,7 @@ impl StartError {
 pub enum MembershipError {
     /// The roster rejects the change.
     #[error(transparent)]
-    Roster(RosterError),
+    Roster(#[from] RosterError),
     /// The change cannot be saved.
     #[error("cannot save the membership change")]
     File(#[from] RosterFileError),
@@ -421,10 +421,4 @@ pub struct TuningError {
     pub found: u64,
     /// The constraint that the value violates.
     pub rule: &'static str,
-}
-
-impl From<RosterError> for MembershipError {
-    fn from(error: RosterError) -> Self {
-        Self::Roster(error)
-    }
 }

@@ -64,31 +64,17 @@ impl ProbeTable {
     ) -> Self {
         let ids: Vec<NodeId> = peers.into_iter().collect();
         let count = ids.len().max(1) as u64;
-        let states = ids.into_iter().zip(0_u64..).map(|(id, position)| {
-            let state = PeerState {
-                reachable: false,
-                since_ms: now_ms,
-                rtt_ms: None,
-                replied_ms: now_ms,
-                probe_ms: now_ms + interval_ms * position / count,
-                awaited: VecDeque::new(),
-            };
-            (id, state)
-        });
+        let states = ids
+            .into_iter()
+            .zip(0_u64..)
+            .map(|(id, position)| (id, PeerState::new(now_ms, now_ms + interval_ms * position / count)));
         Self { interval_ms, timeout_ms, ticked_ms: now_ms, nonce, peers: states.collect() }
     }
 
     /// Replaces the set of peers. Returns the removed peers that were reachable.
     pub(crate) fn set_peers(&mut self, peers: &BTreeSet<NodeId>, now_ms: u64) -> Vec<NodeId> {
         for peer in peers {
-            self.peers.entry(*peer).or_insert_with(|| PeerState {
-                reachable: false,
-                since_ms: now_ms,
-                rtt_ms: None,
-                replied_ms: now_ms,
-                probe_ms: now_ms,
-                awaited: VecDeque::new(),
-            });
+            self.peers.entry(*peer).or_insert_with(|| PeerState::new(now_ms, now_ms));
         }
         let gone = self.peers.iter().filter(|(peer, state)| state.reachable && !peers.contains(*peer));
         let gone = gone.map(|(peer, _)| *peer).collect();
@@ -167,6 +153,12 @@ impl ProbeTable {
 }
 
 impl PeerState {
+    /// An unreachable peer whose first probe is due at `probe_ms`.
+    fn new(now_ms: u64, probe_ms: u64) -> Self {
+        let awaited = VecDeque::new();
+        Self { reachable: false, since_ms: now_ms, rtt_ms: None, replied_ms: now_ms, probe_ms, awaited }
+    }
+
     fn change(&mut self, reachable: bool, now_ms: u64) {
         self.reachable = reachable;
         self.since_ms = now_ms;

@@ -27,7 +27,7 @@ impl Duplicate {
 }
 
 /// Findings and refusals, each with its expiry time. There is at most one of each per member.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Findings {
     lifetime_ms: u64,
     withdrawal_ms: u64,
@@ -39,13 +39,7 @@ pub(crate) struct Findings {
 impl Findings {
     /// A finding lasts for `lifetime_ms` unless it is repeated, a withdrawal for `withdrawal_ms`.
     pub(crate) fn new(lifetime_ms: u64, withdrawal_ms: u64) -> Self {
-        Self {
-            lifetime_ms,
-            withdrawal_ms,
-            found: BTreeMap::new(),
-            refusers: BTreeMap::new(),
-            withdrawn: None,
-        }
+        Self { lifetime_ms, withdrawal_ms, ..Self::default() }
     }
 
     /// Records that two processes use the key of `node`. Returns true if that is new.

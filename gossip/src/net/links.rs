@@ -139,7 +139,8 @@ impl Links {
     pub(crate) fn live(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         let link = self.link(peer, lane)?;
         let state = link.state.lock();
-        state.current.as_ref().map(|(connection, _)| connection).filter(|it| alive(it)).cloned()
+        let (connection, _) = state.current.as_ref()?;
+        connection.close_reason().is_none().then(|| connection.clone())
     }
 
     /// Returns the connection, dialling if necessary. Fails immediately while a retry delay is running.
@@ -276,8 +277,4 @@ fn no_common_version(end: &ConnectionError) -> DialError {
         }
         end => DialError::Unreachable(end.to_string()),
     }
-}
-
-fn alive(connection: &Connection) -> bool {
-    connection.close_reason().is_none()
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use sustain_proto::NodeId;
-use tokio::sync::watch;
 
 /// The reachability of one peer.
 #[derive(Debug, Clone, Copy, Default)]
@@ -17,13 +16,13 @@ pub(crate) struct PeerView {
 /// The reachability of all peers. The prober updates it.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
-    views: Mutex<BTreeMap<NodeId, watch::Sender<PeerView>>>,
+    views: Mutex<BTreeMap<NodeId, PeerView>>,
 }
 
 impl Reachability {
     /// Adds a peer, initially unreachable.
     pub(crate) fn add(&self, peer: NodeId) {
-        self.views.lock().entry(peer).or_insert_with(|| watch::Sender::new(PeerView::default()));
+        self.views.lock().entry(peer).or_default();
     }
 
     /// Forgets a peer.
@@ -32,12 +31,12 @@ impl Reachability {
     }
 
     pub(crate) fn view(&self, peer: &NodeId) -> PeerView {
-        self.views.lock().get(peer).map_or_else(PeerView::default, |view| *view.borrow())
+        self.views.lock().get(peer).copied().unwrap_or_default()
     }
 
     pub(crate) fn publish(&self, peer: &NodeId, now: PeerView) {
-        if let Some(view) = self.views.lock().get(peer) {
-            view.send_replace(now);
+        if let Some(view) = self.views.lock().get_mut(peer) {
+            *view = now;
         }
     }
 

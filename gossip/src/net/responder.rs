@@ -3,7 +3,7 @@
 use quinn::{RecvStream, SendStream};
 use serde::Serialize;
 use sustain_proto::NodeId;
-use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
+use sustain_proto::wire::{AnyRequest, Lane, Response};
 use tokio::time::timeout;
 
 use crate::limits;
@@ -11,21 +11,7 @@ use crate::net::Net;
 use crate::net::frames::{self, StreamError};
 use crate::net::peer_score::Violation;
 
-/// Reads a request, and refuses it if it does not belong on this lane.
-pub(crate) async fn read_request(
-    net: &Net,
-    peer: NodeId,
-    lane: Lane,
-    send: &mut SendStream,
-    receive: &mut RecvStream,
-) -> Option<Request> {
-    match read_any(net, peer, lane, send, receive).await? {
-        AnyRequest::Request(request) => Some(request),
-        _ => None,
-    }
-}
-
-/// As [`read_request`], on a lane that also carries calls.
+/// Reads a request or a call, and refuses it if it does not belong on this lane.
 pub(crate) async fn read_any(
     net: &Net,
     peer: NodeId,

@@ -13,7 +13,7 @@ use crate::net::peer_score::Violation;
 use crate::recovery::pack_download::PackDownload;
 use crate::recovery::rebuild;
 use crate::recovery::report::GatherReport;
-use crate::recovery::store_job::{blocking, boxed};
+use crate::recovery::store_job::blocking;
 use crate::replication::driver::{BranchView, Replication};
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
@@ -47,7 +47,7 @@ pub(crate) async fn lacking(
     let (store, copy) = (transfers.store.clone(), manifests.to_vec());
     // This also makes the store look up the service's key, which is needed to read pack directories.
     let lacking = blocking(transfers, id, "list the packs", move || {
-        store.packs_lacking(&copy).map_err(|error| (error.kind().into(), boxed(error)))
+        store.packs_lacking(&copy).map_err(|error| (error.kind().into(), error.into()))
     })
     .await?;
     let report = GatherReport { packs_here: packs.len() - lacking.len(), ..GatherReport::default() };
@@ -116,7 +116,7 @@ async fn fetch_in(
     report: &mut GatherReport,
 ) -> Result<(), GatherError> {
     let complete =
-        PackDownload::new(transfers.clone(), id, wanted.clone(), progress.clone()).run(search, report).await;
+        PackDownload::new(transfers, id, wanted.clone(), progress.clone()).run(search, report).await;
     match complete {
         Err(
             error @ (GatherError::Missing { .. }
@@ -176,7 +176,7 @@ pub(crate) async fn import(
 ) -> Result<(), GatherError> {
     let store = transfers.store.clone();
     report.snapshots = blocking(transfers, id, "import the manifests", move || {
-        store.import(&manifests).map_err(|error| (error.kind().into(), boxed(error)))
+        store.import(&manifests).map_err(|error| (error.kind().into(), error.into()))
     })
     .await?;
     remove_incoming(transfers).await;

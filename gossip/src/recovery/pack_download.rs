@@ -59,17 +59,17 @@ pub(crate) struct PackDownload {
 
 impl PackDownload {
     pub(crate) fn new(
-        transfers: Arc<Transfers>,
+        transfers: &Arc<Transfers>,
         id: SnapshotId,
         wanted: BTreeMap<PackId, PackRef>,
         progress: SharedProgress,
     ) -> Self {
-        let (sender, events) = mpsc::channel(limits::GATHER_EVENTS_MAX);
+        let (downloader, events) = Downloader::new(transfers, progress);
         let sizes = wanted.values().map(|pack| (Piece::Pack(pack.id), pack.bytes));
         Self {
             plan: Plan::new(PLAN_LIMITS, sizes),
-            query: FanOut::of_all(&transfers, Request::HavePacks { ids: wanted.keys().copied().collect() }),
-            downloader: Downloader { transfers, events: sender, progress },
+            query: FanOut::of_all(transfers, Request::HavePacks { ids: wanted.keys().copied().collect() }),
+            downloader,
             id,
             wanted,
             events,
@@ -171,11 +171,8 @@ impl PackDownload {
                     Order::Groups(runs) => {
                         let wanted = runs.into_iter().filter_map(|run| {
                             let receiver = self.receivers.get(&run.piece)?.clone();
-                            Some(Wanted {
-                                piece: run.piece,
-                                target: Target::Pack(receiver),
-                                groups: run.groups,
-                            })
+                            let target = Target::Pack(receiver);
+                            Some(Wanted { piece: run.piece, target, groups: run.groups })
                         });
                         let wanted = wanted.collect();
                         self.tasks.spawn(downloader.groups(id, peer, wanted))

@@ -23,9 +23,8 @@ impl Sources {
     /// Sorts peers by preference: reachable, then not corrupt, then fewest failures, then fastest. Ties keep the
     /// given order. A peer that sent corrupt data is still a last resort, because its other data may be intact and is
     /// verified anyway.
-    pub(crate) fn order(&self, peers: Vec<NodeId>, is_lost: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    pub(crate) fn order(&self, mut peers: Vec<NodeId>, is_lost: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let source = |peer: &NodeId| self.peers.get(peer).copied().unwrap_or_default();
-        let mut peers = peers;
         peers.sort_by_key(|peer| {
             let Source { latency_ms, failures, lied } = source(peer);
             (is_lost(peer), lied, failures, latency_ms.is_none(), latency_ms)

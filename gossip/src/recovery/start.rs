@@ -23,7 +23,7 @@ use crate::limits;
 use crate::recovery::gather::{self, Packs};
 use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
 use crate::recovery::report::GatherReport;
-use crate::recovery::store_job::{blocking, boxed};
+use crate::recovery::store_job::blocking;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Scope, Search};
@@ -222,7 +222,7 @@ async fn open(
                     tracing::warn!(error = error_chain(&error), "pack directories contradict the manifest");
                     Ok(None)
                 }
-                Err(error) => Err((error.kind().into(), boxed(error))),
+                Err(error) => Err((error.kind().into(), error.into())),
             }
         });
         match opened.await? {

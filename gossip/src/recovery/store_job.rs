@@ -5,12 +5,6 @@ use sustain_proto::SnapshotId;
 use crate::error::{ErrorKind, GatherError};
 use crate::transfer::Transfers;
 
-pub(crate) fn boxed(
-    error: impl std::error::Error + Send + Sync + 'static,
-) -> Box<dyn std::error::Error + Send + Sync> {
-    Box::new(error)
-}
-
 type StoreFailure = (ErrorKind, Box<dyn std::error::Error + Send + Sync>);
 
 /// Runs `work` on a blocking thread. `action` names it in the error.

@@ -129,6 +129,12 @@ struct Batch {
 }
 
 impl Downloader {
+    /// Returns a downloader and the receiver of its events.
+    pub(crate) fn new(transfers: &Arc<Transfers>, progress: SharedProgress) -> (Self, mpsc::Receiver<Event>) {
+        let (events, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
+        (Self { transfers: transfers.clone(), events, progress }, inbox)
+    }
+
     /// Reports an event. Drops it if the receiver has finished.
     pub(crate) async fn report_event(&self, event: Event) {
         let _ = self.events.send(event).await;
@@ -145,11 +151,7 @@ impl Downloader {
         let (answer, mut stream) = self.ask(peer, &request).await?;
         let counts = match answer {
             Response::Groups { counts } if counts.len() == pieces.len() => counts,
-            _ => {
-                return Err(Exchange::new(peer, &request)
-                    .unexpected_response(&self.transfers.net)
-                    .to_string());
-            }
+            _ => return Err(self.unexpected_response(peer, &request)),
         };
         for ((piece, bytes), count) in pieces.iter().zip(counts) {
             if count == 0 {
@@ -188,11 +190,7 @@ impl Downloader {
         let (answer, mut stream) = self.ask(peer, &request).await?;
         let here = match answer {
             Response::Ranges { here } if here.len() == wanted.len() => here,
-            _ => {
-                return Err(Exchange::new(peer, &request)
-                    .unexpected_response(&self.transfers.net)
-                    .to_string());
-            }
+            _ => return Err(self.unexpected_response(peer, &request)),
         };
         for (wanted, _) in wanted.iter().zip(&here).filter(|(_, here)| !**here) {
             self.report_event(Event::Absent(id, peer, wanted.piece)).await;
@@ -267,6 +265,10 @@ impl Downloader {
     async fn ask(&self, peer: NodeId, request: &Request) -> Result<(Response, RecvStream), String> {
         let net = &self.transfers.net;
         net.request_stream(peer, request, net.request_timeout()).await.map_err(|error| error_chain(&error))
+    }
+
+    fn unexpected_response(&self, peer: NodeId, request: &Request) -> String {
+        Exchange::new(peer, request).unexpected_response(&self.transfers.net).to_string()
     }
 }
 

@@ -16,12 +16,6 @@ pub(crate) struct Tasks {
     runtime: Handle,
 }
 
-/// Cancels the tasks when dropped.
-#[derive(Debug)]
-pub(crate) struct StopOnDrop {
-    _guard: DropGuard,
-}
-
 impl Tasks {
     pub(crate) fn new(runtime: Handle) -> Self {
         Self { tracker: TaskTracker::new(), token: CancellationToken::new(), runtime }
@@ -43,9 +37,9 @@ impl Tasks {
         self.tracker.spawn_blocking_on(work, &self.runtime)
     }
 
-    /// A guard for the owner of the cluster to hold.
-    pub(crate) fn stop_on_drop(&self) -> StopOnDrop {
-        StopOnDrop { _guard: self.token.clone().drop_guard() }
+    /// A guard that cancels the tasks when dropped. The owner of the cluster holds it.
+    pub(crate) fn stop_on_drop(&self) -> DropGuard {
+        self.token.clone().drop_guard()
     }
 
     /// Whether the cluster is stopping.

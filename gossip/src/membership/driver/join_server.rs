@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use quinn::Connection;
 use sustain_proto::join::{JoinAnswer, JoinRefusal, JoinRequest, Offered, Welcome};
@@ -16,12 +15,7 @@ use crate::limits;
 use crate::membership::driver::Membership;
 use crate::membership::driver::registry;
 use crate::net::{frames, quic};
-
-/// Wall-clock milliseconds, by which invitations expire.
-pub(crate) fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
+use crate::util::wall_ms;
 
 /// Makes TLS accept unknown keys if, and only if, an invitation is open.
 pub(crate) fn update_admission(membership: &Membership) {

@@ -94,8 +94,9 @@ pub(crate) struct Stuck {
     pub(crate) damaged: Vec<Piece>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Stage {
+    #[default]
     Waiting,
     Listing,
     Opening,
@@ -112,7 +113,7 @@ struct Holder {
     unfit: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PieceState {
     bytes: u64,
     stage: Stage,
@@ -127,18 +128,6 @@ struct PieceState {
 }
 
 impl PieceState {
-    fn new(bytes: u64) -> Self {
-        Self {
-            bytes,
-            stage: Stage::Waiting,
-            holders: BTreeMap::new(),
-            here: Vec::new(),
-            asked: Vec::new(),
-            free: VecDeque::new(),
-            left: 0,
-        }
-    }
-
     fn groups(&self) -> usize {
         group_count(self.bytes)
     }
@@ -185,8 +174,8 @@ pub(crate) struct Plan {
 impl Plan {
     /// A plan for pieces of these sizes.
     pub(crate) fn new(limits: PlanLimits, pieces: impl IntoIterator<Item = (Piece, u64)>) -> Self {
-        let pieces: BTreeMap<_, _> =
-            pieces.into_iter().map(|(piece, bytes)| (piece, PieceState::new(bytes))).collect();
+        let waiting = |(piece, bytes)| (piece, PieceState { bytes, ..PieceState::default() });
+        let pieces: BTreeMap<_, _> = pieces.into_iter().map(waiting).collect();
         Self {
             limits,
             waiting: pieces.keys().copied().collect(),

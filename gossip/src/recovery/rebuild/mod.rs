@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::error::GatherError;
 use crate::limits;
 use crate::recovery::report::GatherReport;
-use crate::recovery::store_job::{blocking, boxed};
+use crate::recovery::store_job::blocking;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::fan_out::Search;
@@ -71,7 +71,7 @@ pub(crate) async fn rebuild(
 ) -> Result<(), GatherError> {
     let store = transfers.store.clone();
     let fragments = blocking(transfers, id, "open the fragments", move || {
-        store.fragments().map_err(|error| (error.kind().into(), boxed(error)))
+        store.fragments().map_err(|error| (error.kind().into(), error.into()))
     });
     let fragments = fragments.await?;
     let survey = Survey::take(transfers, search, &packs).await;
@@ -103,8 +103,7 @@ pub(crate) async fn rebuild(
 }
 
 impl Rebuild<'_> {
-    async fn all(&mut self, packs: BTreeMap<PackId, PackRef>) -> Result<(), GatherError> {
-        let mut left = packs;
+    async fn all(&mut self, mut left: BTreeMap<PackId, PackRef>) -> Result<(), GatherError> {
         let mut tried: BTreeMap<PackId, BTreeSet<SheetCheck>> = BTreeMap::new();
         while !left.is_empty() {
             let sources = self.survey.sheets(&self.transfers, &left, &tried).await;

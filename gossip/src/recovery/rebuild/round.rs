@@ -10,7 +10,6 @@ use tokio::sync::mpsc;
 
 use super::survey::SheetCheck;
 use crate::error::ErrorKind;
-use crate::limits;
 use crate::net::peer_score::Violation;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
@@ -95,11 +94,6 @@ impl Round {
         let _ = self.sender.send(event).await;
     }
 
-    fn downloader(&self) -> (Downloader, mpsc::Receiver<Event>) {
-        let (events, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
-        (Downloader { transfers: self.transfers.clone(), events, progress: self.progress.clone() }, inbox)
-    }
-
     async fn fetch(&self, jobs: Vec<Job>) -> Result<(), String> {
         let opened = self.open(self.lists(jobs).await?).await?;
         for some in in_requests(opened) {
@@ -120,7 +114,7 @@ impl Round {
         if unlisted.is_empty() {
             return Ok(listed);
         }
-        let (downloader, mut events) = self.downloader();
+        let (downloader, mut events) = Downloader::new(&self.transfers, self.progress.clone());
         let pieces = unlisted.iter().map(|job| (job.piece(), job.bytes())).collect();
         let asking = downloader.lists(self.number, self.peer, pieces);
         let taking = async {
@@ -151,13 +145,8 @@ impl Round {
 
     async fn unfit(&self, job: Option<Job>, lied: bool) {
         if let Some(job) = job {
-            self.report_event(RebuildEvent::Unfit {
-                round: self.number,
-                pack: job.pack(),
-                index: job.index,
-                lied,
-            })
-            .await;
+            let (pack, index) = (job.pack(), job.index);
+            self.report_event(RebuildEvent::Unfit { round: self.number, pack, index, lied }).await;
         }
     }
 
@@ -200,7 +189,7 @@ impl Round {
 
     /// Fetches the groups of one request.
     async fn groups(&self, some: Vec<(Arc<Opened>, std::ops::Range<usize>)>) -> Result<(), String> {
-        let (downloader, mut events) = self.downloader();
+        let (downloader, mut events) = Downloader::new(&self.transfers, self.progress.clone());
         let wanted = some.iter().map(|(opened, groups)| Wanted {
             piece: opened.job.piece(),
             target: Target::Fragment {

@@ -79,7 +79,7 @@ async fn ask(replication: &Arc<Replication>, replicas: &Arc<ReplicaStore>, audit
         .map(|(piece, sample)| (*piece, sample.pack.part_bytes(sample.part.which)))
         .collect();
     if !unlisted.is_empty() {
-        let (downloader, events) = downloader(replication);
+        let (downloader, events) = Downloader::new(&replication.transfers, Arc::new(NoProgress));
         let asking = downloader.lists(0, audit.node, unlisted.into_iter().collect());
         let ((), (received, finding)) = tokio::join!(asking, collect(replication, &pieces, events));
         if finding != Finding::Sound {
@@ -91,15 +91,10 @@ async fn ask(replication: &Arc<Replication>, replicas: &Arc<ReplicaStore>, audit
         let list = lists.get(piece).filter(|list| *group < list.count())?.clone();
         Some(Wanted { piece: *piece, target: Target::VerifyOnly(list), groups: *group..*group + 1 })
     });
-    let (downloader, events) = downloader(replication);
+    let (downloader, events) = Downloader::new(&replication.transfers, Arc::new(NoProgress));
     let asking = downloader.groups(0, audit.node, wanted.collect());
     let ((), (_, finding)) = tokio::join!(asking, collect(replication, &pieces, events));
     finding
-}
-
-fn downloader(replication: &Arc<Replication>) -> (Downloader, mpsc::Receiver<Event>) {
-    let (events, inbox) = mpsc::channel(limits::GATHER_EVENTS_MAX);
-    (Downloader { transfers: replication.transfers.clone(), events, progress: Arc::new(NoProgress) }, inbox)
 }
 
 /// Collects the lists in a peer's response, and derives the finding.

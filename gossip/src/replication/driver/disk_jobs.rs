@@ -15,7 +15,7 @@ impl EventLoop {
     /// Starts every disk job that is ready.
     pub(super) fn start_jobs(&mut self) {
         for start in self.disk_queue.begin() {
-            let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
+            let replicas = self.replicas.clone();
             let pack = |part: &Part| self.replicator.pack(&part.pack);
             let work: Box<dyn FnOnce() -> JobResult + Send> = match start {
                 Start::Sync(asked) => Box::new(move || {
@@ -43,13 +43,19 @@ impl EventLoop {
                     JobResult::Dropped(parts)
                 }),
             };
-            let done = self.replication.net.tasks.blocking(work);
-            self.replication.net.tasks.spawn(async move {
-                if let Ok(result) = done.await {
-                    replication.submit(Input::JobFinished(result)).await;
-                }
-            });
+            self.spawn_job(work);
         }
+    }
+
+    /// Runs `work` on a blocking thread and submits its result to the event loop.
+    fn spawn_job(&self, work: impl FnOnce() -> JobResult + Send + 'static) {
+        let replication = self.replication.clone();
+        let done = self.replication.net.tasks.blocking(work);
+        self.replication.net.tasks.spawn(async move {
+            if let Ok(result) = done.await {
+                replication.submit(Input::JobFinished(result)).await;
+            }
+        });
     }
 
     pub(super) fn job_finished(&mut self, result: JobResult) {
@@ -133,15 +139,10 @@ impl EventLoop {
         if std::mem::replace(&mut self.is_checking_parts, true) {
             return;
         }
-        let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
-        let checked = self.replication.net.tasks.blocking(move || {
+        let replicas = self.replicas.clone();
+        self.spawn_job(move || {
             let lost = replicas.lost();
             JobResult::Checked { lost, report: replicas.sync(&[]) }
-        });
-        self.replication.net.tasks.spawn(async move {
-            if let Ok(result) = checked.await {
-                replication.submit(Input::JobFinished(result)).await;
-            }
         });
     }
 

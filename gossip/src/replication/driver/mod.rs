@@ -30,7 +30,6 @@ mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -56,6 +55,7 @@ use crate::replication::logic::{
 };
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError, SyncReport};
 use crate::transfer::Transfers;
+use crate::util::wall_ms;
 use pending_requests::Decision;
 use signing::KeySigner;
 
@@ -150,8 +150,7 @@ pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator,
         storage_bytes_max: config.share.storage_bytes.unwrap_or(u64::MAX),
         ..ReplicatorConfig::default()
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let incarnation = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let incarnation = wall_ms();
     let signer = Arc::new(KeySigner::new(&config.key)?);
     let me = config.key.node_id();
     Ok((Replicator::new(me, settings, OverlayCache::default(), incarnation, kept, signer), replicas))
@@ -239,24 +238,24 @@ impl Replication {
 
     /// The known branches of a service. Empty if the replicator does not respond in time.
     pub(crate) async fn branches(&self, service: ServiceName) -> Vec<BranchView> {
-        let (answer, response) = oneshot::channel();
-        self.submit(Input::Branches(service, answer)).await;
-        let response = tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, response).await;
-        response.ok().and_then(Result::ok).unwrap_or_default()
+        self.query(|answer| Input::Branches(service, answer)).await.unwrap_or_default()
     }
 
     /// The acknowledgements of this node's branches, and the replica store. `None` if the replicator does not respond
     /// in time.
     pub(crate) async fn acknowledgements(&self) -> Option<(Acknowledgements, Arc<ReplicaStore>)> {
-        let (answer, response) = oneshot::channel();
-        self.submit(Input::Acknowledgements(answer)).await;
-        tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, response).await.ok()?.ok()
+        self.query(Input::Acknowledgements).await
     }
 
     /// The replication status, or `None` if the replicator does not respond in time.
     pub(crate) async fn status(&self) -> Option<ReplicationStatus> {
+        self.query(Input::Status).await
+    }
+
+    /// Queries the event loop. Returns `None` if it has stopped or does not answer in time.
+    async fn query<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Option<T> {
         let (answer, response) = oneshot::channel();
-        self.local.send(Input::Status(answer)).await.ok()?;
+        self.submit(input(answer)).await;
         tokio::time::timeout(limits::KEEPER_STATUS_TIMEOUT, response).await.ok()?.ok()
     }
 }

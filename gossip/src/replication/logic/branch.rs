@@ -21,8 +21,8 @@ pub struct Branch {
     pub term: Term,
 }
 
-/// The term records of two catalogs.
-fn lineage_of(catalogs: [&Catalog; 2]) -> Lineage {
+/// The term records of these catalogs.
+pub(crate) fn lineage_of<'a>(catalogs: impl IntoIterator<Item = &'a Catalog>) -> Lineage {
     let mut lineage = Lineage::default();
     for catalog in catalogs {
         catalog.entries.iter().for_each(|entry| lineage.learn_term(entry.term, entry.origin));

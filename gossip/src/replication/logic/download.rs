@@ -6,7 +6,7 @@ use sustain_proto::limits::GROUP_BYTES;
 
 use super::Replicator;
 use super::event::Action;
-use super::jobs::{Job, Peer, PendingRequest, Source};
+use super::jobs::{Job, PendingRequest, Source};
 use super::message::{Message, Refusal, Request};
 use super::part::Part;
 use super::ranges::Ranges;
@@ -289,7 +289,7 @@ impl Replicator {
         if pending.is_overtaken {
             return;
         }
-        let mut peer = Peer { ..job.peers.get(&from).cloned().unwrap_or_default() };
+        let mut peer = job.peers.get(&from).cloned().unwrap_or_default();
         match why {
             Refusal::Busy => peer.not_before_ms = now_ms + random.random_range(100..300),
             Refusal::Lack { have, is_coming } if is_coming || !have.is_empty() => {

@@ -127,8 +127,7 @@ impl DurabilityTracker {
     /// The lowest number that these nodes have acknowledged, if all have reported. Also returns whether it is stable:
     /// unchanged since the last check, or reported since an entry was abandoned.
     pub(super) fn stalled_at(&mut self, nodes: impl Iterator<Item = NodeId>) -> Option<(u64, bool)> {
-        let seen: Option<BTreeSet<u64>> =
-            nodes.map(|node| Some(self.reports.get(&node)?.to)).collect::<Option<_>>();
+        let seen: Option<BTreeSet<u64>> = nodes.map(|node| Some(self.reports.get(&node)?.to)).collect();
         let now = seen.and_then(|seen| seen.first().copied());
         let before = std::mem::replace(&mut self.stalled_at, now);
         let is_reported_since = |now| self.abandoned_at.is_some_and(|at| at < now);
@@ -332,9 +331,7 @@ impl Replicator {
                 let has = |node: &NodeId| tracker.reports.get(node).is_some_and(|report| report.to >= added);
                 let is_old =
                     tracker.published_ms.get(&added).is_none_or(|at_ms| at_ms + SPREAD_MS <= self.now_ms);
-                let tolerance = Some(usize::from(catalog.tolerance));
-                let is_durable = tracker.levels.get(&added).is_some_and(|level| *level >= tolerance);
-                is_durable && (is_old || alive.iter().all(has))
+                tracker.is_durable(added, catalog.tolerance) && (is_old || alive.iter().all(has))
             };
             let spread =
                 catalog.entries.iter().map(|entry| entry.added).take_while(|added| is_spread(*added));

@@ -48,7 +48,6 @@ pub(super) struct Source {
 pub(super) struct Job {
     pub(super) part: Part,
     pub(super) pack: Pack,
-    pub(super) added: u64,
     /// How often the job was moved behind the others for lack of progress.
     pub(super) penalty: u32,
     pub(super) pending: BTreeMap<Request, PendingRequest>,
@@ -91,7 +90,6 @@ impl Jobs {
         let job = Job {
             part,
             pack,
-            added: pack.added,
             penalty: 0,
             pending: BTreeMap::new(),
             peers: BTreeMap::new(),
@@ -112,7 +110,7 @@ impl Jobs {
     /// Removes a job and its outstanding requests.
     pub(super) fn end(&mut self, part: &Part) -> Option<Job> {
         let job = self.all.remove(part)?;
-        self.order.remove(&(job.penalty, job.added, job.part));
+        self.order.remove(&(job.penalty, job.pack.added, job.part));
         for (request, pending) in &job.pending {
             self.requests.remove(request);
             self.unload(pending.from);
@@ -123,9 +121,9 @@ impl Jobs {
     /// Sets a job's penalty; jobs with a higher penalty run later.
     pub(super) fn penalise(&mut self, part: &Part, penalty: u32) {
         if let Some(job) = self.all.get_mut(part) {
-            self.order.remove(&(job.penalty, job.added, *part));
+            self.order.remove(&(job.penalty, job.pack.added, *part));
             job.penalty = penalty;
-            self.order.insert((job.penalty, job.added, *part));
+            self.order.insert((job.penalty, job.pack.added, *part));
         }
     }
 

@@ -65,6 +65,7 @@ use sustain_proto::{NodeId, PackId};
 pub use branch::Branch;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use branch::covers;
+pub(crate) use branch::lineage_of;
 pub use catalog::{Catalog, Entry, Signer, Version};
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use claims::mix;
@@ -97,7 +98,7 @@ use placement::PlacementTimers;
 use publish::Retained;
 use report::Reporter;
 use upload::Uploads;
-use wants::{Listed, PendingDrop, Want};
+use wants::{Listed, PendingDrop};
 
 /// The minimum interval between recomputations of the overlay, which batches membership changes.
 const OVERLAY_UPDATE_MS: u64 = 2_000;
@@ -139,7 +140,8 @@ pub struct Replicator {
     // This node's share.
     claim: Claim,
     placement: PlacementTimers,
-    wants: BTreeMap<Part, Want>,
+    /// The parts that this node must hold.
+    wants: BTreeMap<Part, Pack>,
     are_wants_stale: bool,
     /// The bytes of the share that the storage limit excludes.
     short_bytes: u64,

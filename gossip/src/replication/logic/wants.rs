@@ -13,12 +13,6 @@ use super::catalog::Catalog;
 use super::event::Action;
 use super::part::{Pack, Part, Which};
 
-/// A part that this node must hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Want {
-    pub(super) pack: Pack,
-}
-
 /// A pack that a catalog lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listed {
@@ -35,7 +29,7 @@ pub(super) struct PendingDrop {
 
 impl Replicator {
     /// The parts that this node must hold for a catalog, in order of addition.
-    fn wants_of(&self, catalog: &Catalog) -> Vec<(Part, Want)> {
+    fn wants_of(&self, catalog: &Catalog) -> Vec<(Part, Pack)> {
         let mut wants = Vec::new();
         let is_whole = catalog.is_whole_holder(&self.me);
         let is_encoder = catalog.encoders.contains(&self.me);
@@ -45,13 +39,12 @@ impl Replicator {
             // If branches encode a pack differently, the greatest term decides.
             let pack =
                 self.packs.get(&listed.id).map_or(listed, |known| Pack { added: listed.added, ..known.pack });
-            let want = Want { pack };
             if is_whole || (is_encoder && pack.added > spread_to) {
-                wants.push((pack.whole(), want));
+                wants.push((pack.whole(), pack));
             }
             if !is_whole {
                 let indices = [self.claim.index, self.claim.moving];
-                wants.extend(indices.into_iter().filter_map(|index| Some((pack.held(false, index)?, want))));
+                wants.extend(indices.into_iter().filter_map(|index| Some((pack.held(false, index)?, pack))));
             }
         }
         wants
@@ -62,18 +55,18 @@ impl Replicator {
         self.are_wants_stale = false;
         self.downloads.wake();
         self.packs = self.listed();
-        let mut all: Vec<(Part, Want)> =
+        let mut all: Vec<(Part, Pack)> =
             self.branches.catalogs().flat_map(|catalog| self.wants_of(catalog)).collect();
         // This node's own packs come first, since it may have the only copy. The rest are ordered by age across all
         // services, so that a storage limit excludes the newest.
         let own = self.branches.catalogs().filter(|catalog| catalog.server == self.me);
         let own: BTreeSet<PackId> = own.flat_map(|catalog| catalog.packs()).map(|pack| pack.id).collect();
-        all.sort_by_key(|(part, want)| (!own.contains(&part.pack), want.pack.added, *part));
+        all.sort_by_key(|(part, pack)| (!own.contains(&part.pack), pack.added, *part));
         // For an unencoded pack, a move wants the same part twice. Count it once against the limit.
         all.dedup_by_key(|(part, _)| *part);
         let (mut wants, mut bytes, mut short) = (BTreeMap::new(), 0_u64, 0_u64);
-        for (part, want) in all {
-            let part_bytes = want.pack.part_bytes(part.which);
+        for (part, pack) in all {
+            let part_bytes = pack.part_bytes(part.which);
             if wants.contains_key(&part) {
                 continue;
             }
@@ -83,7 +76,7 @@ impl Replicator {
                 continue;
             }
             bytes = bytes.saturating_add(part_bytes);
-            wants.insert(part, want);
+            wants.insert(part, pack);
         }
         // A rebuild input was not synced when it arrived. If it is now wanted for itself, sync it.
         let is_written = |part: &&Part| self.inventory.is_whole(part) && !self.inventory.is_synced(part);
@@ -146,35 +139,31 @@ impl Replicator {
     /// Whether `part` is an input of a rebuild.
     pub(super) fn is_rebuild_input(&self, part: &Part) -> bool {
         let Which::Fragment(index) = part.which else { return false };
-        let of_pack = self.jobs.all().filter(|job| job.part.pack == part.pack);
-        of_pack.into_iter().any(|job| job.rebuild.as_ref().is_some_and(|chosen| chosen.contains(&index)))
+        let mut of_pack = self.jobs.all().filter(|job| job.part.pack == part.pack);
+        of_pack.any(|job| job.rebuild.as_ref().is_some_and(|chosen| chosen.contains(&index)))
     }
 
     fn start_jobs(&mut self) {
-        let missing: Vec<(Part, Want)> = self
-            .wants
-            .iter()
-            .filter(|(part, _)| !self.inventory.is_whole(part))
-            .map(|(part, want)| (*part, *want))
-            .collect();
-        for (part, want) in missing {
-            let whole = want.pack.whole();
+        let missing = self.wants.iter().filter(|(part, _)| !self.inventory.is_whole(part));
+        let missing: Vec<(Part, Pack)> = missing.map(|(part, pack)| (*part, *pack)).collect();
+        for (part, pack) in missing {
+            let whole = pack.whole();
             if part.which != Which::Whole && self.inventory.is_whole(&whole) {
-                self.encode_from_pack(part, want);
+                self.encode_from_pack(part, pack);
             } else if part.which == Which::Whole || !self.wants.contains_key(&whole) {
-                self.jobs.begin(self.now_ms, want.pack, part, None);
-            } else if self.jobs.get(&part).is_some() {
+                self.jobs.begin(self.now_ms, pack, part, None);
+            } else {
                 // The fragment will be encoded from the complete pack, which is also wanted.
                 self.jobs.end(&part);
             }
         }
     }
 
-    fn encode_from_pack(&mut self, part: Part, want: Want) {
-        self.jobs.begin(self.now_ms, want.pack, part, None);
+    fn encode_from_pack(&mut self, part: Part, pack: Pack) {
+        self.jobs.begin(self.now_ms, pack, part, None);
         if let Some(job) = self.jobs.get_mut(&part).filter(|job| !job.is_building) {
             job.is_building = true;
-            self.out.push(Action::Make { part, from: vec![want.pack.whole()] });
+            self.out.push(Action::Make { part, from: vec![pack.whole()] });
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sustain_proto::{Lineage, NodeId, PackId, ServiceName, SnapshotId};
 
-use crate::replication::logic::{Branch, Catalog, Entry, Generations, Pack};
+use crate::replication::logic::{Branch, Catalog, Entry, Generations, Pack, lineage_of};
 
 /// The catalog of each branch, indexed by pack.
 #[derive(Debug, Clone)]
@@ -78,12 +78,7 @@ impl CatalogIndex {
 
     /// The origins of a service's terms.
     pub(super) fn lineage(&self, service: &ServiceName) -> Lineage {
-        let mut lineage = Lineage::default();
-        for catalog in self.catalogs.values().filter(|catalog| catalog.service == *service) {
-            catalog.entries.iter().for_each(|entry| lineage.learn_term(entry.term, entry.origin));
-            catalog.terms.iter().for_each(|(term, origin)| lineage.learn_term(*term, *origin));
-        }
-        lineage
+        lineage_of(self.of_service(service).map(Arc::as_ref))
     }
 
     pub(super) fn catalogs(&self) -> impl Iterator<Item = &Arc<Catalog>> {

@@ -9,11 +9,8 @@ use crate::replication::logic::{Part, Which};
 impl ReplicaStore {
     /// Builds `part` from parts that are present, synced or not. The caller must then sync it.
     pub(crate) fn build_part(&self, part: &Part, from: &[Part]) -> Result<(), ReplicaStoreError> {
-        let (_, pack) = self
-            .known()
-            .pack(&part.pack)
-            .map(|(service, pack)| (service.clone(), pack))
-            .ok_or(ReplicaStoreError::Unlisted { part: *part })?;
+        let known = self.known();
+        let (_, pack) = known.pack(&part.pack).ok_or(ReplicaStoreError::Unlisted { part: *part })?;
         let sheet = self.sheet(&pack)?.ok_or(ReplicaStoreError::NoSheet { pack: pack.id })?;
         match part.which {
             Which::Whole => self.rebuild_pack(sheet, from),
@@ -29,11 +26,9 @@ impl ReplicaStore {
             return Ok(());
         }
         let builder = self.fragments.build_pack(&sheet.sheet)?;
-        for part in from {
-            if let Some(receiver) = self.incoming(part) {
-                if let Kind::Fragment(receiver) = &receiver.kind {
-                    builder.add_received(receiver)?;
-                }
+        for receiver in from.iter().filter_map(|part| self.incoming(part)) {
+            if let Kind::Fragment(receiver) = &receiver.kind {
+                builder.add_received(receiver)?;
             }
         }
         builder.finish()?;
@@ -67,11 +62,9 @@ impl ReplicaStore {
         from: &[Part],
     ) -> Result<(), ReplicaStoreError> {
         let builder = self.fragments.build_fragment(sheet, index)?;
-        for part in from {
-            if let Some(receiver) = self.incoming(part) {
-                if let Kind::Fragment(receiver) = &receiver.kind {
-                    builder.add_received(receiver)?;
-                }
+        for receiver in from.iter().filter_map(|part| self.incoming(part)) {
+            if let Kind::Fragment(receiver) = &receiver.kind {
+                builder.add_received(receiver)?;
             }
         }
         let appended = builder.finish()?;

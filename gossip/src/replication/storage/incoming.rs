@@ -23,7 +23,6 @@ pub(crate) struct PartList {
 
 /// A part that is being received. Thread-safe.
 pub(crate) struct PartReceiver {
-    part: Part,
     pub(super) kind: Kind,
 }
 
@@ -110,7 +109,7 @@ impl ReplicaStore {
             Which::Whole => self.receive_whole(pack, part, list)?,
             Which::Fragment(index) => self.receive_fragment(pack, part, index, list)?,
         };
-        let receiver = Arc::new(PartReceiver { part: *part, kind });
+        let receiver = Arc::new(PartReceiver { kind });
         if matches!(receiver.kind, Kind::Stored(_)) {
             return Ok(receiver);
         }
@@ -119,7 +118,7 @@ impl ReplicaStore {
         if count >= limits::PARTS_COMING_MAX && !incoming.contains_key(part) {
             return Err(ReplicaStoreError::TooMany { count });
         }
-        Ok(incoming.entry(receiver.part).or_insert(receiver).clone())
+        Ok(incoming.entry(*part).or_insert(receiver).clone())
     }
 
     pub(super) fn incoming(&self, part: &Part) -> Option<Arc<PartReceiver>> {
