@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, get_text};
 use crate::command_failover::{example, planned};
-use crate::support::{Bench, noise};
+use crate::support::Bench;
 
 const HTTP: u16 = 7480;
 
@@ -78,10 +78,13 @@ fn writes_reported_durable_are_never_lost() {
     let (mut durable, mut parted) = (BTreeSet::new(), 0);
     for round in 0..kills {
         let primary = cluster.server(None);
-        // Kill after a varying time, between zero and several snapshots later.
-        let until = Instant::now() + Duration::from_millis(200 + u64::from(noise(round, 1)[0]) * 5);
         let asked = (primary as u8 + 1) % 4;
-        let mut done = Vec::new();
+        // Some writes are certain to be durable, however slow the machine is.
+        let mut done: Vec<_> =
+            (0..2).map(|_| cluster.wait("a marked write", || count(&cluster, asked))).collect();
+        cluster.wait_for_durability(primary);
+        // Kill after a varying time: the steps cover 200 to 1,500 ms evenly, which is up to six snapshots.
+        let until = Instant::now() + Duration::from_millis(200 + (round * 803 + 500) % 1_300);
         while Instant::now() < until {
             done.extend(count(&cluster, asked));
         }
