@@ -40,7 +40,7 @@ pub(crate) const FORWARD_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// clients cannot exhaust it. The margin is needed because quinn returns credit in eighths of the window.
 pub(crate) const FORWARD_WINDOW_BYTES: u32 = FORWARD_STREAMS_MAX * FORWARD_STREAM_WINDOW_BYTES / 4 * 5;
 
-/// How long a duplicate stays out after its last refusal, in lifetimes of a finding (6 s by default): long enough
+/// How long a duplicate is excluded after its last refusal, in lifetimes of a finding (6 s by default): long enough
 /// for the original's daemon to restart.
 pub(crate) const WITHDRAWAL_LIFETIMES: u64 = 3;
 

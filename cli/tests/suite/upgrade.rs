@@ -109,9 +109,8 @@ impl Upgrade {
 }
 
 pub(crate) fn released_snapctl() -> PathBuf {
-    std::env::var_os("SUSTAIN_OLD_SNAPCTL")
-        .expect("SUSTAIN_OLD_SNAPCTL must name the released snapctl")
-        .into()
+    let path = std::env::var_os("SUSTAIN_OLD_SNAPCTL");
+    path.unwrap_or_else(|| panic!("SUSTAIN_OLD_SNAPCTL must name the released snapctl")).into()
 }
 
 #[test]

@@ -371,7 +371,7 @@ impl Cluster {
         duplicates::describe_all(&self.layers.net)
     }
 
-    /// Whether this process stays out of the cluster because another one with the same key is in it.
+    /// Whether this process is excluded from the cluster because another one with the same key is in it.
     #[must_use]
     pub fn is_refused_as_duplicate(&self) -> bool {
         self.layers.net.duplicates.withdrawn().is_some()

@@ -76,7 +76,7 @@ impl Findings {
         is_outvoted && !was_withdrawn
     }
 
-    /// The reason why this process stays out of the cluster, if it does.
+    /// The reason why this process is excluded from the cluster, if it is.
     pub(crate) fn withdrawn(&self, now_ms: u64) -> Option<Duplicate> {
         self.withdrawn.filter(|(_, until_ms)| *until_ms > now_ms).map(|(duplicate, _)| duplicate)
     }

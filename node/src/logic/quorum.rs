@@ -111,10 +111,20 @@ mod tests {
         assert_eq!(cluster.serving(), [cluster.only_primary()]);
     }
 
-    /// The simulator checks this at every event.
     #[test]
     fn two_primaries_never_serve_at_once() {
-        for seed in 0..300 {
+        check_single_primary(60);
+    }
+
+    #[test]
+    #[ignore = "long; make test-long runs it"]
+    fn long_two_primaries_never_serve_at_once() {
+        check_single_primary(300);
+    }
+
+    /// The simulator also checks for a second primary at every event.
+    fn check_single_primary(seeds: u64) {
+        for seed in 0..seeds {
             let mut cluster = Cluster::with_quorum(seed);
             cluster.loss = 0.02;
             cluster.run(6_000);

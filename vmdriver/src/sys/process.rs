@@ -291,7 +291,7 @@ pub(crate) fn run_with_input(
     match process.wait(timeout) {
         Some(report) if report.code == Some(0) => {}
         Some(report) => return Err(io::Error::other(report.to_string())),
-        None => return Err(io::Error::new(io::ErrorKind::TimedOut, "the fetch timed out")),
+        None => return Err(io::Error::new(io::ErrorKind::TimedOut, "the program timed out")),
     }
     let mut bytes = vec![0; OUTPUT_BYTES_MAX];
     let count = stdout.read_at(&mut bytes, 0)?;
