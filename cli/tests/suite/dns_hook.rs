@@ -37,7 +37,8 @@ impl Bind {
         let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let directory = bench.folder.path().display();
         let config = format!(
-            "{key}\noptions {{ directory \"{directory}\"; pid-file \"{directory}/pid\"; session-keyfile \"{directory}/session\";
+            "{key}\noptions {{ directory \"{directory}\"; pid-file \"{directory}/pid\";
+             session-keyfile \"{directory}/session\";
              listen-on port {port} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; recursion no; }};
              controls {{ }};
              zone \"example.org\" {{ type master; file \"zone\"; allow-update {{ key mail; }}; }};\n",

@@ -274,7 +274,8 @@ fn partition(bed: &mut Testbed, writers: &[Writer; 2]) {
     let [north, south] = writers.each_ref().map(Writer::count);
     bed.cluster.network_mut().partition(&SIDES);
     let text = format!(
-        "NETWORK PARTITIONED: node-1 and node-2 are north, node-3 and node-4 south; accepted: {north} and {south} messages"
+        "NETWORK PARTITIONED: node-1 and node-2 are north, node-3 and node-4 south; \
+         accepted: {north} and {south} messages"
     );
     bed.timeline.print_and_reset_clock("demo", &text);
     let second = bed.cluster.server(Some(0));

@@ -95,7 +95,8 @@ fn long_a_store_stays_within_its_space_bound() {
 }
 
 fn run_cases(cases: u32) {
-    proptest!(ProptestConfig::with_cases(cases), |(operations in operations(), dead_percent in 10..200_u32)| run(operations, dead_percent)?);
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(operations in operations(), percent in 10..200_u32)| run(operations, percent)?);
 }
 
 fn run(operations: Vec<Operation>, dead_percent: u32) -> Result<(), TestCaseError> {
