@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::process::Signal;
+
 use crate::cluster::Cluster;
-use crate::command_failover::example;
+use crate::command_failover::{example, start};
 use crate::support::{Bench, snapctl};
 
 /// Configures a cluster with the service on every node, without starting it.
@@ -118,4 +120,21 @@ fn a_service_on_too_few_nodes_reports_the_nodes_that_lack_it() {
         let what = status["services"][0]["problem"]["what"].as_str()?.to_owned();
         (what.contains("node-2") && what.contains("node-3")).then_some(())
     });
+}
+
+/// Regression: status and the metrics kept naming the last primary while the problem said that there was none.
+#[test]
+fn a_standby_that_reaches_no_other_node_reports_no_primary() {
+    let bench = Bench::new();
+    let cluster = start(&example(&bench));
+    let primary = || Some(cluster.status(3)?["services"][0]["server"].clone());
+    let known = cluster.wait("a primary", || primary().filter(|id| !id.is_null()));
+    (0..3).for_each(|node| cluster.signal(node, Signal::STOP));
+    let service = cluster.wait("a failed election", || {
+        let service = cluster.status(3)?["services"][0].clone();
+        service["problem"]["what"].as_str()?.starts_with("no primary").then_some(service)
+    });
+    assert!(service["server"].is_null(), "{service}");
+    (0..3).for_each(|node| cluster.signal(node, Signal::CONT));
+    cluster.wait("the primary's return", || primary().filter(|id| *id == known));
 }

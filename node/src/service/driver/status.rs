@@ -27,7 +27,8 @@ impl Driver {
             service: self.cx.service.clone(),
             role: self.machine.role(),
             term,
-            server: term.map(|term| term.node),
+            // While an election cannot proceed, the term is only the last one that this node followed.
+            server: term.filter(|_| self.machine.obstacle().is_none()).map(|term| term.node),
             running_seq: watermark.map(|heartbeat| heartbeat.running_seq),
             durable_seq: durable.map(|(_, seq)| seq),
             durable: durable.map(|(snapshot, _)| snapshot),
