@@ -162,7 +162,7 @@ fn for_daemon(region: &RegionFile, paths: &mut DaemonPaths) -> Result<RegionFile
 fn describe(value: &Value) -> String {
     let number = |key: &str| value[key].as_u64().unwrap_or(0);
     let survives = match value["survives"].as_u64() {
-        Some(losses) => format!(", survives {} besides the node's", counted(losses, "loss", "losses")),
+        Some(losses) => format!(", survives {} besides that of this node", counted(losses, "loss", "losses")),
         None => String::new(),
     };
     format!(

@@ -197,7 +197,7 @@ fn describe_replication(keeping: Option<&KeepingStatus>) -> String {
             .into_iter()
             .map(|(survives, count)| match survives {
                 None => format!("{count} on no other node"),
-                Some(losses) => format!("{count} survive {}", text::losses(losses)),
+                Some(losses) => format!("{count} can survive {}", text::losses(losses)),
             })
             .collect();
         text.push_str(&format!("snapshots of {service}: {}\n", counts.join(", ")));
@@ -234,7 +234,7 @@ fn describe_scrub(scrub: &ScrubStatus) -> String {
         _ if all == 0 => "\nthere are no packs to check yet".to_owned(),
         Some(ms) if checked == all => format!("\nall packs were last checked {}", ago(ms)),
         Some(ms) if checked == 0 => {
-            format!("\nno pack was checked yet: all arrived after the last pass, {}", ago(ms))
+            format!("\nno pack was checked yet: all are newer than the last scrub, {}", ago(ms))
         }
         Some(ms) => {
             let ago = ago(ms);
@@ -368,9 +368,7 @@ fn describe_health(health: &ServiceHealth) -> String {
         lines.push(format!("to keep the running branch: {}", keep(health.running_snapshot)));
     }
     for standby in &health.standbys {
-        lines.extend(
-            standby.obstacle.iter().map(|why| format!("{} could not take over: {why}", standby.node)),
-        );
+        lines.extend(standby.obstacle.iter().map(|why| format!("{} cannot take over: {why}", standby.node)));
     }
     lines.extend(health.warnings.iter().map(|what| format!("warning: {what}")));
     let text: String = lines.iter().map(|line| format!("{name}: {line}\n")).collect();
@@ -438,7 +436,7 @@ mod tests {
         for (full_ms, packs, unchecked, expected) in [
             (Some(1), 0, 0, "there are no packs to check yet; 2 bad packs were repaired"),
             (Some(1), 3, 0, "all packs were last checked"),
-            (Some(1), 3, 3, "no pack was checked yet: all arrived after the last pass"),
+            (Some(1), 3, 3, "no pack was checked yet: all are newer than the last scrub"),
             (Some(1), 3, 1, "2 of 3 packs were checked; the others arrived after the last pass"),
             (None, 3, 1, "2 of 3 packs were checked so far"),
         ] {

@@ -153,7 +153,7 @@ fn a_standby_with_another_definition_is_reported_on_every_node_and_skipped() {
     for node in 0..3 {
         let standbys = cluster.wait("the obstacle", || {
             let mut service = service(&cluster, node);
-            let is_named = service["problem"]["what"].as_str()?.starts_with("node-2 could not take over");
+            let is_named = service["problem"]["what"].as_str()?.starts_with("node-2 cannot take over");
             (is_named && service["standbys"][1]["obstacle"].is_null()).then(|| service["standbys"].take())
         });
         assert!(

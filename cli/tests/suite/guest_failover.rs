@@ -9,8 +9,10 @@ use crate::support::{guest, processes_with};
 #[test]
 fn guest_survives_a_failover_and_the_killed_node_returns_as_a_standby() {
     let guest = guest();
+    // The name identifies this test's VM among the machine's processes.
+    let name = format!("survivor-{}", std::process::id());
     // Rebase often, so that the restored snapshot has been through several rebases.
-    let arguments = ["--service", "survivor", "--guest", guest.to_str().unwrap(), "--rebase-after", "4"];
+    let arguments = ["--service", &name, "--guest", guest.to_str().unwrap(), "--rebase-after", "4"];
     let mut cluster = Cluster::start(5, &arguments);
     let primary = cluster.server(None);
     assert_eq!(primary, 0, "the first node must be the first primary");
@@ -44,11 +46,11 @@ fn guest_survives_a_failover_and_the_killed_node_returns_as_a_standby() {
         (service["server"] == new_primary && service["role"] == "candidate").then_some(())
     });
     assert!(own["services"][0]["vm_pid"].is_null());
-    assert_eq!(processes_with("sustain:survivor").len(), 1, "there is one VM");
+    assert_eq!(processes_with(&format!("sustain:{name}")).len(), 1, "there is one VM");
     // The restarted node forwards clients and receives snapshots again.
     assert_eq!(cluster.wait("a response through the restarted node", || cluster.ask(0, "/peek")).1, boot);
     cluster.wait("a new snapshot on the restarted node", || {
-        let log = cluster.at(0, &["log", "survivor"])?;
+        let log = cluster.at(0, &["log", &name])?;
         let new = |snapshot: &Value| snapshot["term"]["node"] == new_primary;
         log.as_array()?.iter().any(new).then_some(())
     });

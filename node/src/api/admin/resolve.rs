@@ -89,7 +89,7 @@ async fn find(
     service: &ServiceName,
     text: String,
 ) -> Result<(SnapshotId, Held), Failure> {
-    let hint = "`snapctl status` names a snapshot of each branch";
+    let hint = "give a snapshot id: `snapctl status` names one for each branch, and `snapctl pins` for resolved ones";
     if text.contains('@') {
         return Err(
             Failure::new(2, "SERVICE@... does not identify a branch: give a snapshot id").with_hint(hint)

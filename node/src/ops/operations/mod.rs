@@ -247,8 +247,9 @@ fn open_region(region: &RegionFile) -> Result<FileSource, Failure> {
 fn read_list(region: &RegionFile, region_bytes: u64) -> Result<Option<Vec<Range<u64>>>, Failure> {
     let Some(path) = &region.changed else { return Ok(None) };
     let failed = |exit_code, error: &dyn std::fmt::Display| {
-        let what =
-            format!("cannot use {} as the list of changes in {}: {error}", path.display(), region.name);
+        // The caller's pipe arrives under a name that the caller never typed.
+        let source = if path.starts_with("/proc") { "the input".into() } else { path.to_string_lossy() };
+        let what = format!("cannot use {source} as the list of changes in {}: {error}", region.name);
         Failure::new(exit_code, what)
     };
     let file = File::open(path).map_err(|error| failed(1, &error).with_hint(LIST_HINT))?;

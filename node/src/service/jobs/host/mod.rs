@@ -165,7 +165,7 @@ impl Host {
         let reachable =
             self.standbys(cx, machine).into_iter().filter(|one| one.id == own || machine.reaches(&one.id));
         let unready: Vec<String> = reachable
-            .filter_map(|one| Some(format!("{} could not take over: {}", one.node, one.obstacle?)))
+            .filter_map(|one| Some(format!("{} cannot take over: {}", one.node, one.obstacle?)))
             .collect();
         cx.track(ProblemKind::Standby, (!unready.is_empty()).then(|| unready.join("; ")));
     }
