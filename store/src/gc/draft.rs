@@ -10,7 +10,7 @@ use sustain_proto::{
 
 use super::rebase::error::RebaseError;
 use super::rekey::{ChunkIdMap, change_key};
-use super::rewrite::{BaseOptions, BasePacks, chunks_of, write_base_packs};
+use super::rewrite::{BaseOptions, BasePacks, check_cancelled, chunks_of, write_base_packs};
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
 use crate::read::loaded::{LoadedSnapshot, base_of};
@@ -102,6 +102,7 @@ impl Draft {
     ) -> Result<(), RebaseError> {
         for old in snapshots {
             if !self.described.contains_key(&old.id) {
+                check_cancelled(progress)?;
                 let base = base_of(&catalog.lost, state, old)?;
                 let old = LoadedSnapshot::load(&catalog.pack_store, &base, old)?;
                 let new = self.rewrite(&catalog.pack_store, &old, progress)?;

@@ -29,6 +29,7 @@ use crate::service::types::{
 pub(crate) struct VmThread {
     commands: SyncSender<VmCommand>,
     cancelled: Arc<AtomicBool>,
+    interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
     thread: JoinHandle<()>,
 }
@@ -39,17 +40,19 @@ impl VmThread {
         let (commands, inbox) = sync_channel(limits::VM_QUEUE);
         let (reports, outbox) = mpsc::channel(limits::VM_NOTES);
         let cancelled = Arc::new(AtomicBool::new(false));
+        let interrupted = Arc::new(AtomicBool::new(false));
         let next = Arc::<AtomicU64>::default();
         let worker = Worker {
             settings,
             inbox,
             reports,
             cancelled: cancelled.clone(),
+            interrupted: interrupted.clone(),
             next: next.clone(),
             vm: Slot::Nothing,
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
-        Ok((Self { commands, cancelled, next, thread }, outbox))
+        Ok((Self { commands, cancelled, interrupted, next, thread }, outbox))
     }
 
     /// The number of the first snapshot that includes all that the service has done so far; none if no snapshot will
@@ -64,17 +67,26 @@ impl VmThread {
         if matches!(command, VmCommand::Stop) {
             self.cancelled.store(true, Ordering::Release);
         }
+        if ends_run(&command) {
+            self.interrupted.store(true, Ordering::Release);
+        }
         self.commands.try_send(command).is_ok()
     }
 
     /// Stops the VM and ends the thread. Blocks until both are done.
     pub(crate) fn join(self) {
         self.cancelled.store(true, Ordering::Release);
+        self.interrupted.store(true, Ordering::Release);
         drop(self.commands);
         if self.thread.join().is_err() {
             tracing::error!("the VM thread panicked");
         }
     }
+}
+
+/// Whether a command stops the VM or leaves it paused.
+const fn ends_run(command: &VmCommand) -> bool {
+    matches!(command, VmCommand::Stop | VmCommand::Save { last: true })
 }
 
 enum Slot {
@@ -88,6 +100,7 @@ struct Worker {
     inbox: Receiver<VmCommand>,
     reports: mpsc::Sender<VmReport>,
     cancelled: Arc<AtomicBool>,
+    interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
     vm: Slot,
 }
@@ -125,6 +138,9 @@ impl Worker {
     }
 
     fn execute(&mut self, command: VmCommand) {
+        if ends_run(&command) {
+            self.interrupted.store(false, Ordering::Release);
+        }
         match command {
             VmCommand::Boot { term } => self.boot(term),
             VmCommand::Prepare { term, snapshot, remote } => self.prepare(term, snapshot, remote),
@@ -261,10 +277,19 @@ impl Worker {
         let VmSettings { service, store, interval, policy, retention, is_probed, .. } = &self.settings;
         let (service, store, awaits_probe) = (service.clone(), store.clone(), *is_probed);
         let (interval, policy, retention) = (*interval, *policy, *retention);
-        let cancelled = self.cancelled.clone();
+        let (cancelled, interrupted) = (self.cancelled.clone(), self.interrupted.clone());
         let next = NextSeq(self.next.clone());
-        let settings =
-            SnapshotSettings { service, store, interval, awaits_probe, policy, retention, cancelled, next };
+        let settings = SnapshotSettings {
+            service,
+            store,
+            interval,
+            awaits_probe,
+            policy,
+            retention,
+            cancelled,
+            interrupted,
+            next,
+        };
         self.vm = Slot::Running(Box::new(Running::new(vm, term, origin, parent, settings, backfill)));
         self.report(VmReport::Event(Event::Running { term }));
     }

@@ -224,7 +224,20 @@ impl PreparedRebase {
     /// # Errors
     /// If a push in this process outlasts the timeout, another process has rebased the service, verified data has
     /// since been found damaged, or the disk is full or fails. Nothing is dropped in those cases.
-    pub fn commit(mut self, timeout: Duration) -> Result<RebaseReport, RebaseError> {
+    pub fn commit(self, timeout: Duration) -> Result<RebaseReport, RebaseError> {
+        self.commit_with(timeout, &NoProgress)
+    }
+
+    /// Like [`commit`](Self::commit), but `progress` can cancel the rewriting, which lasts for as long as snapshots
+    /// arrive faster than they are rewritten.
+    ///
+    /// # Errors
+    /// As for [`commit`](Self::commit), and if it is cancelled. Nothing is dropped then either.
+    pub fn commit_with(
+        mut self,
+        timeout: Duration,
+        progress: &dyn Progress,
+    ) -> Result<RebaseReport, RebaseError> {
         let (catalog, started) = (self.catalog.clone(), Instant::now());
         let busy = || RebaseError::Busy { service: self.service.clone() };
         let change = catalog.gates.wait(Work::Change, &self.service, timeout);
@@ -232,7 +245,7 @@ impl PreparedRebase {
         for attempt in 0..limits::REBASE_LOOKS_MAX {
             // Do the slow work before taking the lock.
             let (state, promoted, decision) = self.evaluate()?;
-            self.describe(&state, &promoted, &decision)?;
+            self.describe(&state, &promoted, &decision, progress)?;
             let mut commit = catalog.begin_commit()?;
             let (state, promoted, decision) = self.evaluate()?;
             if self.goal == Goal::NewGeneration && commit.others_pin(promoted.generation().as_bytes()) {
@@ -262,12 +275,13 @@ impl PreparedRebase {
         state: &State,
         promoted: &Arc<Snapshot>,
         decision: &Decision,
+        progress: &dyn Progress,
     ) -> Result<(), RebaseError> {
         if self.draft.is_none() && !decision.rewritten.is_empty() {
             self.draft = Some(Draft::onto(&self.catalog, &base_of(&self.catalog.lost, state, promoted)?)?);
         }
         if let Some(draft) = &mut self.draft {
-            draft.extend(&self.catalog, state, &decision.rewritten, &NoProgress)?;
+            draft.extend(&self.catalog, state, &decision.rewritten, progress)?;
             draft.sync()?;
         }
         Ok(())

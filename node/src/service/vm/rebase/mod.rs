@@ -32,6 +32,11 @@ impl BackgroundRebase {
         Some(done.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
 
+    #[cfg(test)]
+    pub(super) fn is_finished(&self) -> bool {
+        self.thread.as_ref().is_some_and(JoinHandle::is_finished)
+    }
+
     pub(super) fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Acquire)
     }

@@ -1,6 +1,7 @@
 //! Rebases while snapshots are taken, with a fake VM that has only memory.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId, Term, TermOrigin};
@@ -82,6 +83,7 @@ impl Vm for Memory {
 struct Fixture {
     directory: tempfile::TempDir,
     store: Store,
+    interrupted: Arc<AtomicBool>,
 }
 
 fn term(counter: u64) -> Term {
@@ -93,7 +95,7 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
         let store = Store::open(&directory.path().join("store"), options).unwrap();
-        Self { directory, store }
+        Self { directory, store, interrupted: Arc::default() }
     }
 
     fn running(&self, bytes: usize, rebase_after: u32) -> Running {
@@ -127,6 +129,7 @@ impl Fixture {
             policy: RebasePolicy { deltas: rebase_after, ..RebasePolicy::default() },
             retention: Retention::NOTHING,
             cancelled: std::sync::Arc::default(),
+            interrupted: self.interrupted.clone(),
             next: NextSeq::default(),
         };
         let parent = parent.map(|(parent, _)| parent);
@@ -152,7 +155,7 @@ impl Fixture {
         running.finish_rebase(&mut reports);
         reports.into_iter().find_map(|report| match report {
             VmReport::Rebased { base, newest, .. } => Some((base, newest)),
-            VmReport::Warning(what) => panic!("{what}"),
+            VmReport::Warning(what) | VmReport::Problem(_, what) => panic!("{what}"),
             _ => None,
         })
     }
@@ -308,4 +311,31 @@ fn a_primary_that_steps_down_abandons_its_rebase() {
     }
     fixture.save(&mut running).unwrap();
     assert!(!running.is_rebasing());
+}
+
+/// Regression: a commit that had begun before the primary stepped down kept rewriting the winner's snapshots as they
+/// arrived. The final snapshot waited behind it, and the node never became a standby.
+#[test]
+fn stepping_down_interrupts_the_commit_of_a_rebase() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(1 << 20, 3);
+    while !running.is_rebasing() {
+        fixture.save(&mut running).unwrap();
+    }
+    while !running.is_rebase_prepared() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    // The commit has this snapshot to rewrite.
+    fixture.save(&mut running).unwrap();
+    let before = fixture.store.snapshots(None).unwrap();
+
+    fixture.interrupted.store(true, Ordering::Release);
+    assert_eq!(fixture.poll(&mut running), None);
+    assert!(!running.is_rebasing());
+    assert_eq!(fixture.store.snapshots(None).unwrap(), before);
+
+    // If the VM continues after all, so do its rebases.
+    fixture.interrupted.store(false, Ordering::Release);
+    fixture.save(&mut running).unwrap();
+    fixture.wait(&mut running);
 }

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
-    Growth, Pace, PushLineage, PushRequest, RebaseOptions, RebasePolicy, Retention, SnapshotInfo, Store,
-    error_chain,
+    Growth, Pace, PushLineage, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
+    SnapshotInfo, Store, error_chain,
 };
 use sustain_vmdriver::{GuestAgent, GuestError, SnapshotError, SnapshotScope, Vm, VmState, WakeReport};
 
+use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
 use super::generation::Generation;
 use super::ingest::Ingest;
@@ -33,6 +34,8 @@ pub(super) struct SnapshotSettings {
     pub(super) retention: Retention,
     /// Set when the VM must stop.
     pub(super) cancelled: Arc<AtomicBool>,
+    /// Set while a command that ends the VM's run waits for this thread.
+    pub(super) interrupted: Arc<AtomicBool>,
     pub(super) next: NextSeq,
 }
 
@@ -349,8 +352,11 @@ impl Running {
         if self.rebase.take().is_some_and(|rebase| rebase.is_cancelled()) {
             return;
         }
-        // Only this thread pushes for the VM, so there is nothing to wait for.
-        match outcome.and_then(|prepared| prepared.commit(Duration::ZERO)) {
+        // Only this thread pushes for the VM, so there is nothing to wait for. The commit also rewrites the snapshots
+        // of a rival primary, and may never catch up with them, so stepping down must be able to interrupt it.
+        let interrupt = Cancel(self.settings.interrupted.clone());
+        match outcome.and_then(|prepared| prepared.commit_with(Duration::ZERO, &interrupt)) {
+            Err(RebaseError::Cancelled) => {}
             Ok(report) => {
                 let renamed = |old: SnapshotId| {
                     report.kept.iter().find(|(before, _)| *before == old).map(|pair| pair.1)
@@ -396,6 +402,10 @@ fn to_promote(list: &[SnapshotInfo], term: &Term, origin: Option<TermOrigin>) ->
 
 #[cfg(test)]
 impl Running {
+    pub(super) fn is_rebase_prepared(&self) -> bool {
+        self.rebase.as_ref().is_some_and(BackgroundRebase::is_finished)
+    }
+
     pub(super) const fn is_rebasing(&self) -> bool {
         self.rebase.is_some()
     }
