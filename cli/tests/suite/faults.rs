@@ -13,7 +13,6 @@ mod schedule;
 mod settings;
 mod testbed;
 mod verdict;
-mod verdict_tests;
 mod workload;
 
 use schedule::{Clients, parse_kinds};

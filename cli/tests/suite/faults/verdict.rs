@@ -1,5 +1,7 @@
 //! Logic: decides whether a history is acceptable. Exceptions follow from the history, never from a node's claim.
 
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::{Injection, Observation, Write};

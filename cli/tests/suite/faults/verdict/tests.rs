@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::history::{Injection, Observation, Report, Write};
-use super::verdict::Violation::{self, *};
-use super::verdict::{Case, Verdict};
+use super::Violation::{self, *};
+use super::{Case, Verdict};
+use crate::faults::history::{Injection, Observation, Report, Write};
 
 fn acknowledged(node: u8, sent_ms: u64) -> Write {
     Write { node, sent_ms, acknowledged_ms: Some(sent_ms + 1), durable: false }
