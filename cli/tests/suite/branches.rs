@@ -105,7 +105,12 @@ fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_o
     let bench = Bench::new();
     let mut cluster = start(&example(&bench), &[]);
     cluster.network_mut().partition(&[&[0], &[1, 2]]);
-    cluster.server(Some(0));
+    let successor = cluster.server(Some(0));
+    // A new primary learns that it has a majority from its next poll of the peers, within a second. Until then the
+    // higher priority would win.
+    cluster.wait("two seconds of snapshots", || {
+        service(&cluster, successor)["snapshots_taken"].as_u64().filter(|taken| *taken > 8)
+    });
     let minority = (0..9).map(|_| ask(&cluster, 0, "/count")).max().unwrap();
     let majority = ask(&cluster, 2, "/count");
     cluster.network_mut().heal();
