@@ -29,6 +29,8 @@ fn a_stopped_primary_hands_over_all_writes() {
     // Hand over twice, so that the second primary is itself a restored one.
     let mut primary = first;
     for asked in [2, 3] {
+        // A new primary calls no snapshot durable until its first poll of the peers, even if they have stored it.
+        cluster.wait_for_durability(primary);
         let (before, _) = cluster.wait("a count", || cluster.ask(asked, "/count"));
         cluster.signal(primary, Signal::TERM);
         assert_eq!(exit_code(&mut cluster, primary), Some(0));
