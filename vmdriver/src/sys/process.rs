@@ -367,7 +367,11 @@ mod tests {
         }
         let line = format!("/proc/{}/cmdline", std::fs::read_to_string(&file).unwrap().trim());
         let sleeps = || std::fs::read_to_string(&line).is_ok_and(|line| line.contains("sleep"));
-        assert!(sleeps());
+        // The command line reads as empty while the child is in `execve`.
+        while !std::fs::read(&line).is_ok_and(|line| line.starts_with(b"sleep\0")) {
+            assert!(Instant::now() < deadline, "the child did not start");
+            std::thread::sleep(Duration::from_millis(5));
+        }
         drop(process);
         while sleeps() {
             assert!(Instant::now() < deadline, "the child survived");
