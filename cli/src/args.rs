@@ -70,6 +70,13 @@ pub(crate) enum Command {
     Resolve(commands::resolve::ResolveArgs),
     DeclareLost(commands::declare_lost::DeclareLostArgs),
     Service(Box<commands::service::ServiceArgs>),
+    Console(commands::console::ConsoleArgs),
+    Exec(commands::exec::ExecArgs),
+    Export(commands::export::ExportArgs),
+    Rollback(commands::rollback::RollbackArgs),
+    Recover(commands::recover::RecoverArgs),
+    Doctor(commands::doctor::DoctorArgs),
+    Completions(commands::completions::CompletionsArgs),
     Demo(commands::demo::DemoArgs),
     DiskServer(commands::disk_server::DiskServerArgs),
 }

@@ -6,6 +6,7 @@
 mod args;
 mod client;
 mod commands;
+mod confirm;
 mod cores;
 mod demo;
 mod exit_codes;
@@ -80,6 +81,13 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Resolve(args) => commands::resolve::run(args, &selection, output),
         Command::DeclareLost(args) => commands::declare_lost::run(args, &selection, output),
         Command::Service(args) => commands::service::run(*args, &selection, output),
+        Command::Console(args) => commands::console::run(args, &selection, output),
+        Command::Exec(args) => commands::exec::run(args, &selection, output),
+        Command::Export(args) => commands::export::run(args, &selection, output),
+        Command::Rollback(args) => commands::rollback::run(args, &selection, output),
+        Command::Recover(args) => commands::recover::run(args, &selection, output),
+        Command::Doctor(args) => commands::doctor::run(args, &selection, output),
+        Command::Completions(args) => commands::completions::run(args, &selection, output),
         Command::Demo(args) => {
             selection.reject_options("demo")?;
             commands::demo::run(args, output)

@@ -20,6 +20,7 @@ mod api;
 pub mod clock;
 pub mod config;
 mod daemon;
+pub mod definitions;
 pub mod events;
 mod failure;
 pub mod limits;

@@ -32,6 +32,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod guest;
+pub mod images;
 pub mod limits;
 mod memory;
 mod qemu;

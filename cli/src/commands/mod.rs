@@ -1,12 +1,17 @@
 //! One module per command, with its arguments and implementation.
 
 pub(crate) mod cat;
+pub(crate) mod completions;
+pub(crate) mod console;
 pub(crate) mod copy;
 pub(crate) mod declare_lost;
 pub(crate) mod demo;
 pub(crate) mod diff;
 pub(crate) mod disk_server;
+pub(crate) mod doctor;
 pub(crate) mod drill;
+pub(crate) mod exec;
+pub(crate) mod export;
 pub(crate) mod gather;
 pub(crate) mod gc;
 pub(crate) mod init;
@@ -21,8 +26,10 @@ pub(crate) mod pin;
 pub(crate) mod plan;
 pub(crate) mod push;
 pub(crate) mod rebase;
+pub(crate) mod recover;
 pub(crate) mod remove;
 pub(crate) mod resolve;
+pub(crate) mod rollback;
 pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod verify;

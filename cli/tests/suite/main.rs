@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+mod access;
 mod bad_input;
 mod bench_failover;
 mod branches;
@@ -15,7 +16,9 @@ mod command_failover;
 mod compat;
 mod concurrency;
 mod copies;
+mod created_services;
 mod daemons;
+mod definitions;
 mod devices;
 mod dns_hook;
 mod dns_server;
@@ -34,8 +37,10 @@ mod guest_mail;
 mod handover;
 mod held_clients;
 mod inspect;
+mod install;
 mod keys;
 mod kills;
+mod lifecycle;
 mod lost_branches;
 mod mail_clients;
 mod marks;
@@ -58,8 +63,11 @@ mod service_refusals;
 mod service_types;
 mod small_disk;
 mod soak_alarms;
+mod status_page;
+mod stock_images;
 mod support;
 mod timeline;
+mod typed_input;
 mod upgrade;
 mod usage;
 

@@ -31,6 +31,12 @@ pub enum Call {
         /// The port inside the guest.
         guest_port: NonZeroU16,
     },
+    /// An operator's request, authenticated under the service's key. The node defines its encoding.
+    Control(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
+}
+
+fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    crate::bounded::list::<D, u8, { crate::limits::CONTROL_FRAME_BYTES_MAX }>(deserializer)
 }
 
 /// The answer to a [`Call`] on the control lane.
@@ -49,6 +55,8 @@ pub enum Reply {
     Verdict(Option<Term>),
     /// To `Resolve`.
     Resolved(Box<Resolution>),
+    /// To `Control`.
+    Control(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
 }
 
 /// The first frame of a bidirectional stream.

@@ -7,6 +7,7 @@ mod definition;
 mod explain;
 mod host;
 mod ls;
+mod power;
 mod proposal;
 mod rm;
 
@@ -37,6 +38,8 @@ enum ServiceCommand {
     Rm(rm::RmArgs),
     Ls(ls::LsArgs),
     Check(check::CheckArgs),
+    #[command(flatten)]
+    Power(power::PowerCommand),
 }
 
 pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -44,6 +47,7 @@ pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> 
         ServiceCommand::Add(args) => add::run(args, selection, output),
         ServiceCommand::Rm(args) => rm::run(args, selection, output),
         ServiceCommand::Ls(args) => ls::run(args, selection, output),
+        ServiceCommand::Power(command) => power::run(command, selection, output),
         ServiceCommand::Check(args) => check::run(args, selection, output),
     }
 }

@@ -28,15 +28,19 @@
 //!
 //! An error is a [`Failure`](crate::ops::operations::Failure) with status 400, 404, 409 or 500.
 
+pub mod access;
 mod catch_up;
 mod copy;
+pub mod doctor;
 mod gather;
 mod health;
+pub mod lifecycle;
 mod losses;
 mod membership;
 mod move_service;
 mod resolve;
 mod routes;
+pub mod secrets;
 mod server;
 mod types;
 mod upkeep;

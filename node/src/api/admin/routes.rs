@@ -46,6 +46,13 @@ pub(crate) struct AdminState {
     pub(crate) started: Instant,
 }
 
+impl AdminState {
+    /// The services that this node knows now.
+    pub(crate) fn services(&self) -> Vec<ServiceHandle> {
+        self.services.clone()
+    }
+}
+
 pub(super) type Shared = State<Arc<AdminState>>;
 pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
 
@@ -71,6 +78,10 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
         .route("/v1/declare-lost", post(losses::declare))
         .route("/v1/log", get(log))
         .route("/v1/verify", post(verify))
+        .merge(super::lifecycle::routes())
+        .merge(super::access::routes())
+        .merge(super::doctor::routes())
+        .merge(super::secrets::routes())
         .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES_MAX))
         .with_state(state)
 }

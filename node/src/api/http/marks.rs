@@ -44,8 +44,8 @@ pub(super) struct Wait {
 
 type Refusal = (StatusCode, String);
 
-fn handle<'a>(state: &'a AdminState, name: &str) -> Result<&'a ServiceHandle, Refusal> {
-    let found = state.services.iter().find(|handle| handle.name().as_str() == name);
+fn handle(state: &AdminState, name: &str) -> Result<ServiceHandle, Refusal> {
+    let found = state.services().into_iter().find(|handle| handle.name().as_str() == name);
     found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("there is no service {name}\n")))
 }
 

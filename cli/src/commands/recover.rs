@@ -1,0 +1,15 @@
+//! `snapctl recover`.
+
+use clap::Args;
+use sustain_node::operations::Failure;
+
+use crate::output::Output;
+use crate::target::Selection;
+
+/// Not available yet
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {}
+
+pub(crate) fn run(_: RecoverArgs, _: &Selection, _: &Output) -> Result<u8, Failure> {
+    Err(Failure::new(2, "this command is not available yet"))
+}

@@ -1,0 +1,1 @@
+//! `console`, `exec`, `export` and `doctor`.

@@ -1,0 +1,1 @@
+//! `service create`, `set` and `delete`.

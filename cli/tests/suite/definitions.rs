@@ -1,0 +1,1 @@
+//! Service definitions and keys spread through the cluster.

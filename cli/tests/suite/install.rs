@@ -1,0 +1,1 @@
+//! The package, and the commands that set up a machine.

@@ -1,0 +1,1 @@
+//! Stopping, starting, restarting and rolling back a service.

@@ -1,0 +1,1 @@
+//! The status page, health endpoints and notifications.

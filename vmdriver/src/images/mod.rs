@@ -1,0 +1,1 @@
+//! Prepares what a new service boots from: imported disk images and cloud-init seeds.
