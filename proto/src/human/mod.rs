@@ -1,6 +1,15 @@
-//! Human-readable sizes and counts for messages and logs.
+//! Text for people and from people: sizes and counts, escaping for terminals, quoting for shells, and the decoding
+//! of text files.
+
+mod decode;
+mod escape;
+mod quote;
 
 use std::fmt;
+
+pub use decode::{NotText, decode_text};
+pub use escape::{escaped, escaped_json, escaped_lines, is_unprintable};
+pub use quote::{command_line, quoted, quoted_path};
 
 /// A byte count, displayed with a binary unit and one decimal: `620.7 KiB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

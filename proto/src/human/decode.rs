@@ -1,0 +1,66 @@
+//! Decodes text files as editors on any system save them.
+
+/// The bytes are neither UTF-8 nor UTF-16 with a byte order mark, or contain a null character.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} is not UTF-8 text")]
+#[non_exhaustive]
+pub struct NotText {
+    /// The first line with such bytes, counted from 1.
+    pub line: usize,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes. Removes the mark, and converts
+/// CRLF and CR line endings to LF.
+///
+/// # Errors
+/// If the bytes are not text. The error does not contain them, because they may be secret.
+pub fn decode_text(bytes: &[u8]) -> Result<String, NotText> {
+    let (text, is_whole) = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => {
+            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            (valid.to_owned(), valid.len() == bytes.len())
+        }
+    };
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+    match text.find('\0').or((!is_whole).then_some(text.len())) {
+        Some(end) => Err(NotText { line: text[..end].matches('\n').count() + 1 }),
+        None => Ok(text),
+    }
+}
+
+/// Returns the valid prefix, and whether it is the whole text.
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> (String, bool) {
+    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+    let text: String = char::decode_utf16(units).map_while(Result::ok).collect();
+    let is_whole = text.encode_utf16().count() * 2 == bytes.len();
+    (text, is_whole)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn binary_data_is_reported_by_line() {
+        for bytes in [&b"a\r\nb\xe9"[..], b"a\nb\0", b"\xff\xfea\0\n\0b", b"\xfe\xff\0a\0\n\xd8\0\0a"] {
+            assert_eq!(decode_text(bytes), Err(NotText { line: 2 }), "{bytes:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_encoding_gives_the_same_text(text in "[a-zé😀 \n]{0,30}", ending in "\n|\r\n|\r") {
+            let saved = text.replace('\n', &ending);
+            let marked = format!("\u{feff}{saved}");
+            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [saved.as_bytes(), marked.as_bytes(), &little, &big] {
+                prop_assert_eq!(&decode_text(bytes).unwrap(), &text);
+            }
+        }
+    }
+}
