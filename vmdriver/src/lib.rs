@@ -44,20 +44,20 @@ mod sys;
 pub use command::{CommandDriver, CommandSettings, Verb};
 pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
 pub use driver::{
-    ChannelEnd, CheckReport, GuestAgent, GuestCommand, GuestExit, PreparedVm, REGION_DEVICE, REGION_DISK,
-    REGION_RAM, ResumeTimings, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver,
-    VmState, WakeReport, WakeStep,
+    ChannelEnd, CheckReport, Console, ConsoleOutput, GuestAgent, GuestCommand, GuestExit, Hardware, Power,
+    PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, ResumeTimings, SnapshotScope,
+    SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState, WakeReport, WakeStep,
 };
 pub use error::{
-    CheckError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError, SnapshotError,
-    StartError, StopError,
+    CheckError, ControlError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError,
+    SnapshotError, StartError, StopError,
 };
 pub use guest::{CHANNEL_PORT, ChannelInput, ChannelLink};
 pub use qemu::QemuDriver;
 pub use run_dir::remove_left_behind;
 pub use spec::{
-    Accel, CPU_DEFAULT, DiskSpec, KERNEL_ARGS_DEFAULT, MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, PortForward,
-    SpecError, VmSpec,
+    Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,
+    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MachineSpec, PortForward, SpecError, VmSpec,
 };
 pub use sys::console::CONSOLE_FILE;
 pub use sys::space_reserve::SpaceReserve;

@@ -1,7 +1,9 @@
 //! The interface between a node and a VM driver: traits, and the types in their signatures.
 
 mod blocks;
+mod console;
 mod guest;
+mod power;
 
 use std::error::Error;
 use std::ops::Range;
@@ -13,12 +15,14 @@ use serde::Serialize;
 use sustain_proto::RegionName;
 use sustain_store::{RegionSource, RestoreTarget};
 
-use crate::error::{CheckError, ExitReport, GuestError, SnapshotError, StartError, StopError};
-use crate::spec::{Accel, PortForward, VmSpec};
+use crate::error::{CheckError, ControlError, ExitReport, GuestError, SnapshotError, StartError, StopError};
+use crate::spec::{Accel, MachineSpec, PortForward, VmSpec};
 
 pub(crate) use blocks::chunk_bytes;
 pub use blocks::{BlockSource, ChunkContent, Unavailable};
+pub use console::{Console, ConsoleOutput};
 pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
+pub use power::{Hardware, Power, RestoreMode};
 
 /// The region that holds the guest's memory.
 pub const REGION_RAM: &str = "ram";
@@ -62,6 +66,39 @@ pub trait VmDriver: Send + Sync {
     /// # Errors
     /// As for [`VmDriver::start`].
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError>;
+
+    /// Like [`VmDriver::check`]. For a self-contained VM, missing files are only a [`CheckReport::boot_problem`].
+    ///
+    /// # Errors
+    /// Names the unmet requirement.
+    fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
+        self.check(&spec.vm)
+    }
+
+    /// Like [`VmDriver::start`], but a guest that powers off leaves a VM with [`Power::Off`] instead of exiting.
+    ///
+    /// # Errors
+    /// As for [`VmDriver::start`].
+    fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
+        self.start(&spec.vm, run_dir)
+    }
+
+    /// Like [`VmDriver::prepare`], but the hardware is the snapshot's, whatever the spec says, and the VM has power
+    /// states as with [`VmDriver::start_machine`].
+    ///
+    /// # Errors
+    /// As for [`VmDriver::start`].
+    fn prepare_machine(
+        &self,
+        spec: &MachineSpec,
+        run_dir: &Path,
+        mode: RestoreMode,
+    ) -> Result<Box<dyn PreparedVm>, StartError> {
+        match mode {
+            RestoreMode::AsSaved => self.prepare(&spec.vm, run_dir),
+            RestoreMode::PoweredOff => Err(StartError::Unsupported { what: "restore only a disk" }),
+        }
+    }
 }
 
 /// A VM that is being restored.
@@ -85,13 +122,13 @@ pub trait PreparedVm: Send + Sync {
 
 /// A VM. Dropping it kills it.
 pub trait Vm: Send {
-    /// The process id.
+    /// The process id, or 0 while the VM is powered off.
     fn pid(&self) -> u32;
 
-    /// The port forwards, with automatically assigned ports filled in.
+    /// The port forwards, with automatically assigned ports filled in. Empty while the VM is powered off.
     fn forwards(&self) -> &[PortForward];
 
-    /// Polls the VM's state.
+    /// Polls the VM's state. A VM that is powered off reports [`VmState::Paused`]; see [`Vm::power`].
     fn state(&mut self) -> VmState;
 
     /// Timings of the restore that produced this VM, or `None` if it was booted.
@@ -153,6 +190,68 @@ pub trait Vm: Send {
     /// If the guest has a clock of its own and no agent answers.
     fn guest_time_ms(&mut self, host_ms: u64) -> Result<u64, GuestError> {
         Ok(host_ms)
+    }
+
+    /// The power state. A guest that has powered itself off is noticed by [`Vm::state`] and [`Vm::snapshot`].
+    fn power(&self) -> Power {
+        Power::On
+    }
+
+    /// Asks the guest to shut down, and returns without waiting: poll [`Vm::state`], then [`Vm::power`]. A guest that
+    /// is still booting may miss the request, so repeat it every few seconds. Does nothing if the VM is powered off.
+    ///
+    /// # Errors
+    /// If the request cannot be delivered.
+    fn request_shutdown(&mut self) -> Result<(), ControlError> {
+        Err(ControlError::Unsupported { what: "shut down" })
+    }
+
+    /// Cuts the power. The disk keeps every completed write. Does nothing if the VM is powered off.
+    ///
+    /// # Errors
+    /// If the process cannot be ended.
+    fn power_off(&mut self) -> Result<(), ControlError> {
+        Err(ControlError::Unsupported { what: "power off" })
+    }
+
+    /// Boots a VM that is powered off from its disk, with the spec's memory, CPUs, CPU model, machine type, kernel
+    /// arguments, disk size and network. The next snapshot may be of [`SnapshotScope::Changes`]. The process id, the
+    /// forwards, the channel and the agent are new afterwards. Does nothing if the VM is powered on.
+    ///
+    /// # Errors
+    /// As for [`VmDriver::start`]. The VM then remains powered off, with its disk intact.
+    fn power_on(&mut self, spec: &MachineSpec) -> Result<(), StartError> {
+        let _ = spec;
+        Err(StartError::Unsupported { what: "power on" })
+    }
+
+    /// The current hardware, or `None` if the driver has no such notion.
+    fn hardware(&self) -> Option<Hardware> {
+        None
+    }
+
+    /// The serial console, or `None` if the driver has none.
+    fn console(&self) -> Option<Arc<dyn Console>> {
+        None
+    }
+
+    /// Replaces the port forwards. Those that remain keep their assigned ports and their connections. Does nothing if
+    /// the VM is powered off.
+    ///
+    /// # Errors
+    /// If a forward is invalid or its address is in use. [`Vm::forwards`] shows which are in effect.
+    fn set_forwards(&mut self, forwards: &[PortForward]) -> Result<(), ControlError> {
+        let _ = forwards;
+        Err(ControlError::Unsupported { what: "change its ports while it runs" })
+    }
+
+    /// Removes the ISO from the optical drive and from later snapshots, in either power state. Does nothing if there
+    /// is none.
+    ///
+    /// # Errors
+    /// If QEMU fails.
+    fn eject(&mut self) -> Result<(), ControlError> {
+        Ok(())
     }
 
     /// Stops the VM immediately, like a power cut, and waits for its process to exit.

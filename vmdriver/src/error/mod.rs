@@ -1,5 +1,6 @@
 //! Error types, one per operation. A message names the failed action; its cause is in `source`.
 
+mod control;
 mod disk;
 mod guest;
 mod program;
@@ -14,6 +15,7 @@ use sustain_proto::{RegionName, ServiceName};
 
 use crate::spec::SpecError;
 
+pub use control::ControlError;
 pub use disk::{DiskError, ImageError};
 pub use guest::GuestError;
 pub use program::ProgramError;
@@ -215,6 +217,12 @@ pub enum StartError {
         /// QEMU's error and its last output.
         reason: String,
     },
+    /// The driver lacks the operation.
+    #[error("this service's driver cannot {what}")]
+    Unsupported {
+        /// The operation.
+        what: &'static str,
+    },
 }
 
 /// Why a snapshot failed. The VM keeps running unless the variant says otherwise.
@@ -334,6 +342,13 @@ impl CheckError {
 }
 
 impl StartError {
+    /// Whether this host cannot restore the snapshot's memory and devices because its CPU, accelerator or QEMU
+    /// differs. Restoring with [`RestoreMode::PoweredOff`](crate::RestoreMode::PoweredOff) and powering on then works.
+    #[must_use]
+    pub fn needs_cold_boot(&self) -> bool {
+        matches!(self, Self::Incompatible { .. } | Self::Load { .. })
+    }
+
     /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
@@ -343,7 +358,7 @@ impl StartError {
             | Self::RegionSize { .. }
             | Self::DeviceHeader { .. }
             | Self::Load { .. } => ErrorKind::Corrupt,
-            Self::Incompatible { .. } => ErrorKind::Unsupported,
+            Self::Incompatible { .. } | Self::Unsupported { .. } => ErrorKind::Unsupported,
             Self::Program { source } => source.kind(),
             Self::MemoryFile { .. } => ErrorKind::NoMemory,
             Self::Exited { .. } => ErrorKind::Gone,

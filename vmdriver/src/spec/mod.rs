@@ -1,5 +1,7 @@
 //! The description of a VM, and its validation.
 
+mod machine;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,6 +11,8 @@ use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 
 use crate::limits;
+
+pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec};
 
 /// The default machine type. It is pinned because device state fits only the type that it was saved on. This type
 /// exists in QEMU 7.2 and all later versions.
@@ -194,6 +198,20 @@ pub enum SpecError {
         /// The reason.
         reason: &'static str,
     },
+    /// The disk size is out of range.
+    #[error("a disk of {} is invalid: it must be larger than 0 and at most {}", Size(*found), Size(*max))]
+    DiskSize {
+        /// The requested size.
+        found: u64,
+        /// The maximum.
+        max: u64,
+    },
+    /// A feature of self-contained VMs is used without [`MachineSpec::self_contained`].
+    #[error("{what} requires a service made by `snapctl service create`")]
+    NotSelfContained {
+        /// The feature.
+        what: &'static str,
+    },
 }
 
 impl VmSpec {
@@ -222,6 +240,14 @@ impl VmSpec {
     /// # Errors
     /// Names the first invalid field.
     pub fn validate(&self) -> Result<(), SpecError> {
+        self.validate_settings()?;
+        if self.kernel.is_none() && self.disk.is_none() {
+            return Err(SpecError::NothingToBoot);
+        }
+        Ok(())
+    }
+
+    fn validate_settings(&self) -> Result<(), SpecError> {
         let max = sustain_proto::limits::REGION_BYTES_MAX;
         let min = limits::MEMORY_BYTES_MIN;
         let found = self.memory_bytes;
@@ -238,9 +264,6 @@ impl VmSpec {
         if arguments.len() > limits::KERNEL_ARGS_BYTES_MAX || arguments.contains(['\0', '\n', '\r']) {
             return Err(SpecError::KernelArgs { bytes: arguments.len(), max: limits::KERNEL_ARGS_BYTES_MAX });
         }
-        if self.kernel.is_none() && self.disk.is_none() {
-            return Err(SpecError::NothingToBoot);
-        }
         check_forwards(&self.forwards)
     }
 }
@@ -255,7 +278,7 @@ fn check_model(field: &'static str, text: &str, also: &'static str) -> Result<()
     Err(SpecError::Model { field, found, also })
 }
 
-fn check_forwards(forwards: &[PortForward]) -> Result<(), SpecError> {
+pub(crate) fn check_forwards(forwards: &[PortForward]) -> Result<(), SpecError> {
     if forwards.len() > limits::FORWARDS_MAX {
         return Err(SpecError::Forwards { found: forwards.len(), max: limits::FORWARDS_MAX });
     }

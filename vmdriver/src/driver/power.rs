@@ -1,0 +1,47 @@
+//! Power states, and the hardware that a VM currently has.
+
+use serde::Serialize;
+
+use crate::spec::{Accel, Firmware};
+
+/// Whether a VM is powered on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Power {
+    /// The guest is executing, or briefly paused.
+    On,
+    /// The VM has no process and no memory. It keeps its disk, and can be snapshotted and powered on.
+    Off,
+}
+
+/// How much of a snapshot is restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RestoreMode {
+    /// Everything: the VM continues in the power state that it was saved in.
+    AsSaved,
+    /// Neither memory nor devices: the VM is powered off, as after a power cut. Works on any host.
+    PoweredOff,
+}
+
+/// The hardware of a VM. It differs from the spec if that has changed since the VM was last powered on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Hardware {
+    /// Bytes of guest memory.
+    pub memory_bytes: u64,
+    /// Number of virtual CPUs.
+    pub cpus: u32,
+    /// The CPU model.
+    pub cpu: String,
+    /// QEMU's machine type.
+    pub machine: String,
+    /// The accelerator that it last ran on.
+    pub accel: Accel,
+    /// The firmware.
+    pub firmware: Firmware,
+    /// The size of the disk, if it has one.
+    pub disk_bytes: Option<u64>,
+    /// Whether an ISO is in the optical drive.
+    pub has_iso: bool,
+}

@@ -1,0 +1,101 @@
+//! [`MachineSpec`]: a [`VmSpec`] plus firmware, media and disk size.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{SpecError, VmSpec};
+use crate::limits;
+
+/// The CPU model of self-contained VMs: x86-64-v2 with AES, and nothing that only Intel or only AMD has. The vendor
+/// is pinned, because under KVM QEMU would otherwise pass on the host's.
+pub const CPU_PORTABLE: &str = "x86-64-v2";
+
+/// The kernel arguments of self-contained VMs. They leave the kernel's protections on.
+pub const KERNEL_ARGS_PORTABLE: &str = "console=ttyS0 panic=-1 net.ifnames=0 no_timer_check";
+
+/// The firmware that boots the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Firmware {
+    /// SeaBIOS.
+    #[default]
+    Bios,
+    /// OVMF, without Secure Boot. Its variables are part of every snapshot.
+    Uefi,
+}
+
+/// Everything needed to boot a VM. A restore takes the hardware from the snapshot, and from here only what belongs
+/// to the host: the service's name, the accelerator, the QEMU program, the forwards and outbound access.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MachineSpec {
+    /// Memory, CPUs, kernel, disk image and network.
+    pub vm: VmSpec,
+    /// Whether the kernel, initramfs, firmware, seed, ISO and console history are regions of the snapshots. Only the
+    /// first boot then reads files: for a restore or a later power-on, paths may be absent or stale. Releases before
+    /// wire version 5 cannot restore such snapshots. UEFI, a seed and an ISO require it.
+    pub self_contained: bool,
+    /// The firmware. It is fixed at the first boot.
+    pub firmware: Firmware,
+    /// A cloud-init NoCloud seed image, attached as a read-only second disk.
+    pub seed: Option<PathBuf>,
+    /// An ISO image in the optical drive. The firmware boots it while the disk is not bootable.
+    pub iso: Option<PathBuf>,
+    /// The minimum size of the disk. A smaller disk grows when the VM is powered on, and never shrinks. Without an
+    /// image, the first boot creates a blank disk of this size.
+    pub disk_bytes: Option<u64>,
+}
+
+impl From<VmSpec> for MachineSpec {
+    /// A VM that boots from files on its host, by BIOS.
+    fn from(vm: VmSpec) -> Self {
+        Self { vm, self_contained: false, firmware: Firmware::Bios, seed: None, iso: None, disk_bytes: None }
+    }
+}
+
+impl MachineSpec {
+    /// A self-contained VM with [`CPU_PORTABLE`] and [`KERNEL_ARGS_PORTABLE`], and nothing to boot from yet.
+    #[must_use]
+    pub fn self_contained(service: sustain_proto::ServiceName) -> Self {
+        let vm = VmSpec {
+            kernel: None,
+            cpu: CPU_PORTABLE.to_owned(),
+            kernel_args: KERNEL_ARGS_PORTABLE.to_owned(),
+            ..VmSpec::new(service, PathBuf::new())
+        };
+        Self { self_contained: true, ..vm.into() }
+    }
+
+    /// Performs the checks that do not depend on the host. A self-contained VM may lack something to boot from,
+    /// because its snapshots supply that.
+    ///
+    /// # Errors
+    /// Names the first invalid field.
+    pub fn validate(&self) -> Result<(), SpecError> {
+        self.vm.validate_settings()?;
+        let max = limits::DISK_BYTES_MAX;
+        if let Some(found) = self.disk_bytes.filter(|bytes| *bytes == 0 || *bytes > max) {
+            return Err(SpecError::DiskSize { found, max });
+        }
+        if self.self_contained {
+            return Ok(());
+        }
+        let extras = [
+            ("UEFI", self.firmware == Firmware::Uefi),
+            ("a cloud-init seed", self.seed.is_some()),
+            ("an ISO", self.iso.is_some()),
+        ];
+        match extras.into_iter().find(|(_, is_used)| *is_used) {
+            Some((what, _)) => Err(SpecError::NotSelfContained { what }),
+            None => self.validate_boot(),
+        }
+    }
+
+    /// Checks that a first boot has something to boot from.
+    pub(crate) fn validate_boot(&self) -> Result<(), SpecError> {
+        let sources = [self.vm.kernel.is_some(), self.vm.disk.is_some(), self.iso.is_some()];
+        if sources.contains(&true) { Ok(()) } else { Err(SpecError::NothingToBoot) }
+    }
+}
