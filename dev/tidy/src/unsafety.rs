@@ -3,7 +3,8 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 7] = [
+const ALLOWED: [(&str, &str); 8] = [
+    ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
     ("vmdriver/preload/src/lib.rs", "replaces a function of the C library, and is called as one"),
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),

@@ -1,6 +1,8 @@
 //! Logic: matrices over GF(2^8) that map a pack's shards to its fragments and back, and their application to bytes.
 
-use reed_solomon_erasure::galois_8::{div, exp, mul, mul_slice, mul_slice_xor};
+use reed_solomon_erasure::galois_8::{div, exp, mul};
+
+use super::product::Factor;
 
 /// Rows of coefficients.
 pub(super) type Matrix = Vec<Vec<u8>>;
@@ -66,16 +68,15 @@ const TILE_BYTES: usize = 2_048;
 /// have the same length.
 pub(super) fn mix(rows: &[&[u8]], inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     let bytes = inputs.first().map_or(0, |input| input.len());
+    let rows: Vec<Vec<Factor>> =
+        rows.iter().map(|row| row.iter().copied().map(Factor::new).collect()).collect();
     for start in (0..bytes).step_by(TILE_BYTES) {
         let tile = start..bytes.min(start + TILE_BYTES);
         for (row, output) in rows.iter().zip(outputs.iter_mut()) {
             let output = &mut output[tile.clone()];
-            let mut products = row.iter().zip(inputs).map(|(factor, input)| (*factor, &input[tile.clone()]));
-            if let Some((factor, input)) = products.next() {
-                mul_slice(factor, input, output);
-            }
-            for (factor, input) in products {
-                mul_slice_xor(factor, input, output);
+            output.fill(0);
+            for (factor, input) in row.iter().zip(inputs) {
+                factor.add_product(&input[tile.clone()], output);
             }
         }
     }

@@ -5,6 +5,7 @@
 //! offset in the shards. The coefficients depend only on the fragment counts; see docs/reference/format.md.
 
 mod matrix;
+mod product;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
