@@ -1,4 +1,4 @@
-//! Probes whether KVM works, by timing a short loop.
+//! Probes whether KVM works, by running a short loop.
 //!
 //! Opening `/dev/kvm`, or even executing code, proves little: in some nested environments KVM emulates a booting
 //! guest one instruction at a time, thousands of times too slowly. The probe runs a ROM that counts to five million
@@ -6,19 +6,22 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde_json::json;
 
-use crate::error::QmpError;
-use crate::limits;
-use crate::qmp::Client;
+use crate::error::ExitReport;
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
+
+const DEVICE: &str = "/dev/kvm";
+
+/// How long QEMU may take to start and run the loop. That takes 30 ms on an idle host; the rest allows for a busy one.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Minimum size of a PC firmware image.
 const ROM_BYTES: usize = 64 * 1024;
@@ -46,50 +49,106 @@ fn program() -> Vec<u8> {
     code
 }
 
-/// Probe results per QEMU binary and CPU model, cached for the life of this process.
-static FOUND: Mutex<BTreeMap<(PathBuf, String), bool>> = Mutex::new(BTreeMap::new());
-
-/// Whether this QEMU can run this CPU model with KVM. Probes once; concurrent callers wait for the result.
-pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
-    let mut found = FOUND.lock();
-    let key = (qemu.to_owned(), cpu.to_owned());
-    if let Some(known) = found.get(&key) {
-        return *known;
-    }
-    let works = match probe(qemu, "kvm", cpu) {
-        Ok(works) => works,
-        Err(error) => {
-            tracing::debug!(%error, "the KVM probe failed, so KVM is not used");
-            false
-        }
-    };
-    tracing::info!(qemu = %qemu.display(), cpu, works, "checked KVM");
-    found.insert(key, works);
-    works
+/// Whether a QEMU can use KVM on this host, or why not.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KvmState {
+    /// It can.
+    Works,
+    /// The CPU offers neither VT-x nor AMD-V.
+    NoHardware,
+    /// `/dev/kvm` does not exist.
+    NoDevice,
+    /// This user may not open `/dev/kvm`.
+    Denied,
+    /// Opening the device or running QEMU failed, with this message.
+    Failed(String),
+    /// The probe did not finish in time. That may be due to load, so it is no reason to choose emulation.
+    Undecided,
 }
 
-/// Returns whether the ROM finishes in time under this accelerator.
-fn probe(qemu: &Path, accel: &str, cpu: &str) -> io::Result<bool> {
-    if accel == "kvm" && File::options().read(true).write(true).open("/dev/kvm").is_err() {
-        return Ok(false);
+impl fmt::Display for KvmState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Works => f.write_str("KVM works"),
+            Self::NoHardware => f.write_str("the CPU offers no hardware virtualization (VT-x or AMD-V)"),
+            Self::NoDevice => write!(f, "{DEVICE} does not exist"),
+            Self::Denied => write!(f, "this user may not open {DEVICE}"),
+            Self::Failed(why) => write!(f, "KVM failed: {why}"),
+            Self::Undecided => {
+                write!(f, "the KVM probe did not finish within {} s", PROBE_TIMEOUT.as_secs())
+            }
+        }
     }
-    let (ours, theirs) = UnixStream::pair()?;
+}
+
+/// Probe results per QEMU binary and CPU model.
+struct Results(BTreeMap<(PathBuf, String), KvmState>);
+
+impl Results {
+    /// Probes unless there is a result already. An undecided probe is repeated next time.
+    fn get(&mut self, qemu: &Path, cpu: &str, probe: impl FnOnce() -> KvmState) -> KvmState {
+        let key = (qemu.to_owned(), cpu.to_owned());
+        if let Some(known) = self.0.get(&key) {
+            return known.clone();
+        }
+        let state = probe();
+        tracing::info!(qemu = %qemu.display(), cpu, %state, "checked KVM");
+        if state != KvmState::Undecided {
+            self.0.insert(key, state.clone());
+        }
+        state
+    }
+}
+
+/// Whether this QEMU can run this CPU model with KVM. The result is cached for the life of the process, unless it is
+/// [`KvmState::Undecided`]. Concurrent callers wait for one probe.
+pub fn kvm_state(qemu: &Path, cpu: &str) -> KvmState {
+    static RESULTS: Mutex<Results> = Mutex::new(Results(BTreeMap::new()));
+    RESULTS.lock().get(qemu, cpu, || obstacle().unwrap_or_else(|| probe(qemu, "kvm", cpu, PROBE_TIMEOUT)))
+}
+
+/// Whether KVM is known to work.
+pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
+    kvm_state(qemu, cpu) == KvmState::Works
+}
+
+/// What rules KVM out without a probe.
+fn obstacle() -> Option<KvmState> {
+    if std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| !has_virtualization(&text)) {
+        return Some(KvmState::NoHardware);
+    }
+    File::options().read(true).write(true).open(DEVICE).err().map(|error| match error.kind() {
+        io::ErrorKind::NotFound => KvmState::NoDevice,
+        io::ErrorKind::PermissionDenied => KvmState::Denied,
+        _ => KvmState::Failed(format!("cannot open {DEVICE}: {error}")),
+    })
+}
+
+fn has_virtualization(cpuinfo: &str) -> bool {
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
+    flags.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"))
+}
+
+/// Runs the ROM under this accelerator.
+fn probe(qemu: &Path, accel: &str, cpu: &str, timeout: Duration) -> KvmState {
+    match run(qemu, accel, cpu, timeout) {
+        Ok(Some(exit)) if exit.code == Some(i32::from(EXIT_VALUE) * 2 + 1) => KvmState::Works,
+        Ok(Some(exit)) => KvmState::Failed(exit.to_string()),
+        Ok(None) => KvmState::Undecided,
+        Err(error) => KvmState::Failed(error.to_string()),
+    }
+}
+
+/// Returns how QEMU exited, or `None` if it still runs after the timeout.
+fn run(qemu: &Path, accel: &str, cpu: &str, timeout: Duration) -> io::Result<Option<ExitReport>> {
     let launch = Launch {
         command_line: command_line(qemu, accel, cpu),
         stdin: firmware()?.into(),
-        stdout: theirs.into(),
+        stdout: File::create("/dev/null")?.into(),
         console: None,
     };
-    let process = Process::start(launch)?;
-    // QEMU's startup time is irrelevant, so the probe's timeout starts only after it.
-    let begun = Client::connect(ours, limits::QEMU_START_TIMEOUT)
-        .and_then(|mut qmp| qmp.execute("cont", json!({}), limits::KVM_PROBE_TIMEOUT).map(|_| qmp));
-    match &begun {
-        Ok(_) | Err(QmpError::Closed) => {}
-        Err(error) => return Err(io::Error::other(error.to_string())),
-    }
-    let report = process.wait(limits::KVM_PROBE_TIMEOUT);
-    Ok(report.is_some_and(|report| report.code == Some(i32::from(EXIT_VALUE) * 2 + 1)))
+    Ok(Process::start(launch)?.wait(timeout))
 }
 
 fn firmware() -> io::Result<File> {
@@ -104,7 +163,7 @@ fn firmware() -> io::Result<File> {
 fn command_line(qemu: &Path, accel: &str, cpu: &str) -> Vec<OsString> {
     let arguments = [
         ["-name", "sustain:probe"].as_slice(),
-        &["-nodefaults", "-no-user-config", "-S"],
+        &["-nodefaults", "-no-user-config"],
         &["-display", "none"],
         &["-machine", "q35"],
         &["-accel", accel],
@@ -112,8 +171,6 @@ fn command_line(qemu: &Path, accel: &str, cpu: &str) -> Vec<OsString> {
         &["-m", "16M"],
         &["-bios", "/proc/self/fd/0"],
         &["-device", "isa-debug-exit,iobase=0xf4,iosize=1"],
-        &["-chardev", "socket,id=control0,fd=1"],
-        &["-mon", "chardev=control0,mode=control"],
     ];
     let program = std::iter::once(qemu.as_os_str().to_owned());
     program.chain(arguments.concat().into_iter().map(OsString::from)).collect()
@@ -130,9 +187,32 @@ mod tests {
 
     #[test]
     fn the_probe_succeeds_only_with_a_working_accelerator() {
-        let qemu = Path::new("qemu-system-x86_64");
-        assert!(probe(qemu, "tcg", "qemu64").unwrap(), "is QEMU installed? run `make setup`");
-        assert!(!probe(qemu, "no-such-accelerator", "qemu64").unwrap());
-        assert!(!probe(Path::new("/bin/true"), "tcg", "qemu64").unwrap());
+        let (qemu, timeout) = (Path::new("qemu-system-x86_64"), PROBE_TIMEOUT);
+        assert_eq!(
+            probe(qemu, "tcg", "qemu64", timeout),
+            KvmState::Works,
+            "is QEMU installed? run `make setup`"
+        );
+        let state = probe(qemu, "no-such-accelerator", "qemu64", timeout);
+        assert!(matches!(&state, KvmState::Failed(why) if why.contains("no-such-accelerator")), "{state}");
+        assert!(matches!(probe(Path::new("/bin/true"), "tcg", "qemu64", timeout), KvmState::Failed(_)));
+    }
+
+    /// Regression: on a busy host the probe timed out, and the node used emulation until it was restarted.
+    #[test]
+    fn a_slow_probe_decides_nothing_and_is_repeated() {
+        let (qemu, mut results) = (Path::new("qemu-system-x86_64"), Results(BTreeMap::new()));
+        let mut within = |timeout| results.get(qemu, "qemu64", || probe(qemu, "tcg", "qemu64", timeout));
+        assert_eq!(within(Duration::ZERO), KvmState::Undecided);
+        assert_eq!(within(PROBE_TIMEOUT), KvmState::Works);
+        assert_eq!(within(Duration::ZERO), KvmState::Works);
+    }
+
+    #[test]
+    fn only_the_cpu_flags_show_virtualization() {
+        assert!(has_virtualization("model name\t: x\nflags\t\t: fpu vmx sse\nvmx flags\t: ept\n"));
+        assert!(has_virtualization("flags\t\t: fpu svm\n"));
+        assert!(!has_virtualization("model name\t: svm\nflags\t\t: fpu svm_lock hypervisor\n"));
+        assert!(!has_virtualization("Features\t: fp asimd\n"));
     }
 }
