@@ -1,18 +1,24 @@
 //! The client for a daemon's admin API, which is HTTP over a Unix socket.
 
+use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Body, Frame, Incoming};
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sustain_node::admin::SocketAddress;
 use sustain_node::operations::Failure;
 use tokio::net::UnixStream;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc;
 
 /// Maximum response size. Fits a log of 100,000 snapshots.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -25,6 +31,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between progress queries during an operation.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The directory of a node that the package installed.
+const INSTALLED_DIRECTORY: &str = "/var/lib/sustain";
 
 /// A client of one daemon.
 #[derive(Debug, Clone)]
@@ -49,7 +58,7 @@ impl Client {
     /// Whether a daemon holds the socket, even if it does not respond.
     pub(crate) fn is_listening(&self) -> bool {
         // A stopped process keeps its socket, and the listen backlog accepts the connection.
-        std::os::unix::net::UnixStream::connect(&self.socket).is_ok()
+        SocketAddress::of(&self.socket).and_then(|address| address.connect()).is_ok()
     }
 
     fn timed_out(&self) -> Failure {
@@ -60,8 +69,24 @@ impl Client {
 
     /// Starts an operation and waits for its result.
     pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, call: &impl Serialize) -> Result<T, Failure> {
-        let body = serde_json::to_vec(call).map_err(|error| Failure::new(1, error.to_string()))?;
-        block_on(self.send(Method::POST, path, body))
+        block_on(self.send(Method::POST, path, json(call)?))
+    }
+
+    /// Starts an operation, and passes each part of its response to `on_part` as it arrives. If that fails, the
+    /// connection closes, which the daemon detects.
+    pub(crate) fn post_streamed(
+        &self,
+        path: &str,
+        call: &impl Serialize,
+        mut on_part: impl FnMut(&[u8]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        block_on(self.exchange(Method::POST, path, json(call)?, async |mut body| {
+            while let Some(frame) = body.frame().await {
+                let frame = frame.map_err(|error| unreachable(&self.socket, &error))?;
+                frame.data_ref().map_or(Ok(()), |part| on_part(part))?;
+            }
+            Ok(())
+        }))
     }
 
     /// Like [`Client::post`], but polls the path `watch` meanwhile and passes each response to `on_progress`. If that
@@ -71,9 +96,29 @@ impl Client {
         path: &str,
         call: &impl Serialize,
         watch: &str,
+        on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
+    ) -> Result<T, Failure> {
+        self.post_watched(path, json(call)?, watch, on_progress)
+    }
+
+    /// Like [`Client::post_with_progress`], with a body that another thread supplies in parts.
+    pub(crate) fn upload<T: DeserializeOwned, W: DeserializeOwned>(
+        &self,
+        path: &str,
+        parts: mpsc::Receiver<Vec<u8>>,
+        watch: &str,
+        on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
+    ) -> Result<T, Failure> {
+        self.post_watched(path, Parts(parts), watch, on_progress)
+    }
+
+    fn post_watched<T: DeserializeOwned, W: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: impl RequestBody,
+        watch: &str,
         mut on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
     ) -> Result<T, Failure> {
-        let body = serde_json::to_vec(call).map_err(|error| Failure::new(1, error.to_string()))?;
         block_on(async {
             let mut operation = std::pin::pin!(self.send(Method::POST, path, body));
             loop {
@@ -90,21 +135,29 @@ impl Client {
 
     /// As [`Client::get`], inside a runtime.
     pub(crate) async fn get_async<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.send(Method::GET, path, Vec::new()).await
+        self.send(Method::GET, path, Full::default()).await
     }
 
     async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
-        body: Vec<u8>,
+        body: impl RequestBody,
     ) -> Result<T, Failure> {
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(&self.socket));
-        let stream = match connecting.await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(unreachable(&self.socket, &error)),
-            Err(_) => return Err(unreachable(&self.socket, &"the connection timed out")),
-        };
+        let body = self.exchange(method, path, body, async |body| self.collect(body).await).await?;
+        serde_json::from_slice(&body)
+            .map_err(|error| Failure::new(1, format!("invalid response from the daemon: {error}")))
+    }
+
+    /// Sends a request, and gives the body of a successful response to `read`.
+    async fn exchange<T>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl RequestBody,
+        read: impl AsyncFnOnce(Incoming) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let stream = self.connect().await.map_err(|error| cannot_connect(&self.socket, &error))?;
         let lost = |error: hyper::Error| unreachable(&self.socket, &error);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
@@ -113,35 +166,81 @@ impl Client {
             .uri(path)
             .header("host", "localhost")
             .header(CONTENT_TYPE, "application/json")
-            .body(Full::new(Bytes::from(body)))
+            .body(body)
             .map_err(|error| Failure::new(1, error.to_string()))?;
         let query = async {
             let response = sender.send_request(request).await.map_err(lost)?;
-            let is_success = response.status().is_success();
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| unreachable(&self.socket, &error))?.to_bytes();
-            drop(sender);
-            Ok::<_, Failure>((is_success, body))
+            if response.status().is_success() {
+                return read(response.into_body()).await;
+            }
+            let body = self.collect(response.into_body()).await?;
+            Err(serde_json::from_slice(&body).unwrap_or_else(|_| {
+                Failure::new(1, format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)))
+            }))
         };
-        let (response, _) = tokio::join!(query, connection);
-        read(response?)
+        let transport = async {
+            // The query reports an error of the connection.
+            let _ = connection.await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            outcome = query => outcome,
+            never = transport => never,
+        }
+    }
+
+    async fn connect(&self) -> io::Result<UnixStream> {
+        let address = SocketAddress::of(&self.socket)?;
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(address.path()));
+        connecting.await.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the connection timed out"))?
+    }
+
+    async fn collect(&self, body: Incoming) -> Result<Bytes, Failure> {
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        Ok(body.map_err(|error| unreachable(&self.socket, &error))?.to_bytes())
     }
 }
 
-fn read<T: DeserializeOwned>((is_success, body): (bool, Bytes)) -> Result<T, Failure> {
-    let invalid =
-        |error: serde_json::Error| Failure::new(1, format!("invalid response from the daemon: {error}"));
-    if is_success {
-        return serde_json::from_slice(&body).map_err(invalid);
+trait RequestBody: Body<Data = Bytes, Error = std::convert::Infallible> + 'static {}
+
+impl RequestBody for Full<Bytes> {}
+impl RequestBody for Parts {}
+
+/// A request body that ends when its sender is dropped.
+struct Parts(mpsc::Receiver<Vec<u8>>);
+
+impl Body for Parts {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        self.0.poll_recv(context).map(|part| part.map(|part| Ok(Frame::data(part.into()))))
     }
-    Err(serde_json::from_slice(&body).unwrap_or_else(|_| {
-        Failure::new(1, format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)))
-    }))
+}
+
+fn json(call: &impl Serialize) -> Result<Full<Bytes>, Failure> {
+    serde_json::to_vec(call).map(Full::from).map_err(|error| Failure::new(1, error.to_string()))
+}
+
+fn cannot_connect(socket: &Path, error: &io::Error) -> Failure {
+    let failure = unreachable(socket, error);
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        return failure.with_hint("run the command with sudo, or as the user who runs the node");
+    }
+    failure
 }
 
 fn unreachable(socket: &Path, why: &dyn std::fmt::Display) -> Failure {
+    let start = if socket.starts_with(INSTALLED_DIRECTORY) {
+        "sudo systemctl start sustain"
+    } else {
+        "snapctl node --config FILE"
+    };
     Failure::new(12, format!("cannot reach the daemon on {}: {why}", socket.display()))
-        .with_hint("start it with `snapctl node --config FILE`")
+        .with_hint(format!("start it with `{start}`"))
 }
 
 fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {

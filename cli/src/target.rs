@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use sustain_node::config::{self, Config};
+use sustain_node::config::{self, Config, NodeSettings};
 use sustain_node::operations::Failure;
+use sustain_proto::human::decode_text;
 use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
 
 use crate::client::Client;
@@ -79,11 +80,19 @@ impl Selection {
 
     /// Returns the configuration's path and contents.
     pub(crate) fn load_config(&self) -> Result<(PathBuf, Config), Failure> {
+        self.load_settings().map(|(path, settings)| (path, settings.config))
+    }
+
+    /// Like [`Selection::load_config`], with all keys of the file.
+    pub(crate) fn load_settings(&self) -> Result<(PathBuf, NodeSettings), Failure> {
         self.reject_store()?;
         match self.config.as_slice() {
             [] => load(find_config().ok_or_else(|| {
                 Failure::new(2, "no configuration given")
-                    .with_hint("name a node's configuration with --config FILE, or in SUSTAIN_CONFIG")
+                    .with_hint(
+                    "name a node's configuration with --config FILE, or in SUSTAIN_CONFIG; `sudo snapctl init` \
+                     creates a cluster on this machine, and `sudo snapctl join TOKEN` joins one",
+                )
             })?),
             [path] => load(path.clone()),
             _ => Err(Failure::new(2, "several configurations given").with_hint(
@@ -94,8 +103,13 @@ impl Selection {
 
     /// Loads all given configurations, or the default one. Rejects duplicates.
     pub(crate) fn load_configs(&self) -> Result<Vec<(PathBuf, Config)>, Failure> {
+        Ok(self.load_all_settings()?.into_iter().map(|(path, settings)| (path, settings.config)).collect())
+    }
+
+    /// Like [`Selection::load_configs`], with all keys of the files.
+    pub(crate) fn load_all_settings(&self) -> Result<Vec<(PathBuf, NodeSettings)>, Failure> {
         if self.config.len() < 2 {
-            return Ok(vec![self.load_config()?]);
+            return Ok(vec![self.load_settings()?]);
         }
         let mut seen = BTreeSet::new();
         for path in &self.config {
@@ -126,8 +140,8 @@ pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
 }
 
 /// Reads a configuration.
-fn load(path: PathBuf) -> Result<(PathBuf, Config), Failure> {
-    let config = config::load(&path).map_err(|error| {
+fn load(path: PathBuf) -> Result<(PathBuf, NodeSettings), Failure> {
+    let config = config::load_settings(&path).map_err(|error| {
         Failure::new(1, error_chain(&error))
             .with_hint("`snapctl init` writes configurations; docs/config.toml explains every key")
     })?;
@@ -201,6 +215,7 @@ fn hint_for_damaged(path: &Path) -> String {
 
 /// Reads the text of a configuration file, to edit it.
 pub(crate) fn read_config(path: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(path)
-        .map_err(|error| Failure::new(1, format!("cannot read {}: {error}", path.display())))
+    let failed =
+        |error: &dyn std::fmt::Display| Failure::new(1, format!("cannot read {}: {error}", path.display()));
+    decode_text(&std::fs::read(path).map_err(|error| failed(&error))?).map_err(|error| failed(&error))
 }

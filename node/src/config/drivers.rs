@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::Manifest;
-use sustain_vmdriver::{CommandDriver, CommandSettings, DiskSpec, PortForward, VmDriver, VmSpec, limits};
+use sustain_vmdriver::{
+    CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, VmSpec, limits,
+};
 
-use crate::config::ServiceConfig;
+use crate::config::{ServiceConfig, ServiceSettings};
 
 /// The service's driver: `vms`, or a new command driver for its programs.
 #[must_use]
@@ -44,6 +46,26 @@ pub fn spec_of(service: &ServiceConfig) -> VmSpec {
     let forward = |port: u16| PortForward { host, guest_port: port };
     spec.forwards = service.forwards.iter().map(|entry| forward(entry.guest_port.get())).collect();
     spec
+}
+
+/// Like [`spec_of`], with firmware, media and disk size.
+#[must_use]
+pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
+    let hardware = &service.hardware;
+    let mut machine = MachineSpec::from(spec_of(service));
+    machine.firmware = hardware.firmware.unwrap_or_default();
+    machine.seed = hardware.cloud_init_seed.clone();
+    machine.iso = hardware.iso.clone();
+    machine.disk_bytes = hardware.disk_size.map(|size| size.get());
+    let needs_regions = machine.firmware == Firmware::Uefi || machine.seed.is_some() || machine.iso.is_some();
+    machine.self_contained = service.is_created || needs_regions;
+    if let Some(cpu) = &hardware.cpu {
+        machine.vm.cpu.clone_from(cpu);
+    }
+    if let Some(name) = &hardware.machine {
+        machine.vm.machine.clone_from(name);
+    }
+    machine
 }
 
 /// Returns an error message if `driver` cannot have taken this snapshot, which means that files were pushed under the

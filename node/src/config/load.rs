@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use sustain_proto::human::decode_text;
 use sustain_proto::limits::HELD_MAX;
 use sustain_store::Retention;
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
 use crate::limits::REBASE_POSTPONED_MAX;
 
-use super::{Config, DnsConfig, DriverKind, NodeConfig, ServiceConfig, VmConfig};
+use super::{Config, DnsConfig, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig, VmOptions};
 
 /// Maximum size of a configuration file. A thousand nodes need a fifth of it.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
@@ -53,15 +54,24 @@ pub enum ConfigError {
 /// # Errors
 /// If the file is unreadable, has unknown keys or wrong types, or is inconsistent.
 pub fn load(path: &Path) -> Result<Config, ConfigError> {
+    load_settings(path).map(|settings| settings.config)
+}
+
+/// Like [`load`], but returns all keys of the file.
+///
+/// # Errors
+/// As [`load`].
+pub fn load_settings(path: &Path) -> Result<NodeSettings, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(failed)?.len();
     if bytes > CONFIG_BYTES_MAX {
         let what = format!("the file has {bytes} bytes; the limit is {CONFIG_BYTES_MAX}");
         return Err(ConfigError::Check { path: path.to_owned(), what });
     }
-    let text = fs::read_to_string(path).map_err(failed)?;
+    let text = decode_text(&fs::read(path).map_err(failed)?)
+        .map_err(|error| failed(io::Error::new(io::ErrorKind::InvalidData, error)))?;
     let path = std::path::absolute(path).map_err(failed)?;
-    parse(&text, &path)
+    parse_settings(&text, &path)
 }
 
 /// Parses a configuration as if it had been read from `path`.
@@ -69,19 +79,31 @@ pub fn load(path: &Path) -> Result<Config, ConfigError> {
 /// # Errors
 /// As [`load`].
 pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
-    let mut config: Config = toml::from_str(text)
+    parse_settings(text, path).map(|settings| settings.config)
+}
+
+/// Like [`parse`], but returns all keys of the file.
+///
+/// # Errors
+/// As [`load`].
+pub fn parse_settings(text: &str, path: &Path) -> Result<NodeSettings, ConfigError> {
+    let mut settings = super::read::node(text)
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
-    check(&config).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
+    check(&settings).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
     let directory = path.parent().unwrap_or(Path::new("."));
+    let NodeSettings { config, options, service_options } = &mut settings;
+    resolve_program(&mut options.notify, directory);
+    for (_, vm) in service_options.values_mut() {
+        for file in [&mut vm.cloud_init_seed, &mut vm.iso].into_iter().flatten() {
+            *file = directory.join(&*file);
+        }
+    }
     let own = [&mut config.key_file, &mut config.store, &mut config.admin_socket, &mut config.run];
     for file in own.into_iter().chain(&mut config.secret_file) {
         *file = directory.join(&*file);
     }
     for service in &mut config.services {
-        // A bare name is resolved through `PATH`.
-        if let Some(program) = service.hook.first_mut().filter(|program| program.contains('/')) {
-            *program = directory.join(&*program).to_string_lossy().into_owned();
-        }
+        resolve_program(&mut service.hook, directory);
         let files = service.vm.iter_mut().flat_map(|vm| [&mut vm.kernel, &mut vm.initramfs, &mut vm.disk]);
         let commands = service.command.iter_mut().map(|command| &mut command.folder);
         let probe = service.probe.iter_mut().filter_map(|probe| probe.command.as_mut());
@@ -89,10 +111,17 @@ pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
             *file = directory.join(&*file);
         }
     }
-    Ok(config)
+    Ok(settings)
 }
 
-fn check(config: &Config) -> Result<(), String> {
+/// Makes a command's program absolute. A bare name is resolved through `PATH` instead.
+fn resolve_program(command: &mut [String], directory: &Path) {
+    if let Some(program) = command.first_mut().filter(|program| program.contains('/')) {
+        *program = directory.join(&*program).to_string_lossy().into_owned();
+    }
+}
+
+fn check(config: &NodeSettings) -> Result<(), String> {
     if config.own().is_none() {
         return Err(format!("`name` is `{}`, but no entry of `nodes` has that name", config.name));
     }
@@ -114,7 +143,10 @@ fn check(config: &Config) -> Result<(), String> {
     config.overlay.check()?;
     config.share.check()?;
     config.dns.as_ref().map_or(Ok(()), DnsConfig::check)?;
-    for service in &config.services {
+    if config.options.notify.first().is_some_and(String::is_empty) {
+        return Err("`notify`: the program's name is empty".to_owned());
+    }
+    for service in &config.file_services() {
         if !config.nodes.iter().any(|node| node.name == service.first_server) {
             let (name, first) = (&service.name, &service.first_server);
             return Err(format!("service `{name}`: first-server `{first}` is not a node"));
@@ -124,7 +156,7 @@ fn check(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-fn check_service(service: &ServiceConfig) -> Result<(), String> {
+pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.interval.as_millis() < INTERVAL_MS_MIN {
         return Err(format!("interval is under {INTERVAL_MS_MIN} ms"));
     }
@@ -149,7 +181,7 @@ fn check_service(service: &ServiceConfig) -> Result<(), String> {
         probe.check(&service.forwards)?;
     }
     match (service.driver, &service.vm, &service.command) {
-        (DriverKind::Qemu, Some(vm), None) => check_vm(vm),
+        (DriverKind::Qemu, Some(vm), None) => check_vm(vm, &service.hardware),
         (DriverKind::Command, None, Some(_)) => Ok(()),
         (DriverKind::Qemu, None, _) => Err("the driver `qemu` needs a table `vm`".to_owned()),
         (DriverKind::Qemu, ..) => Err("a table `command` is for `driver = \"command\"`".to_owned()),
@@ -158,14 +190,17 @@ fn check_service(service: &ServiceConfig) -> Result<(), String> {
     }
 }
 
-fn check_vm(vm: &VmConfig) -> Result<(), String> {
+fn check_vm(vm: &VmConfig, hardware: &VmOptions) -> Result<(), String> {
     if vm.cpus == 0 {
         return Err("cpus must not be 0".to_owned());
+    }
+    if hardware.iso.is_some() && vm.disk.is_none() && hardware.disk_size.is_none() {
+        return Err("an `iso` needs a `disk` or a `disk-size` to install to".to_owned());
     }
     if vm.kernel.is_some() {
         return Ok(());
     }
-    if vm.disk.is_none() {
+    if vm.disk.is_none() && hardware.iso.is_none() {
         return Err("a VM boots from a `kernel` or from a `disk`, and has neither".to_owned());
     }
     if vm.initramfs.is_some() || vm.kernel_args.is_some() {

@@ -1,5 +1,6 @@
 //! A node's configuration: one TOML file, validated before any socket is bound. Unknown keys are errors.
 
+mod consent;
 mod dns;
 pub(crate) mod drivers;
 mod edit;
@@ -7,9 +8,11 @@ mod kind;
 mod load;
 mod overlay;
 mod probe;
+mod read;
 mod scrub;
 mod secret;
 mod service;
+mod settings;
 mod share;
 mod timing;
 mod units;
@@ -20,21 +23,23 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Details, NodeId};
 
+pub use consent::Consent;
 pub use dns::DnsConfig;
 pub use edit::{EditError, add_service, give_secret, remove_service, save};
 pub use kind::{ServiceType, TypeError};
-pub use load::{ConfigError, load, parse};
+pub use load::{ConfigError, load, load_settings, parse, parse_settings};
 pub use overlay::OverlayConfig;
 pub use probe::ProbeConfig;
 pub use scrub::ScrubConfig;
 pub use secret::{SecretError, lacks_secret, load_secrets, replace_secrets, save_secrets};
 pub use service::{CommandConfig, DriverKind, Election, ForwardConfig, MergeConfig, ServiceConfig, VmConfig};
+pub use settings::{NodeOptions, NodeSettings, ServiceOptions, ServiceSettings, VmOptions};
 pub use share::ShareConfig;
 pub use units::{Bytes, Duration, UnitError};
 
 use crate::logic::Timing;
 
-/// The configuration of a node.
+/// The configuration of a node. [`NodeSettings`] has the remaining keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Config {

@@ -29,7 +29,7 @@ use self::public_ports::PublicPorts;
 use self::run_directory::RunDirectory;
 use crate::api::admin::{self, AdminState, Gathers};
 use crate::config::drivers::{driver_of, spec_of};
-use crate::config::{Config, NodeConfig, ServiceConfig, lacks_secret};
+use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceSettings, lacks_secret};
 use crate::events::{EventLog, Happening};
 use crate::limits;
 use crate::logic::MachineConfig;
@@ -119,6 +119,14 @@ impl Daemon {
     /// # Errors
     /// If a key, directory, socket or port is unavailable, or the cluster's settings are invalid.
     pub async fn start(config: Config, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
+        Self::start_with(config.into(), driver).await
+    }
+
+    /// Like [`Daemon::start`], with all keys of the configuration.
+    ///
+    /// # Errors
+    /// As [`Daemon::start`].
+    pub async fn start_with(config: NodeSettings, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
         let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
@@ -148,7 +156,8 @@ impl Daemon {
         let services = handles.clone();
         let node = Daemon { cluster, tasks, cancel, admin_socket, removal, services, disk, _run: run };
         let limit = descriptors::clients_max(descriptors::raise(), config.services.len());
-        let all = config.services.iter().zip(&handles).zip(ends).zip(clients);
+        let file_services = config.file_services();
+        let all = file_services.iter().zip(&handles).zip(ends).zip(clients);
         for (((service, handle), ends), listeners) in all {
             let mut parts = node.parts(&config, service, &store, &events, &driver);
             parts.names = names.clone();
@@ -277,7 +286,7 @@ impl Daemon {
     fn parts(
         &self,
         config: &Config,
-        service: &ServiceConfig,
+        service: &ServiceSettings,
         store: &Store,
         events: &Arc<EventLog>,
         driver: &Arc<dyn VmDriver>,

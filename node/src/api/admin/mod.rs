@@ -42,6 +42,7 @@ mod resolve;
 mod routes;
 pub mod secrets;
 mod server;
+mod socket;
 mod types;
 mod upkeep;
 
@@ -51,6 +52,7 @@ pub(crate) use health::node_health;
 pub use resolve::{PinnedBranch, ResolveCall, Resolved};
 pub(crate) use routes::AdminState;
 pub(crate) use server::{bind, serve};
+pub use socket::SocketAddress;
 pub use types::{
     CopyCall, CopyNode, Copying, DeclareLostCall, EventsQuery, GatherCall, GatherProgress, InviteCall,
     Invited, MoveCall, Moving, NodeStatus, PeerView, PushCall, RemoveCall, Removed, RemovedView, ServiceCall,

@@ -23,7 +23,7 @@ use super::types::{
     EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
 };
 use super::{copy, health, losses, membership, move_service, resolve, upkeep};
-use crate::config::Config;
+use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, NodeEvent};
 use crate::limits;
 use crate::ops::log::{self, Listed};
@@ -35,7 +35,7 @@ use crate::service::{DrillReport, ServiceHandle, ServiceStatus};
 
 /// The state shared by all routes.
 pub(crate) struct AdminState {
-    pub(crate) config: Config,
+    pub(crate) config: NodeSettings,
     pub(crate) store: Store,
     pub(crate) cluster: Cluster,
     pub(crate) services: Vec<ServiceHandle>,
@@ -50,6 +50,24 @@ impl AdminState {
     /// The services that this node knows now.
     pub(crate) fn services(&self) -> Vec<ServiceHandle> {
         self.services.clone()
+    }
+
+    /// The handle of a service that this node knows.
+    pub(crate) fn handle_of(&self, service: &ServiceName) -> Result<ServiceHandle, Failure> {
+        self.services().into_iter().find(|handle| handle.name() == service).ok_or_else(|| {
+            let what = format!("this node's configuration has no service {service}");
+            Failure::new(10, what).with_hint("`snapctl service ls` lists its services")
+        })
+    }
+
+    /// What keeps this node from doing its part for a service, beyond the problems in that service's status.
+    pub(crate) fn node_problems(&self) -> Vec<(ServiceName, String)> {
+        Vec::new()
+    }
+
+    /// The current settings of a service, whether it is in this node's file or defined in the cluster.
+    pub(crate) fn settings_of(&self, service: &ServiceName) -> Option<Arc<ServiceSettings>> {
+        self.config.file_services().into_iter().find(|known| known.name == *service).map(Arc::new)
     }
 }
 
@@ -212,7 +230,7 @@ pub(super) fn reject_configured_service(
     what: &str,
     hint: &str,
 ) -> Result<(), Failure> {
-    if state.config.services.iter().any(|known| known.name == *service) {
+    if state.settings_of(service).is_some() {
         return Err(Failure::new(2, format!("{service} is a service of this cluster: its primary {what}"))
             .with_hint(hint));
     }
@@ -270,7 +288,7 @@ async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResu
     let (store, node) = (state.store.clone(), state.cluster.node_id());
     // A primary announces durability to all nodes that configure the service. For pushed files, the node that stored
     // them learns it immediately, and the others some time after all nodes have them.
-    let is_configured = state.config.services.iter().any(|known| known.name == call.service);
+    let is_configured = state.settings_of(&call.service).is_some();
     let service = call.service.clone();
     let list = match blocking(move || log::log(&store, &call.service)).await {
         Err(failure) if failure.exit_code == 10 => {
@@ -278,7 +296,7 @@ async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResu
         }
         list => list?,
     };
-    let forks = match move_service::handle_of(&state, &service) {
+    let forks = match state.handle_of(&service) {
         Ok(handle) => handle.forks().await.unwrap_or_default(),
         Err(_) => Forks::default(),
     };
@@ -306,7 +324,7 @@ async fn verify(State(state): Shared, Body(call): Body<VerifyCall>) -> ApiResult
 /// Runs a drill: a trial restore of a service's newest durable snapshot on this node.
 async fn drill(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult<DrillReport> {
     let ServiceCall { service } = call;
-    let report = move_service::handle_of(&state, &service)?.drill().await;
+    let report = state.handle_of(&service)?.drill().await;
     report.map(Json).map_err(|reason| {
         Failure::new(11, format!("cannot drill {service}: {reason}"))
             .with_hint("`snapctl status` shows the primary and the newest durable snapshot")

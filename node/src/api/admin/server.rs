@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,19 +9,21 @@ use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
 use super::routes::{AdminState, router};
+use super::socket::{SocketAddress, listen};
 
 /// Binds the socket with mode 0600. Replaces a stale socket, but not one on which a daemon is listening.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
-    if UnixStream::connect(path).is_ok() {
+    if SocketAddress::of(path).and_then(|address| address.connect()).is_ok() {
         return Err(io::Error::new(io::ErrorKind::AddrInUse, "another daemon is listening on it"));
     }
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(path)?;
+    let listener = listen(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
 }
 
 /// Serves requests until cancelled.

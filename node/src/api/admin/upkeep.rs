@@ -37,7 +37,7 @@ pub(super) async fn gc(State(state): Shared, Body(call): Body<GcCall>) -> ApiRes
         reject_configured_service(&state, service, "collects it automatically", hint)?;
     }
     for service in services(&state, &call)? {
-        if !state.config.services.iter().any(|known| known.name == service) {
+        if state.settings_of(&service).is_none() {
             before_collection(&state, &service).await?;
         }
     }
@@ -60,7 +60,7 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
     let store = &state.store;
     let mut output = GcOutput { dry_run: call.dry_run, ..GcOutput::default() };
     for service in services(state, call)? {
-        let configured = state.config.services.iter().find(|known| known.name == service);
+        let configured = state.settings_of(&service);
         let rules = match configured {
             Some(_) if call.service.is_none() => {
                 output.left_to_servers.push(service);

@@ -51,7 +51,7 @@ fn current_view(state: &AdminState) -> View {
         peer.map_or(own.1, |status| status.peer.address.ip())
     };
     let services =
-        state.services.iter().map(|handle| (handle.name().to_string(), address_of(handle))).collect();
+        state.services().iter().map(|handle| (handle.name().to_string(), address_of(handle))).collect();
     // Reachable nodes come first, because only the first few are listed as name servers.
     let (reachable, unreachable): (Vec<_>, Vec<_>) = peers.iter().partition(|status| status.reachable);
     let others = reachable.into_iter().chain(unreachable);

@@ -1,0 +1,47 @@
+//! A node's consent to what a service that is defined in the cluster may do on its host.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::ServiceConfig;
+
+/// An entry of `allow`. Services in the node's own file need none, because its operator wrote them there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Consent {
+    /// Running the service's hook.
+    Hooks,
+    /// Running the programs of the command driver.
+    CommandDriver,
+    /// Running a program as the health probe.
+    CommandProbes,
+    /// Connections from the guest to this host and its network.
+    Outbound,
+}
+
+impl Consent {
+    /// The name in the configuration.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Hooks => "hooks",
+            Self::CommandDriver => "command-driver",
+            Self::CommandProbes => "command-probes",
+            Self::Outbound => "outbound",
+        }
+    }
+
+    /// The consents that a service needs.
+    #[must_use]
+    pub fn needed_by(service: &ServiceConfig) -> BTreeSet<Self> {
+        let needs = [
+            (Self::Hooks, !service.hook.is_empty()),
+            (Self::CommandDriver, service.command.is_some()),
+            (Self::CommandProbes, service.probe.as_ref().is_some_and(|probe| probe.command.is_some())),
+            (Self::Outbound, service.vm.as_ref().is_some_and(|vm| vm.outbound)),
+        ];
+        needs.into_iter().filter_map(|(consent, is_needed)| is_needed.then_some(consent)).collect()
+    }
+}

@@ -1,0 +1,45 @@
+//! Deserializes a configuration's text. Each table's keys are divided between a released type and the type with its
+//! newer keys; both keep their positions in the text, so that errors show the line.
+
+use serde::Deserialize;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue, Deserializer, Error};
+
+use super::{Config, NodeOptions, NodeSettings, ServiceOptions, VmOptions};
+
+/// Deserializes a node's file, without validating it.
+pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
+    let read = || {
+        let mut root = DeTable::parse(text)?;
+        let options = take(root.get_mut(), NodeOptions::KEYS)?;
+        let mut newer = Vec::new();
+        if let Some(DeValue::Array(services)) = root.get_mut().get_mut("services").map(Spanned::get_mut) {
+            for service in services.iter_mut() {
+                if let DeValue::Table(service) = service.get_mut() {
+                    newer.push(take_from_service(service)?);
+                }
+            }
+        }
+        let config = Config::deserialize(Deserializer::from(root))?;
+        let service_options = config.services.iter().map(|service| service.name.clone()).zip(newer).collect();
+        Ok(NodeSettings { config, options, service_options })
+    };
+    read().map_err(|mut error: Error| {
+        error.set_input(Some(text));
+        error
+    })
+}
+
+fn take_from_service(service: &mut DeTable<'_>) -> Result<(ServiceOptions, VmOptions), Error> {
+    let hardware = match service.get_mut("vm").map(Spanned::get_mut) {
+        Some(DeValue::Table(vm)) => take(vm, VmOptions::KEYS)?,
+        _ => VmOptions::default(),
+    };
+    Ok((take(service, ServiceOptions::KEYS)?, hardware))
+}
+
+/// Removes `keys` from the table and deserializes them.
+fn take<'text, T: Deserialize<'text>>(table: &mut DeTable<'text>, keys: &[&str]) -> Result<T, Error> {
+    let taken: DeTable<'text> = keys.iter().filter_map(|key| table.remove_entry(*key)).collect();
+    T::deserialize(Deserializer::from(Spanned::new(0..0, taken)))
+}

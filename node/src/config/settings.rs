@@ -1,0 +1,174 @@
+//! The complete settings of a node and of a service.
+//!
+//! [`Config`], [`ServiceConfig`] and [`VmConfig`](super::VmConfig) have public fields, so they cannot gain any. The
+//! types here wrap them, dereference to them, and add the newer keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Deref;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::ServiceName;
+use sustain_vmdriver::Firmware;
+
+use super::{Bytes, Config, Consent, ServiceConfig};
+
+/// Everything in a node's configuration file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// The keys that [`Config`] has.
+    pub config: Config,
+    /// The other top-level keys.
+    pub options: NodeOptions,
+    /// The other keys of the services in the file.
+    pub(super) service_options: BTreeMap<ServiceName, (ServiceOptions, VmOptions)>,
+}
+
+/// The top-level keys that [`Config`] lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct NodeOptions {
+    /// A program, with its leading arguments, that is told of failovers, conflicts and lost protection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notify: Vec<String>,
+    /// What services that are defined in the cluster may do on this host.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow: BTreeSet<Consent>,
+    /// The IP address on which those services accept clients. See [`NodeSettings::service_address`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_address: Option<IpAddr>,
+}
+
+impl NodeOptions {
+    pub(super) const KEYS: &[&str] = &["notify", "allow", "service-address"];
+}
+
+impl NodeSettings {
+    /// The services in the file.
+    #[must_use]
+    pub fn file_services(&self) -> Vec<ServiceSettings> {
+        let settings = |config: &ServiceConfig| {
+            let (options, hardware) = self.service_options.get(&config.name).cloned().unwrap_or_default();
+            ServiceSettings { options, hardware, ..config.clone().into() }
+        };
+        self.config.services.iter().map(settings).collect()
+    }
+
+    /// The IP address on which created services accept clients: `service-address`, or else all of the host's
+    /// addresses. A node whose cluster address is on loopback stays there.
+    #[must_use]
+    pub fn service_address(&self) -> IpAddr {
+        self.options.service_address.unwrap_or_else(|| match self.own().map(|own| own.address.ip()) {
+            Some(own) if own.is_loopback() => own,
+            Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+            _ => Ipv4Addr::UNSPECIFIED.into(),
+        })
+    }
+}
+
+impl From<Config> for NodeSettings {
+    fn from(config: Config) -> Self {
+        Self { config, options: NodeOptions::default(), service_options: BTreeMap::new() }
+    }
+}
+
+impl Deref for NodeSettings {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
+/// Everything that a node knows about how to run a service, from its file or from the cluster's definition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServiceSettings {
+    /// The keys that [`ServiceConfig`] has.
+    pub config: ServiceConfig,
+    /// The other keys of the service's table.
+    pub options: ServiceOptions,
+    /// The other keys of its table `vm`.
+    pub hardware: VmOptions,
+    /// Whether `snapctl service create` made it. Its boot files then exist only on the first node, until the first
+    /// snapshot is durable, and its snapshots contain them.
+    pub is_created: bool,
+    /// Whether `tolerance` is only an upper bound, which is lowered while too few nodes are reachable.
+    pub adapts_tolerance: bool,
+}
+
+impl From<ServiceConfig> for ServiceSettings {
+    fn from(config: ServiceConfig) -> Self {
+        let (options, hardware) = Default::default();
+        Self { config, options, hardware, is_created: false, adapts_tolerance: false }
+    }
+}
+
+impl Deref for ServiceSettings {
+    type Target = ServiceConfig;
+
+    fn deref(&self) -> &ServiceConfig {
+        &self.config
+    }
+}
+
+/// The keys of a service that [`ServiceConfig`] lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct ServiceOptions {
+    /// Whether fewer than half of the nodes may take the service over without an operator's command. See
+    /// [`ServiceSettings::minority_takeover`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub minority_takeover: Option<bool>,
+}
+
+impl ServiceOptions {
+    pub(super) const KEYS: &[&str] = &["minority-takeover"];
+}
+
+impl ServiceSettings {
+    /// Whether fewer than half of the nodes may take over by themselves. By default they may, except for a created
+    /// service of type 1 without a merge helper, whose two branches could not be reconciled.
+    #[must_use]
+    pub fn minority_takeover(&self) -> bool {
+        let would_conflict = self.kind == super::ServiceType::Mergeable && self.merge.is_none();
+        self.options.minority_takeover.unwrap_or(!(self.is_created && would_conflict))
+    }
+}
+
+/// The keys of a VM that [`VmConfig`](super::VmConfig) lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct VmOptions {
+    /// The firmware. Defaults to BIOS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<Firmware>,
+    /// QEMU's CPU model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<String>,
+    /// QEMU's machine type, with its version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// The size of the disk, if larger than its image. Without an image, the disk starts empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_size: Option<Bytes>,
+    /// A cloud-init seed: an image of a volume labelled `CIDATA`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cloud_init_seed: Option<PathBuf>,
+    /// An ISO image in the CD drive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iso: Option<PathBuf>,
+    /// Whether a node that cannot restore the saved memory boots from the snapshot's disk instead.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cold_boot: bool,
+}
+
+impl VmOptions {
+    pub(super) const KEYS: &[&str] =
+        &["firmware", "cpu", "machine", "disk-size", "cloud-init-seed", "iso", "cold-boot"];
+}
