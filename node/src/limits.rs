@@ -5,6 +5,9 @@ use std::time::Duration;
 /// Events that a node keeps in memory.
 pub const EVENTS_KEPT: usize = 4_096;
 
+/// Notices that a node keeps. They are rare, so this covers weeks.
+pub(crate) const NOTICES_KEPT: usize = 256;
+
 /// The capacity of a service's inbox. A heartbeat that finds it full is dropped, because the next one follows soon.
 pub const SERVICE_QUEUE: usize = 1_024;
 

@@ -310,7 +310,7 @@ impl Daemon {
             rule: service.election.rule(),
             vm: VmSettings {
                 service: service.name.clone(),
-                spec: spec_of(service),
+                spec: spec_of(service).into(),
                 interval: Duration::from_millis(service.interval.as_millis()),
                 is_probed: service.probe.is_some(),
                 policy: service.policy(),
@@ -336,6 +336,7 @@ impl Daemon {
                 program: merge.helper.clone(),
                 deadline: Duration::from_millis(merge.timeout.as_millis()),
             }),
+            policy: service::ServicePolicy::default(),
             lost_after: service.lost_after,
             prober: Prober::of(service),
             drill: DrillSettings::of(service),
@@ -373,7 +374,7 @@ impl Daemon {
 /// stores snapshots and proxies clients.
 async fn check_host(vm: &VmSettings, events: &EventLog) -> Option<String> {
     let (driver, spec, service) = (vm.driver.clone(), vm.spec.clone(), vm.service.clone());
-    let problem = match tokio::task::spawn_blocking(move || driver.check(&spec)).await {
+    let problem = match tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await {
         Ok(Ok(report)) => {
             let (by, accel) = (report.qemu_version, report.accel.as_str());
             tracing::info!(%service, by, accel, "can run the service");

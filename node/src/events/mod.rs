@@ -1,5 +1,6 @@
 //! The node's recent events: a bounded ring that readers follow by number.
 
+mod notices;
 pub(crate) mod woken;
 
 use std::collections::VecDeque;
@@ -11,6 +12,7 @@ use sustain_proto::human::{Size, counted};
 use sustain_proto::{NodeId, PackId, ServiceName, SnapshotId, Term};
 use tokio::sync::Notify;
 
+pub use self::notices::{Notice, NoticeKind};
 use crate::clock;
 use crate::events::woken::Woken;
 use crate::limits;
@@ -324,6 +326,7 @@ impl fmt::Display for Happening {
 #[derive(Debug, Default)]
 pub struct EventLog {
     ring: Mutex<(u64, VecDeque<NodeEvent>)>,
+    notices: Mutex<VecDeque<Notice>>,
     added: Notify,
 }
 
@@ -347,6 +350,36 @@ impl EventLog {
         ring.push_back(NodeEvent { number: *number, time_ms: clock::wall_ms(), what });
         drop(guard);
         self.added.notify_waiters();
+    }
+
+    /// Records a notice. The caller also adds the events that describe it.
+    pub(crate) fn notify(&self, service: ServiceName, kind: NoticeKind, what: String) {
+        let mut notices = self.notices.lock();
+        let number = notices.back().map_or(0, |last| last.number) + 1;
+        if notices.len() == limits::NOTICES_KEPT {
+            notices.pop_front();
+        }
+        notices.push_back(Notice { number, time_ms: clock::wall_ms(), service, kind, what });
+        drop(notices);
+        self.added.notify_waiters();
+    }
+
+    /// The notices after this number, oldest first.
+    #[must_use]
+    pub fn notices_after(&self, number: u64) -> Vec<Notice> {
+        self.notices.lock().iter().filter(|notice| notice.number > number).cloned().collect()
+    }
+
+    /// Like [`EventLog::notices_after`], but waits until there is a notice.
+    pub async fn wait_notices(&self, number: u64) -> Vec<Notice> {
+        loop {
+            let added = self.added.notified();
+            let notices = self.notices_after(number);
+            if !notices.is_empty() {
+                return notices;
+            }
+            added.await;
+        }
     }
 
     /// The events after this number, oldest first.

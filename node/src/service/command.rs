@@ -57,6 +57,8 @@ pub(crate) enum Command {
 
     /// The node is shutting down. `done` is signalled when the service may stop here.
     Leave { done: oneshot::Sender<()> },
+    /// The driver is about to end. `done` is signalled when a primary has taken its last snapshot.
+    Retire { done: oneshot::Sender<()> },
     /// Asks this primary to hand the service over to a node.
     Move { to: NodeId, answer: Answer<()> },
     /// The primary of this term offers the service to this node. The answer is whether it can take over.

@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sustain_proto::wire::{Ballot, Call, Reply};
 use sustain_proto::{Forks, Held, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
+use sustain_vmdriver::Vm;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use super::command::{Answer, Command, LossRequest, STOPPING};
 use super::proxy::{Copies, WaitingClients};
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::{NewestSnapshot, Target};
+use super::vm::VmCommand;
 use crate::limits;
 use crate::logic::{Event, Head};
 
@@ -23,7 +27,12 @@ pub(crate) struct ServiceHandle {
     newest: watch::Receiver<Option<NewestSnapshot>>,
     copies: Arc<Copies>,
     waiting: WaitingClients,
+    leader: watch::Receiver<Option<Term>>,
+    primary_clock: Arc<PrimaryClock>,
 }
+
+/// The last reading of a primary's clock, in milliseconds, and when it arrived.
+type PrimaryClock = Mutex<Option<(Term, u64, Instant)>>;
 
 /// The driver's ends of a [`ServiceHandle`].
 pub(crate) struct Endpoints {
@@ -33,6 +42,8 @@ pub(crate) struct Endpoints {
     pub(super) newest: watch::Sender<Option<NewestSnapshot>>,
     pub(super) copies: Arc<Copies>,
     pub(super) waiting: WaitingClients,
+    pub(super) leader: watch::Sender<Option<Term>>,
+    pub(super) handle: ServiceHandle,
 }
 
 impl ServiceHandle {
@@ -41,7 +52,10 @@ impl ServiceHandle {
         let (sender, inbox) = mpsc::channel(limits::SERVICE_QUEUE);
         let (target, newest) = (watch::Sender::new(Target::Hold), watch::Sender::new(None));
         let (copies, waiting) = (Arc::<Copies>::default(), WaitingClients::default());
+        let leader = watch::Sender::new(None);
         let handle = Self {
+            leader: leader.subscribe(),
+            primary_clock: Arc::default(),
             name,
             commands: sender.clone(),
             target: target.subscribe(),
@@ -49,7 +63,7 @@ impl ServiceHandle {
             copies: copies.clone(),
             waiting: waiting.clone(),
         };
-        (handle, Endpoints { inbox, sender, target, newest, copies, waiting })
+        (handle.clone(), Endpoints { inbox, sender, target, newest, copies, waiting, leader, handle })
     }
 
     pub(crate) fn name(&self) -> &ServiceName {
@@ -64,6 +78,25 @@ impl ServiceHandle {
     /// The node to which this one sends clients.
     pub(crate) fn primary(&self) -> Option<NodeId> {
         self.target.borrow().upstream().map(|upstream| upstream.term.node)
+    }
+
+    /// The term of the live primary, also while it takes over, holds its clients or is powered off.
+    pub(crate) fn leader(&self) -> watch::Receiver<Option<Term>> {
+        self.leader.clone()
+    }
+
+    pub(super) fn primary_clock(&self) -> &PrimaryClock {
+        &self.primary_clock
+    }
+
+    /// Calls `work` with the primary's VM, which may be powered off, if it is on this node. The call runs on the VM
+    /// thread between two snapshots, so it must be brief.
+    pub(crate) async fn with_vm<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut dyn Vm) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.ask(|answer| Command::ForVm(VmCommand::With(Box::new(move |vm| drop(answer.send(work(vm)))))))
+            .await
     }
 
     /// The newest snapshot that the primary is known to have taken.
@@ -130,6 +163,11 @@ impl ServiceHandle {
     /// has completed or failed.
     pub(crate) async fn leave(&self) {
         self.ask(|done| Command::Leave { done }).await;
+    }
+
+    /// Withdraws this node from elections and, if it is the primary, takes a last snapshot without handing over.
+    pub(super) async fn save_last(&self) {
+        self.ask(|done| Command::Retire { done }).await;
     }
 
     /// Tests whether the service would resume from its newest durable snapshot on this node.

@@ -8,9 +8,11 @@
 //! ```
 //!
 //! The layers, lowest first: `status` (public reports), `types`, `proxy`, `vm`, `command` (the driver's inbox),
-//! `handle`, `jobs` and `driver`.
+//! `handle`, `access` (console and programs in the guest), `control` (operators' requests), `jobs` and `driver`.
 
+mod access;
 mod command;
+mod control;
 mod driver;
 mod handle;
 mod jobs;
@@ -20,7 +22,8 @@ mod types;
 mod vm;
 
 pub(crate) use command::STOPPING;
-pub(crate) use driver::{ServiceParts, start};
+pub(crate) use control::{ControlClient, PAYLOAD_BYTES_MAX, SendError, Topic};
+pub(crate) use driver::{ServiceParts, ServicePolicy, ServiceTask, start};
 pub(crate) use handle::{Endpoints, ServiceHandle};
 pub(crate) use jobs::drill::DrillSettings;
 pub(crate) use jobs::hook::Hook;

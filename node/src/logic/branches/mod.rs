@@ -30,7 +30,7 @@ pub(crate) use conflicts::Divergence;
 pub(crate) use switching::Refusal;
 pub(crate) use views::PeerAnswer;
 
-use super::{Action, Event, Machine};
+use super::{Action, ElectionRule, Event, Machine, MachineConfig};
 
 /// The properties of a service that the machine needs in order to compare its branches.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,6 +39,8 @@ pub(crate) struct BranchSettings {
     pub(crate) has_helper: bool,
     /// All output passes through the node, so a branch can be known to have had no traffic.
     pub(crate) sees_all_output: bool,
+    /// Fewer than half of the members take over only on an operator's command.
+    pub(crate) minority_needs_operator: bool,
     /// Distinguishes this start of the node from earlier ones.
     pub(crate) incarnation: u64,
 }
@@ -124,6 +126,22 @@ impl Machine {
     pub(crate) fn track_branches(&mut self, settings: BranchSettings, records: Vec<RunRecord>) {
         self.branches.settings = Some(settings);
         self.learn_runs(records);
+    }
+
+    /// Applies new settings. The members and the incarnation stay as they are.
+    pub(crate) fn reconfigure(
+        &mut self,
+        config: MachineConfig,
+        rule: Box<dyn ElectionRule>,
+        mut settings: BranchSettings,
+    ) {
+        if let Some(old) = self.branches.settings {
+            settings.incarnation = old.incarnation;
+            // A running VM keeps its outbound access.
+            settings.sees_all_output &= old.sees_all_output || self.state.reign().is_none();
+        }
+        self.config = MachineConfig { peers: std::mem::take(&mut self.config.peers), ..config };
+        (self.rule, self.branches.settings) = (rule, Some(settings));
     }
 
     /// As [`Machine::handle`], for any input. [`Machine::take_effects`] returns the rest of the outcome.

@@ -57,6 +57,7 @@ impl Driver {
             Command::Fate { mark, answer } => drop(answer.send(self.fate(mark))),
 
             Command::Leave { done } => self.leave(done),
+            Command::Retire { done } => self.retire(done),
             Command::Move { to, answer } => self.move_to(to, answer),
             Command::Offer { term, answer } => {
                 self.event(Event::Favoured { term });
@@ -238,7 +239,7 @@ impl Driver {
         self.list_store();
     }
 
-    fn replicate(&self) {
+    pub(super) fn replicate(&self) {
         self.durability.replicate(&self.cx, &self.machine, &self.merger);
     }
 

@@ -40,6 +40,16 @@ impl Driver {
         }
     }
 
+    /// The service is being deleted. Its last snapshot keeps every acknowledged write, in case that is undone.
+    pub(super) fn retire(&mut self, done: oneshot::Sender<()>) {
+        self.event(Event::Leaving);
+        if self.machine.role() == Role::Server {
+            self.retiring = Some(done);
+            self.route_clients(None);
+            self.save(true);
+        }
+    }
+
     /// Offers the service to another node, or answers why it cannot be moved.
     pub(super) fn move_to(&self, to: NodeId, answer: Answer<()>) {
         let refusal = match self.primary_term() {
@@ -110,6 +120,8 @@ impl Driver {
 
     /// A requested snapshot was taken with this number, or failed.
     pub(super) fn saved(&mut self, seq: Option<u64>) {
+        // Dropping the sender is the signal.
+        self.retiring.take_if(|_| seq.is_none() || self.vm.next_seq().is_none());
         self.input(Input::Paused(seq));
         self.demotion.saved(self.cx.now_ms(), seq.is_some());
         if let Some(handover) = &mut self.handover {

@@ -2,17 +2,21 @@
 //!
 //! | file | responsibility |
 //! |---|---|
-//! | `mod.rs` | startup, the event loop and the tick |
+//! | `mod.rs` | the event loop and the tick |
+//! | `task.rs` | starts, reconfigures and stops the driver |
+//! | `control.rs` | authenticates operators' requests |
 //! | `dispatch.rs` | passes commands and VM reports to the state machine and the jobs |
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
 //! | `handover.rs` | moves the service to another node |
 //! | `status.rs` | assembles the status, and answers for marks |
 
+mod control;
 mod dispatch;
 mod handover;
 mod local_vm;
 mod status;
 mod step;
+mod task;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,15 +28,19 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_gossip::Cluster;
 use sustain_proto::{NodeId, Term};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::handover::Handover;
 use self::local_vm::LocalVm;
+pub(crate) use self::task::{ServiceTask, start};
+use self::task::{Update, branch_settings};
+use super::access::Sessions;
 use super::command::Command;
-use super::handle::Endpoints;
+use super::control::ControlServer;
+use super::handle::{Endpoints, ServiceHandle};
 use super::jobs::Context;
 use super::jobs::admission::Admission;
 use super::jobs::conflicts::Conflicts;
@@ -53,7 +61,6 @@ use super::vm::{VmReport, VmThread};
 use crate::clock::Monotonic;
 use crate::config::ServiceType;
 use crate::events::EventLog;
-use crate::logic::branches::BranchSettings;
 use crate::logic::{ElectionRule, Event, Machine, MachineConfig, Role};
 use crate::names::Names;
 
@@ -68,6 +75,7 @@ pub(crate) struct ServiceParts {
     pub(crate) vm: VmSettings,
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) tolerance: u32,
+    pub(crate) policy: ServicePolicy,
     pub(crate) kind: ServiceType,
     pub(crate) disk: ReserveDisk,
     pub(crate) definition: Definition,
@@ -89,21 +97,34 @@ pub(crate) struct ServiceParts {
     pub(crate) problem: Option<String>,
 }
 
-/// Starts the driver and the VM thread.
-pub(crate) fn start(parts: ServiceParts, endpoints: Endpoints) -> io::Result<()> {
-    let tasks = parts.tasks.clone();
-    tasks.spawn(Driver::new(parts, endpoints)?.run());
-    Ok(())
+/// The behaviour in which created services differ from those in a configuration file, which have the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ServicePolicy {
+    /// All current members are standbys, and the tolerance is lowered to what the reachable ones can provide.
+    pub(crate) follows_members: bool,
+    /// If no reachable node can resume the newest snapshot, the service boots from its disk.
+    pub(crate) cold_boot: bool,
+    /// Fewer than half of the members take over only on `snapctl service take-over`.
+    pub(crate) minority_needs_operator: bool,
 }
 
 struct Driver {
     cx: Context,
+    policy: ServicePolicy,
+    handle: ServiceHandle,
+    leader: watch::Sender<Option<Term>>,
+    control: ControlServer,
+    sessions: Arc<Sessions>,
+    /// New settings that the VM thread has not accepted yet.
+    unsent_settings: Option<VmSettings>,
     machine: Machine,
     random: StdRng,
     inbox: mpsc::Receiver<Command>,
     /// Peers that refused a poll.
     refusing: BTreeSet<NodeId>,
     handover: Option<Handover>,
+    /// Waits for the last snapshot of a service that is being deleted.
+    retiring: Option<oneshot::Sender<()>>,
 
     vm: VmThread,
     reports: mpsc::Receiver<VmReport>,
@@ -135,10 +156,12 @@ struct Driver {
 impl Driver {
     fn new(parts: ServiceParts, endpoints: Endpoints) -> io::Result<Self> {
         let (clock, settings) = (Monotonic::start(), &parts.vm);
-        let (has_helper, sees_all_output) = (parts.helper.is_some(), !settings.spec.outbound);
         let (run_log, runs) = RunLog::load(&settings.run);
         let mut machine = Machine::new(parts.machine.clone(), parts.rule, clock.now_ms());
-        machine.track_branches(BranchSettings { has_helper, sees_all_output, incarnation: parts.seed }, runs);
+        machine.track_branches(
+            branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed),
+            runs,
+        );
         let mut random = StdRng::seed_from_u64(parts.seed);
         let (vm, reports) = VmThread::start(settings.clone())?;
         let mut cx = Context {
@@ -168,8 +191,8 @@ impl Driver {
             copier: Copier::new(parts.kind, settings, endpoints.copies.clone()),
             demotion: Demotion::default(),
             driller: Driller::new(parts.drill, settings, clock.now_ms(), &mut random),
-            durability: Durability::new(parts.standbys),
-            fetcher: Fetcher::new(settings.driver.lazy_regions(&settings.spec)),
+            durability: Durability::new(parts.standbys, parts.tolerance),
+            fetcher: Fetcher::new(settings),
             host: Host::start(parts.definition, settings, parts.disk, &cx.tasks),
             lag: LagMonitor::default(),
             losses: Losses::load(&settings.run, parts.lost_after),
@@ -177,12 +200,19 @@ impl Driver {
             prober: parts.prober,
             resolver: Resolver::load(&settings.run),
             run_log,
+            policy: parts.policy,
+            handle: endpoints.handle,
+            leader: endpoints.leader,
+            control: ControlServer::default(),
+            sessions: Arc::default(),
+            unsent_settings: None,
             cx,
             machine,
             random,
             inbox: endpoints.inbox,
             refusing: BTreeSet::new(),
             handover: None,
+            retiring: None,
             vm,
             reports,
             local: LocalVm::default(),
@@ -194,7 +224,7 @@ impl Driver {
         })
     }
 
-    async fn run(mut self) {
+    async fn run(mut self, mut updates: mpsc::Receiver<Update>) {
         self.list_store();
         let mut ticks =
             tokio::time::interval(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
@@ -210,6 +240,10 @@ impl Driver {
                     self.host.update(&mut self.cx, &self.machine);
                 }
                 Some(command) = self.inbox.recv() => self.on_command(command),
+                Some((parts, done)) = updates.recv() => {
+                    self.reconfigure(*parts);
+                    let _ = done.send(());
+                }
                 Some(report) = self.reports.recv() => self.on_report(report),
             }
         }
@@ -225,6 +259,8 @@ impl Driver {
 
     fn tick(&mut self) {
         self.event(Event::Tick);
+        self.send_settings();
+        self.follow_members();
         self.channel.tick(&self.cx, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);
         self.advance_handover();

@@ -29,6 +29,9 @@ impl Driver {
 
     /// Answers a call from a peer, or from this node's admin API.
     pub(super) fn call(&mut self, call: Call, answer: oneshot::Sender<Reply>) {
+        if let Call::Control(request) = &call {
+            return self.control(request, answer);
+        }
         let now_ms = self.begin_step();
         let (reply, actions) = match call {
             Call::View(cursor) => {
@@ -76,6 +79,8 @@ impl Driver {
         actions.into_iter().for_each(|action| self.act(action));
         self.machine.take_effects().into_iter().for_each(|effect| self.effect(effect));
         self.show_election_obstacle();
+        let leader = self.machine.live_primary(self.cx.now_ms());
+        self.leader.send_if_modified(|before| std::mem::replace(before, leader) != leader);
         let newest =
             self.machine.watermark().map(|mark| NewestSnapshot { term: mark.term, seq: mark.running_seq });
         self.newest.send_if_modified(|before| std::mem::replace(before, newest) != newest);

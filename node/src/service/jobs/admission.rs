@@ -34,6 +34,10 @@ impl Admission {
         Self { kind, closed: None, awaits_branch: false, is_vm_paused: false, retry_ms: 0 }
     }
 
+    pub(crate) const fn set_kind(&mut self, kind: ServiceType) {
+        self.kind = kind;
+    }
+
     /// Whether serving changes the service's state.
     pub(crate) const fn is_stateful(&self) -> bool {
         self.kind.changes()

@@ -48,6 +48,18 @@ impl Copier {
         Self { is_allowed, vm, file, is_wanted, running: None, retry_ms: 0, announce_ms: 0, copies }
     }
 
+    /// Applies new settings. A running copy keeps its own, unless the type no longer allows it.
+    pub(crate) fn reconfigure(&mut self, kind: ServiceType, vm: &VmSettings) {
+        self.vm = VmSettings { run: vm.run.join(COPY_DIRECTORY), ..vm.clone() };
+        self.is_allowed = kind == ServiceType::Unchanging;
+        if self.is_allowed {
+            self.copies.allow();
+        } else {
+            self.is_wanted = false;
+            self.running.iter().for_each(CancelOnDrop::cancel);
+        }
+    }
+
     /// Sets whether this node runs a copy. The next [`Copier::tick`] acts on it.
     ///
     /// # Errors

@@ -75,6 +75,11 @@ impl Driller {
         Self { settings, vm: vm.isolated(DRILL_DIRECTORY), file, last, running: None, due_ms }
     }
 
+    pub(crate) fn reconfigure(&mut self, settings: DrillSettings, vm: &VmSettings, now_ms: u64) {
+        self.due_ms = self.due_ms.min(now_ms.saturating_add(settings.every.map_or(u64::MAX, millis)));
+        (self.settings, self.vm) = (settings, vm.isolated(DRILL_DIRECTORY));
+    }
+
     pub(crate) const fn last(&self) -> Option<&DrillReport> {
         self.last.as_ref()
     }

@@ -37,6 +37,8 @@ pub(crate) struct LevelChange {
 pub(crate) struct Durability {
     /// The standbys, which store complete replicas.
     standbys: Vec<NodeId>,
+    /// The configured tolerance, which is an upper bound if the service follows the members.
+    tolerance: u32,
     /// The newest durable snapshot, as the primary last reported.
     newest: Option<Durable>,
     announced: BTreeSet<SnapshotId>,
@@ -49,8 +51,24 @@ fn may_report(cx: &Context, machine: &Machine) -> bool {
 }
 
 impl Durability {
-    pub(crate) const fn new(standbys: Vec<NodeId>) -> Self {
-        Self { standbys, newest: None, announced: BTreeSet::new(), deferred: None }
+    pub(crate) const fn new(standbys: Vec<NodeId>, tolerance: u32) -> Self {
+        Self { standbys, tolerance, newest: None, announced: BTreeSet::new(), deferred: None }
+    }
+
+    pub(crate) fn reconfigure(&mut self, standbys: Vec<NodeId>, tolerance: u32) {
+        (self.standbys, self.tolerance) = (standbys, tolerance);
+    }
+
+    /// Sets the effective tolerance and standbys, and returns whether they have changed. `reachable` is the number of
+    /// reachable peers if the service follows the members.
+    pub(crate) fn adapt(&mut self, cx: &mut Context, reachable: Option<usize>) -> bool {
+        let most = reachable.and_then(|peers| u32::try_from(peers.saturating_sub(1)).ok());
+        let tolerance = self.tolerance.min(most.unwrap_or(u32::MAX));
+        let has_new_members = reachable.is_some() && self.standbys != cx.peers;
+        if has_new_members {
+            self.standbys.clone_from(&cx.peers);
+        }
+        std::mem::replace(&mut cx.tolerance, tolerance) != tolerance || has_new_members
     }
 
     /// Asks the cluster to replicate the branch of which this node is the primary.

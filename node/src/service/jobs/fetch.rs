@@ -12,7 +12,7 @@ use super::Context;
 use crate::events::Happening;
 use crate::logic::Event;
 use crate::service::command::Command;
-use crate::service::types::ProblemKind;
+use crate::service::types::{ProblemKind, VmSettings};
 
 pub(crate) struct Fetcher {
     /// The regions that may be fetched after the VM has resumed.
@@ -31,8 +31,12 @@ fn is_store_failure(error: &GatherError) -> bool {
 }
 
 impl Fetcher {
-    pub(crate) const fn new(lazy_regions: Vec<RegionName>) -> Self {
-        Self { lazy_regions, takeover: None, startable: None, branch: None }
+    pub(crate) fn new(settings: &VmSettings) -> Self {
+        Self { lazy_regions: settings.lazy_regions(), takeover: None, startable: None, branch: None }
+    }
+
+    pub(crate) fn reconfigure(&mut self, settings: &VmSettings) {
+        self.lazy_regions = settings.lazy_regions();
     }
 
     /// Fetches enough of a snapshot to restore it in `term`.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
-use sustain_proto::ServiceName;
+use sustain_proto::{RegionName, ServiceName};
 use sustain_store::{RebasePolicy, Retention, Store};
-use sustain_vmdriver::{VmDriver, VmSpec};
+use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
 
 /// The subdirectory of a service's run directory in which a branch is restored for a merge.
@@ -22,7 +22,7 @@ pub(crate) const COPY_DIRECTORY: &str = "copy";
 #[derive(Clone)]
 pub(crate) struct VmSettings {
     pub(crate) service: ServiceName,
-    pub(crate) spec: VmSpec,
+    pub(crate) spec: MachineSpec,
     /// The time between snapshots.
     pub(crate) interval: Duration,
     /// Whether the first snapshot waits for the first successful probe.
@@ -38,10 +38,16 @@ pub(crate) struct VmSettings {
 }
 
 impl VmSettings {
+    /// The regions that may be fetched after the VM has resumed.
+    pub(crate) fn lazy_regions(&self) -> Vec<RegionName> {
+        self.driver.lazy_regions(&self.spec.vm)
+    }
+
     /// The settings for an auxiliary VM in a subdirectory. It has no outbound network, because the primary has sent or
     /// will send the same traffic.
     pub(crate) fn isolated(&self, directory: &str) -> Self {
-        let spec = VmSpec { outbound: false, ..self.spec.clone() };
+        let mut spec = self.spec.clone();
+        spec.vm.outbound = false;
         Self { run: self.run.join(directory), spec, ..self.clone() }
     }
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
+use parking_lot::RwLock;
 use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_vmdriver::PortForward;
 
@@ -63,12 +64,25 @@ pub(crate) struct NewestSnapshot {
 }
 
 /// The ports of a VM that runs on this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ports(Arc<[PortForward]>, Option<OutputGate>);
+#[derive(Debug, Clone)]
+pub(crate) struct Ports(Arc<RwLock<Vec<PortForward>>>, Option<OutputGate>);
+
+impl PartialEq for Ports {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) && self.1 == other.1
+    }
+}
+
+impl Eq for Ports {}
 
 impl Ports {
     pub(crate) fn new(forwards: &[PortForward]) -> Self {
-        Self(forwards.into(), None)
+        Self(Arc::new(RwLock::new(forwards.to_vec())), None)
+    }
+
+    /// Changes the ports of all clones. The target stays equal, so connections stay open.
+    pub(crate) fn replace(&self, forwards: &[PortForward]) {
+        *self.0.write() = forwards.to_vec();
     }
 
     /// The same ports behind a new output gate, for the primary's VM.
@@ -87,7 +101,10 @@ impl Ports {
 
     /// The host address that leads to a port of the guest.
     pub(crate) fn address(&self, guest_port: NonZeroU16) -> Option<SocketAddr> {
-        let forward = self.0.iter().find(|forward| forward.guest_port == guest_port.get());
-        forward.map(|forward| forward.host)
+        self.0
+            .read()
+            .iter()
+            .find(|forward| forward.guest_port == guest_port.get())
+            .map(|forward| forward.host)
     }
 }

@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
-use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, WakeReport};
+use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, WakeReport};
 use tokio::sync::oneshot;
 
 use crate::logic::{Event, SnapshotToken};
-use crate::service::types::{Ports, ProblemKind};
+use crate::service::types::{Ports, ProblemKind, VmSettings};
 
 /// A command to the VM thread.
 pub(crate) enum VmCommand {
@@ -51,8 +51,16 @@ pub(crate) enum VmCommand {
     Agent {
         answer: oneshot::Sender<Result<Arc<dyn GuestAgent>, GuestError>>,
     },
+    /// Call a function with the VM, if there is one.
+    With(VmWork),
+    /// Use these settings from now on.
+    Reconfigure(Box<VmSettings>),
+    /// Take another snapshot even if the VM is powered off, so that its durability is assessed again.
+    Refresh,
     Stop,
 }
+
+pub(crate) type VmWork = Box<dyn FnOnce(&mut dyn Vm) + Send>;
 
 /// A report from the VM thread.
 pub(crate) enum VmReport {

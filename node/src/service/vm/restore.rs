@@ -58,7 +58,7 @@ impl Restorer<'_> {
             Err(error) if error.is_damage() => error,
             other => return other,
         };
-        let lazy = self.settings.driver.lazy_regions(&self.settings.spec);
+        let lazy = self.settings.lazy_regions();
         match self.repairer().snapshot(snapshot, remote.as_deref(), lazy) {
             Ok((0, _)) => Err(error),
             Ok((damaged, remote)) => {
@@ -86,7 +86,7 @@ impl Restorer<'_> {
         if let Some(what) = of_pushed_files(&*settings.driver, &manifest) {
             return Err(PrepareError::Files(what));
         }
-        let mut vm = settings.driver.prepare(&settings.spec, &settings.run)?;
+        let mut vm = settings.driver.prepare(&settings.spec.vm, &settings.run)?;
         let cancel = Cancel(self.cancelled);
         let Some(remote) = remote else {
             if let Some(blocks) = self.repairer().disk(snapshot).map_err(RestoreError::from)? {

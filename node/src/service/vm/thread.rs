@@ -188,6 +188,13 @@ impl Worker {
                 };
                 drop(answer.send(agent));
             }
+            VmCommand::With(work) => {
+                if let Slot::Running(running) = &mut self.vm {
+                    work(running.vm());
+                }
+            }
+            VmCommand::Reconfigure(settings) => self.settings = *settings,
+            VmCommand::Refresh => {}
             VmCommand::Stop => {
                 self.stop();
                 self.cancelled.store(false, Ordering::Release);
@@ -212,7 +219,7 @@ impl Worker {
 
     fn boot(&mut self, term: Term) {
         self.stop();
-        match self.settings.driver.start(&self.settings.spec, &self.settings.run) {
+        match self.settings.driver.start(&self.settings.spec.vm, &self.settings.run) {
             Ok(vm) => self.started(term, None, None, vm, None),
             Err(error) => self.failed(term, "cannot start the VM", &error),
         }

@@ -158,6 +158,7 @@ impl Cluster {
         let settings = BranchSettings {
             has_helper: self.world.is_some(),
             sees_all_output: true,
+            minority_needs_operator: false,
             incarnation: self.nodes[node].incarnation,
         };
         if !self.nodes[node].is_outdated {

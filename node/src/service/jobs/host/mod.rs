@@ -33,6 +33,7 @@ pub(crate) struct Host {
     definition: Definition,
     /// How the definition differed from that of the last primary.
     difference: Option<String>,
+    settings: watch::Sender<VmSettings>,
     orders: watch::Sender<Orders>,
     findings: watch::Receiver<Findings>,
     /// A failure caused by this node, and until when it disqualifies the node.
@@ -60,8 +61,10 @@ impl Host {
     ) -> Self {
         let ((orders, ordered), (found, findings)) =
             (watch::channel(Orders::default()), watch::channel(Findings::default()));
-        tasks.spawn(monitor_host(settings.clone(), disk, ordered, found));
+        let (settings, current) = watch::channel(settings.clone());
+        tasks.spawn(monitor_host(current, disk, ordered, found));
         Self {
+            settings,
             definition,
             difference: None,
             orders,
@@ -71,6 +74,11 @@ impl Host {
             is_out_of_space: false,
             evacuated_until_ms: 0,
         }
+    }
+
+    pub(crate) fn reconfigure(&mut self, definition: Definition, settings: &VmSettings) {
+        self.definition = definition;
+        self.settings.send_replace(settings.clone());
     }
 
     pub(crate) fn snapshot_stored(&mut self, bytes: u64) {

@@ -78,11 +78,12 @@ impl Directories {
 
 /// Runs until the orders' sender is dropped.
 pub(super) async fn monitor_host(
-    settings: VmSettings,
+    mut latest: watch::Receiver<VmSettings>,
     disk: ReserveDisk,
     mut orders: watch::Receiver<Orders>,
     findings: watch::Sender<Findings>,
 ) {
+    let mut settings = latest.borrow_and_update().clone();
     let store = Arc::new(SpaceReserve::new(settings.store.path().to_owned()));
     let run = SpaceReserve::new(settings.run.parent().unwrap_or(&settings.run).to_owned());
     let mut directories = Directories { disk, store, run, released_bytes: 0 };
@@ -90,6 +91,9 @@ pub(super) async fn monitor_host(
     let is_vm = !settings.driver.regions().is_empty();
     let (mut replica_due, mut driver_due) = (Instant::now(), Instant::now());
     loop {
+        if latest.has_changed().unwrap_or(false) {
+            (settings, driver_due) = (latest.borrow_and_update().clone(), Instant::now());
+        }
         let current = *orders.borrow_and_update();
         let checked = tokio::task::spawn_blocking(move || (directories.check(current), directories));
         let Ok((shortage, same)) = checked.await else { return };
@@ -104,7 +108,9 @@ pub(super) async fn monitor_host(
             findings.send_modify(|found| found.driver_error = None);
         } else if is_vm && Instant::now() >= driver_due {
             let (driver, spec) = (settings.driver.clone(), settings.spec.clone());
-            let Ok(checked) = tokio::task::spawn_blocking(move || driver.check(&spec)).await else { return };
+            let Ok(checked) = tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await else {
+                return;
+            };
             findings.send_modify(|found| match checked {
                 Ok(report) => (found.driver_error, found.accel) = (None, Some(report.accel)),
                 Err(error) => found.driver_error = Some(error_chain(&error)),

@@ -59,6 +59,10 @@ fn reply(answer: Option<Answer<Loss>>, outcome: Result<Loss, String>) {
 }
 
 impl Losses {
+    pub(crate) const fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
     pub(crate) fn load(directory: &Path, timeout: Duration) -> Self {
         let file = StateFile::new(directory, "losses.json");
         Self { record: file.read(), file, timeout, checked_ms: 0 }

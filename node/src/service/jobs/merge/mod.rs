@@ -85,6 +85,17 @@ impl Merger {
         }
     }
 
+    /// Applies new settings. A running merge is cancelled if there is no helper any more.
+    pub(crate) fn reconfigure(&mut self, helper: Option<Helper>, settings: &VmSettings) {
+        if helper.is_none() {
+            self.has_unmerged = false;
+            if self.running.take().is_some() {
+                self.merges.failed(0);
+            }
+        }
+        (self.helper, self.settings) = (helper, settings.isolated(MERGE_DIRECTORY));
+    }
+
     pub(crate) const fn forks(&self) -> &Forks {
         &self.forks
     }

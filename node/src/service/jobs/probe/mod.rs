@@ -35,6 +35,9 @@ pub(crate) struct Prober {
     health: Option<(Term, Health)>,
     due_ms: u64,
     is_probing: bool,
+    /// The probe was added or changed while the service ran, and has never passed. It may be mistaken, so its failures
+    /// are only reported.
+    is_on_trial: bool,
 }
 
 impl Prober {
@@ -53,7 +56,24 @@ impl Prober {
             health: None,
             due_ms: 0,
             is_probing: false,
+            is_on_trial: false,
         })
+    }
+
+    /// The prober for new settings.
+    pub(crate) fn replace(old: Option<Self>, new: Option<Self>, cx: &mut Context) -> Option<Self> {
+        let Some(new) = new else {
+            cx.problems.clear(&[ProblemKind::Unhealthy]);
+            return None;
+        };
+        Some(match old {
+            Some(old) if old.settings() == new.settings() => old,
+            old => Self { is_on_trial: true, is_probing: old.is_some_and(|old| old.is_probing), ..new },
+        })
+    }
+
+    const fn settings(&self) -> (&Request, NonZeroU16, [Duration; 3], u32) {
+        (&self.request, self.guest_port, [self.interval, self.timeout, self.start_timeout], self.failures)
     }
 
     /// Starts a probe if one is due and there is a primary. `ports` are those of the local VM.
@@ -109,6 +129,7 @@ impl Prober {
         self.is_probing = false;
         self.due_ms = now_ms + millis(self.interval);
         let Some(term) = term else {
+            self.is_on_trial &= outcome.is_err();
             // The network may be at fault, so only the primary acts on a failure.
             match outcome {
                 Ok(()) => cx.problems.clear(&[ProblemKind::Unhealthy]),
@@ -120,6 +141,13 @@ impl Prober {
             return None;
         };
         let (_, health) = self.health.as_mut().filter(|(of, _)| of.run() == term.run())?;
+        self.is_on_trial &= outcome.is_err();
+        if let (true, Err(why)) = (self.is_on_trial, &outcome) {
+            cx.show(ProblemKind::Unhealthy, format!("the new probe has never passed: {why}"));
+            // Snapshots must not wait for it.
+            vm.send(VmCommand::Healthy);
+            return None;
+        }
         let verdict = health.probed(now_ms, outcome.is_ok());
         if !health.has_answered() {
             self.due_ms = self.due_ms.min(now_ms + limits::PROBE_FIRST_MS);

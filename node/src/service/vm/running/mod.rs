@@ -182,6 +182,10 @@ impl Running {
         self.seq.saturating_add(1)
     }
 
+    pub(super) fn vm(&mut self) -> &mut dyn Vm {
+        &mut *self.vm
+    }
+
     /// The agent that runs programs in the guest.
     pub(super) fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
         self.vm.guest_agent()

@@ -1,0 +1,29 @@
+//! The primary's end of the control path: authenticates a request and passes it on.
+
+use sustain_proto::wire::Reply;
+use tokio::sync::oneshot;
+
+use super::Driver;
+use crate::service::control::Topic;
+
+impl Driver {
+    pub(super) fn control(&mut self, request: &[u8], answer: oneshot::Sender<Reply>) {
+        let (key, term) = (
+            crate::service::control::control_key(&self.cx.store, &self.cx.service),
+            self.machine.state().leading_term(),
+        );
+        let accepted = match self.control.accept(self.cx.now_ms(), key, term, request) {
+            Ok(accepted) => accepted,
+            // The caller may have gone.
+            Err(rejection) => return drop(answer.send(Reply::Control(rejection.reply()))),
+        };
+        let (sessions, handle) = (self.sessions.clone(), self.handle.clone());
+        self.cx.tasks.spawn(self.cx.cancel.clone().run_until_cancelled_owned(async move {
+            let reply = match accepted.topic {
+                Topic::Access => sessions.serve(&handle, &accepted.payload).await,
+                Topic::Lifecycle => Vec::new(),
+            };
+            let _ = answer.send(Reply::Control(accepted.exchange.reply(reply)));
+        }));
+    }
+}

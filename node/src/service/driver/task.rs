@@ -1,0 +1,109 @@
+//! Starts a service's driver, gives it new settings, and stops it.
+
+use std::io;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{Driver, ServiceParts, ServicePolicy};
+use crate::logic::branches::BranchSettings;
+use crate::service::handle::{Endpoints, ServiceHandle};
+use crate::service::jobs::probe::Prober;
+use crate::service::types::{ProblemKind, VmSettings};
+use crate::service::vm::VmCommand;
+
+/// New settings, and the signal that they are in effect.
+pub(super) type Update = (Box<ServiceParts>, oneshot::Sender<()>);
+
+/// A running driver. Dropping this leaves the driver running until its cancellation token is cancelled.
+pub(crate) struct ServiceTask {
+    updates: mpsc::Sender<Update>,
+    handle: ServiceHandle,
+    cancel: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+/// Starts the driver and the VM thread.
+pub(crate) fn start(mut parts: ServiceParts, endpoints: Endpoints) -> io::Result<ServiceTask> {
+    parts.cancel = parts.cancel.child_token();
+    let (tasks, cancel) = (parts.tasks.clone(), parts.cancel.clone());
+    let (updates, updated) = mpsc::channel(1);
+    let handle = endpoints.handle.clone();
+    let task = tasks.spawn(Driver::new(parts, endpoints)?.run(updated));
+    Ok(ServiceTask { updates, handle, cancel, task })
+}
+
+impl ServiceTask {
+    /// Applies new settings without interrupting the guest. The hardware applies at the next boot, and outbound access
+    /// at the next boot or restore. The node's resources in `parts`, its members and its seed are ignored.
+    pub(crate) async fn reconfigure(&self, parts: ServiceParts) {
+        let (done, applied) = oneshot::channel();
+        // Both fail only if the driver has ended.
+        let _ = self.updates.send((Box::new(parts), done)).await;
+        let _ = applied.await;
+    }
+
+    /// Like [`ServiceTask::stop`], but a primary first holds its clients and stores a last snapshot.
+    pub(crate) async fn retire(self) {
+        self.handle.save_last().await;
+        self.stop().await;
+    }
+
+    /// Ends the driver and its VM without a handover. Returns when the VM is gone.
+    pub(crate) async fn stop(self) {
+        self.cancel.cancel();
+        if let Err(error) = self.task.await {
+            tracing::error!(%error, "a service's driver failed");
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn reconfigure(&mut self, parts: ServiceParts) {
+        let settings = &parts.vm;
+        (self.cx.timing, self.cx.interval) = (parts.machine.timing, settings.interval);
+        (self.listen, self.policy) = (parts.listen, parts.policy);
+        let branches = branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed);
+        self.machine.reconfigure(parts.machine, parts.rule, branches);
+        self.cx.track(ProblemKind::Host, parts.problem);
+        self.admission.set_kind(parts.kind);
+        self.copier.reconfigure(parts.kind, settings);
+        self.driller.reconfigure(parts.drill, settings, self.cx.now_ms());
+        self.fetcher.reconfigure(settings);
+        self.host.reconfigure(parts.definition, settings);
+        self.losses.set_timeout(parts.lost_after);
+        self.merger.reconfigure(parts.helper, settings);
+        self.prober = Prober::replace(self.prober.take(), parts.prober, &mut self.cx);
+        self.durability.reconfigure(parts.standbys, parts.tolerance);
+        self.unsent_settings = Some(parts.vm);
+        self.send_settings();
+        self.follow_members();
+        self.replicate();
+    }
+
+    /// Passes new settings to the VM thread, unless its queue is full.
+    pub(super) fn send_settings(&mut self) {
+        let vm = &self.vm;
+        self.unsent_settings.take_if(|settings| vm.send(VmCommand::Reconfigure(Box::new(settings.clone()))));
+    }
+
+    /// Adapts the tolerance and the standbys to the members, if the service's policy says so.
+    pub(super) fn follow_members(&mut self) {
+        let reachable = self.policy.follows_members.then(|| self.machine.reachable());
+        if self.durability.adapt(&mut self.cx, reachable) {
+            self.replicate();
+            self.vm.send(VmCommand::Refresh);
+        }
+    }
+}
+
+pub(super) fn branch_settings(
+    vm: &VmSettings,
+    has_helper: bool,
+    policy: ServicePolicy,
+    incarnation: u64,
+) -> BranchSettings {
+    let (sees_all_output, minority_needs_operator) = (!vm.spec.vm.outbound, policy.minority_needs_operator);
+    BranchSettings { has_helper, sees_all_output, minority_needs_operator, incarnation }
+}
