@@ -1,5 +1,7 @@
-//! The node's interfaces: the admin socket, public HTTP and DNS.
+//! The node's interfaces: the admin socket, public HTTP, DNS and notifications.
 
 pub mod admin;
 pub(crate) mod dns;
 pub(crate) mod http;
+pub(crate) mod monitor;
+mod notify;

@@ -28,6 +28,7 @@ use self::handler::NodeHandler;
 use self::public_ports::PublicPorts;
 use self::run_directory::RunDirectory;
 use crate::api::admin::{self, AdminState, Gathers};
+use crate::api::monitor::{self, Monitor};
 use crate::config::drivers::{driver_of, spec_of};
 use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceSettings, lacks_secret};
 use crate::events::{EventLog, Happening};
@@ -192,8 +193,17 @@ impl Daemon {
         let watch = node.scrub(&config, &store, &events);
         let cluster = node.cluster.clone();
         let (gathers, started) = (Gathers::default(), Instant::now());
-        let state =
-            AdminState { config, store, cluster, services: handles, events, scrub: watch, gathers, started };
+        let state = AdminState {
+            config,
+            store,
+            cluster,
+            services: handles,
+            events,
+            scrub: watch,
+            gathers,
+            monitor: Monitor::default(),
+            started,
+        };
         node.answer(Arc::new(state), admin, open);
         Ok(node)
     }
@@ -239,6 +249,7 @@ impl Daemon {
 
     /// Serves the admin API and the public ports.
     fn answer(&self, state: Arc<AdminState>, admin: UnixListener, open: PublicPorts) {
+        self.tasks.spawn(monitor::run(state.clone(), self.cancel.clone()));
         open.serve(&state, &self.tasks, &self.cancel);
         self.tasks.spawn(admin::serve(admin, state, self.cancel.clone()));
     }

@@ -9,6 +9,7 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOr
 use tokio::sync::oneshot;
 
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::vitals::Vitals;
 use super::types::{Ports, ProblemKind};
 use super::vm::VmCommand;
 use crate::logic::branches::Input;
@@ -41,6 +42,8 @@ pub(crate) enum Command {
     Problem(ProblemKind, String),
     /// Asks for the service's status.
     Status { answer: oneshot::Sender<(ServiceStatus, ServiceHealth)> },
+    /// Asks for the facts that monitoring needs.
+    Vitals { answer: oneshot::Sender<Vitals> },
 
     /// A snapshot now survives this many node losses.
     Level { snapshot: SnapshotId, level: Option<u32> },

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::command::{Answer, Command, LossRequest, STOPPING};
 use super::proxy::{Copies, WaitingClients};
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::vitals::Vitals;
 use super::types::{NewestSnapshot, Target};
 use super::vm::VmCommand;
 use crate::limits;
@@ -206,6 +207,10 @@ impl ServiceHandle {
         self.ask(|answer| Command::Call(call, answer))
             .await
             .unwrap_or_else(|| Reply::Refused(STOPPING.to_owned()))
+    }
+
+    pub(crate) async fn vitals(&self) -> Option<Vitals> {
+        self.ask(|answer| Command::Vitals { answer }).await
     }
 
     pub(crate) async fn status(&self) -> Option<ServiceStatus> {

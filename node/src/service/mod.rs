@@ -26,7 +26,7 @@ pub(crate) use control::{ControlClient, PAYLOAD_BYTES_MAX, SendError, Topic};
 pub(crate) use driver::{ServiceParts, ServicePolicy, ServiceTask, start};
 pub(crate) use handle::{Endpoints, ServiceHandle};
 pub(crate) use jobs::drill::DrillSettings;
-pub(crate) use jobs::hook::Hook;
+pub(crate) use jobs::hook::{Hook, run_hook};
 pub(crate) use jobs::host::{ReserveDisk, definition_of, printable};
 pub(crate) use jobs::merge::Helper;
 pub(crate) use jobs::probe::Prober;
@@ -34,4 +34,4 @@ pub(crate) use proxy::{ClientPort, serve_clients, serve_forwarded};
 pub use status::{
     Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, Standby, Unmerged,
 };
-pub(crate) use types::VmSettings;
+pub(crate) use types::{VmSettings, vitals};

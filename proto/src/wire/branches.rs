@@ -88,6 +88,19 @@ pub struct Readiness {
     /// The settings that must be equal on all nodes, as names and values.
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::DEFINITION_SETTINGS_MAX }>")]
     pub definition: Vec<(String, String)>,
+    /// On the primary: how the service is doing.
+    pub pulse: Pulse,
+}
+
+/// What only a primary can observe of its service, for display on the other nodes. No decision depends on it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pulse {
+    /// A set of conditions, one per bit. The node defines them, and ignores those that it does not know.
+    pub conditions: u32,
+    /// The guest's pause for the newest snapshot, in microseconds.
+    pub pause_us: Option<u32>,
+    /// The time from the start of the newest snapshot to its commit, in milliseconds.
+    pub snapshot_ms: u32,
 }
 
 /// A node's view of a service.

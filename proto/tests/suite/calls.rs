@@ -81,7 +81,13 @@ fn the_largest_view_fits_a_frame_and_one_more_record_is_refused() {
     };
     let text = Some("x".repeat(limits::MESSAGE_TEXT_BYTES_MAX));
     let definition = vec![("x".repeat(20), "x".repeat(200)); limits::DEFINITION_SETTINGS_MAX];
-    let readiness = Readiness { obstacle: text.clone(), is_full: true, problem: text, definition };
+    let readiness = Readiness {
+        obstacle: text.clone(),
+        is_full: true,
+        problem: text,
+        definition,
+        ..Readiness::default()
+    };
     let view = View {
         runs: vec![run; limits::RUNS_MAX],
         tips: vec![tip; limits::TIPS_MAX],

@@ -7,8 +7,10 @@ use serde_json::Value;
 
 use super::routes::{AdminState, ApiResult, Shared, node_status};
 use super::types::NodeStatus;
+use crate::api::monitor::{self, Verdict};
 use crate::failure::Failure;
 use crate::service::ServiceHealth;
+use crate::service::vitals::Vitals;
 
 /// Deserializes from the same JSON object as [`NodeStatus`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,11 +20,20 @@ pub struct NodeHealth {
     pub problems: Option<Vec<String>>,
     /// The services, in the order of [`NodeStatus::services`].
     pub services: Vec<ServiceHealth>,
+    /// Whether each service is safe, sorted by name; empty if the daemon is too old to report that.
+    #[serde(default)]
+    pub verdicts: Vec<Verdict>,
 }
 
 pub(crate) async fn node_health(state: &AdminState) -> (NodeStatus, NodeHealth) {
+    let (status, health, _) = node_vitals(state).await;
+    (status, health)
+}
+
+/// Also returns the vitals on which the verdicts are based.
+pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, Vec<Vitals>) {
     let mut reports = Vec::new();
-    for service in &state.services {
+    for service in state.services() {
         reports.extend(service.report().await);
     }
     let (statuses, services) = reports.into_iter().unzip();
@@ -31,7 +42,12 @@ pub(crate) async fn node_health(state: &AdminState) -> (NodeStatus, NodeHealth) 
     let mut duplicates = state.cluster.duplicate_identities();
     duplicates.retain(|what| !problems.iter().any(|listed| listed.ends_with(what)));
     problems.extend(duplicates);
-    (status, NodeHealth { problems: Some(problems), services })
+    problems.extend(state.node_problems().into_iter().map(|(service, what)| format!("{service}: {what}")));
+    let samples = monitor::sample(state).await;
+    let verdicts =
+        samples.iter().map(|(service, vitals)| monitor::assess(service, vitals.as_ref())).collect();
+    let health = NodeHealth { problems: Some(problems), services, verdicts };
+    (status, health, samples.into_values().flatten().collect())
 }
 
 pub(super) async fn status(State(state): Shared) -> ApiResult<Value> {

@@ -48,7 +48,7 @@ mod upkeep;
 
 pub(crate) use gather::Gathers;
 pub use health::NodeHealth;
-pub(crate) use health::node_health;
+pub(crate) use health::{node_health, node_vitals};
 pub use resolve::{PinnedBranch, ResolveCall, Resolved};
 pub(crate) use routes::AdminState;
 pub(crate) use server::{bind, serve};

@@ -23,6 +23,7 @@ use super::types::{
     EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
 };
 use super::{copy, health, losses, membership, move_service, resolve, upkeep};
+use crate::api::monitor::Monitor;
 use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, NodeEvent};
 use crate::limits;
@@ -42,6 +43,7 @@ pub(crate) struct AdminState {
     pub(crate) events: Arc<EventLog>,
     pub(crate) scrub: Arc<ScrubWatch>,
     pub(crate) gathers: Gathers,
+    pub(crate) monitor: Monitor,
     /// When the node started.
     pub(crate) started: Instant,
 }

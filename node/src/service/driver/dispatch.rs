@@ -45,6 +45,7 @@ impl Driver {
                 self.conflicts.update(&mut self.cx, &self.machine);
                 let _ = answer.send((self.status(), self.health()));
             }
+            Command::Vitals { answer } => drop(answer.send(self.vitals())),
 
             Command::Level { snapshot, level } => {
                 self.on_level(snapshot, level);
@@ -196,6 +197,7 @@ impl Driver {
         self.event(event);
         if let Some(heartbeat) = heartbeat {
             self.durability.heartbeat(&mut self.cx, &self.machine, &heartbeat);
+            self.measure_heartbeat(&heartbeat);
         }
     }
 
@@ -223,6 +225,7 @@ impl Driver {
     fn on_snapshot(&mut self, SnapshotReport { push, pause_ms, resumed_at, seconds }: SnapshotReport) {
         self.cx.problems.clear(&[ProblemKind::Snapshot]);
         self.local.snapshot_taken(self.cx.now_ms(), pause_ms);
+        self.meter.snapshot_taken(pause_ms, seconds);
         self.channel.snapshot_taken(resumed_at);
         self.host.snapshot_stored(push.bytes_new);
         self.durability.replicate_snapshot(&self.cx, &self.machine, &self.merger, push.snapshot);

@@ -9,6 +9,7 @@
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
 //! | `handover.rs` | moves the service to another node |
 //! | `status.rs` | assembles the status, and answers for marks |
+//! | `vitals.rs` | measures lag and takeovers for monitoring |
 
 mod control;
 mod dispatch;
@@ -17,6 +18,7 @@ mod local_vm;
 mod status;
 mod step;
 mod task;
+mod vitals;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -56,6 +58,7 @@ use super::jobs::merge::{Helper, Losses, Merger, Resolver};
 use super::jobs::probe::Prober;
 use super::jobs::run_log::RunLog;
 use super::proxy::{Copies, WaitingClients};
+use super::types::vitals::Meter;
 use super::types::{NewestSnapshot, ProblemKind, Problems, Target, VmSettings};
 use super::vm::{VmReport, VmThread};
 use crate::clock::Monotonic;
@@ -148,6 +151,7 @@ struct Driver {
     lag: LagMonitor,
     losses: Losses,
     merger: Merger,
+    meter: Meter,
     prober: Option<Prober>,
     resolver: Resolver,
     run_log: RunLog,
@@ -197,6 +201,7 @@ impl Driver {
             lag: LagMonitor::default(),
             losses: Losses::load(&settings.run, parts.lost_after),
             merger: Merger::new(parts.helper, settings),
+            meter: Meter::default(),
             prober: parts.prober,
             resolver: Resolver::load(&settings.run),
             run_log,

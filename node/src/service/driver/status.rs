@@ -17,6 +17,11 @@ fn is_late(age_ms: u64, interval: Duration) -> bool {
 }
 
 impl Driver {
+    pub(super) fn is_snapshot_late(&self) -> bool {
+        let age_ms = self.local.snapshot_age_ms(self.cx.now_ms());
+        !self.admission.is_vm_paused() && age_ms.is_some_and(|age_ms| is_late(age_ms, self.cx.interval))
+    }
+
     pub(super) fn status(&self) -> ServiceStatus {
         let (watermark, term, now_ms) =
             (self.machine.watermark(), self.machine.following(), self.cx.now_ms());
@@ -37,8 +42,7 @@ impl Driver {
             vm_pid: self.local.pid,
             snapshots_taken: self.local.snapshots_taken,
             snapshot_age_ms,
-            snapshot_late: !self.admission.is_vm_paused()
-                && snapshot_age_ms.is_some_and(|age_ms| is_late(age_ms, self.cx.interval)),
+            snapshot_late: self.is_snapshot_late(),
             stalled: self.local.is_stalled,
             bytes_left: self.local.incomplete.as_ref().map(|remote| remote.bytes_left()),
             pause_ms_median: self.local.median_pause_ms(),

@@ -35,7 +35,8 @@ impl Driver {
         let now_ms = self.begin_step();
         let (reply, actions) = match call {
             Call::View(cursor) => {
-                let view = self.machine.view(now_ms, cursor, self.host.readiness(&self.cx));
+                let mut view = self.machine.view(now_ms, cursor, self.host.readiness(&self.cx));
+                view.readiness.pulse = self.pulse();
                 (Reply::View(Box::new(view)), Vec::new())
             }
             Call::Arbitrate(report) => {
@@ -81,6 +82,7 @@ impl Driver {
         self.show_election_obstacle();
         let leader = self.machine.live_primary(self.cx.now_ms());
         self.leader.send_if_modified(|before| std::mem::replace(before, leader) != leader);
+        self.measure_step();
         let newest =
             self.machine.watermark().map(|mark| NewestSnapshot { term: mark.term, seq: mark.running_seq });
         self.newest.send_if_modified(|before| std::mem::replace(before, newest) != newest);

@@ -43,6 +43,10 @@ impl Admission {
         self.kind.changes()
     }
 
+    pub(crate) const fn needs_majority(&self) -> bool {
+        self.kind.wants_one_server()
+    }
+
     /// Whether admission control has paused the VM, which then does no work that could be lost.
     pub(crate) const fn is_vm_paused(&self) -> bool {
         self.is_vm_paused

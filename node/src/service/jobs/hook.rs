@@ -3,11 +3,13 @@
 use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process_group};
 use sustain_gossip::Cluster;
 use sustain_proto::{NodeId, ServiceName};
-use tokio::io::AsyncReadExt;
-use tokio::process::Command;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -94,30 +96,80 @@ impl Hook {
         };
         let address = address.map_or_else(String::new, |address| address.ip().to_string());
         let mut command = Command::new(program);
-        command.args(arguments).arg(location.argument()).kill_on_drop(true);
+        command.args(arguments).arg(location.argument());
         command.env("SUSTAIN_SERVICE", self.service.as_str());
         command.env("SUSTAIN_SERVER", name).env("SUSTAIN_SERVER_ADDRESS", address);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let why = match tokio::time::timeout(limits::HOOK_PATIENCE, outcome(command)).await {
-            Ok(Ok((status, _))) if status.success() => return,
-            Ok(Ok((status, output))) => {
-                format!("{status}; stderr: {}", output.lines().last().unwrap_or_default())
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("timed out after {} s", limits::HOOK_PATIENCE.as_secs()),
-        };
+        let Err(why) = run_hook(command, None, limits::HOOK_PATIENCE).await else { return };
         let what = format!("the hook {program} failed for `{}`: {why}", location.argument());
         tracing::warn!(service = %self.service, "{what}");
         self.events.add(Happening::Problem { service: Some(self.service.clone()), what });
     }
 }
 
-/// A program's exit status, and the start of its standard error.
-async fn outcome(mut command: Command) -> io::Result<(ExitStatus, String)> {
-    let mut child = command.spawn()?;
-    let mut output = Vec::new();
-    if let Some(stderr) = child.stderr.take() {
-        stderr.take(limits::HOOK_WORDS_MAX).read_to_end(&mut output).await?;
+/// Runs a user's program with this standard input, and returns why it failed. On a timeout the program is killed, and
+/// so is its process group if it has its own.
+pub(crate) async fn run_hook(
+    mut command: Command,
+    input: Option<&[u8]>,
+    timeout: Duration,
+) -> Result<(), String> {
+    let stdin = if input.is_some() { Stdio::piped() } else { Stdio::null() };
+    command.stdin(stdin).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().map_err(|error| error.to_string())?;
+    match tokio::time::timeout(timeout, outcome(&mut child, input.unwrap_or_default())).await {
+        Ok(Ok((status, _))) if status.success() => Ok(()),
+        Ok(Ok((status, output))) => {
+            Err(format!("{status}; stderr: {}", output.lines().last().unwrap_or_default()))
+        }
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => {
+            // The child has not been reaped, so no other group can have its id.
+            if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+                let _ = kill_process_group(group, Signal::KILL);
+            }
+            Err(format!("timed out after {} s", timeout.as_secs()))
+        }
     }
+}
+
+/// A program's exit status, and the start of its standard error.
+async fn outcome(child: &mut Child, input: &[u8]) -> io::Result<(ExitStatus, String)> {
+    let (stdin, stderr, mut output) = (child.stdin.take(), child.stderr.take(), Vec::new());
+    // The program need not read its input.
+    let write = async { stdin?.write_all(input).await.ok() };
+    let read = async {
+        let Some(mut stderr) = stderr else { return Ok(0) };
+        (&mut stderr).take(limits::HOOK_WORDS_MAX).read_to_end(&mut output).await?;
+        // Closing the pipe would kill a program that writes more.
+        tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await
+    };
+    tokio::join!(write, read).1?;
     Ok((child.wait().await?, String::from_utf8_lossy(&output).into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn run(script: &str, timeout: Duration) -> Result<(), String> {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).process_group(0);
+        run_hook(command, Some(&[b'x'; 200_000]), timeout).await
+    }
+
+    #[tokio::test]
+    async fn a_program_may_ignore_its_input_and_write_much() {
+        let long = Duration::from_secs(60);
+        assert_eq!(run("head -c 200000 /dev/zero >&2", long).await, Ok(()));
+        assert_eq!(run("wc -c >&2; exit 3", long).await.unwrap_err(), "exit status: 3; stderr: 200000");
+    }
+
+    #[tokio::test]
+    async fn a_timeout_ends_what_the_program_started() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = directory.path().join("lock").display().to_string();
+        let hung = run(&format!("flock '{lock}' sleep 100; true"), Duration::from_secs(1)).await;
+        assert_eq!(hung.unwrap_err(), "timed out after 1 s");
+        assert_eq!(run(&format!("flock '{lock}' true"), Duration::from_secs(60)).await, Ok(()));
+    }
 }

@@ -4,6 +4,7 @@ mod output_gate;
 mod problems;
 mod settings;
 mod target;
+pub(crate) mod vitals;
 
 pub(super) use problems::{ProblemKind, Problems};
 pub(crate) use settings::VmSettings;

@@ -125,6 +125,7 @@ impl Host {
             is_full: disk_shortage.is_some() || replica_error.is_some(),
             problem: cx.problems.first_of(&SHARED).map(printable),
             definition: self.definition(),
+            ..Readiness::default()
         }
     }
 

@@ -1,0 +1,148 @@
+//! Logic: decides which changes of a service deserve a notification.
+//!
+//! ```text
+//!                 unprotected for LOST_MS
+//!  quiet ────────────────────────────────────▶ protection-lost ◀──▶ down
+//!    ▲                                                │              │
+//!    └── protection-restored ◀── protected for RESTORED_MS ──────────┘
+//! ```
+
+use serde::Serialize;
+
+use super::Safety;
+
+/// How long a service is unprotected before that is reported: longer than a failover or a restart of a node.
+const LOST_MS: u64 = 10_000;
+
+/// The same while it boots or takes its first snapshot, or after this node has started. A guess.
+const STARTING_MS: u64 = 300_000;
+
+/// How long a return of protection, a conflict, or a change between being down and at risk must last.
+const RESTORED_MS: u64 = 3_000;
+
+/// The subject of a notification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&'static str")]
+pub(crate) enum Alarm {
+    Failover,
+    Conflict,
+    ProtectionLost,
+    Down,
+    ProtectionRestored,
+}
+
+impl From<Alarm> for &'static str {
+    fn from(alarm: Alarm) -> Self {
+        match alarm {
+            Alarm::Failover => "failover",
+            Alarm::Conflict => "conflict",
+            Alarm::ProtectionLost => "protection-lost",
+            Alarm::Down => "down",
+            Alarm::ProtectionRestored => "protection-restored",
+        }
+    }
+}
+
+/// A value, and since when it has been the same.
+#[derive(Debug, Default)]
+struct Steady<T>(Option<(T, u64)>);
+
+impl<T: PartialEq> Steady<T> {
+    /// Returns for how long it has had this value.
+    fn update(&mut self, now_ms: u64, value: T) -> u64 {
+        self.0.take_if(|(before, _)| *before != value);
+        now_ms.saturating_sub(self.0.get_or_insert((value, now_ms)).1)
+    }
+}
+
+/// The notifications of one service.
+#[derive(Debug, Default)]
+pub(super) struct Alarms {
+    has_been_protected: bool,
+    is_protected: Steady<bool>,
+    is_at_risk: Steady<bool>,
+    /// The loss that was reported and has not ended.
+    raised: Option<Alarm>,
+    conflicts: Steady<usize>,
+    conflicts_reported: usize,
+}
+
+impl Alarms {
+    pub(super) fn update(&mut self, now_ms: u64, safety: Safety, conflicts: usize) -> Vec<Alarm> {
+        let mut due = Vec::from_iter(self.protection(now_ms, safety));
+        if self.conflicts.update(now_ms, conflicts) >= RESTORED_MS {
+            due.extend((conflicts > self.conflicts_reported).then_some(Alarm::Conflict));
+            self.conflicts_reported = conflicts;
+        }
+        due
+    }
+
+    fn protection(&mut self, now_ms: u64, safety: Safety) -> Option<Alarm> {
+        let for_ms = self.is_protected.update(now_ms, safety.is_protected());
+        let same_ms = self.is_at_risk.update(now_ms, safety == Safety::AtRisk);
+        if safety.is_protected() {
+            self.has_been_protected = true;
+            return self.raised.take_if(|_| for_ms >= RESTORED_MS).map(|_| Alarm::ProtectionRestored);
+        }
+        let is_starting = safety == Safety::Starting || !self.has_been_protected;
+        let alarm = if safety == Safety::AtRisk { Alarm::ProtectionLost } else { Alarm::Down };
+        // A state that keeps changing is reported too, but later.
+        let is_steady = same_ms >= RESTORED_MS || (self.raised.is_none() && for_ms >= 2 * LOST_MS);
+        let is_due = is_steady && for_ms >= if is_starting { STARTING_MS } else { LOST_MS };
+        (is_due && self.raised.replace(alarm) != Some(alarm)).then_some(alarm)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Safety::{AtRisk, Down, FailingOver, Safe, Starting, Stopped};
+
+    /// The alarms, with their times in seconds, for states that each last some seconds.
+    fn alarms(states: &[(Safety, u64)]) -> Vec<(u64, Alarm)> {
+        let mut alarms = Alarms::default();
+        let seconds = states.iter().flat_map(|(safety, seconds)| (0..*seconds).map(|_| *safety)).zip(0..);
+        seconds
+            .flat_map(|(safety, at)| {
+                alarms.update(at * 1_000, safety, 0).into_iter().map(move |one| (at, one))
+            })
+            .collect()
+    }
+
+    #[test]
+    fn a_clean_start_a_blip_and_a_planned_stop_are_silent() {
+        assert_eq!(alarms(&[(Starting, 15), (Down, 60), (AtRisk, 120), (Safe, 60)]), []);
+        assert_eq!(alarms(&[(Safe, 5), (FailingOver, 4), (AtRisk, 5), (Safe, 60)]), []);
+        assert_eq!(alarms(&[(Safe, 5), (Starting, 90), (Stopped, 900), (Starting, 90), (Safe, 60)]), []);
+    }
+
+    #[test]
+    fn a_service_that_never_becomes_protected_is_reported() {
+        assert_eq!(alarms(&[(AtRisk, 900)]), [(300, Alarm::ProtectionLost)]);
+    }
+
+    #[test]
+    fn each_lasting_change_is_reported_once() {
+        let states = [(Safe, 10), (AtRisk, 30), (Safe, 2), (AtRisk, 18), (Down, 40), (AtRisk, 1), (Safe, 60)];
+        assert_eq!(
+            alarms(&states),
+            [(20, Alarm::ProtectionLost), (63, Alarm::Down), (104, Alarm::ProtectionRestored)]
+        );
+    }
+
+    #[test]
+    fn a_crash_loop_is_reported_once() {
+        let states = [&[(Safe, 10)][..], &[(FailingOver, 2), (AtRisk, 1)].repeat(50)].concat();
+        assert_eq!(alarms(&states).len(), 1);
+    }
+
+    #[test]
+    fn each_lasting_conflict_is_reported_once() {
+        let mut alarms = Alarms::default();
+        let counts = [0, 1, 0, 1, 1, 1, 1, 1, 0, 1, 1, 1, 1, 2, 2, 2, 2, 0, 0, 0, 0, 1, 1, 1, 1];
+        let is_due =
+            |(at, count): &(u64, usize)| alarms.update(at * 1_000, Safe, *count) == [Alarm::Conflict];
+        let times: Vec<u64> = (0..).zip(counts).filter(is_due).map(|(at, _)| at).collect();
+        assert_eq!(times, [6, 16, 24]);
+    }
+}

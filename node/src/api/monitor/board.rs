@@ -1,0 +1,182 @@
+//! Logic: the latest sample of each service, with its history, its events and the notifications that are due.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use sustain_proto::{NodeId, ServiceName};
+
+use super::alarm::{Alarm, Alarms};
+use super::findings::Finding;
+use super::history::{History, Point};
+use super::timeline::{Entry, Timeline};
+use super::verdict::{Safety, Verdict, assess, duration};
+use crate::service::vitals::{Fitness, Takeover, Vitals};
+
+/// How long a service's last sample stands in for a missing one.
+pub(crate) const STALE_MS: u64 = 5_000;
+
+/// The time of a sample.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Now {
+    pub(super) monotonic_ms: u64,
+    pub(super) wall_ms: u64,
+}
+
+/// The facts that the `notify` program receives about a service.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Notification {
+    pub(crate) event: Alarm,
+    pub(crate) time_ms: u64,
+    /// One paragraph for a person.
+    pub(crate) message: String,
+    /// Whether this node speaks for all that it reaches.
+    pub(crate) is_reporter: bool,
+    pub(crate) primary: Option<String>,
+    pub(crate) previous_primary: Option<String>,
+    pub(crate) outage_ms: Option<u64>,
+    #[serde(flatten)]
+    pub(crate) verdict: Verdict,
+}
+
+/// What is known of one service.
+#[derive(Debug)]
+pub(crate) struct Tracked {
+    /// None if the service's task has not answered recently.
+    pub(crate) vitals: Option<Vitals>,
+    pub(crate) verdict: Verdict,
+    pub(crate) history: History,
+    answered_ms: u64,
+    takeover: Option<Takeover>,
+    /// The name of the last established primary.
+    last_primary: Option<String>,
+    alarms: Alarms,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Board {
+    pub(crate) services: BTreeMap<ServiceName, Tracked>,
+    pub(crate) timeline: Timeline,
+    /// What needs attention on this node and its peers, whatever the service.
+    pub(crate) findings: Vec<Finding>,
+    /// The services and pushed files that this node stores and does not run.
+    pub(crate) stored: Vec<ServiceName>,
+}
+
+impl Board {
+    /// Takes a sample of every service, which is none if its task did not answer, and forgets all other services.
+    pub(super) fn update(
+        &mut self,
+        now: Now,
+        own: NodeId,
+        samples: BTreeMap<ServiceName, Option<Vitals>>,
+    ) -> Vec<Notification> {
+        self.services.retain(|service, _| samples.contains_key(service));
+        let mut due = Vec::new();
+        for (service, vitals) in samples {
+            let tracked = self.services.entry(service).or_insert_with_key(|service| Tracked {
+                vitals: None,
+                verdict: assess(service, None),
+                history: History::default(),
+                answered_ms: now.monotonic_ms,
+                takeover: None,
+                last_primary: None,
+                alarms: Alarms::default(),
+            });
+            if vitals.is_some() {
+                tracked.answered_ms = now.monotonic_ms;
+            } else if now.monotonic_ms.saturating_sub(tracked.answered_ms) < STALE_MS {
+                continue;
+            }
+            due.extend(tracked.update(now, own, vitals, &mut self.timeline));
+        }
+        due
+    }
+}
+
+impl Tracked {
+    fn update(
+        &mut self,
+        now: Now,
+        own: NodeId,
+        vitals: Option<Vitals>,
+        timeline: &mut Timeline,
+    ) -> Vec<Notification> {
+        let verdict = assess(&self.verdict.service, vitals.as_ref());
+        self.history.record(now.monotonic_ms, self.point(vitals.as_ref(), verdict.safety));
+        let before = std::mem::replace(&mut self.verdict, verdict);
+        self.vitals = vitals;
+        let mut due = Vec::from_iter(self.note_takeover(now, own, timeline));
+        if (before.safety, before.survives) != (self.verdict.safety, self.verdict.survives) {
+            let Verdict { service, safety, summary, findings, .. } = &self.verdict;
+            let cause = findings
+                .first()
+                .filter(|_| matches!(safety, Safety::AtRisk | Safety::Down | Safety::Conflict));
+            let text = cause.map_or(summary, |cause| &cause.what).clone();
+            timeline.add(Entry {
+                time_ms: now.wall_ms,
+                service: Some(service.clone()),
+                safety: Some(*safety),
+                text,
+            });
+        }
+        let conflicts = self.vitals.as_ref().map_or(0, |vitals| vitals.conflicts.len());
+        let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts);
+        due.extend(alarms.into_iter().map(|alarm| self.notification(now, own, alarm)));
+        due
+    }
+
+    /// The lag peaks between two samples, just before a snapshot becomes durable.
+    fn point(&self, vitals: Option<&Vitals>, safety: Safety) -> Point {
+        let (before, now) =
+            (self.vitals.as_ref().map(|old| old.replication), vitals.map(|new| new.replication));
+        let (before, now) = (before.unwrap_or_default(), now.unwrap_or_default());
+        let peak_ms = now.peak_lag_ms.filter(|_| now.durable != before.durable);
+        let pause_us =
+            vitals.and_then(|vitals| vitals.pause_us).filter(|_| now.running_seq != before.running_seq);
+        Point { lag_ms: now.lag_ms.max(peak_ms), pause_us, safety }
+    }
+
+    /// Records a change of the primary since the last sample, and returns the notification if it was a failover.
+    fn note_takeover(&mut self, now: Now, own: NodeId, timeline: &mut Timeline) -> Option<Notification> {
+        let vitals = self.vitals.as_ref()?;
+        let to = vitals.last_primary.clone()?;
+        let from = self.last_primary.replace(to.clone());
+        let takeover =
+            vitals.takeover.filter(|takeover| self.takeover.replace(*takeover) != Some(*takeover))?;
+        let (from, outage) = (from.unwrap_or_else(|| takeover.from.short()), duration(takeover.outage_ms));
+        let text = match (takeover.is_planned, takeover.from == takeover.to.node) {
+            (true, true) => format!("continues on {to} from another snapshot"),
+            (true, false) => format!("moved from {from} to {to}"),
+            (false, true) => format!("failed on {to} and was restored there after {outage}"),
+            (false, false) => format!("failed over from {from} to {to} after {outage}"),
+        };
+        let service = &vitals.service;
+        let message = format!("{service} {text}.");
+        timeline.add(Entry { time_ms: now.wall_ms, service: Some(service.clone()), safety: None, text });
+        (!takeover.is_planned).then(|| Notification {
+            message,
+            previous_primary: Some(from),
+            outage_ms: Some(takeover.outage_ms),
+            ..self.notification(now, own, Alarm::Failover)
+        })
+    }
+
+    fn notification(&self, now: Now, own: NodeId, event: Alarm) -> Notification {
+        let Verdict { headline, summary, findings, .. } = &self.verdict;
+        let causes: String = findings.iter().map(|finding| format!(" {}", finding.what)).collect();
+        let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
+        let standbys = self.vitals.iter().flat_map(|vitals| &vitals.standbys);
+        let first =
+            standbys.filter(|(.., fitness)| *fitness != Fitness::Unreachable).map(|(id, ..)| *id).next();
+        Notification {
+            event,
+            time_ms: now.wall_ms,
+            message: format!("{headline}. {summary}{causes}"),
+            is_reporter: primary.map(|primary| primary.term.node).or(first).is_none_or(|node| node == own),
+            primary: primary.map(|primary| primary.name.clone()),
+            previous_primary: None,
+            outage_ms: None,
+            verdict: self.verdict.clone(),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Logic: the causes of a verdict and the next steps. The texts are fixed, because the daemon's own messages may quote
+//! paths and guest output.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::human::counted;
+
+use super::verdict::duration;
+use crate::clock::millis;
+use crate::limits;
+use crate::service::vitals::{Condition, ConditionSet, Fitness, Vitals};
+use crate::service::{Conflict, ConflictKind};
+
+/// The most names in one sentence, and the most conflicts in one verdict.
+const LISTED_MAX: usize = 5;
+
+/// Something that needs attention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// What is the case.
+    pub what: String,
+    /// What to do about it.
+    pub next: String,
+    /// A command that helps with that.
+    pub command: Option<String>,
+}
+
+impl Finding {
+    pub(crate) fn new(what: impl Into<String>, next: impl Into<String>) -> Self {
+        Self { what: what.into(), next: next.into(), command: None }
+    }
+
+    pub(crate) fn command(self, command: impl Into<String>) -> Self {
+        Self { command: Some(command.into()), ..self }
+    }
+}
+
+/// Joins names for a sentence; none if there are none.
+pub(crate) fn listed(names: &[&str]) -> Option<String> {
+    match names.split_last()? {
+        (only, []) => Some((*only).to_owned()),
+        (last, others) if names.len() <= LISTED_MAX => Some(format!("{} and {last}", others.join(", "))),
+        _ => Some(format!("{} and {} more", names[..LISTED_MAX].join(", "), names.len() - LISTED_MAX)),
+    }
+}
+
+fn standbys(vitals: &Vitals, wanted: Fitness) -> Vec<&str> {
+    let matching = vitals.standbys.iter().filter(|(.., fitness)| *fitness == wanted);
+    matching.map(|(_, name, _)| name.as_str()).collect()
+}
+
+/// Why the service has less protection than its tolerance asks for; empty if it has all of it, or is about to.
+pub(super) fn risks(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Vec<Finding> {
+    let mut all = Vec::from_iter(replication(vitals, primary, conditions));
+    if vitals.reachable > 1 && standbys(vitals, Fitness::Ready).is_empty() {
+        let next = "See what each node lacks.";
+        all.push(Finding::new("No standby could take over.", next).command("snapctl status"));
+    } else if vitals.needs_majority && vitals.members > 1 && vitals.reachable <= vitals.members / 2 + 1 {
+        let what = "The loss of one more node would leave no majority, which the service's type needs.";
+        all.push(Finding::new(what, "Bring the missing nodes back, or add a node."));
+    }
+    let is_so = |condition| conditions.has(condition) || vitals.local.has(condition);
+    if is_so(Condition::Rival) {
+        let next = "Restore the network between them. Until then their data diverges.";
+        all.push(Finding::new("Two primaries serve clients and cannot reach each other.", next));
+    }
+    if is_so(Condition::Duplicate) {
+        let next = "Stop one of them.";
+        all.push(Finding::new("Two machines use the same node key.", next).command("snapctl status"));
+    }
+    all
+}
+
+/// The first reason why new work does not reach enough other nodes.
+fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Option<Finding> {
+    let (needed, others) = (u64::from(vitals.tolerance) + 1, vitals.reachable.saturating_sub(1) as u64);
+    let needs = counted(needed, "other node", "other nodes");
+    let interval = Duration::from_millis(vitals.interval_ms);
+    let late = interval.saturating_mul(limits::DURABLE_LATE_INTERVALS).max(limits::DURABLE_LATE_MIN);
+    let level = vitals.replication.durable.map(|(_, level)| level);
+    if vitals.members as u64 <= needed {
+        let has = counted(vitals.members as u64, "node", "nodes");
+        let what = format!("A snapshot is durable on {needs}, but the cluster has only {has} in all.");
+        Some(Finding::new(what, "Add a node.").command("snapctl invite"))
+    } else if others < needed {
+        let reachable =
+            if others == 0 { "none is".to_owned() } else { format!("only {}", counted(others, "is", "are")) };
+        let what =
+            format!("New snapshots cannot become durable: that takes {needs}, and {reachable} reachable.");
+        Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
+    } else if conditions.has(Condition::Loading) {
+        let what =
+            format!("{primary} is still fetching the restored disk, and takes no snapshot until it has it.");
+        Some(Finding::new(what, "Keep the other nodes running."))
+    } else if conditions.has(Condition::NoSnapshots) {
+        let what = format!("{primary} is not taking snapshots, so new work exists only there.");
+        Some(Finding::new(what, "Check that node's free space and load.").command("snapctl status"))
+    } else if vitals.replication.waiting_ms > millis(late) {
+        let what =
+            format!("A snapshot has waited {} to reach {needs}.", duration(vitals.replication.waiting_ms));
+        Some(
+            Finding::new(what, "Check the network and the other nodes' free space.")
+                .command("snapctl doctor"),
+        )
+    } else if level.is_some_and(|level| level < vitals.tolerance) {
+        let what = format!("The newest durable snapshot is no longer on {needs}.");
+        Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl status"))
+    } else {
+        None
+    }
+}
+
+pub(super) fn conflicts(vitals: &Vitals) -> impl Iterator<Item = Finding> {
+    vitals.conflicts.iter().rev().take(LISTED_MAX).map(|Conflict { kind, node, seq, .. }| {
+        let what = match kind {
+            ConflictKind::Conflict => "served on another branch",
+            ConflictKind::Rollback => "had saved before an older snapshot was restored",
+        };
+        let what = format!("The running service lacks what {node} {what}, up to snapshot {seq}.");
+        Finding::new(what, "Choose the branch that continues. The status lists the choices.")
+            .command(format!("snapctl resolve {} --keep SNAPSHOT", vitals.service))
+    })
+}
+
+/// What needs attention, whatever the verdict.
+pub(super) fn notes(vitals: &Vitals) -> Vec<Finding> {
+    let mut all = Vec::new();
+    let lost = standbys(vitals, Fitness::Unreachable);
+    if let Some(names) = listed(&lost).filter(|_| vitals.last_primary.is_some()) {
+        let (is, it) = if lost.len() == 1 { ("is", "it") } else { ("are", "them") };
+        let next = format!("Check the machine and its network. To give {it} up for good:");
+        all.push(Finding::new(format!("{names} {is} unreachable."), next).command("snapctl remove NODE"));
+    }
+    let status = |what: String| Finding::new(what, "See the cause.").command("snapctl status");
+    all.extend(
+        listed(&standbys(vitals, Fitness::Unfit)).map(|names| status(format!("{names} cannot take over."))),
+    );
+    let primary = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
+    let is_only_local = !primary.has(Condition::Unhealthy) && vitals.replication.running_seq > 0;
+    let notes = [
+        (primary.has(Condition::MergeFailed), "Another branch cannot be merged."),
+        (primary.has(Condition::RebaseFailed), "A rebase failed, so old snapshots are not dropped."),
+        (vitals.local.has(Condition::Misconfigured), "This node cannot apply all of the service's settings."),
+        (vitals.local.has(Condition::DrillFailed), "The last drill on this node failed."),
+        (vitals.local.has(Condition::CopyFailed), "This node should run a copy of the service and does not."),
+        (vitals.local.has(Condition::Unhealthy) && is_only_local, "The last probe from this node failed."),
+    ];
+    all.extend(notes.into_iter().filter(|(is_so, _)| *is_so).map(|(_, what)| status(what.to_owned())));
+    all
+}

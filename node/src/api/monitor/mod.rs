@@ -1,0 +1,129 @@
+//! Samples this node's services, for the status page, the health endpoints and notifications.
+//!
+//! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file is
+//! logic.
+
+mod alarm;
+mod board;
+mod findings;
+pub(crate) mod graph;
+pub(crate) mod history;
+#[cfg(test)]
+mod tests;
+pub(crate) mod timeline;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sustain_proto::ServiceName;
+use sustain_proto::human::counted;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, timeout};
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::board::{Board, Notification, Tracked};
+use self::board::{Now, STALE_MS};
+pub use self::findings::Finding;
+use self::findings::listed;
+pub(crate) use self::verdict::assess;
+pub use self::verdict::{Safety, Verdict};
+use super::admin::AdminState;
+use super::notify;
+use crate::clock::{self, Monotonic};
+use crate::service::vitals::{Condition, Vitals};
+
+/// The time between samples: well below the duration of a failover.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a sample waits for a service's task.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time between checks of the store, which read its whole catalog.
+const STORE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The last sample, and when it was taken.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor(Mutex<(Board, Option<Instant>)>);
+
+impl Monitor {
+    /// Reads the last sample. Returns none if there is no recent one.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Board) -> T) -> Option<T> {
+        let (board, sampled) = &*self.0.lock();
+        sampled.filter(|sampled| clock::since_ms(*sampled) < STALE_MS).map(|_| read(board))
+    }
+}
+
+/// Samples and notifies until cancelled.
+pub(crate) async fn run(state: Arc<AdminState>, cancel: CancellationToken) {
+    let (queue, delivery) = notify::start(state.clone());
+    let work = async { tokio::join!(watch_services(&state, queue), watch_node(&state), delivery) };
+    cancel.run_until_cancelled(work).await;
+}
+
+/// Asks all services at once, so that one that hangs does not hide the others.
+pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<Vitals>> {
+    let asked: JoinSet<_> = (state.services().into_iter())
+        .map(|service| async move {
+            (service.name().clone(), timeout(SAMPLE_TIMEOUT, service.vitals()).await.ok().flatten())
+        })
+        .collect();
+    let mut samples: BTreeMap<_, _> = asked.join_all().await.into_iter().collect();
+    for (service, _) in state.node_problems() {
+        if let Some(Some(vitals)) = samples.get_mut(&service) {
+            vitals.local = vitals.local.with(Condition::Misconfigured);
+        }
+    }
+    samples
+}
+
+async fn watch_services(state: &AdminState, queue: notify::Queue) {
+    let (clock, mut last_event) = (Monotonic::start(), 0);
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let (samples, events) = (sample(state).await, state.events.after(last_event));
+        let now = Now { monotonic_ms: clock.now_ms(), wall_ms: clock::wall_ms() };
+        let (board, sampled) = &mut *state.monitor.0.lock();
+        for event in events {
+            last_event = event.number;
+            board.timeline.add_event(event.time_ms, &event.what);
+        }
+        board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
+        *sampled = Some(Instant::now());
+    }
+}
+
+/// Tracks what `snapctl status --check` reports besides the services, for the status page.
+async fn watch_node(state: &AdminState) {
+    while state.config.http.is_some() {
+        let (keeping, store) = (state.cluster.keeping().await.unwrap_or_default(), state.store.clone());
+        let bad = tokio::task::spawn_blocking(move || store.bad_packs().len()).await.unwrap_or(0);
+        let peers = state.cluster.peers();
+        let faulty = peers.iter().filter(|peer| {
+            peer.shut_out.is_some() || peer.fails_audits || peer.obstacle.is_some() || peer.refuses.is_some()
+        });
+        let faulty: Vec<&str> = faulty.map(|peer| peer.peer.name.as_str()).collect();
+        let unavailable: Vec<&str> = keeping.given_by_nobody.keys().map(ServiceName::as_str).collect();
+        let all = [
+            keeping.trouble.as_ref().map(|_| "This node cannot store replicas.".to_owned()),
+            (bad > 0)
+                .then(|| format!("This node has {}.", counted(bad as u64, "damaged pack", "damaged packs"))),
+            listed(&unavailable)
+                .map(|names| format!("No reachable node supplies some of the data of {names}.")),
+            listed(&faulty).map(|names| format!("Replication to {names} is refused or cannot be trusted.")),
+        ];
+        let findings = all.map(|what| Some(Finding::new(what?, "See the cause.").command("snapctl status")));
+        let services = state.services();
+        let stored = keeping.newest.into_iter().map(|newest| newest.level.service);
+        let stored = stored.filter(|name| services.iter().all(|service| service.name() != name)).collect();
+        {
+            let board = &mut state.monitor.0.lock().0;
+            (board.findings, board.stored) = (findings.into_iter().flatten().collect(), stored);
+        }
+        tokio::time::sleep(STORE_INTERVAL).await;
+    }
+}

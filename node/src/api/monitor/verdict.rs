@@ -1,0 +1,295 @@
+//! Logic: answers "is this service safe right now?" from one node's observations, in plain words.
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::ServiceName;
+use sustain_proto::human::counted;
+
+use super::findings::{self, Finding};
+use crate::logic::Obstacle;
+use crate::service::vitals::{Condition, ConditionSet, Fitness, Primary, Vitals};
+
+/// How long a service may be without any primary before it counts as down: many rounds of an election.
+const ELECTION_MS: u64 = 15_000;
+
+/// The state of a service, in rising order of urgency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Safety {
+    /// It is powered off, and its data is protected.
+    Stopped,
+    /// It serves clients and is protected.
+    Safe,
+    /// It is booting or restarting, or this node has just started.
+    Starting,
+    /// It is protected, but lacks writes that another branch has.
+    Conflict,
+    /// It has a primary, but less protection than its tolerance asks for.
+    AtRisk,
+    /// Another node is taking over.
+    FailingOver,
+    /// This node's task for the service does not respond.
+    Unknown,
+    /// It does not serve this node's clients.
+    Down,
+}
+
+impl Safety {
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Stopped,
+        Self::Safe,
+        Self::Starting,
+        Self::Conflict,
+        Self::AtRisk,
+        Self::FailingOver,
+        Self::Unknown,
+        Self::Down,
+    ];
+
+    /// The name in JSON and in metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Stopped => "stopped",
+            Self::Safe => "safe",
+            Self::Starting => "starting",
+            Self::Conflict => "conflict",
+            Self::AtRisk => "at-risk",
+            Self::FailingOver => "failing-over",
+            Self::Unknown => "unknown",
+            Self::Down => "down",
+        }
+    }
+
+    /// Whether the service has the protection that its tolerance asks for.
+    pub(crate) const fn is_protected(self) -> bool {
+        matches!(self, Self::Stopped | Self::Safe | Self::Conflict)
+    }
+}
+
+/// One node's assessment of a service. It contains no paths, secrets or guest output.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Verdict {
+    /// The service.
+    pub service: ServiceName,
+    /// Its state.
+    pub safety: Safety,
+    /// The state in a few words, such as `mail is safe`.
+    pub headline: String,
+    /// The consequences, in a sentence or two.
+    pub summary: String,
+    /// How many nodes, the primary included, can be lost at once before the service or its durable data is.
+    pub survives: u32,
+    /// Whether this node can pass a client to the service now.
+    pub is_serving: bool,
+    /// The causes of the state, followed by other things that need attention.
+    pub findings: Vec<Finding>,
+}
+
+impl Verdict {
+    fn new(service: &ServiceName, safety: Safety, state: &str, summary: String) -> Self {
+        let (service, headline) = (service.clone(), format!("{service} {state}"));
+        Self { service, safety, headline, summary, survives: 0, is_serving: false, findings: Vec::new() }
+    }
+
+    fn because(mut self, finding: Finding) -> Self {
+        self.findings.push(finding);
+        self
+    }
+
+    fn unknown(service: &ServiceName) -> Self {
+        let summary = "This node's task for the service does not respond.".to_owned();
+        Self::new(service, Safety::Unknown, "is in an unknown state", summary).because(Finding::new(
+            "This node is overloaded or hung.",
+            "Check another node, and this node's log.",
+        ))
+    }
+}
+
+/// A duration with two significant digits at most, for sentences.
+pub(crate) fn duration(ms: u64) -> String {
+    match ms {
+        0..9_950 => format!("{:.1} s", ms.max(100) as f64 / 1e3),
+        9_950..120_000 => format!("{} s", ms.div_ceil(1_000)),
+        120_000..7_200_000 => format!("{} min", ms.div_ceil(60_000)),
+        7_200_000..172_800_000 => format!("{} h", ms.div_ceil(3_600_000)),
+        _ => format!("{} days", ms.div_ceil(86_400_000)),
+    }
+}
+
+/// The verdict on a service. It has no vitals if its task did not answer.
+pub(crate) fn assess(service: &ServiceName, vitals: Option<&Vitals>) -> Verdict {
+    let Some(vitals) = vitals else { return Verdict::unknown(service) };
+    let mut verdict = match &vitals.primary {
+        _ if vitals.needs_majority && !has_majority(vitals) => without_majority(vitals),
+        None => without_primary(vitals),
+        Some(primary) if !primary.is_established => taking_over(vitals, primary),
+        Some(primary) => interruption(vitals, primary).unwrap_or_else(|| protection(vitals, primary)),
+    };
+    verdict.findings.extend(findings::conflicts(vitals));
+    verdict.findings.extend(findings::notes(vitals));
+    verdict
+}
+
+const fn has_majority(vitals: &Vitals) -> bool {
+    2 * vitals.reachable > vitals.members
+}
+
+/// A node in a minority cannot know what the other nodes do.
+fn without_majority(vitals: &Vitals) -> Verdict {
+    let (reachable, members) = (vitals.reachable, vitals.members);
+    if is_new_here(vitals) {
+        return waiting_at_start(vitals);
+    }
+    let summary = format!(
+        "This node reaches {reachable} of {members} nodes, itself included. If the others are up, the service may \
+         be running there."
+    );
+    let what = match (vitals.needs_majority, &vitals.last_primary) {
+        (true, _) => "The service's type needs a majority of the nodes.",
+        (false, Some(_)) => "A minority takes over only when a client is waiting, or after a delay.",
+        (false, None) => "This node waits for the others, which may have newer data.",
+    };
+    let next = "Restore the network or start the other nodes. Remove those that are gone for good.";
+    Verdict::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary)
+        .because(Finding::new(what, next).command("snapctl status"))
+}
+
+const fn is_new_here(vitals: &Vitals) -> bool {
+    vitals.last_primary.is_none() && vitals.unserved_ms < ELECTION_MS
+}
+
+fn waiting_at_start(vitals: &Vitals) -> Verdict {
+    let summary = "This node is looking for the service's primary.".to_owned();
+    Verdict::new(&vitals.service, Safety::Starting, "is starting", summary)
+}
+
+fn without_primary(vitals: &Vitals) -> Verdict {
+    let silence = duration(vitals.unserved_ms);
+    let what = match (vitals.obstacle, &vitals.last_primary) {
+        _ if is_new_here(vitals) => return waiting_at_start(vitals),
+        (Some(Obstacle::TooFewAnswer { .. }), _) if !has_majority(vitals) => return without_majority(vitals),
+        (Some(Obstacle::TooFewAnswer { .. }), _) => "Too few nodes take part in the election.",
+        (Some(Obstacle::NothingToRestore), _) => {
+            "No reachable node has a snapshot, and the node that should boot the service has not done so."
+        }
+        (Some(Obstacle::NobodyStands), _) => "No reachable node can run the service now.",
+        (None, Some(last)) if vitals.unserved_ms < ELECTION_MS => {
+            let summary =
+                format!("{last} stopped serving {silence} ago. The nodes are electing a new primary.");
+            return Verdict::new(&vitals.service, Safety::FailingOver, "is failing over", summary);
+        }
+        (None, _) => "This node hears no primary, and no takeover has succeeded.",
+    };
+    let summary = format!("It has had no primary for {silence}, as far as this node knows.");
+    let next = "Start the missing nodes, and see why the others cannot take over.";
+    Verdict::new(&vitals.service, Safety::Down, "is down", summary)
+        .because(Finding::new(what, next).command("snapctl status"))
+}
+
+fn taking_over(vitals: &Vitals, Primary { name, .. }: &Primary) -> Verdict {
+    let Some(last) = &vitals.last_primary else {
+        return Verdict::new(
+            &vitals.service,
+            Safety::Starting,
+            "is starting",
+            format!("{name} is starting it."),
+        );
+    };
+    let silence = duration(vitals.unserved_ms);
+    let summary =
+        format!("{last} stopped serving {silence} ago. {name} is restoring the service from a snapshot.");
+    Verdict::new(&vitals.service, Safety::FailingOver, "is failing over", summary)
+}
+
+/// The verdict on a service that has a primary but answers no client.
+fn interruption(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> Option<Verdict> {
+    let service = &vitals.service;
+    let starting = |state, summary| Some(Verdict::new(service, Safety::Starting, state, summary));
+    let (what, next, command) = if conditions.has(Condition::ChangingPower) {
+        return starting(
+            "is restarting or stopping",
+            format!("{name} is carrying out an operator's command."),
+        );
+    } else if conditions.has(Condition::PowerFailed) {
+        (
+            format!("{name} could not power the VM on."),
+            "Remove the cause, and start the service.",
+            "snapctl status",
+        )
+    } else if conditions.has(Condition::PoweredOff) {
+        return None;
+    } else if conditions.has(Condition::Stalled) {
+        let what = format!("The guest is paused because its disk cannot be read or written on {name}.");
+        (what, "Check that node's disk and free space.", "snapctl doctor")
+    } else if conditions.has(Condition::Closed) || vitals.local.has(Condition::Closed) {
+        let what = "The service's type admits no client until there is only one primary and one branch.";
+        (what.to_owned(), "If this lasts, see what it waits for.", "snapctl status")
+    } else if conditions.has(Condition::Unhealthy) {
+        if vitals.replication.running_seq == 0 {
+            return starting(
+                "is starting",
+                format!("It is booting on {name}, and has not passed a probe yet."),
+            );
+        }
+        (
+            format!("It fails its probe on {name}."),
+            "If that continues, a standby takes over.",
+            "snapctl status",
+        )
+    } else {
+        return None;
+    };
+    let verdict =
+        Verdict::new(service, Safety::Down, "is down", format!("Its primary {name} serves no clients."));
+    Some(verdict.because(Finding::new(what, next).command(command)))
+}
+
+/// A loss must leave a replica of the durable snapshot, a node that can run it and, for some types, a majority.
+fn survives(vitals: &Vitals) -> u32 {
+    let Some((_, level)) = vitals.replication.durable else { return 0 };
+    let ready = vitals.standbys.iter().filter(|(.., fitness)| *fitness == Fitness::Ready).count();
+    let needed = if vitals.needs_majority { vitals.members / 2 + 1 } else { 1 };
+    let spare = ready.min(vitals.reachable.saturating_sub(needed));
+    level.saturating_add(1).min(u32::try_from(spare).unwrap_or(u32::MAX))
+}
+
+fn protection(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> Verdict {
+    let (is_off, survives) = (conditions.has(Condition::PoweredOff), survives(vitals));
+    let risks = findings::risks(vitals, name, *conditions);
+    let is_first = vitals.replication.durable.is_none() && risks.is_empty();
+    let (safety, state) = match is_off {
+        true if is_first || !risks.is_empty() => (Safety::AtRisk, "is stopped, and its data is at risk"),
+        false if is_first => (Safety::AtRisk, "is running, but not protected yet"),
+        false if !risks.is_empty() => (Safety::AtRisk, "is at risk"),
+        _ if !vitals.conflicts.is_empty() => (Safety::Conflict, "needs your decision"),
+        true => (Safety::Stopped, "is stopped"),
+        false => (Safety::Safe, "is safe"),
+    };
+    let runs = if is_off { "It is powered off".to_owned() } else { format!("It runs on {name}") };
+    let summary = match survives {
+        _ if is_first => format!("{runs}. No snapshot from {name} is durable yet."),
+        0 => format!("{runs}, and is not protected against the loss of {name}."),
+        1 => format!("{runs} and survives the loss of any one node."),
+        _ => format!(
+            "{runs} and survives the loss of any {} at once.",
+            counted(survives.into(), "node", "nodes")
+        ),
+    };
+    let summary = summary + &exposure(vitals, *conditions).filter(|_| survives > 0).unwrap_or_default();
+    let findings = risks;
+    Verdict {
+        survives,
+        is_serving: !is_off,
+        findings,
+        ..Verdict::new(&vitals.service, safety, state, summary)
+    }
+}
+
+/// The sentence on the work that a failover loses.
+fn exposure(vitals: &Vitals, conditions: ConditionSet) -> Option<String> {
+    let lag_ms = vitals.replication.lag_ms.max(vitals.replication.peak_lag_ms)?.max(vitals.interval_ms);
+    let text = format!(" A failover would lose up to {} of its work.", duration(lag_ms));
+    (!conditions.has(Condition::PoweredOff)).then_some(text)
+}

@@ -1,0 +1,78 @@
+//! Runs the node's `notify` program for each notification, one at a time and in order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::process::Command;
+use tokio::sync::mpsc;
+
+use super::admin::AdminState;
+use super::monitor::Notification;
+use crate::events::Happening;
+use crate::service::run_hook;
+
+/// Notifications that may wait for the program. Further ones are logged and dropped.
+const QUEUE_MAX: usize = 64;
+
+/// How long the program may run: enough for a mail server or web hook that is slow to answer.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The program's standard input.
+#[derive(Serialize)]
+struct Input<'a> {
+    cluster: &'a str,
+    node: &'a str,
+    #[serde(flatten)]
+    notification: &'a Notification,
+}
+
+pub(super) struct Queue(mpsc::Sender<Notification>);
+
+impl Queue {
+    pub(super) fn push(&self, notification: Notification) {
+        if let Err(mpsc::error::TrySendError::Full(dropped)) = self.0.try_send(notification) {
+            tracing::warn!("the notify program is too slow; dropping a notification: {}", dropped.message);
+        }
+    }
+}
+
+/// Returns the queue, and the work that empties it.
+pub(super) fn start(state: Arc<AdminState>) -> (Queue, impl Future<Output = ()>) {
+    let (sender, mut queue) = mpsc::channel(QUEUE_MAX);
+    (Queue(sender), async move {
+        while let Some(notification) = queue.recv().await {
+            deliver(&state, &notification).await;
+        }
+    })
+}
+
+async fn deliver(state: &AdminState, notification: &Notification) {
+    let Some((program, arguments)) = state.config.options.notify.split_first() else { return };
+    let (cluster, node, verdict) = (&*state.config.cluster, &*state.config.name, &notification.verdict);
+    let event: &str = notification.event.into();
+    let mut command = Command::new(program);
+    // In a group of its own, so that a timeout also ends the programs that a script has started.
+    command.args(arguments).process_group(0).envs([
+        ("SUSTAIN_EVENT", event),
+        ("SUSTAIN_MESSAGE", &notification.message),
+        ("SUSTAIN_CLUSTER", cluster),
+        ("SUSTAIN_NODE", node),
+        ("SUSTAIN_SERVICE", verdict.service.as_str()),
+        ("SUSTAIN_SAFETY", verdict.safety.as_str()),
+        ("SUSTAIN_PRIMARY", notification.primary.as_deref().unwrap_or_default()),
+        ("SUSTAIN_PREVIOUS_PRIMARY", notification.previous_primary.as_deref().unwrap_or_default()),
+        ("SUSTAIN_REPORTER", if notification.is_reporter { "1" } else { "0" }),
+    ]);
+    let outcome = match serde_json::to_string(&Input { cluster, node, notification }) {
+        Ok(input) => run_hook(command, Some((input + "\n").as_bytes()), TIMEOUT).await,
+        Err(error) => Err(error.to_string()),
+    };
+    match outcome {
+        Ok(()) => tracing::info!(service = %verdict.service, event, "sent a notification"),
+        Err(why) => {
+            let what = format!("the notify program {program} failed for `{event}`: {why}");
+            state.events.add(Happening::Problem { service: Some(verdict.service.clone()), what });
+        }
+    }
+}

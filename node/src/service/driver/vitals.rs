@@ -1,0 +1,150 @@
+//! Feeds the service's meter, and assembles its vitals and the pulse that the standbys receive.
+
+use sustain_proto::Term;
+use sustain_proto::wire::{Heartbeat, Pulse, RunRecord};
+
+use super::Driver;
+use crate::clock::{self, millis};
+use crate::logic::Role;
+use crate::service::types::ProblemKind;
+use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
+
+/// The problems that monitoring reports, without their text.
+const PROBLEMS: [(ProblemKind, Condition); 9] = [
+    (ProblemKind::Admission, Condition::Closed),
+    (ProblemKind::Unhealthy, Condition::Unhealthy),
+    (ProblemKind::Snapshot, Condition::NoSnapshots),
+    (ProblemKind::Merge, Condition::MergeFailed),
+    (ProblemKind::Rebase, Condition::RebaseFailed),
+    (ProblemKind::Rival, Condition::Rival),
+    (ProblemKind::Duplicate, Condition::Duplicate),
+    (ProblemKind::Drill, Condition::DrillFailed),
+    (ProblemKind::Copy, Condition::CopyFailed),
+];
+
+impl Driver {
+    /// What this node reports to its peers.
+    pub(super) fn pulse(&self) -> Pulse {
+        let states = [
+            (self.machine.role() == Role::Server, Condition::Established),
+            (self.handover.is_some() || self.machine.is_switching(), Condition::HandingOver),
+            (self.local.is_stalled, Condition::Stalled),
+            (self.is_snapshot_late(), Condition::NoSnapshots),
+            (self.local.incomplete.is_some(), Condition::Loading),
+        ];
+        let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
+        let all = states.into_iter().chain(problems);
+        let ConditionSet(conditions) =
+            all.filter_map(|(is_so, condition)| is_so.then_some(condition)).collect();
+        let last = self.meter.last_snapshot;
+        Pulse { conditions, pause_us: last.map(|last| last.0), snapshot_ms: last.map_or(0, |last| last.1) }
+    }
+
+    /// The pulse of the primary of `term`, and whether that node still claimed to lead in it.
+    fn pulse_of(&self, term: Term) -> Option<(Pulse, bool)> {
+        let (pulse, leads) = if term.node == self.cx.cluster.node_id() {
+            (self.pulse(), self.machine.state().leading_term())
+        } else {
+            let view = self.machine.last_view(&term.node)?;
+            (view.readiness.pulse, view.primary)
+        };
+        Some((pulse, leads.is_some_and(|leads| leads.run() == term.run())))
+    }
+
+    fn current_pulse(&self, term: Term) -> Pulse {
+        self.pulse_of(term).filter(|(_, leads)| *leads).map(|(pulse, _)| pulse).unwrap_or_default()
+    }
+
+    /// Runs after every step of the state machine.
+    pub(super) fn measure_step(&mut self) {
+        if let Some((pulse, leads)) = self.meter.established().and_then(|term| self.pulse_of(term)) {
+            // A primary that dies during a handover has still failed. One that has stepped down stays excused.
+            if leads || ConditionSet(pulse.conditions).has(Condition::HandingOver) {
+                self.meter.set_handed_over(!leads);
+            }
+        }
+        let own = self.machine.watermark().filter(|mark| Some(mark.term) == self.primary_term());
+        if let Some(sign) = own.map(|mark| self.sign(mark)) {
+            self.meter.observe(self.cx.now_ms(), sign);
+        }
+    }
+
+    /// Runs after the state machine has received a heartbeat.
+    pub(super) fn measure_heartbeat(&mut self, heartbeat: &Heartbeat) {
+        if self.machine.watermark() == Some(heartbeat) {
+            self.meter.observe(self.cx.now_ms(), self.sign(heartbeat));
+        }
+    }
+
+    fn sign(&self, heartbeat: &Heartbeat) -> Sign {
+        let pulse = self.current_pulse(heartbeat.term);
+        Sign {
+            term: heartbeat.term,
+            origin: heartbeat.origin,
+            is_own: heartbeat.term.node == self.cx.cluster.node_id(),
+            conditions: ConditionSet(pulse.conditions),
+            running_seq: heartbeat.running_seq,
+            durable_seq: heartbeat.durable.map(|(_, seq)| seq),
+            snapshot_ms: pulse.snapshot_ms,
+        }
+    }
+
+    fn replication(&self, now_ms: u64) -> Replication {
+        let mark = self.machine.watermark();
+        let mut replication = self.meter.replication(now_ms, mark.map_or(0, |mark| mark.level));
+        // The snapshot is from before this node heard its primary, so only that node's wall clock tells its age.
+        replication.lag_ms = replication.lag_ms.or_else(|| {
+            let (manifest, _) = self.cx.store.manifest(mark?.durable?.0).ok()?;
+            Some(clock::wall_ms().saturating_sub(manifest.time_ms))
+        });
+        replication
+    }
+
+    /// The number of the last snapshot of a run that this node knows of.
+    fn last_seq(&self, record: &RunRecord) -> u64 {
+        let stored = self.cx.held.iter().map(|one| (one.term, one.seq));
+        let all = stored.chain(self.meter.tip().map(|tip| (tip.term, tip.seq)));
+        let of_run = all.filter(|(term, _)| term.run() == record.term.run()).map(|(_, seq)| seq);
+        of_run.fold(record.durable_seq.max(record.retained_seq), u64::max)
+    }
+
+    pub(super) fn vitals(&self) -> Vitals {
+        let (now_ms, own, names) = (self.cx.now_ms(), self.cx.cluster.node_id(), &self.cx.names);
+        let established = self.meter.established();
+        let primary = self.machine.live_primary(now_ms).map(|term| Primary {
+            term,
+            name: names.of(&term.node),
+            is_established: established.is_some_and(|established| established.run() == term.run()),
+            conditions: ConditionSet(self.current_pulse(term).conditions),
+        });
+        let standbys = self.host.standbys(&self.cx, &self.machine).into_iter().map(|standby| {
+            let fitness = match standby.obstacle {
+                None => Fitness::Ready,
+                Some(_) if standby.id == own || self.machine.reaches(&standby.id) => Fitness::Unfit,
+                Some(_) => Fitness::Unreachable,
+            };
+            (standby.id, standby.node, fitness)
+        });
+        let run = |record: RunRecord| (record, names.of(&record.term.node), self.last_seq(&record));
+        Vitals {
+            service: self.cx.service.clone(),
+            tolerance: self.cx.tolerance,
+            interval_ms: millis(self.cx.interval),
+            needs_majority: self.admission.needs_majority(),
+            members: self.cx.peers.len() + 1,
+            reachable: self.machine.reachable() + 1,
+            pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),
+            primary,
+            last_primary: established.map(|term| names.of(&term.node)),
+            unserved_ms: self.meter.unserved_ms(now_ms),
+            obstacle: self.machine.obstacle(),
+            local: ConditionSet(self.pulse().conditions),
+            replication: self.replication(now_ms),
+            standbys: standbys.collect(),
+            conflicts: self.conflicts.list().to_vec(),
+            takeover: self.meter.takeover,
+            runs: self.machine.runs().into_iter().map(run).collect(),
+            latencies: self.meter.latencies.clone(),
+        }
+    }
+}

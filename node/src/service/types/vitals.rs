@@ -1,0 +1,389 @@
+//! Logic: what a node observes of a service for monitoring, and the meter that times snapshots and takeovers.
+//!
+//! Nothing here contains free text other than node names, so all of it may be shown without authentication.
+
+use std::collections::VecDeque;
+
+use prometheus_client::metrics::histogram::Histogram;
+use sustain_proto::wire::RunRecord;
+use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
+
+use crate::logic::Obstacle;
+use crate::service::status::Conflict;
+
+/// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.
+const PENDING_MAX: usize = 1_024;
+
+/// Runs that are remembered, so that returning to one after a partition does not count as a takeover.
+const RUNS_KEPT: usize = 16;
+
+/// The upper bounds of the histograms' buckets, in seconds. Each spans the measured values and the worst tolerable.
+const PAUSE_BUCKETS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
+const SNAPSHOT_BUCKETS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0];
+const FAILOVER_BUCKETS: [f64; 11] = [0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 60.0, 120.0, 600.0];
+
+/// A fact about a service on one node. The numbers are bit positions in `Pulse::conditions` and never change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Condition {
+    /// The node is the primary, and has finished its takeover.
+    Established = 0,
+    /// The service is leaving its primary on purpose.
+    HandingOver = 1,
+    PoweredOff = 2,
+    /// A stop, start, restart or rollback is in progress.
+    ChangingPower = 3,
+    /// The guest is paused because its disk cannot be read or written.
+    Stalled = 4,
+    /// Admission control serves no client.
+    Closed = 5,
+    /// The last probe failed.
+    Unhealthy = 6,
+    /// Snapshots fail or are overdue.
+    NoSnapshots = 7,
+    /// Part of the restored disk is still on other nodes.
+    Loading = 8,
+    MergeFailed = 9,
+    RebaseFailed = 10,
+    /// There is a second primary.
+    Rival = 11,
+    /// Two processes use the key of one member.
+    Duplicate = 12,
+    DrillFailed = 13,
+    CopyFailed = 14,
+    /// The VM could not be powered on.
+    PowerFailed = 15,
+    /// The node cannot apply all of the service's settings.
+    Misconfigured = 16,
+}
+
+/// A set of conditions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ConditionSet(pub(crate) u32);
+
+impl ConditionSet {
+    pub(crate) const fn has(self, condition: Condition) -> bool {
+        self.0 & (1 << condition as u32) != 0
+    }
+
+    pub(crate) const fn with(self, condition: Condition) -> Self {
+        Self(self.0 | (1 << condition as u32))
+    }
+}
+
+impl FromIterator<Condition> for ConditionSet {
+    fn from_iter<I: IntoIterator<Item = Condition>>(conditions: I) -> Self {
+        conditions.into_iter().fold(Self::default(), Self::with)
+    }
+}
+
+/// Whether a standby could take over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fitness {
+    Ready,
+    Unreachable,
+    Unfit,
+}
+
+/// The primary that a node is or hears.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Primary {
+    pub(crate) term: Term,
+    pub(crate) name: String,
+    /// Whether it has finished its boot or restore.
+    pub(crate) is_established: bool,
+    /// As it last reported them; empty if it runs an older version.
+    pub(crate) conditions: ConditionSet,
+}
+
+/// A change of the primary's run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Takeover {
+    pub(crate) from: NodeId,
+    pub(crate) to: Term,
+    /// Whether the old primary stepped down on purpose.
+    pub(crate) is_planned: bool,
+    /// From the last sign of the old primary until this node knew that the new one serves.
+    pub(crate) outage_ms: u64,
+}
+
+/// How far replication has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Replication {
+    pub(crate) running_seq: u64,
+    /// The number of the newest durable snapshot, and the losses that it survives besides the primary.
+    pub(crate) durable: Option<(u64, u32)>,
+    /// The age of that snapshot: the work that a failover would lose now.
+    pub(crate) lag_ms: Option<u64>,
+    /// The lag just before that snapshot became durable.
+    pub(crate) peak_lag_ms: Option<u64>,
+    /// How long the oldest snapshot that is not durable has waited.
+    pub(crate) waiting_ms: u64,
+}
+
+/// A service as one node sees it at one instant.
+#[derive(Debug, Clone)]
+pub(crate) struct Vitals {
+    pub(crate) service: ServiceName,
+    pub(crate) tolerance: u32,
+    pub(crate) interval_ms: u64,
+    /// Whether the service's type serves only with a majority.
+    pub(crate) needs_majority: bool,
+    /// The members, and those that this node reaches. Both include this node.
+    pub(crate) members: usize,
+    pub(crate) reachable: usize,
+    pub(crate) primary: Option<Primary>,
+    /// The name of the last established primary.
+    pub(crate) last_primary: Option<String>,
+    /// The time since the last sign of an established primary, or else since this node started the service.
+    pub(crate) unserved_ms: u64,
+    pub(crate) obstacle: Option<Obstacle>,
+    /// The conditions on this node.
+    pub(crate) local: ConditionSet,
+    pub(crate) replication: Replication,
+    /// The guest's pause for the newest snapshot.
+    pub(crate) pause_us: Option<u32>,
+    /// The standbys, sorted by name.
+    pub(crate) standbys: Vec<(NodeId, String, Fitness)>,
+    pub(crate) conflicts: Vec<Conflict>,
+    pub(crate) takeover: Option<Takeover>,
+    /// The known runs, each with the name of its node and its last known snapshot.
+    pub(crate) runs: Vec<(RunRecord, String, u64)>,
+    pub(crate) latencies: Latencies,
+}
+
+/// What this node has measured as the primary, in seconds. Clones share the counts.
+#[derive(Debug, Clone)]
+pub(crate) struct Latencies {
+    pub(crate) pause: Histogram,
+    pub(crate) snapshot: Histogram,
+    pub(crate) durability: Histogram,
+    pub(crate) failover: Histogram,
+}
+
+impl Default for Latencies {
+    fn default() -> Self {
+        Self {
+            pause: Histogram::new(PAUSE_BUCKETS),
+            snapshot: Histogram::new(SNAPSHOT_BUCKETS),
+            durability: Histogram::new(SNAPSHOT_BUCKETS),
+            failover: Histogram::new(FAILOVER_BUCKETS),
+        }
+    }
+}
+
+/// A sign of life from a primary: a heartbeat, or a step of this node as the primary.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sign {
+    pub(crate) term: Term,
+    pub(crate) origin: Option<TermOrigin>,
+    pub(crate) is_own: bool,
+    pub(crate) conditions: ConditionSet,
+    pub(crate) running_seq: u64,
+    pub(crate) durable_seq: Option<u64>,
+    /// How long the newest snapshot took.
+    pub(crate) snapshot_ms: u32,
+}
+
+impl Sign {
+    /// A node sends heartbeats from the start of its takeover. Those of an older version have no conditions.
+    fn is_established(&self) -> bool {
+        let has_snapshot = self.running_seq > self.origin.map_or(0, |origin| origin.seq);
+        self.conditions.has(Condition::Established) || has_snapshot
+    }
+}
+
+/// The newest run that was seen established.
+#[derive(Debug)]
+struct Run {
+    term: Term,
+    seen_ms: u64,
+    is_handed_over: bool,
+    running_seq: u64,
+    durable_seq: Option<u64>,
+    /// The snapshots that are not durable yet: number, when it was first seen, and how long it had taken by then. That
+    /// is unknown for a snapshot from before this node first heard of the run.
+    pending: VecDeque<(u64, u64, Option<u32>)>,
+    /// The age of the newest durable snapshot at some time, and that time.
+    lag: Option<(u64, u64)>,
+    peak_lag_ms: Option<u64>,
+}
+
+impl Run {
+    fn lag_ms(&self, now_ms: u64) -> Option<u64> {
+        self.lag.map(|(lag_ms, at_ms)| lag_ms + now_ms.saturating_sub(at_ms))
+    }
+}
+
+/// Times a service's snapshots and takeovers with this node's clock alone, on a primary and on a standby.
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    run: Option<Run>,
+    earlier: VecDeque<Term>,
+    pub(crate) takeover: Option<Takeover>,
+    /// The pause in microseconds and the duration in milliseconds of the newest snapshot taken here.
+    pub(crate) last_snapshot: Option<(u32, u32)>,
+    pub(crate) latencies: Latencies,
+}
+
+impl Meter {
+    /// This node has committed a snapshot.
+    pub(crate) fn snapshot_taken(&mut self, pause_ms: f64, seconds: f64) {
+        self.latencies.pause.observe(pause_ms / 1e3);
+        self.latencies.snapshot.observe(seconds);
+        self.last_snapshot = Some(((pause_ms * 1e3) as u32, (seconds * 1e3) as u32));
+    }
+
+    /// The newest established term.
+    pub(crate) fn established(&self) -> Option<Term> {
+        self.run.as_ref().map(|run| run.term)
+    }
+
+    /// Records whether the primary of that term has stepped down on purpose.
+    pub(crate) fn set_handed_over(&mut self, is_handed_over: bool) {
+        self.run.iter_mut().for_each(|run| run.is_handed_over = is_handed_over);
+    }
+
+    pub(crate) fn observe(&mut self, now_ms: u64, sign: Sign) {
+        if self.established().is_none_or(|term| term.run() != sign.term.run()) {
+            if !sign.is_established() {
+                return;
+            }
+            self.begin_run(now_ms, &sign);
+        }
+        let Some(run) = &mut self.run else { return };
+        (run.term, run.seen_ms) = (sign.term, now_ms);
+        if sign.running_seq > run.running_seq && run.pending.len() < PENDING_MAX {
+            run.pending.push_back((sign.running_seq, now_ms, Some(sign.snapshot_ms)));
+        }
+        run.running_seq = run.running_seq.max(sign.running_seq);
+        if sign.durable_seq > run.durable_seq {
+            (run.durable_seq, run.peak_lag_ms) = (sign.durable_seq, run.lag_ms(now_ms));
+        }
+        while let Some(&(_, seen_ms, took_ms)) =
+            run.pending.front().filter(|one| Some(one.0) <= run.durable_seq)
+        {
+            run.pending.pop_front();
+            run.lag = took_ms.map(|took_ms| (took_ms.into(), seen_ms));
+            if let Some(lag_ms) = run.lag_ms(now_ms).filter(|_| sign.is_own) {
+                self.latencies.durability.observe(lag_ms as f64 / 1e3);
+            }
+        }
+        // A VM that is off does no work that could be lost.
+        if sign.conditions.has(Condition::PoweredOff) && run.durable_seq >= Some(run.running_seq) {
+            (run.lag, run.peak_lag_ms) = (Some((0, now_ms)), None);
+        }
+    }
+
+    fn begin_run(&mut self, now_ms: u64, sign: &Sign) {
+        let is_new = !self.earlier.iter().any(|term| term.run() == sign.term.run());
+        let mut run = Run {
+            term: sign.term,
+            seen_ms: now_ms,
+            is_handed_over: false,
+            running_seq: sign.origin.map_or(0, |origin| origin.seq),
+            durable_seq: None,
+            pending: VecDeque::new(),
+            lag: None,
+            peak_lag_ms: None,
+        };
+        if !sign.is_own && sign.running_seq > run.running_seq {
+            run.running_seq = sign.running_seq;
+            run.pending.push_back((sign.running_seq, now_ms, None));
+        }
+        let Some(before) = self.run.replace(run) else { return };
+        self.earlier.truncate(RUNS_KEPT - 1);
+        self.earlier.push_front(before.term);
+        if is_new {
+            let (is_planned, outage_ms) = (before.is_handed_over, now_ms.saturating_sub(before.seen_ms));
+            self.takeover = Some(Takeover { from: before.term.node, to: sign.term, is_planned, outage_ms });
+            if sign.is_own && !is_planned {
+                self.latencies.failover.observe(outage_ms as f64 / 1e3);
+            }
+        }
+    }
+
+    /// The time since the last sign of an established primary, or else since time 0.
+    pub(crate) fn unserved_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.run.as_ref().map_or(0, |run| run.seen_ms))
+    }
+
+    /// The progress of the newest established run, whose durable snapshot has this level.
+    pub(crate) fn replication(&self, now_ms: u64, level: u32) -> Replication {
+        self.run.as_ref().map_or_else(Replication::default, |run| Replication {
+            running_seq: run.running_seq,
+            durable: run.durable_seq.map(|seq| (seq, level)),
+            lag_ms: run.lag_ms(now_ms),
+            peak_lag_ms: run.peak_lag_ms,
+            waiting_ms: run.pending.front().map_or(0, |(_, seen_ms, _)| now_ms.saturating_sub(*seen_ms)),
+        })
+    }
+
+    /// The newest snapshot of that run.
+    pub(crate) fn tip(&self) -> Option<Held> {
+        self.run.as_ref().map(|run| Held { term: run.term, seq: run.running_seq })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn term(node: u8) -> Term {
+        Term { counter: node.into(), node: NodeId::from_bytes([node; 32]), nonce: 0 }
+    }
+
+    /// A heartbeat of a primary that takes 100 ms for a snapshot.
+    fn sign(node: u8, running_seq: u64, durable_seq: Option<u64>) -> Sign {
+        let conditions = ConditionSet::default();
+        let term = term(node);
+        Sign { term, origin: None, is_own: false, conditions, running_seq, durable_seq, snapshot_ms: 100 }
+    }
+
+    #[test]
+    fn the_lag_is_the_age_of_the_newest_durable_snapshot() {
+        let mut meter = Meter::default();
+        meter.observe(0, sign(1, 5, Some(5)));
+        assert_eq!(meter.replication(500, 1).lag_ms, None, "snapshot 5 may be of any age");
+        meter.observe(1_000, sign(1, 6, Some(5)));
+        meter.observe(1_200, sign(1, 6, Some(6)));
+        assert_eq!(meter.replication(1_500, 1).lag_ms, Some(600));
+        meter.observe(2_000, sign(1, 7, Some(6)));
+        meter.observe(3_000, sign(1, 8, Some(6)));
+        let stuck = meter.replication(9_000, 1);
+        assert_eq!((stuck.lag_ms, stuck.waiting_ms), (Some(8_100), 7_000));
+        meter.observe(9_000, sign(1, 8, Some(8)));
+        let now = meter.replication(9_000, 1);
+        assert_eq!((now.lag_ms, now.peak_lag_ms, now.waiting_ms), (Some(6_100), Some(8_100), 0));
+    }
+
+    #[test]
+    fn time_spent_powered_off_is_not_lag() {
+        let mut meter = Meter::default();
+        let conditions = [Condition::PoweredOff].into_iter().collect();
+        meter.observe(90_000, Sign { conditions, ..sign(1, 5, Some(5)) });
+        assert_eq!(meter.replication(90_000, 1).lag_ms, Some(0));
+    }
+
+    #[test]
+    fn snapshots_that_never_become_durable_take_bounded_memory() {
+        let mut meter = Meter::default();
+        (1..5_000).for_each(|seq| meter.observe(seq, sign(1, seq, None)));
+        assert_eq!(meter.run.as_ref().unwrap().pending.len(), PENDING_MAX);
+        assert_eq!(meter.replication(5_000, 0).waiting_ms, 4_999);
+    }
+
+    #[test]
+    fn an_outage_lasts_until_a_successor_has_restored_the_service() {
+        let mut meter = Meter::default();
+        meter.observe(1_000, sign(1, 5, Some(5)));
+        assert_eq!(meter.takeover, None, "the first primary replaces none");
+        let origin = Some(TermOrigin { parent: term(1), seq: 5 });
+        meter.observe(2_500, Sign { origin, ..sign(2, 5, None) });
+        assert_eq!((meter.takeover, meter.unserved_ms(2_500)), (None, 1_500), "it is still restoring");
+        meter.observe(4_000, Sign { origin, ..sign(3, 6, None) });
+        let takeover = Takeover { from: term(1).node, to: term(3), is_planned: false, outage_ms: 3_000 };
+        assert_eq!(meter.takeover, Some(takeover));
+        meter.observe(5_000, sign(1, 9, None));
+        assert_eq!(meter.takeover, Some(takeover), "the first primary won after a partition");
+    }
+}
