@@ -4,6 +4,7 @@
 //! and simulators can all use it.
 
 pub mod bounded;
+pub mod checked_text;
 pub mod limits;
 
 mod codec;

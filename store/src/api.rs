@@ -11,7 +11,7 @@ use sustain_proto::{
 };
 
 use crate::error::{Fault, OpenError, ReadError};
-use crate::format::secret::Secrets;
+use crate::format::secret::{Secret, Secrets};
 use crate::fragments::Fragments;
 use crate::fragments::cut_reader::{self, CutReader};
 use crate::fragments::encode::FragmentSink;
@@ -528,6 +528,24 @@ impl Store {
     /// If a cluster manages the keys, the service is unknown, its key is lost, or the disk fails.
     pub fn change_key(&self, service: &ServiceName) -> Result<KeyId, ChangeKeyError> {
         key_rotation::change_key(&self.parts.catalog, service)
+    }
+
+    /// Sets the secrets that the cluster distributes for a service, oldest first, replacing earlier ones. `sealing`
+    /// names the key for new bases; without it, the key is derived from the cluster's secret. A secret file of the
+    /// service takes precedence. The secrets stay in memory.
+    pub fn share_keys(&self, service: &ServiceName, secrets: &[Secret], sealing: Option<KeyId>) {
+        self.parts.catalog.keys.change(|ring| ring.share(service, secrets, sealing));
+    }
+
+    /// Refuses new snapshots under these keys until the store is closed, because their service is purged.
+    pub fn ban_keys(&self, keys: impl IntoIterator<Item = KeyId>) {
+        self.parts.catalog.keys.change(|ring| ring.banned.extend(keys));
+    }
+
+    /// The keys that were passed to [`Store::ban_keys`].
+    #[must_use]
+    pub fn banned_keys(&self) -> BTreeSet<KeyId> {
+        self.parts.catalog.keys.with(|ring| ring.banned.clone())
     }
 
     /// Returns a service's secrets for backup, or `None` if the store has no key file for it.

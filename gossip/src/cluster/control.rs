@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
-use sustain_proto::NodeId;
-use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Request, Response};
+use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Reply, Request, Response};
+use sustain_proto::{NodeId, ServiceName};
 use tokio::time::timeout;
 
 use crate::cluster::Layers;
@@ -18,6 +18,23 @@ use crate::net::responder::{penalize_frame_error, read_any, respond};
 use crate::util::rate_limiter::RateLimiter;
 
 const FRAME_MAX: usize = Lane::Control.frame_bytes_max();
+
+/// The reason for refusing a request about a service that the two nodes do not share.
+pub(super) const UNSHARED: &str = "an earlier service of this name is still being purged";
+
+/// The service that a request is about.
+pub(super) fn service_of(request: &Request) -> Option<&ServiceName> {
+    match request {
+        Request::Poll { service, .. }
+        | Request::Claim { service, .. }
+        | Request::Favour { service, .. }
+        | Request::Move { service, .. }
+        | Request::Forks { service }
+        | Request::Mark { service }
+        | Request::Copy { service, .. } => Some(service),
+        _ => None,
+    }
+}
 
 /// Serves an inbound control connection.
 pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Connection) {
@@ -74,6 +91,7 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
         Ok(Ok(Message::Heartbeat(heartbeat))) if heartbeat.term.node != peer => {
             layers.net.misbehaved(peer, Violation::Impostor);
         }
+        Ok(Ok(Message::Heartbeat(heartbeat))) if !layers.handler.shares(peer, &heartbeat.service) => {}
         Ok(Ok(message)) => layers.handler.message(peer, message),
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.short(), %error, "message rejected");
@@ -89,6 +107,13 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
         Some(AnyRequest::Call(_, Call::Arbitrate(report))) if report.term.node != peer => {
             return layers.net.misbehaved(peer, Violation::Impostor);
         }
+        Some(AnyRequest::Call(service, _)) if !layers.handler.shares(peer, &service) => {
+            return respond(Lane::Control, &mut send, &Reply::Busy(UNSHARED.to_owned())).await;
+        }
+        Some(AnyRequest::Definitions(request)) => {
+            let response = layers.handler.definitions(peer, request).await;
+            return respond(Lane::Control, &mut send, &response).await;
+        }
         Some(AnyRequest::Call(service, call)) => {
             let reply = layers.handler.call(service, call).await;
             return respond(Lane::Control, &mut send, &reply).await;
@@ -101,6 +126,9 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
             Response::refused("the term belongs to another node")
         }
         Request::Roster { nonce, hashes } => layers.membership.registry.answer(nonce, hashes),
+        request if service_of(&request).is_some_and(|service| !layers.handler.shares(peer, service)) => {
+            Response::refused(UNSHARED)
+        }
         request => layers.handler.control(peer, request).await,
     };
     respond(Lane::Control, &mut send, &response).await;

@@ -37,6 +37,19 @@ pub trait Handler: Send + Sync + 'static {
         Box::pin(async { Reply::NoService })
     }
 
+    /// Answers a peer's [`Cluster::ask_definitions`](crate::Cluster::ask_definitions).
+    fn definitions(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<Option<Vec<u8>>> {
+        drop((from, request));
+        Box::pin(async { None })
+    }
+
+    /// Whether a peer means the same service by this name as this node does. If not, its heartbeats are dropped, and
+    /// control requests and calls about the service are refused in both directions.
+    fn shares(&self, peer: NodeId, service: &ServiceName) -> bool {
+        let _ = (peer, service);
+        true
+    }
+
     /// Handles a client that a peer forwards to a guest port of a service. Call [`IncomingForward::accept`] or
     /// [`IncomingForward::refuse`]. The stream may outlive the future, but the future is cancelled when the cluster
     /// stops.

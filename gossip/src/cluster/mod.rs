@@ -6,16 +6,18 @@ pub(crate) mod handler;
 pub(crate) mod peer_status;
 mod serve;
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use sustain_proto::join::Token;
 #[cfg(test)]
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Reply, Request, Response};
-use sustain_proto::{ChunkId, Held, NodeId, PackRef, RegionName, ServiceName, SnapshotId};
+use sustain_proto::{ChunkId, Held, KeyId, NodeId, PackRef, RegionName, ServiceName, SnapshotId};
 use sustain_store::{SnapshotReader, Store};
 use tokio_util::sync::DropGuard;
 
@@ -134,6 +136,12 @@ impl Cluster {
         self.layers.membership.registry.all_removed()
     }
 
+    /// The member that admitted this node, if one did and is still a member.
+    #[must_use]
+    pub fn inviter(&self) -> Option<NodeId> {
+        self.layers.membership.registry.inviter()
+    }
+
     /// Creates an invitation that lets one node join within `valid_for`. A `holder` only stores data and receives no
     /// secrets.
     ///
@@ -196,8 +204,24 @@ impl Cluster {
             | Request::GetRanges { .. }
             | Request::Ask(_)
             | Request::Connect { .. } => Err(RequestError::Raw { what: exchange::name(&request) }),
-            request => self.until_stopped(self.layers.net.request(to, &request, timeout)).await,
+            request => {
+                if let Some(service) = control::service_of(&request) {
+                    self.require_shared(Exchange::new(to, &request), service)?;
+                }
+                self.until_stopped(self.layers.net.request(to, &request, timeout)).await
+            }
         }
+    }
+
+    fn require_shared(
+        &self,
+        Exchange { to, what }: Exchange,
+        service: &ServiceName,
+    ) -> Result<(), RequestError> {
+        if self.layers.handler.shares(to, service) {
+            return Ok(());
+        }
+        Err(RequestError::Refused { node: to, what, reason: control::UNSHARED.to_owned() })
     }
 
     /// Declares this node the primary of a branch, and replicates what its store retains of the service. Call it
@@ -214,6 +238,12 @@ impl Cluster {
     /// The known branches of a service, each with the snapshots that its primary has published.
     pub async fn lines(&self, service: &ServiceName) -> Vec<BranchView> {
         self.layers.replication.branches(service.clone()).await
+    }
+
+    /// The keys of the snapshots that the known branches of a service list, or `None` if the replicator does not
+    /// respond in time.
+    pub async fn keys_listed(&self, service: &ServiceName) -> Option<BTreeSet<KeyId>> {
+        self.layers.replication.keys_listed(service.clone()).await
     }
 
     /// Gathers a snapshot from other nodes into the local store. Must run inside a tokio runtime. Dropping the future
@@ -350,8 +380,32 @@ impl Cluster {
         call: Call,
         timeout: Duration,
     ) -> Result<Reply, RequestError> {
-        let (net, request) = (&self.layers.net, AnyRequest::Call(service, call));
         let exchange = Exchange { to, what: "a service call" };
+        self.require_shared(exchange, &service)?;
+        self.ask(exchange, AnyRequest::Call(service, call), timeout).await
+    }
+
+    /// Sends a request about service definitions to a peer's [`Handler::definitions`], and returns its answer.
+    ///
+    /// # Errors
+    /// As for [`Cluster::call`].
+    pub async fn ask_definitions(
+        &self,
+        to: NodeId,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Option<Vec<u8>>, RequestError> {
+        self.ask(Exchange { to, what: "service definitions" }, AnyRequest::Definitions(request), timeout)
+            .await
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        exchange: Exchange,
+        request: AnyRequest,
+        timeout: Duration,
+    ) -> Result<T, RequestError> {
+        let net = &self.layers.net;
         if request.lane() != Lane::Control {
             return Err(RequestError::Raw { what: exchange.what });
         }

@@ -1,1 +1,27 @@
-//! The service definitions of the cluster.
+//! The service definitions of the cluster: signed facts that every node stores and relays.
+//!
+//! ```text
+//!   edits, keys ──▶ registry ◀──▶ sync ◀──▶ peers
+//!                    │  │  └────▶ files in STORE/definitions
+//!                    │  └───────▶ the store's keys
+//!                    └──────────▶ watchers: the daemon and the purge task
+//! ```
+//!
+//! `logic` decides which facts are kept and what they mean. `docs/design/definitions.md` gives the rules.
+
+mod edits;
+mod error;
+mod files;
+mod keys;
+mod limits;
+mod logic;
+mod registry;
+mod sync;
+
+pub use edits::{Member, MemberState, Quorum, Written};
+pub use error::DefinitionError;
+pub use keys::{KeyChange, KeysForgotten};
+pub use limits::SETTINGS_BYTES_MAX;
+pub use logic::fact::ServiceId;
+pub use logic::view::{Conflict, Definition, State, Target};
+pub(crate) use registry::{Definitions, Lease, Purge};

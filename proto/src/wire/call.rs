@@ -11,6 +11,9 @@ use crate::{FrameError, Held, ServiceName, Term, decode_frame, encode_frame};
 /// The first byte of a call, in the place of a [`Request`]'s variant number.
 const CALL_TAG: u8 = 127;
 
+/// The first byte of a request about service definitions.
+const DEFINITIONS_TAG: u8 = 126;
+
 /// A request about one service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -67,6 +70,8 @@ pub enum AnyRequest {
     Request(Request),
     /// A call.
     Call(ServiceName, Call),
+    /// A request about service definitions, answered by `Option<Vec<u8>>`. The node defines the encoding of both.
+    Definitions(Vec<u8>),
 }
 
 impl From<Request> for AnyRequest {
@@ -82,7 +87,7 @@ impl AnyRequest {
         match self {
             Self::Request(request) => request.lane(),
             Self::Call(_, Call::Probe { .. }) => Lane::Forward,
-            Self::Call(..) => Lane::Control,
+            Self::Call(..) | Self::Definitions(_) => Lane::Control,
         }
     }
 
@@ -91,7 +96,7 @@ impl AnyRequest {
     pub const fn since(&self) -> u16 {
         match self {
             Self::Request(request) => request.since(),
-            Self::Call(..) => 5,
+            Self::Call(..) | Self::Definitions(_) => 5,
         }
     }
 
@@ -104,6 +109,7 @@ impl AnyRequest {
         match self {
             Self::Request(request) => encode_frame(request, bytes_max),
             Self::Call(service, call) => encode_frame(&(CALL_TAG, service, call), bytes_max),
+            Self::Definitions(bytes) => encode_frame(&(DEFINITIONS_TAG, bytes), bytes_max),
         }
     }
 
@@ -112,10 +118,14 @@ impl AnyRequest {
     /// # Errors
     /// If it is not exactly one request or call.
     pub fn decode(body: &[u8], bytes_max: usize) -> Result<Self, FrameError> {
-        if body.get(ENVELOPE_BYTES) != Some(&CALL_TAG) {
-            return decode_frame(body, bytes_max).map(Self::Request);
+        match body.get(ENVELOPE_BYTES) {
+            Some(&CALL_TAG) => {
+                decode_frame(body, bytes_max).map(|(_, service, call): (u8, _, _)| Self::Call(service, call))
+            }
+            Some(&DEFINITIONS_TAG) => {
+                decode_frame(body, bytes_max).map(|(_, bytes): (u8, _)| Self::Definitions(bytes))
+            }
+            _ => decode_frame(body, bytes_max).map(Self::Request),
         }
-        let (_, service, call): (u8, ServiceName, Call) = decode_frame(body, bytes_max)?;
-        Ok(Self::Call(service, call))
     }
 }

@@ -3,9 +3,11 @@
 //! The file is text: a title with the version, one `secret` line in hexadecimal per secret, oldest first, and a
 //! checksum of the preceding lines. The checksum keeps a damaged secret from being mistaken for a different one.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
+use sustain_proto::checked_text::{Flaw, checked_words, format_checked};
 use sustain_proto::{KeyId, ServiceName};
+use sustain_seal::SealKey;
 
 use super::service_key::ServiceKey;
 use crate::error::Fault;
@@ -15,6 +17,8 @@ use crate::sys::random;
 const TITLE: &str = "sustain secrets, version 1";
 /// The context for deriving a service's secret from a root secret and the service's name.
 const SERVICE_CONTEXT: &str = "sustain 2026 service secret v1";
+/// The context for deriving the key that encrypts other secrets.
+const WRAPPING_CONTEXT: &str = "sustain 2026 secret wrapping v1";
 
 /// A 32-byte secret. It never appears in logs.
 #[derive(Clone, PartialEq, Eq)]
@@ -42,6 +46,29 @@ impl Secret {
         hasher.update(&self.0);
         hasher.update(service.as_str().as_bytes());
         Self(*hasher.finalize().as_bytes())
+    }
+
+    /// Derives key material for another purpose, which `context` names. The result does not reveal this secret.
+    #[must_use]
+    pub fn derive(&self, context: &str) -> [u8; 32] {
+        blake3::derive_key(context, &self.0)
+    }
+
+    /// Encrypts other secrets under this one, bound to `context`. Equal inputs give equal bytes.
+    #[must_use]
+    pub fn wrap(&self, context: &[u8], secrets: &[Self]) -> Vec<u8> {
+        let key = SealKey::derive(&self.derive(WRAPPING_CONTEXT));
+        let mut bytes: Vec<u8> = secrets.iter().flat_map(|secret| secret.0).collect();
+        // Only 64 GiB of secrets are too long. The plaintext must not be returned even then.
+        key.seal(key.nonce(context), context, &mut bytes).map(|()| bytes).unwrap_or_default()
+    }
+
+    /// Reverses [`Secret::wrap`]. `None` if the secret, the context or any byte differs.
+    #[must_use]
+    pub fn unwrap(&self, context: &[u8], wrapped: &[u8]) -> Option<Vec<Self>> {
+        let (key, mut bytes) = (SealKey::derive(&self.derive(WRAPPING_CONTEXT)), wrapped.to_vec());
+        key.open(key.nonce(context), context, &mut bytes).ok()?;
+        bytes.chunks(32).map(|secret| secret.try_into().ok().map(Self)).collect()
     }
 
     /// Derives the service key from this secret.
@@ -120,34 +147,28 @@ impl Secrets {
     /// The text of the secrets file, which is itself secret.
     #[must_use]
     pub fn format(&self) -> String {
-        let mut body = format!("{TITLE}\n");
-        for secret in self.iter() {
-            // Writing to a string cannot fail.
-            let _ = writeln!(body, "secret {}", blake3::Hash::from_bytes(secret.0).to_hex());
-        }
-        let check = check(&body);
-        format!("{body}check {check}\n")
+        format_checked(
+            TITLE,
+            self.iter().map(|secret| ("secret", blake3::Hash::from_bytes(secret.0).to_hex())),
+        )
     }
 
-    /// Parses the text of a secrets file.
+    /// Parses the text of a secrets file, which may have passed through an editor or a password manager: a byte order
+    /// mark and the kind and amount of white space do not matter.
     ///
     /// # Errors
     /// A description of what is invalid.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        if text.lines().next() != Some(TITLE) {
-            return Err("it is not a secrets file of a version that this build reads");
-        }
-        let end = text.rfind("check ").ok_or("it is truncated")?;
-        let (body, checksum) = text.split_at(end);
-        if checksum != format!("check {}\n", check(body)) {
-            return Err("its checksum does not match");
-        }
-        let secret = |line: &str| {
-            // The decoder's error is dropped because it quotes a character of the secret.
-            let bytes = blake3::Hash::from_hex(line.strip_prefix("secret ")?).ok()?;
-            Some(Secret(bytes.into()))
+        let words = checked_words(text, TITLE).map_err(|flaw| match flaw {
+            Flaw::Title => "it is not a secrets file of a version that this build reads",
+            Flaw::Truncated => "it is truncated",
+            Flaw::Checksum => "its checksum does not match",
+        })?;
+        // The decoder's error is dropped because it quotes a character of the secret.
+        let secret = |(key, digits): (&str, &str)| {
+            blake3::Hash::from_hex(digits).ok().filter(|_| key == "secret").map(|bytes| Secret(bytes.into()))
         };
-        let found: Option<Vec<Secret>> = body.lines().skip(1).map(secret).collect();
+        let found: Option<Vec<Secret>> = words.into_iter().map(secret).collect();
         let mut older = found.ok_or("it contains a line that is not a secret")?;
         if older.len() > limits::SECRETS_MAX {
             return Err("it contains too many secrets");
@@ -155,10 +176,6 @@ impl Secrets {
         let newest = older.pop().ok_or("it contains no secret")?;
         Ok(Self { older, newest })
     }
-}
-
-pub(crate) fn check(body: &str) -> String {
-    blake3::hash(body.as_bytes()).to_hex()[..32].to_owned()
 }
 
 #[cfg(test)]
@@ -188,18 +205,42 @@ mod tests {
             let text = String::from_utf8(bytes).unwrap();
             assert!(Secrets::parse(&text).is_err(), "byte {position}");
         }
-        for end in 0..text.len() {
+        for end in 0..text.trim_end().len() {
             assert!(Secrets::parse(&text[..end]).is_err(), "truncated at {end}");
         }
-        assert!(Secrets::parse(&format!("{text} ")).is_err());
+        assert!(Secrets::parse(&format!("{text}x")).is_err());
+    }
+
+    #[test]
+    fn a_file_that_was_copied_as_text_is_accepted() {
+        let text = three().format();
+        let copies = [
+            text.trim_end().to_owned(),
+            text.replace('\n', "\r\n"),
+            format!("\u{feff}{text}"),
+            format!("\n  {} \n\n", text.replace('\n', " \n\t")),
+            text.replace('\n', " "),
+        ];
+        for copy in copies {
+            assert_eq!(Secrets::parse(&copy), Ok(three()), "{copy:?}");
+        }
+    }
+
+    #[test]
+    fn wrapped_secrets_open_only_with_the_same_secret_and_context() {
+        let (outer, inner) = (Secret([9; 32]), [Secret([1; 32]), Secret([2; 32])]);
+        let wrapped = outer.wrap(b"mail", &inner);
+        assert_eq!(outer.unwrap(b"mail", &wrapped).unwrap(), inner);
+        assert!(!wrapped.windows(8).any(|bytes| bytes == [1; 8]));
+        assert_eq!(outer.unwrap(b"shop", &wrapped), None);
+        assert_eq!(inner[0].unwrap(b"mail", &wrapped), None);
+        assert_eq!(outer.unwrap(b"mail", &wrapped[1..]), None);
     }
 
     #[test]
     fn files_have_at_least_one_secret_and_not_too_many() {
-        let with = |count: usize| {
-            let body = format!("{TITLE}\n{}", format!("secret {}\n", "5a".repeat(32)).repeat(count));
-            Secrets::parse(&format!("{body}check {}\n", check(&body)))
-        };
+        let with =
+            |count: usize| Secrets::parse(&format_checked(TITLE, vec![("secret", "5a".repeat(32)); count]));
         assert!(with(0).is_err());
         assert_eq!(with(limits::SECRETS_MAX).unwrap().iter().count(), limits::SECRETS_MAX);
         assert!(with(limits::SECRETS_MAX + 1).is_err());

@@ -126,12 +126,11 @@ pub(crate) fn all_keys(catalog: &Catalog) -> Vec<ServiceKeys> {
 
 /// Implements [`Store::keys`](crate::Store::keys).
 pub(crate) fn keys(catalog: &Catalog, service: &ServiceName) -> ServiceKeys {
-    catalog.keys.learn(service);
-    let (known, seals) = catalog.keys.with(|ring| ring.all_of(service));
+    let sealing = catalog.keys.of_service(service).map(|key| key.id());
     let state = catalog.state();
     let of_service: Vec<_> = state.snapshots.values().filter(|s| s.manifest.service == *service).collect();
     let used: BTreeSet<KeyId> = of_service.iter().map(|s| s.manifest.key).collect();
-    let sealing = known.last().copied().filter(|_| seals);
+    let known = catalog.keys.with(|ring| ring.all_of(service, &used));
     let missing = used.iter().filter(|id| !known.contains(id));
     let info = |id: &KeyId| KeyInfo {
         id: *id,

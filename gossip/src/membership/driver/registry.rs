@@ -55,6 +55,12 @@ impl Registry {
         self.roster.lock().members().clone()
     }
 
+    pub(crate) fn inviter(&self) -> Option<NodeId> {
+        let roster = self.roster.lock();
+        let own = roster.facts().admissions().filter(|admission| admission.node == roster.me());
+        own.map(|admission| admission.by).find(|by| *by != roster.me() && roster.members().contains_key(by))
+    }
+
     pub(crate) fn removed(&self, node: &NodeId) -> Option<RemovedNode> {
         self.roster.lock().removed(node)
     }

@@ -145,6 +145,9 @@ impl EventLoop {
             Input::Acknowledgements(answer) => {
                 _ = answer.send((self.replicator.said(), self.replicas.clone()))
             }
+            Input::Catalogs(service, answer) => {
+                _ = answer.send(self.replicator.catalogs(&service).cloned().collect())
+            }
             Input::Branches(service, answer) => {
                 let view =
                     |known: &Arc<Catalog>| BranchView::of(known, self.replicator.spread_to(&known.line()));

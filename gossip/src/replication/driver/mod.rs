@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_proto::wire::Ask;
-use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
+use sustain_proto::{KeyId, NodeId, ServiceName, SnapshotId, Term};
 use sustain_store::Store;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -51,7 +51,7 @@ use crate::membership::driver::Membership;
 use crate::net::Net;
 use crate::replication::audit::Audits;
 use crate::replication::logic::{
-    Acknowledgements, Entry, Event, Message, OverlayCache, Part, Replicator, ReplicatorConfig,
+    Acknowledgements, Catalog, Entry, Event, Message, OverlayCache, Part, Replicator, ReplicatorConfig,
 };
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError, SyncReport};
 use crate::transfer::Transfers;
@@ -92,6 +92,8 @@ enum Input {
     Acknowledgements(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
     /// A query for the branches of a service.
     Branches(ServiceName, oneshot::Sender<Vec<BranchView>>),
+    /// A query for the catalogs of a service.
+    Catalogs(ServiceName, oneshot::Sender<Vec<Arc<Catalog>>>),
 }
 
 /// The retained snapshots, and their parts that are missing locally.
@@ -239,6 +241,12 @@ impl Replication {
     /// The known branches of a service. Empty if the replicator does not respond in time.
     pub(crate) async fn branches(&self, service: ServiceName) -> Vec<BranchView> {
         self.query(|answer| Input::Branches(service, answer)).await.unwrap_or_default()
+    }
+
+    /// The keys that the catalogs of a service name. `None` if the replicator does not respond in time.
+    pub(crate) async fn keys_listed(&self, service: ServiceName) -> Option<BTreeSet<KeyId>> {
+        let catalogs = self.query(|answer| Input::Catalogs(service, answer)).await?;
+        Some(catalogs.iter().flat_map(|catalog| catalog.keys()).collect())
     }
 
     /// The acknowledgements of this node's branches, and the replica store. `None` if the replicator does not respond

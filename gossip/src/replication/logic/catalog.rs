@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
 use sustain_proto::limits::{MANIFEST_BYTES_MAX, MANIFEST_PACKS_MAX};
-use sustain_proto::{Held, NodeId, PackId, ServiceName, Signature, SnapshotId, Term, TermOrigin, bounded};
+use sustain_proto::{
+    Held, KeyId, Manifest, NodeId, PackId, ServiceName, Signature, SnapshotId, Term, TermOrigin, bounded,
+};
 
 use super::branch::Branch;
 use super::codec;
@@ -126,6 +128,12 @@ impl Catalog {
         let base = self.entries.iter().find(|other| Some(other.id) == entry.base);
         let both = base.into_iter().chain([entry]);
         both.flat_map(|entry| &entry.packs).map(|pack| (pack.id, *pack)).collect()
+    }
+
+    /// The keys of its bases. A delta has the key of its base.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = KeyId> {
+        let bases = self.entries.iter().filter(|entry| entry.base.is_none());
+        bases.filter_map(|base| Manifest::decode(&base.manifest).ok()).map(|(_, manifest)| manifest.key)
     }
 
     /// The catalog's branch.

@@ -3,7 +3,7 @@
 pub(crate) mod key_files;
 pub(crate) mod source;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use sustain_proto::{KeyId, Manifest, ServiceName};
 
 use crate::error::{Fault, error_chain};
-use crate::format::secret::Secrets;
+use crate::format::secret::{Secret, Secrets};
 use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::sys::disk::Disk;
@@ -37,6 +37,10 @@ pub(crate) struct KeyRing {
     own: BTreeMap<ServiceName, Vec<KeyId>>,
     /// The derived keys of the services seen so far, newest last.
     derived: BTreeMap<ServiceName, Vec<KeyId>>,
+    /// The keys that the cluster distributes, oldest first, and the one among them that encrypts.
+    shared: BTreeMap<ServiceName, (Vec<KeyId>, Option<KeyId>)>,
+    /// The keys of purged services. No new snapshot may name them.
+    pub(crate) banned: BTreeSet<KeyId>,
     by_id: BTreeMap<KeyId, ServiceKey>,
     /// Services with a damaged key file, each with the path and the reason.
     damaged: BTreeMap<ServiceName, (PathBuf, String)>,
@@ -58,6 +62,19 @@ impl KeyRing {
         if let Some(before) = self.own.insert(service.clone(), keys.clone()) {
             before.iter().filter(|id| !keys.contains(id)).for_each(|id| drop(self.by_id.remove(id)));
         }
+    }
+
+    /// Sets the keys that the cluster distributes for a service.
+    pub(crate) fn share(&mut self, service: &ServiceName, secrets: &[Secret], sealing: Option<KeyId>) {
+        let (before, _) = self.shared.remove(service).unwrap_or_default();
+        // An exported key may also be in a secret file.
+        let in_files: Vec<&KeyId> = self.own.values().flatten().collect();
+        before.iter().filter(|id| !in_files.contains(id)).for_each(|id| drop(self.by_id.remove(id)));
+        let keys: Vec<ServiceKey> = secrets.iter().map(Secret::key).collect();
+        if !keys.is_empty() || sealing.is_some() {
+            self.shared.insert(service.clone(), (keys.iter().map(ServiceKey::id).collect(), sealing));
+        }
+        self.by_id.extend(keys.into_iter().map(|key| (key.id(), key)));
     }
 
     /// Records the result of reading a key file. A damaged file does not remove keys that were read earlier.
@@ -124,7 +141,7 @@ impl KeyRing {
 
     /// The services whose keys are known, or known to be elsewhere.
     pub(crate) fn services(&self) -> Vec<ServiceName> {
-        self.own.keys().chain(self.derived.keys()).cloned().collect()
+        self.own.keys().chain(self.derived.keys()).chain(self.shared.keys()).cloned().collect()
     }
 
     /// The services that have more than one secret of their own.
@@ -136,19 +153,21 @@ impl KeyRing {
         self.by_id.get(&id)
     }
 
-    /// A service's available keys, newest last, and whether the newest can encrypt new bases.
-    pub(crate) fn all_of(&self, service: &ServiceName) -> (Vec<KeyId>, bool) {
-        let own = self.own.get(service);
-        let seals = own.map_or(self.roots.is_some(), |own| !own.is_empty());
+    /// A service's available keys, oldest first. Derived keys that a shared key has replaced are listed only if they are
+    /// among the `used` ones.
+    pub(crate) fn all_of(&self, service: &ServiceName, used: &BTreeSet<KeyId>) -> Vec<KeyId> {
+        let (shared, sealing) = self.shared.get(service).map_or((&[][..], None), |(ids, it)| (ids, *it));
         let derived = self.derived.get(service).into_iter().flatten();
-        (derived.chain(own.into_iter().flatten()).copied().collect(), seals)
+        let derived = derived.filter(|id| sealing.is_none() || used.contains(id));
+        derived.chain(shared).chain(self.own.get(service).into_iter().flatten()).copied().collect()
     }
 
     /// The key for a service's new bases.
     fn of_service(&self, service: &ServiceName) -> Option<ServiceKey> {
-        match self.own.get(service) {
-            Some(own) => own.last().and_then(|id| self.find(*id)).cloned(),
-            None => self.roots.as_ref().map(|roots| roots.newest().of_service(service).key()),
+        match (self.own.get(service), self.shared.get(service).and_then(|(_, sealing)| *sealing)) {
+            (Some(own), _) => own.last().and_then(|id| self.find(*id)).cloned(),
+            (None, Some(sealing)) => self.find(sealing).cloned(),
+            (None, None) => self.roots.as_ref().map(|roots| roots.newest().of_service(service).key()),
         }
     }
 }
@@ -179,12 +198,17 @@ impl Keys {
     }
 
     /// Rejects new bases whose key was rotated and removed while they were being written, because they could never be
-    /// read. The caller holds the commit lock.
+    /// read, and all snapshots of purged services. The caller holds the commit lock.
     pub(crate) fn require_keys<'a>(
         &self,
         manifests: impl Iterator<Item = &'a Manifest>,
     ) -> Result<(), Fault> {
-        let Some((disk, layout)) = &self.files else { return Ok(()) };
+        let Some((disk, layout)) = &self.files else {
+            let mut keys = manifests.map(|manifest| manifest.key);
+            return self
+                .with(|ring| keys.find(|id| ring.banned.contains(id)))
+                .map_or(Ok(()), |key| Err(Fault::KeyMissing { key }));
+        };
         for manifest in manifests.filter(|m| m.base().is_none()) {
             let secrets = key_files::read(disk.as_ref(), layout, &manifest.service)?;
             if !secrets.is_some_and(|secrets| secrets.iter().any(|secret| secret.key().id() == manifest.key))

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use sustain_proto::checked_text::format_checked;
+use sustain_proto::human::decode_text;
 use sustain_proto::{KeyId, ServiceName};
 
 use super::{KeyRing, key_files};
 use crate::error::{DiskContext, Fault, OpenError};
-use crate::format::secret::{Secret, Secrets, check};
+use crate::format::secret::{Secret, Secrets};
 use crate::limits;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
@@ -125,7 +127,7 @@ pub(crate) fn read_text(disk: &dyn Disk, path: &std::path::Path) -> Result<Optio
     }
     let mut text = vec![0; usize::try_from(bytes).unwrap_or(0)];
     file.read_at(0, &mut text).map_err(|error| Fault::reading(path, error))?;
-    String::from_utf8(text).map(Some).map_err(|_| Fault::damaged(path, "it is not UTF-8 text"))
+    decode_text(&text).map(Some).map_err(|_| Fault::damaged(path, "it is not UTF-8 text"))
 }
 
 /// Replaces a text file atomically. The caller syncs the directory.
@@ -142,9 +144,7 @@ pub(crate) fn write_text(
 const OTHER_VERSION: &str = "this build cannot read this version of the key file";
 
 fn format(id: KeyId) -> String {
-    let body = format!("{TITLE}\ngiven {id}\n");
-    let check = check(&body);
-    format!("{body}check {check}\n")
+    format_checked(TITLE, [("given", id)])
 }
 
 pub(crate) fn parse(text: &str) -> Result<KeyId, &'static str> {

@@ -1,0 +1,126 @@
+//! The errors of the registry, and the hints that go with them.
+
+use std::io;
+use std::path::PathBuf;
+
+use sustain_proto::{CodecError, ServiceName};
+use sustain_store::error_chain;
+
+use crate::config::SecretError;
+use crate::failure::Failure;
+
+/// An error from reading or changing service definitions.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DefinitionError {
+    /// The name is in use.
+    #[error("the service {name} already exists")]
+    Exists {
+        /// The service.
+        name: ServiceName,
+    },
+    /// The service is deleted, but not yet purged.
+    #[error("the service {name} is deleted, and its data is still kept")]
+    Deleted {
+        /// The service.
+        name: ServiceName,
+    },
+    /// Only a deleted service can be restored.
+    #[error("the service {name} is not deleted")]
+    NotDeleted {
+        /// The service.
+        name: ServiceName,
+    },
+    /// The cluster has no such definition.
+    #[error("the cluster has no service {name}")]
+    NotFound {
+        /// The service.
+        name: ServiceName,
+    },
+    /// The definition is no longer the version that the edit names.
+    #[error("the service {name} was changed in the meantime")]
+    Changed {
+        /// The service.
+        name: ServiceName,
+    },
+    /// This node lacks the cluster secret.
+    #[error("this node only stores data: without the cluster's secret it cannot change services or keys")]
+    NoSecret,
+    /// Too few members answered. Nothing was changed.
+    #[error("this change needs a majority, but only {answered} of {members} members answer")]
+    NoMajority {
+        /// The members that answered, including this node.
+        answered: usize,
+        /// All members.
+        members: usize,
+    },
+    /// The operation needs an answer from every member.
+    #[error("not every member has answered: {}", names.join(", "))]
+    Unanswered {
+        /// The other members' names.
+        names: Vec<String>,
+    },
+    /// The service has the maximum number of secrets.
+    #[error("the service {name} has too many keys")]
+    TooManyKeys {
+        /// The service.
+        name: ServiceName,
+    },
+    /// A limit would be exceeded.
+    #[error("the limit of {max} {what} is exceeded")]
+    Limit {
+        /// The things counted.
+        what: &'static str,
+        /// The limit.
+        max: usize,
+    },
+    /// A definition cannot be encoded.
+    #[error(transparent)]
+    Encoding(#[from] CodecError),
+    /// The cluster secret cannot be read, or a new secret cannot be generated.
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    /// A file of the registry cannot be read or written.
+    #[error("cannot {action} {path}")]
+    Disk {
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// The node is not running.
+    #[error("the node is starting or stopping")]
+    Stopped,
+}
+
+impl From<DefinitionError> for Failure {
+    fn from(error: DefinitionError) -> Self {
+        use DefinitionError as E;
+        let (code, hint) = match &error {
+            E::Exists { name } => (2, format!("choose another name, or change it with `snapctl service set {name}`")),
+            E::Deleted { name } => (
+                2,
+                format!(
+                    "`snapctl service undelete {name}` restores it; `snapctl service delete {name} --purge` removes \
+                     its data and frees the name"
+                ),
+            ),
+            E::NotDeleted { .. } => (2, "`snapctl service ls` lists the services".to_owned()),
+            E::NotFound { .. } => (10, "`snapctl service ls` lists the services".to_owned()),
+            E::Changed { .. } => (11, "check the service's settings, and run the command again".to_owned()),
+            E::NoSecret => (14, "run the command on a node that can run services".to_owned()),
+            E::NoMajority { .. } => (
+                12,
+                "start the missing nodes (`snapctl status` names them); if they are lost for good, add `--force`".to_owned(),
+            ),
+            E::Unanswered { .. } => (12, "start or upgrade them, or remove them with `snapctl remove`".to_owned()),
+            E::TooManyKeys { name } => (2, format!("remove the unused ones with `snapctl key forget {name}`")),
+            E::Stopped => (12, "run the command again when the node is running".to_owned()),
+            E::Limit { .. } | E::Encoding(_) => return Self::new(2, error_chain(&error)),
+            E::Secret(_) | E::Disk { .. } => return Self::new(1, error_chain(&error)),
+        };
+        Self::new(code, error_chain(&error)).with_hint(hint)
+    }
+}

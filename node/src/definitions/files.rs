@@ -1,0 +1,118 @@
+//! The registry on disk: one file per service, `NAME.ID`, replaced atomically. The files are inside the store, so that
+//! one surviving disk has everything but the cluster secret.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sustain_gossip::replace_file;
+use sustain_proto::{Format, KeyId, ServiceName, bounded};
+
+use super::error::DefinitionError;
+use super::limits;
+use super::logic::authority::check;
+use super::logic::fact::{Authority, Fact, ServiceId};
+use super::logic::ledger::Heads;
+
+const DIRECTORY: &str = "definitions";
+/// The file with the authorities that a node without the cluster secret trusts.
+const AUTHORITIES: &str = "authorities";
+const FORMAT: Format =
+    Format { name: "definitions file", magic: *b"SUDf", version: 1, bytes_max: limits::FILE_BYTES_MAX };
+
+#[derive(Serialize, Deserialize)]
+struct Body {
+    #[serde(deserialize_with = "bounded::list::<_, _, { 2 * limits::HEADS_MAX }>")]
+    facts: Vec<Fact>,
+    freed: Option<BTreeSet<KeyId>>,
+}
+
+/// The contents of a service's file.
+pub(super) struct Record {
+    pub(super) name: ServiceName,
+    pub(super) id: ServiceId,
+    pub(super) heads: Heads,
+    /// After a purge, the keys whose data this node has removed.
+    pub(super) freed: Option<BTreeSet<KeyId>>,
+}
+
+/// The registry's directory in a store.
+#[derive(Debug)]
+pub(super) struct Files(PathBuf);
+
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DefinitionError {
+    move |source| DefinitionError::Disk { action, path: path.to_owned(), source }
+}
+
+impl Files {
+    pub(super) fn in_store(store: &Path) -> Self {
+        Self(store.join(DIRECTORY))
+    }
+
+    /// Reads all records, and lists the files that are damaged. The peers replace those.
+    pub(super) fn read_all(&self) -> Result<(Vec<Record>, Vec<PathBuf>), DefinitionError> {
+        let (mut records, mut damaged) = (Vec::new(), Vec::new());
+        let entries = match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((records, damaged)),
+            entries => entries.map_err(failed("list", &self.0))?,
+        };
+        for entry in entries {
+            let path = entry.map_err(failed("list", &self.0))?.path();
+            let Some((name, id)) = parse_name(&path) else { continue };
+            match read(&path).and_then(|body| record(name, id, body)) {
+                Some(record) => records.push(record),
+                None => damaged.push(path),
+            }
+        }
+        Ok((records, damaged))
+    }
+
+    pub(super) fn write(&self, record: &Record) -> Result<(), DefinitionError> {
+        let facts = record.heads.iter().map(|head| head.fact.clone()).collect();
+        self.replace(&format!("{}.{}", record.name, record.id), &Body { facts, freed: record.freed.clone() })
+    }
+
+    /// The trusted authorities. If the file is damaged, the node learns them again.
+    pub(super) fn read_authorities(&self) -> BTreeSet<Authority> {
+        read(&self.0.join(AUTHORITIES)).unwrap_or_default()
+    }
+
+    pub(super) fn write_authorities(&self, authorities: &BTreeSet<Authority>) -> Result<(), DefinitionError> {
+        self.replace(AUTHORITIES, authorities)
+    }
+
+    fn replace(&self, name: &str, body: &impl Serialize) -> Result<(), DefinitionError> {
+        if !self.0.is_dir() {
+            let store = self.0.parent().unwrap_or(&self.0);
+            let created = fs::create_dir_all(&self.0).and_then(|()| File::open(store)?.sync_all());
+            created.map_err(failed("create", &self.0))?;
+        }
+        let mut bytes = sustain_proto::encode(FORMAT, body)?;
+        bytes.extend_from_slice(blake3::hash(&bytes).as_bytes());
+        let path = self.0.join(name);
+        replace_file(&path, &bytes).map_err(failed("write", &path))
+    }
+}
+
+fn parse_name(path: &Path) -> Option<(ServiceName, ServiceId)> {
+    let (name, id) = path.file_name()?.to_str()?.split_once('.')?;
+    Some((name.parse().ok()?, id.parse().ok()?))
+}
+
+/// Reads a file that ends in the hash of its contents.
+fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    let mut bytes = Vec::new();
+    File::open(path).ok()?.take(limits::FILE_BYTES_MAX as u64 + 32).read_to_end(&mut bytes).ok()?;
+    let (body, hash) = bytes.split_last_chunk::<32>()?;
+    sustain_proto::decode(FORMAT, body).ok().filter(|_| blake3::hash(body) == *hash)
+}
+
+fn record(name: ServiceName, id: ServiceId, body: Body) -> Option<Record> {
+    let is_about = |fact: &Fact| fact.revision.name == name && fact.revision.id == id;
+    let checked =
+        body.facts.into_iter().map(|fact| Some(fact).filter(is_about).and_then(check).map(Into::into));
+    Some(Record { heads: checked.collect::<Option<_>>()?, name, id, freed: body.freed })
+}
