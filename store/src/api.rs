@@ -556,6 +556,13 @@ impl Store {
         key_files::read(self.parts.catalog.disk.as_ref(), &self.parts.catalog.layout, service)
     }
 
+    /// The key that authenticates operators' requests about a service, or `None` if this node lacks the service's
+    /// newest key. It reveals nothing about the keys of snapshots.
+    #[must_use]
+    pub fn control_key(&self, service: &ServiceName) -> Option<[u8; 32]> {
+        self.parts.catalog.keys.of_service(service).map(|key| key.control())
+    }
+
     /// Returns the key of the service's newest snapshot if that key is missing.
     #[must_use]
     pub fn lacks_key(&self, service: &ServiceName) -> Option<KeyId> {

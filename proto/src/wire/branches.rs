@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::SnapshotSummary;
+use super::{Lifecycle, SnapshotSummary};
 use crate::{PinName, SnapshotId, Term, TermOrigin, bounded, limits};
 
 /// Facts about one run of a service's VM. Every field only grows, so records merge in any order.
@@ -122,6 +122,8 @@ pub struct View {
     pub tips: Vec<SnapshotSummary>,
     /// Whether it could run the service.
     pub readiness: Readiness,
+    /// The service's power state, and the node's part in changes to it.
+    pub lifecycle: Lifecycle,
 }
 
 /// A primary's report to a rival primary. The sender holds its output until the verdict or a timeout.

@@ -11,6 +11,7 @@
 mod branches;
 mod call;
 mod error;
+mod lifecycle;
 mod message;
 mod parts;
 mod pieces;
@@ -30,6 +31,7 @@ pub use branches::{BranchReport, Cursor, Pulse, Readiness, Resolution, RunRecord
 pub use call::{AnyRequest, Call, Reply};
 pub use error::WireError;
 use error::at_most;
+pub use lifecycle::{Hardware, Lifecycle, PendingRestart, PowerState, SharedPin};
 pub use message::Message;
 pub use parts::{Ask, ByteRange, Denial, Granted};
 pub use pieces::HeldFragments;

@@ -15,6 +15,7 @@ struct Derived {
     id: KeyId,
     chunks: ChunkKey,
     cipher: SealKey,
+    control: [u8; 32],
 }
 
 impl ServiceKey {
@@ -22,7 +23,8 @@ impl ServiceKey {
     #[must_use]
     pub fn derive(secret: &[u8; 32]) -> Self {
         let chunks = ChunkKey::derive(secret);
-        Self(Arc::new(Derived { id: chunks.id(), chunks, cipher: SealKey::derive(secret) }))
+        let control = blake3::derive_key("sustain 2026 control requests", secret);
+        Self(Arc::new(Derived { id: chunks.id(), chunks, cipher: SealKey::derive(secret), control }))
     }
 
     /// The public id.
@@ -35,6 +37,10 @@ impl ServiceKey {
     #[must_use]
     pub fn chunk_id(&self, plain: &[u8]) -> ChunkId {
         self.0.chunks.chunk_id(plain)
+    }
+
+    pub(crate) fn control(&self) -> [u8; 32] {
+        self.0.control
     }
 
     pub(crate) fn cipher(&self) -> &SealKey {

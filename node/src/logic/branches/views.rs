@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sustain_proto::wire::{Cursor, Readiness, View};
+use sustain_proto::wire::{Cursor, Lifecycle, Readiness, View};
 use sustain_proto::{NodeId, Term, limits};
 
 use super::Effect;
@@ -70,6 +70,7 @@ impl Machine {
             has_waiting_client: self.branches.conditions.has_waiting_client,
             tips: self.branches.tips.iter().take(limits::TIPS_MAX).copied().collect(),
             readiness,
+            lifecycle: Lifecycle::default(),
         }
     }
 

@@ -16,6 +16,9 @@ use crate::service::handle::ServiceHandle;
 /// The pause before a request is repeated that a node has rejected because the term has changed.
 const RETRY: Duration = Duration::from_millis(50);
 
+/// How long two nodes may have different keys because a key change has reached only one of them.
+const KEY_CHANGE: Duration = Duration::from_millis(500);
+
 /// Why a request got no answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SendError {
@@ -50,7 +53,7 @@ impl ControlClient<'_> {
     /// The service's control key.
     pub(crate) fn key(&self) -> Result<[u8; 32], Failure> {
         let service = self.handle.name();
-        super::control_key(self.store, service).ok_or_else(|| {
+        self.store.control_key(service).ok_or_else(|| {
             Failure::new(
                 14,
                 format!("this node lacks the key of {service}, so it may only store its snapshots"),
@@ -66,12 +69,14 @@ impl ControlClient<'_> {
         payload: &[u8],
         timeout: Duration,
     ) -> Result<Vec<u8>, SendError> {
-        let key = self.key().map_err(SendError::Refused)?;
+        self.key().map_err(SendError::Refused)?;
+        let same_key_by = Instant::now() + KEY_CHANGE;
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(SendError::Refused(Failure::new(2, "the request is too large")));
         }
         let (deadline, service) = (Instant::now() + timeout, self.handle.name());
         while Instant::now() < deadline {
+            let key = self.key().map_err(SendError::Refused)?;
             let term = (*self.handle.leader().borrow()).ok_or(SendError::NoPrimary)?;
             let known = (*self.handle.primary_clock().lock()).filter(|(of, ..)| of.node == term.node);
             let time_ms = known.map_or(0, |(_, ms, at)| ms.saturating_add(millis(at.elapsed())));
@@ -84,6 +89,10 @@ impl ControlClient<'_> {
                     continue;
                 }
                 Err(Rejection::OtherTerm) => {
+                    sleep(RETRY).await;
+                    continue;
+                }
+                Err(Rejection::OtherKey) if Instant::now() < same_key_by => {
                     sleep(RETRY).await;
                     continue;
                 }

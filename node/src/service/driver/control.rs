@@ -8,10 +8,7 @@ use crate::service::control::Topic;
 
 impl Driver {
     pub(super) fn control(&mut self, request: &[u8], answer: oneshot::Sender<Reply>) {
-        let (key, term) = (
-            crate::service::control::control_key(&self.cx.store, &self.cx.service),
-            self.machine.state().leading_term(),
-        );
+        let (key, term) = (self.cx.store.control_key(&self.cx.service), self.machine.state().leading_term());
         let accepted = match self.control.accept(self.cx.now_ms(), key, term, request) {
             Ok(accepted) => accepted,
             // The caller may have gone.
