@@ -22,6 +22,7 @@ pub mod join;
 mod lineage;
 mod manifest;
 mod name;
+pub mod partitions;
 mod region_index;
 mod roster;
 mod term;

@@ -1,1 +1,19 @@
 //! Prepares what a new service boots from: imported disk images and cloud-init seeds.
+
+mod boot;
+mod check;
+mod cloud_init;
+mod decompress;
+mod error;
+mod import;
+mod scratch;
+#[cfg(test)]
+mod tests;
+
+pub use boot::{BootSupport, boot_support};
+pub use check::{check_disk, check_iso, check_unconverted};
+pub use cloud_init::{SeedError, SshKeys, UserData, seed};
+pub use error::ImportError;
+pub use import::{Import, Imported, Source, import};
+
+pub use crate::disk::image::kind::{FileKind, identify};

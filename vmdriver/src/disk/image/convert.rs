@@ -9,14 +9,17 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::inspect::{ImageFormat, QCOW2_ON_STDIN, inspect_open, open_image};
-use crate::error::DiskError;
+use super::inspect::{ImageFormat, inspect_open, on_stdin, open_image};
+use crate::error::{DiskError, ExitReport};
 use crate::limits::{CONVERT_SILENCE_MAX, CONVERT_TIMEOUT};
 use crate::sys::process::{Launch, Process};
 use crate::sys::stamp::Stamp;
 
 /// File extensions of complete and partial conversions.
 const CONVERTED: [&str; 2] = ["raw", "part"];
+
+/// How often a running conversion checks for cancellation and free space.
+pub(crate) const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the path of the image in raw format: the image itself, or a copy in `cache` that `qemu-img` creates on
 /// first use. A different inode, size or modification time invalidates the copy. The cache holds one image; other
@@ -37,7 +40,13 @@ pub fn raw_image(image: &Path, cache: &Path, progress: &mut dyn FnMut(f64)) -> R
     remove_others(cache, &raw).map_err(failed)?;
     if !raw.exists() {
         let part = raw.with_extension("part");
-        let converted = convert(&file, cache, &part, progress).and_then(|()| {
+        // A file with the final name is always complete.
+        fs::create_dir_all(cache).map_err(failed)?;
+        let mut watch = |percent: Option<f64>| {
+            percent.into_iter().for_each(&mut *progress);
+            Ok(())
+        };
+        let converted = convert(&file, "qcow2", &part, &mut watch).and_then(|()| {
             // Anything written since the inspection is unchecked.
             if Stamp::of(&file.metadata()?) == stamp {
                 fs::rename(&part, &raw)
@@ -75,24 +84,37 @@ fn remove_others(cache: &Path, wanted: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts to a temporary name, so that a file with the final name is always complete.
-fn convert(image: &File, cache: &Path, part: &Path, progress: &mut dyn FnMut(f64)) -> io::Result<()> {
-    fs::create_dir_all(cache)?;
-    let mut command_line: Vec<OsString> =
-        ["qemu-img", "convert", "-p", "-O", "raw", QCOW2_ON_STDIN].map(OsString::from).to_vec();
-    command_line.push(part.into());
+/// Called at least every [`WATCH_INTERVAL`], with the percentage done if it is new. An error stops the program.
+pub(crate) type Watch<'a> = dyn FnMut(Option<f64>) -> io::Result<()> + 'a;
+
+/// Writes the disk in an image whose header has been checked to a sparse raw file, and syncs it.
+pub(crate) fn convert(image: &File, driver: &str, raw: &Path, watch: &mut Watch<'_>) -> io::Result<()> {
+    let mut command_line = ["qemu-img", "convert", "-p", "-O", "raw"].map(OsString::from).to_vec();
+    // A relative path could be taken for an option or a protocol.
+    command_line.extend([on_stdin(driver), std::path::absolute(raw)?.into()]);
+    let report = run_watched(command_line, image, watch)?;
+    if report.code != Some(0) {
+        return Err(io::Error::other(format!("qemu-img convert: {report}")));
+    }
+    File::open(raw)?.sync_all()
+}
+
+/// Runs `qemu-img` on an image until it exits, hangs or is stopped by `watch`.
+pub(crate) fn run_watched(
+    command_line: Vec<OsString>,
+    image: &File,
+    watch: &mut Watch<'_>,
+) -> io::Result<ExitReport> {
     let (ours, theirs) = UnixStream::pair()?;
     let stdin = image.try_clone()?.into();
     let process = Process::start(Launch { command_line, stdin, stdout: theirs.into(), console: None })?;
-    let deadline = Instant::now() + CONVERT_TIMEOUT;
-    let late = || io::Error::new(io::ErrorKind::TimedOut, "qemu-img convert timed out");
-    // On timeout, dropping the handle kills the process.
-    report(&ours, progress, deadline, CONVERT_SILENCE_MAX).map_err(|_| late())?;
-    match process.wait(CONVERT_SILENCE_MAX) {
-        Some(report) if report.code == Some(0) => File::open(part)?.sync_all(),
-        Some(report) => Err(io::Error::other(format!("qemu-img convert: {report}"))),
-        None => Err(late()),
-    }
+    // On an error, dropping the handle kills the process.
+    report(&ours, watch, Instant::now() + CONVERT_TIMEOUT, CONVERT_SILENCE_MAX)?;
+    process.wait(CONVERT_SILENCE_MAX).ok_or_else(timed_out)
+}
+
+fn timed_out() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "qemu-img timed out")
 }
 
 /// Forwards qemu-img's progress lines, such as `    (12.34/100%)`, until end of file.
@@ -101,29 +123,29 @@ fn convert(image: &File, cache: &Path, part: &Path, progress: &mut dyn FnMut(f64
 /// If the deadline passes, or there is no output for `silence_max`.
 fn report(
     mut output: &UnixStream,
-    progress: &mut dyn FnMut(f64),
+    watch: &mut Watch<'_>,
     deadline: Instant,
     silence_max: Duration,
 ) -> io::Result<()> {
     let mut buffer = [0; 256];
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now()).min(silence_max);
-        // A zero timeout is invalid for a socket.
-        output.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
-        let bytes = match output.read(&mut buffer) {
+    let mut heard = Instant::now();
+    output.set_read_timeout(Some(WATCH_INTERVAL))?;
+    while Instant::now() < deadline && heard.elapsed() < silence_max {
+        match output.read(&mut buffer) {
             Ok(0) => return Ok(()),
-            Ok(_) if Instant::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Ok(bytes) => {
+                heard = Instant::now();
+                let text = String::from_utf8_lossy(&buffer[..bytes]);
+                let last = text.rsplit_once("/100%");
+                watch(last.and_then(|(before, _)| before.rsplit_once('(')?.1.parse().ok()))?;
+            }
+            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {
+                watch(None)?;
+            }
             Err(error) => return Err(error),
-        };
-        let text = String::from_utf8_lossy(&buffer[..bytes]);
-        let percent =
-            text.rsplit_once("/100%").and_then(|(before, _)| before.rsplit_once('(')?.1.parse().ok());
-        if let Some(percent) = percent {
-            progress(percent);
         }
     }
+    Err(timed_out())
 }
 
 #[cfg(test)]
@@ -139,12 +161,16 @@ mod tests {
         theirs.write_all(b"    (12.50/100%)\r").unwrap();
         let mut reported = 0.0;
         let far = Instant::now() + Duration::from_secs(600);
-        let silent = report(&ours, &mut |percent| reported = percent, far, Duration::from_millis(50));
+        let mut watch = |percent: Option<f64>| {
+            reported = percent.unwrap_or(reported);
+            Ok(())
+        };
+        let silent = report(&ours, &mut watch, far, Duration::from_millis(500));
         assert!((reported - 12.5_f64).abs() < 0.01 && silent.is_err(), "{reported} {silent:?}");
         // The deadline also applies while output continues.
         theirs.write_all(b"    (13.00/100%)\r").unwrap();
-        assert!(report(&ours, &mut |_| (), Instant::now(), Duration::from_secs(600)).is_err());
+        assert!(report(&ours, &mut |_| Ok(()), Instant::now(), Duration::from_secs(600)).is_err());
         drop(theirs);
-        report(&ours, &mut |_| (), far, Duration::from_secs(600)).unwrap();
+        report(&ours, &mut |_| Ok(()), far, Duration::from_secs(600)).unwrap();
     }
 }

@@ -1,18 +1,21 @@
 //! Inspects an untrusted disk image.
 //!
-//! A qcow2 image can refer to other host files, which its guest could then read. The header is therefore parsed here
+//! A qcow2 image can refer to other host files, which its guest could then read. The header is therefore checked
 //! before any other program opens the image, and any such reference is rejected. Only then does `qemu-img` run, with
 //! an explicit format and limits on memory and time.
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
+use super::header;
+use super::kind::{FileKind, HEAD_BYTES, read_up_to};
 use crate::error::ImageError;
 use crate::limits;
 use crate::sys::process::run_with_input;
@@ -49,23 +52,12 @@ pub struct ImageInfo {
     pub allocated_bytes: u64,
 }
 
-/// Magic numbers of formats that would otherwise be mistaken for raw images.
-const OTHER_FORMATS: [(&[u8], &str); 7] = [
-    (b"KDMV", "vmdk"),
-    (b"COWD", "vmdk"),
-    (b"# Disk DescriptorFile", "vmdk"),
-    (b"conectix", "vpc"),
-    (b"vhdxfile", "vhdx"),
-    (b"<<< ", "vdi"),
-    (b"QED\0", "qed"),
-];
-
-const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
-
-/// The image argument for `qemu-img`: standard input, so that the path is not resolved again, as qcow2, and with no
-/// backing file whatever the header says.
-pub(crate) const QCOW2_ON_STDIN: &str =
-    r#"json:{"driver":"qcow2","backing":null,"file":{"driver":"file","filename":"/proc/self/fd/0"}}"#;
+/// The image argument for `qemu-img`: standard input, so that the path is not resolved again, with a fixed driver, and
+/// with no backing file whatever the header says.
+pub(crate) fn on_stdin(driver: &str) -> OsString {
+    let file = r#"{"driver":"file","filename":"/proc/self/fd/0"}"#;
+    format!(r#"json:{{"driver":"{driver}","backing":null,"file":{file}}}"#).into()
+}
 
 /// Inspects an image.
 ///
@@ -91,13 +83,12 @@ pub(crate) fn inspect_open(file: &File, path: &Path) -> Result<ImageInfo, ImageE
     if !metadata.is_file() {
         return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")));
     }
-    let mut header = [0; 112];
-    let length = read_up_to(file, &mut header).map_err(failed)?;
+    let head = read_up_to(file, 0, HEAD_BYTES).map_err(failed)?;
     let allocated_bytes = metadata.blocks().saturating_mul(512);
-    let format = check_header(&header[..length], path)?;
+    let format = check_header(&head, path)?;
     let virtual_bytes = match format {
         ImageFormat::Raw => metadata.len(),
-        ImageFormat::Qcow2 => ask_qemu_img(file, path)?,
+        ImageFormat::Qcow2 => virtual_bytes(file, "qcow2", path)?,
     };
     if virtual_bytes == 0 || virtual_bytes % 512 != 0 {
         return Err(ImageError::Size { path: path.to_owned(), bytes: virtual_bytes });
@@ -105,47 +96,15 @@ pub(crate) fn inspect_open(file: &File, path: &Path) -> Result<ImageInfo, ImageE
     Ok(ImageInfo { format, virtual_bytes, allocated_bytes })
 }
 
-fn read_up_to(file: &File, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut length = 0;
-    while length < buffer.len() {
-        match file.read_at(&mut buffer[length..], length as u64)? {
-            0 => break,
-            bytes => length += bytes,
+/// Detects the format, and rejects unsafe headers and files that would be mistaken for raw images.
+pub(crate) fn check_header(head: &[u8], path: &Path) -> Result<ImageFormat, ImageError> {
+    match FileKind::of_head(head) {
+        FileKind::Raw => Ok(ImageFormat::Raw),
+        FileKind::Qcow2 => header::check_standalone(FileKind::Qcow2, head, path).map(|()| ImageFormat::Qcow2),
+        kind => {
+            Err(ImageError::Format { path: path.to_owned(), format: kind.driver().unwrap_or(kind.name()) })
         }
     }
-    Ok(length)
-}
-
-/// Detects the format and rejects unsafe headers. QEMU's `docs/interop/qcow2.txt` specifies qcow2.
-pub(crate) fn check_header(header: &[u8], path: &Path) -> Result<ImageFormat, ImageError> {
-    if let Some((_, format)) = OTHER_FORMATS.iter().find(|(magic, _)| header.starts_with(magic)) {
-        return Err(ImageError::Format { path: path.to_owned(), format });
-    }
-    if !header.starts_with(QCOW2_MAGIC) {
-        return Ok(ImageFormat::Raw);
-    }
-    let number = |at: usize, bytes: usize| {
-        header
-            .get(at..at + bytes)
-            .map(|field| field.iter().fold(0_u64, |all, byte| all << 8 | u64::from(*byte)))
-    };
-    let refused = |what| ImageError::Reference { path: path.to_owned(), what };
-    let version = number(4, 4).unwrap_or(0);
-    if !(2..=3).contains(&version) {
-        return Err(ImageError::Format { path: path.to_owned(), format: "qcow2 of an unknown version" });
-    }
-    // qemu-img rejects a truncated header later.
-    if number(8, 8).unwrap_or(0) != 0 {
-        return Err(refused("backing file"));
-    }
-    let features = if version == 3 { number(72, 8).unwrap_or(0) } else { 0 };
-    if features & 1 << 2 != 0 {
-        return Err(refused("data file"));
-    }
-    if number(32, 4).unwrap_or(0) != 0 {
-        return Err(ImageError::Encrypted { path: path.to_owned() });
-    }
-    Ok(ImageFormat::Qcow2)
 }
 
 /// The relevant fields of `qemu-img info`.
@@ -159,12 +118,22 @@ struct Answer {
     encrypted: bool,
 }
 
-fn ask_qemu_img(file: &File, path: &Path) -> Result<u64, ImageError> {
-    let failed = |source| ImageError::Info { path: path.to_owned(), source };
+/// The command line of `qemu-img` with limits on its memory and processor time.
+pub(crate) fn limited_qemu_img(timeout: Duration, arguments: &[&str], driver: &str) -> Vec<OsString> {
     let mut line: Vec<OsString> = vec!["prlimit".into()];
     line.push(format!("--as={}", limits::IMAGE_INFO_BYTES_MAX).into());
-    line.push(format!("--cpu={}", limits::IMAGE_INFO_TIMEOUT.as_secs()).into());
-    line.extend(["qemu-img", "info", "--force-share", "--output=json", QCOW2_ON_STDIN].map(OsString::from));
+    line.push(format!("--cpu={}", timeout.as_secs()).into());
+    line.push("qemu-img".into());
+    line.extend(arguments.iter().map(OsString::from));
+    line.push(on_stdin(driver));
+    line
+}
+
+/// Asks `qemu-img` for the size of the disk in an image whose header has been checked.
+pub(crate) fn virtual_bytes(file: &File, driver: &str, path: &Path) -> Result<u64, ImageError> {
+    let failed = |source| ImageError::Info { path: path.to_owned(), source };
+    let line =
+        limited_qemu_img(limits::IMAGE_INFO_TIMEOUT, &["info", "--force-share", "--output=json"], driver);
     let input = file.try_clone().map_err(failed)?;
     let output = run_with_input(&line, input, limits::IMAGE_INFO_TIMEOUT).map_err(failed)?;
     let answer: Answer = serde_json::from_str(&output).map_err(|error| failed(io::Error::other(error)))?;
@@ -238,6 +207,7 @@ mod tests {
         assert!(refusal(b"").contains("has 0 bytes"));
         assert!(refusal(b"hello").contains("has 5 bytes"));
         assert!(refusal(b"KDMV and so on").contains("format vmdk"));
+        assert!(refusal(&[&b"\x1f\x8b\x08"[..], &[0; 509]].concat()).contains("format gzip"));
         assert!(refusal(b"QFI\xfb").contains("unknown version"));
         assert!(refusal(b"QFI\xfb\0\0\0\x03").contains("qemu-img"));
         assert!(inspect_image(dir.path()).is_err());
