@@ -43,8 +43,8 @@ pub use cluster::peer_status::PeerStatus;
 pub use config::tuning::Tuning;
 pub use config::{ClusterConfig, Peer, Share};
 pub use error::{
-    ChunkError, ErrorKind, GatherError, MembershipError, RequestError, RosterFileError, StartError, TlsError,
-    TuningError,
+    ChunkError, ErrorKind, GatherError, MembershipError, PurgeError, RequestError, RosterFileError,
+    StartError, TlsError, TuningError,
 };
 pub use identity::{KeyError, NodeKey};
 pub use membership::driver::join_client::{JoinError, join};

@@ -482,6 +482,15 @@ impl Store {
         prune::let_go(&self.parts.catalog, service, snapshots, own)
     }
 
+    /// Drops all snapshots of a service that are encrypted under these keys, with their pins and packs. Snapshots under
+    /// other keys belong to another service of the same name, and stay. The call is idempotent.
+    ///
+    /// # Errors
+    /// If a push or a rebase of the service is in progress, a pin is damaged, or the disk fails.
+    pub fn purge(&self, service: &ServiceName, keys: &BTreeSet<KeyId>) -> Result<LetGo, RebaseError> {
+        prune::purge(&self.parts.catalog, service, keys)
+    }
+
     /// Permanently drops the snapshots whose manifests are missing or unreadable, and the deltas of such bases.
     /// Returns their ids; with `dry_run`, does nothing else.
     ///

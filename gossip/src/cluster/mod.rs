@@ -22,7 +22,7 @@ use sustain_store::{SnapshotReader, Store};
 use tokio_util::sync::DropGuard;
 
 use crate::config::ClusterConfig;
-use crate::error::{ChunkError, GatherError, MembershipError, RequestError, StartError};
+use crate::error::{ChunkError, GatherError, MembershipError, PurgeError, RequestError, StartError};
 use crate::limits;
 use crate::membership::RemovedNode;
 use crate::membership::driver::health::HealthEvent;
@@ -244,6 +244,16 @@ impl Cluster {
     /// respond in time.
     pub async fn keys_listed(&self, service: &ServiceName) -> Option<BTreeSet<KeyId>> {
         self.layers.replication.keys_listed(service.clone()).await
+    }
+
+    /// Removes a service's catalogs, snapshots, pins and fragments under these keys from this node, and refuses them
+    /// from now on. Returns the number of bytes that this call freed. After a restart, pass the keys to
+    /// [`Store::ban_keys`] before the cluster starts.
+    ///
+    /// # Errors
+    /// If the purge is not complete. Call it again.
+    pub async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<u64, PurgeError> {
+        self.layers.replication.purge(service, keys).await
     }
 
     /// Gathers a snapshot from other nodes into the local store. Must run inside a tokio runtime. Dropping the future

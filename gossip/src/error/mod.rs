@@ -422,3 +422,15 @@ pub struct TuningError {
     /// The constraint that the value violates.
     pub rule: &'static str,
 }
+
+/// Why a purge is not complete yet.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PurgeError {
+    /// Other work on the service has to end first.
+    #[error("the service's data is still in use")]
+    Busy,
+    /// The store failed.
+    #[error("cannot remove the service's data")]
+    Store(#[source] Box<dyn std::error::Error + Send + Sync>),
+}

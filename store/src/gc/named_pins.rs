@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{
@@ -224,6 +225,22 @@ pub(crate) fn unpin(catalog: &Catalog, name: &PinName) -> Result<(), PinError> {
         Err(error) => return Err(error).during("remove", &path).map_err(Into::into),
     }
     Ok(catalog.disk.sync_dir(&catalog.layout.pins())?)
+}
+
+/// Removes the pins of a service, except those of the given snapshots. The caller holds the commit lock.
+pub(super) fn unpin_all_but(
+    catalog: &Catalog,
+    service: &ServiceName,
+    kept: &[Arc<Snapshot>],
+) -> Result<(), Fault> {
+    let mut files = read_files(catalog.disk.as_ref(), &catalog.layout)?;
+    files.retain(|(_, file)| {
+        file.identity.service == *service && kept.iter().all(|it| Identity::of(it) != file.identity)
+    });
+    for path in files.iter().map(|(name, _)| catalog.layout.pin(name)) {
+        catalog.disk.remove(&path).during("remove", &path)?;
+    }
+    if files.is_empty() { Ok(()) } else { catalog.disk.sync_dir(&catalog.layout.pins()) }
 }
 
 /// Implements [`Store::pins`](crate::Store::pins).

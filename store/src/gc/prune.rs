@@ -1,13 +1,14 @@
-//! Drops snapshots on request: replicas that other nodes now hold, and snapshots whose manifests are lost.
+//! Drops snapshots on request: replicas that other nodes now hold, purged services, and snapshots whose
+//! manifests are lost.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use serde::Serialize;
-use sustain_proto::{NodeId, ServiceName, SnapshotId};
+use sustain_proto::{KeyId, NodeId, ServiceName, SnapshotId};
 
-use super::named_pins::NamedPins;
+use super::named_pins::{NamedPins, unpin_all_but};
 use super::rebase::error::RebaseError;
 use crate::error::Fault;
 use crate::state::catalog::Catalog;
@@ -48,6 +49,26 @@ pub(crate) fn let_go(
     }
     let freed = replace(&mut commit, Vec::new(), &[], &prunable, &[])?;
     Ok(LetGo { dropped: prunable.iter().map(|snapshot| snapshot.id).collect(), bytes_freed: freed.bytes })
+}
+
+/// Implements [`Store::purge`](crate::Store::purge).
+pub(crate) fn purge(
+    catalog: &Catalog,
+    service: &ServiceName,
+    keys: &BTreeSet<KeyId>,
+) -> Result<LetGo, RebaseError> {
+    let busy = || RebaseError::Busy { service: service.clone() };
+    let _rebase = catalog.gates.take(Work::Rebase, service).ok_or_else(busy)?;
+    let _change = catalog.gates.take(Work::Change, service).ok_or_else(busy)?;
+    let mut commit = catalog.begin_commit()?;
+    let all = catalog.cached_state().all_of_service(service);
+    let (purged, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| keys.contains(&it.manifest.key));
+    unpin_all_but(catalog, service, &kept)?;
+    if purged.is_empty() {
+        return Ok(LetGo::default());
+    }
+    let freed = replace(&mut commit, Vec::new(), &[], &purged, &[])?;
+    Ok(LetGo { dropped: purged.iter().map(|snapshot| snapshot.id).collect(), bytes_freed: freed.bytes })
 }
 
 /// The snapshots that may be dropped, except for the bases of those that remain.

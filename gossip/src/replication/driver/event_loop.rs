@@ -145,6 +145,11 @@ impl EventLoop {
             Input::Acknowledgements(answer) => {
                 _ = answer.send((self.replicator.said(), self.replicas.clone()))
             }
+            Input::Purged(keys, answer) => {
+                self.replicator.set_purged_keys(keys);
+                self.handle(Event::Wake);
+                let _ = answer.send(self.replicas.clone());
+            }
             Input::Catalogs(service, answer) => {
                 _ = answer.send(self.replicator.catalogs(&service).cloned().collect())
             }

@@ -44,7 +44,7 @@ pub use status::{BranchView, NewestKept, ReplicationStatus, SnapshotLevel};
 pub(crate) use upload::serve_ask;
 
 use crate::config::ClusterConfig;
-use crate::error::StartError;
+use crate::error::{PurgeError, StartError};
 use crate::identity::random;
 use crate::limits;
 use crate::membership::driver::Membership;
@@ -92,6 +92,8 @@ enum Input {
     Acknowledgements(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
     /// A query for the branches of a service.
     Branches(ServiceName, oneshot::Sender<Vec<BranchView>>),
+    /// The keys of all purged services, and a query for the replica store.
+    Purged(BTreeSet<KeyId>, oneshot::Sender<Arc<ReplicaStore>>),
     /// A query for the catalogs of a service.
     Catalogs(ServiceName, oneshot::Sender<Vec<Arc<Catalog>>>),
 }
@@ -155,7 +157,9 @@ pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator,
     let incarnation = wall_ms();
     let signer = Arc::new(KeySigner::new(&config.key)?);
     let me = config.key.node_id();
-    Ok((Replicator::new(me, settings, OverlayCache::default(), incarnation, kept, signer), replicas))
+    let mut replicator = Replicator::new(me, settings, OverlayCache::default(), incarnation, kept, signer);
+    replicator.set_purged_keys(store.banned_keys());
+    Ok((replicator, replicas))
 }
 
 impl Replication {
@@ -241,6 +245,15 @@ impl Replication {
     /// The known branches of a service. Empty if the replicator does not respond in time.
     pub(crate) async fn branches(&self, service: ServiceName) -> Vec<BranchView> {
         self.query(|answer| Input::Branches(service, answer)).await.unwrap_or_default()
+    }
+
+    /// Implements [`Cluster::purge`](crate::Cluster::purge).
+    pub(crate) async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<u64, PurgeError> {
+        self.transfers.store.ban_keys(keys.iter().copied());
+        let banned = self.transfers.store.banned_keys();
+        let replicas = self.query(|answer| Input::Purged(banned, answer)).await.ok_or(PurgeError::Busy)?;
+        let purged = self.net.tasks.blocking(move || replicas.purge(&service, &keys));
+        purged.await.map_err(|_| PurgeError::Busy)?
     }
 
     /// The keys that the catalogs of a service name. `None` if the replicator does not respond in time.

@@ -166,6 +166,12 @@ impl Branches {
         Put::Accepted { replaced }
     }
 
+    /// Removes a catalog's branch, and treats that catalog as replaced, so that it is not requested again.
+    pub(super) fn reject(&mut self, catalog: &Catalog) {
+        self.all.remove(&catalog.line());
+        self.record_covered(catalog.line(), catalog.version.number);
+    }
+
     fn record_covered(&mut self, branch: Branch, number: u64) {
         if self.covered.len() >= limits::LINES_COVERED_MAX && !self.covered.contains_key(&branch) {
             // Evicting an entry only costs one more request for that catalog.

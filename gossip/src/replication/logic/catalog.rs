@@ -51,6 +51,12 @@ pub struct Entry {
     pub packs: Vec<Pack>,
 }
 
+impl Entry {
+    fn key(&self) -> Option<KeyId> {
+        Manifest::decode(&self.manifest).ok().map(|(_, manifest)| manifest.key)
+    }
+}
+
 fn as_bytes<S: Serializer>(bytes: &Arc<[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
@@ -132,8 +138,16 @@ impl Catalog {
 
     /// The keys of its bases. A delta has the key of its base.
     pub(crate) fn keys(&self) -> impl Iterator<Item = KeyId> {
-        let bases = self.entries.iter().filter(|entry| entry.base.is_none());
-        bases.filter_map(|base| Manifest::decode(&base.manifest).ok()).map(|(_, manifest)| manifest.key)
+        self.entries.iter().filter(|entry| entry.base.is_none()).filter_map(Entry::key)
+    }
+
+    /// Whether it belongs to a purged service, given the keys of all such services. A primary that has taken snapshots
+    /// under another key runs a later service of the same name, and unlists the purged data by itself.
+    pub(crate) fn is_purged(&self, purged: &BTreeSet<KeyId>) -> bool {
+        let own = || self.entries.iter().rfind(|entry| entry.term == self.version.term).and_then(Entry::key);
+        !purged.is_empty()
+            && self.keys().any(|key| purged.contains(&key))
+            && own().is_none_or(|key| purged.contains(&key))
     }
 
     /// The catalog's branch.

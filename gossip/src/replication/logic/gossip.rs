@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rand::seq::IteratorRandom;
 use rand::{Rng, RngCore};
-use sustain_proto::{NodeId, ServiceName, Signature, Signed};
+use sustain_proto::{KeyId, NodeId, ServiceName, Signature, Signed};
 
 use super::Replicator;
 use super::branch::{Branch, Put};
@@ -227,6 +227,9 @@ impl Replicator {
 
     /// Accepts a catalog if it is the newest of its branch, and announces it to the neighbours.
     pub(super) fn adopt(&mut self, catalog: Arc<Catalog>, from: Option<NodeId>) {
+        if catalog.is_purged(&self.purged_keys) {
+            return self.reject(&catalog);
+        }
         if from.is_some() && self.supersede_own_catalog(&catalog) {
             return;
         }
@@ -282,6 +285,19 @@ impl Replicator {
                 self.announce_catalogs(node, vec![(branch.service.clone(), version)]);
             }
         }
+    }
+
+    /// Sets the keys of all purged services. Their catalogs are removed and no longer accepted, so their parts are
+    /// dropped. The actions are returned with those of the next event.
+    pub(crate) fn set_purged_keys(&mut self, keys: BTreeSet<KeyId>) {
+        let purged: Vec<_> = self.branches.catalogs().filter(|it| it.is_purged(&keys)).cloned().collect();
+        purged.iter().for_each(|catalog| self.reject(catalog));
+        self.purged_keys = keys;
+    }
+
+    fn reject(&mut self, catalog: &Catalog) {
+        self.branches.reject(catalog);
+        self.remove_branch(&catalog.line());
     }
 
     /// Removes all state of a replaced branch.

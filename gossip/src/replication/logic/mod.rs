@@ -60,7 +60,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rand::RngCore;
-use sustain_proto::{NodeId, PackId};
+use sustain_proto::{KeyId, NodeId, PackId};
 
 pub use branch::Branch;
 #[cfg(any(test, feature = "testing"))]
@@ -136,6 +136,8 @@ pub struct Replicator {
     /// The packs that the catalogs list.
     packs: BTreeMap<PackId, Listed>,
     gossip: Gossip,
+    /// The keys of purged services.
+    purged_keys: BTreeSet<KeyId>,
 
     // This node's share.
     claim: Claim,
@@ -194,6 +196,7 @@ impl Replicator {
             branches: Branches::default(),
             packs: BTreeMap::new(),
             gossip: Gossip::default(),
+            purged_keys: BTreeSet::new(),
             epoch: 1,
             inventory,
             wants: BTreeMap::new(),

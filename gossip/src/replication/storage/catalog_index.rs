@@ -193,8 +193,13 @@ impl CatalogIndex {
         entries().map(|entry| (entry.id, entry.manifest.clone())).collect()
     }
 
+    /// The branches of a service whose catalogs are damaged.
+    pub(super) fn damaged<'a>(&'a self, service: &'a ServiceName) -> impl Iterator<Item = &'a Branch> {
+        self.damaged.iter().filter(move |branch| branch.service == *service)
+    }
+
     /// Whether none of a service's catalogs is damaged.
     pub(super) fn is_intact(&self, service: &ServiceName) -> bool {
-        !self.damaged.iter().any(|of| of.service == *service)
+        self.damaged(service).next().is_none()
     }
 }

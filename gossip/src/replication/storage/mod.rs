@@ -23,6 +23,7 @@ mod files;
 mod fragment_manifests;
 mod import;
 mod incoming;
+mod purge;
 mod read;
 mod records;
 mod removal;
@@ -154,6 +155,7 @@ impl ReplicaStore {
     /// Deletes a branch's catalog.
     pub(crate) fn remove_catalog(&self, service: &ServiceName, term: Term) -> Result<(), ReplicaStoreError> {
         let branch = crate::replication::logic::Branch { service: service.clone(), term };
+        self.discard_if_purged(&branch)?;
         self.catalog_log.remove(&self.directory, &branch)?;
         let known = self.known().without(&branch);
         *self.known.lock() = Arc::new(known);
