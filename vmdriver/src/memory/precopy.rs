@@ -12,6 +12,7 @@
 //! tracker's copy after the pause, and the scan before the pause only reduces the copying during it.
 
 use std::fs::File;
+use std::io;
 
 use std::ops::Range;
 
@@ -67,8 +68,15 @@ impl GuestMemory {
     }
 
     fn scan(&mut self) -> Result<(), SnapshotError> {
+        self.scan_by(|tracker, written| tracker.scan(written))
+    }
+
+    fn scan_by(
+        &mut self,
+        scan: fn(&mut dyn Tracker, &mut PageSet) -> io::Result<()>,
+    ) -> Result<(), SnapshotError> {
         self.scanned.clear();
-        match self.tracker.scan(&mut self.scanned) {
+        match scan(&mut *self.tracker, &mut self.scanned) {
             Ok(()) => {
                 self.unsaved.join(&self.scanned);
                 Ok(())
@@ -130,7 +138,7 @@ impl GuestMemory {
 
     /// Copies the remaining dirty pages while the guest is paused.
     pub(crate) fn in_pause(&mut self) -> Result<(), SnapshotError> {
-        self.scan()?;
+        self.scan_by(|tracker, written| tracker.scan_paused(written))?;
         if self.tracker.is_stable() { Ok(()) } else { self.stage_scanned() }
     }
 

@@ -43,6 +43,10 @@ impl Tracker for KernelTracker {
         self.pagemap.scan(written)
     }
 
+    fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
+        self.pagemap.list(written)
+    }
+
     fn source(&self) -> &dyn RegionSource {
         &self.source
     }

@@ -31,6 +31,14 @@ pub(crate) trait Tracker: Send {
     /// If the scan fails partway. The caller must then treat every page as written.
     fn scan(&mut self, written: &mut PageSet) -> io::Result<()>;
 
+    /// The scan while the guest is paused. To keep the pause short, it may leave its pages to be reported again.
+    ///
+    /// # Errors
+    /// As for [`Tracker::scan`].
+    fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
+        self.scan(written)
+    }
+
     /// The source from which to read the pages that a scan reported.
     fn source(&self) -> &dyn RegionSource;
 

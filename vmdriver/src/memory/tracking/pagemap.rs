@@ -1,5 +1,8 @@
-//! Atomically lists and re-protects the written pages of another process, with `PAGEMAP_SCAN` on `/proc/PID/pagemap`
-//! (Linux 6.7 and newer).
+//! Lists and re-protects the written pages of another process, with `PAGEMAP_SCAN` on `/proc/PID/pagemap` (Linux 6.7
+//! and newer).
+//!
+//! A call that protects makes KVM drop its mappings of the call's whole range, also those of pages that were only
+//! read. So one call lists the written ranges, and further calls protect just those.
 //!
 //! Opening the page map needs ptrace read access: the same user and no fewer capabilities. That holds for our own
 //! child.
@@ -9,6 +12,7 @@
 use std::ffi::c_void;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsFd;
 
 use rustix::io::Errno;
@@ -23,6 +27,10 @@ const PM_SCAN_CHECK_WPASYNC: u64 = 1 << 1;
 const PAGE_IS_WRITTEN: u64 = 1 << 1;
 /// `_IOWR('f', 16, struct pm_scan_arg)`.
 const PAGEMAP_SCAN: Opcode = 0xc060_6610;
+
+/// Written ranges that are at most this far apart are protected by one call. An estimate: a call interrupts the guest's
+/// CPUs, which costs about as much as four page faults.
+const GAP_BYTES_MAX: u64 = 4 * 4_096;
 
 /// `struct pm_scan_arg`.
 #[repr(C)]
@@ -106,18 +114,33 @@ impl Pagemap {
         Ok(Self { file, start, bytes, found: vec![Found::default(); SCAN_RANGES_MAX] })
     }
 
-    /// Adds the pages written since the last scan to the set, and write-protects them again.
+    /// Adds the pages written since they were last protected to the set, and write-protects them again.
     ///
     /// # Errors
     /// If the ioctl fails. Some pages may already be re-protected, so the caller must treat all pages as written.
     pub(crate) fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
-        let (begin, end) = (self.start, self.start + self.bytes);
+        let mut ranges = Vec::new();
+        self.walk(0..self.bytes, 0, |range| append(&mut ranges, range))?;
+        // Each page is reported by the call that protects it, so a write to a gap in the meantime is not lost.
+        ranges
+            .into_iter()
+            .try_for_each(|range| self.walk(range, PM_SCAN_WP_MATCHING, |range| written.insert(range)))
+    }
+
+    /// Like [`Pagemap::scan`], but protects nothing, so the next scan reports the same pages again.
+    pub(crate) fn list(&mut self, written: &mut PageSet) -> io::Result<()> {
+        self.walk(0..self.bytes, 0, |range| written.insert(range))
+    }
+
+    /// Reports the written ranges within a range, in ascending order. All are offsets into the memory.
+    fn walk(&mut self, within: Range<u64>, flags: u64, mut report: impl FnMut(Range<u64>)) -> io::Result<()> {
+        let (begin, end) = (self.start + within.start, self.start + within.end);
         let mut at = begin;
         // Each call advances by at least one page, so the loop terminates.
         while at < end {
             let argument = Argument {
                 size: size_of::<Argument>() as u64,
-                flags: PM_SCAN_WP_MATCHING | PM_SCAN_CHECK_WPASYNC,
+                flags: flags | PM_SCAN_CHECK_WPASYNC,
                 start: at,
                 end,
                 category_mask: PAGE_IS_WRITTEN,
@@ -139,10 +162,32 @@ impl Pagemap {
                 if range.start < begin || range.end > end || range.start > range.end {
                     return Err(io::Error::other("PAGEMAP_SCAN returned pages outside the requested range"));
                 }
-                written.insert(range.start - begin..range.end - begin);
+                report(range.start - self.start..range.end - self.start);
             }
             at = next;
         }
         Ok(())
+    }
+}
+
+/// Appends a range to ascending ones, or extends the last if the gap is small.
+fn append(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
+    match ranges.last_mut() {
+        Some(last) if range.start <= last.end + GAP_BYTES_MAX => last.end = last.end.max(range.end),
+        _ => ranges.push(range),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_close_ranges_share_a_call() {
+        let mut ranges = Vec::new();
+        for pages in [0..1, 1..2, 6..7, 12..13, 100..101] {
+            append(&mut ranges, pages.start * 4_096..pages.end * 4_096);
+        }
+        assert_eq!(ranges, [0..7, 12..13, 100..101].map(|pages| pages.start * 4_096..pages.end * 4_096));
     }
 }
