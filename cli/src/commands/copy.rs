@@ -32,9 +32,9 @@ pub(crate) struct CopyArgs {
     /// Node name, or an ID prefix of at least four characters
     node: String,
 
-    /// Wait this long for the copy to start
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    timeout: u64,
+    /// Wait this long for the copy to start, in seconds or with a unit
+    #[arg(long, value_name = "TIME", default_value = "60", value_parser = crate::sizes::timeout)]
+    timeout: Duration,
 }
 
 /// Stop copies of a service, leaving the primary
@@ -49,9 +49,9 @@ pub(crate) struct ShrinkArgs {
     /// Node whose copy to stop [default: all]
     node: Option<String>,
 
-    /// Wait this long for the copies to stop
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    timeout: u64,
+    /// Wait this long for the copies to stop, in seconds or with a unit
+    #[arg(long, value_name = "TIME", default_value = "60", value_parser = crate::sizes::timeout)]
+    timeout: Duration,
 }
 
 pub(crate) fn copy(args: CopyArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -64,10 +64,15 @@ pub(crate) fn shrink(args: ShrinkArgs, selection: &Selection, output: &Output) -
     execute(&call, args.timeout, selection, output)
 }
 
-fn execute(call: &CopyCall, timeout: u64, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+fn execute(
+    call: &CopyCall,
+    timeout: Duration,
+    selection: &Selection,
+    output: &Output,
+) -> Result<u8, Failure> {
     let client = selection.client()?;
     let copying: Copying = client.post("/v1/copy", call)?;
-    wait(&client, &copying, call.is_to_end, Duration::from_secs(timeout))?;
+    wait(&client, &copying, call.is_to_end, timeout)?;
     output.result(&copying, |copying| {
         let names: Vec<&str> = copying.nodes.iter().map(|node| node.name.as_str()).collect();
         let (service, names) = (&copying.service, names.join(", "));
@@ -92,7 +97,7 @@ fn wait(client: &Client, copying: &Copying, is_stop: bool, timeout: Duration) ->
         }
         if started.elapsed() >= timeout {
             let state = if is_stop { "still runs" } else { "does not run yet" };
-            let what = format!("the copy of {} {state} after {} s", copying.service, timeout.as_secs());
+            let what = format!("the copy of {} {state} after {} s", copying.service, timeout.as_secs_f64());
             return Err(Failure::new(3, what).with_hint("run `snapctl status` on its node for the reason"));
         }
         std::thread::sleep(POLL_INTERVAL);

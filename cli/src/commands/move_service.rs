@@ -32,9 +32,9 @@ pub(crate) struct MoveArgs {
     /// Node name, or an ID prefix of at least four characters
     node: String,
 
-    /// Wait this long for the service to run on the new node
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    timeout: u64,
+    /// Wait this long for the service to run on the new node, in seconds or with a unit
+    #[arg(long, value_name = "TIME", default_value = "60", value_parser = crate::sizes::timeout)]
+    timeout: Duration,
 }
 
 #[derive(Debug, Serialize)]
@@ -49,7 +49,7 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
     let call = MoveCall { service: args.service.clone(), to: args.node };
     let moving: Moving = client.post("/v1/move", &call)?;
     if moving.from != moving.to {
-        wait_until_running(&client, &moving, Duration::from_secs(args.timeout))?;
+        wait_until_running(&client, &moving, args.timeout)?;
     }
     let moved = Moved { moving, seconds: started.elapsed().as_secs_f64() };
     output.result(&moved, |Moved { moving: Moving { service, from, to, .. }, seconds }| {

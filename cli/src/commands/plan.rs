@@ -6,7 +6,7 @@ use sustain_gossip::{Answer, Lines, Question, Study};
 use sustain_node::operations::Failure;
 
 use crate::output::Output;
-use crate::sizes::size;
+use crate::sizes::{duration, size};
 use crate::text;
 
 /// Maximum cluster size. Larger simulations take minutes.
@@ -15,7 +15,7 @@ const DEGREE_MAX: u64 = 64;
 /// Minimum link rate in bytes per second, equal to the lowest upload limit that a node accepts.
 const RATE_MIN: u64 = 256 << 10;
 /// Maximum round-trip time. Connections cannot be established over slower links.
-const ROUND_TRIP_MS_MAX: i64 = 1_000;
+const ROUND_TRIP_MS_MAX: u32 = 1_000;
 
 /// Estimate the storage, traffic and durability of a cluster
 ///
@@ -53,9 +53,8 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "SIZE", value_parser = rate, requires = "upload")]
     download: Option<u64>,
 
-    /// Average round-trip time between nodes in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 40, requires = "upload")]
-    #[arg(value_parser = clap::value_parser!(u32).range(0..=ROUND_TRIP_MS_MAX))]
+    /// Average round-trip time between nodes, in milliseconds or with a unit
+    #[arg(long, value_name = "TIME", default_value_t = 40, requires = "upload", value_parser = round_trip)]
     round_trip: u32,
 
     /// Number of times that a node leaves and another joins
@@ -84,6 +83,13 @@ fn rate(text: &str) -> Result<u64, String> {
         rate if rate < RATE_MIN => Err(format!("it must be {} or more", text::bytes(RATE_MIN))),
         rate => Ok(rate),
     }
+}
+
+fn round_trip(text: &str) -> Result<u32, String> {
+    let millis = u32::try_from(duration(text, "ms")?.as_millis()).ok();
+    millis
+        .filter(|millis| *millis <= ROUND_TRIP_MS_MAX)
+        .ok_or(format!("it must be {ROUND_TRIP_MS_MAX} ms or less"))
 }
 
 pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {

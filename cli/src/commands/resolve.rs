@@ -35,9 +35,9 @@ pub(crate) struct ResolveArgs {
     #[arg(long)]
     force: bool,
 
-    /// Wait this long for the restored service
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    timeout: u64,
+    /// Wait this long for the restored service, in seconds or with a unit
+    #[arg(long, value_name = "TIME", default_value = "120", value_parser = crate::sizes::timeout)]
+    timeout: Duration,
 }
 
 pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -46,7 +46,7 @@ pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> 
         client.post("/v1/resolve", &ResolveCall::new(args.service, args.keep, args.force))?;
     let started = Instant::now();
     while !is_in_effect(&super::status::parse(&client.get("/v1/status")?)?, &resolved) {
-        if started.elapsed() >= Duration::from_secs(args.timeout) {
+        if started.elapsed() >= args.timeout {
             let message =
                 format!("the branch is chosen, but {} is not running from it yet", resolved.service);
             return Err(Failure::new(3, message).with_hint("`snapctl status` shows the progress"));

@@ -1,7 +1,7 @@
 //! The parser for durations and sizes, shared by the configuration and the command line.
 //!
-//! A value is a positive whole number and one unit: `500ms`, `5m`, `2 weeks`; `512M`, `256MiB`, `2 GiB`. `humantime`
-//! and `bytesize` define the units. The number is multiplied here, because `bytesize` saturates on overflow and
+//! `docs/reference/units.md` describes the syntax. `humantime` and `bytesize` supply the names of the units. The
+//! arithmetic is done here in integers, because `bytesize` computes with floats and saturates on overflow, and
 //! `humantime` rejects some millisecond values that fit in a `u64`.
 //!
 //! Values are written only with the units that every released version reads, because nodes exchange service
@@ -10,7 +10,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// An error from parsing a duration or size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -24,19 +24,19 @@ pub struct UnitError {
 
 impl UnitError {
     fn fault(&self) -> &'static str {
-        let bare = !self.text.is_empty() && self.text.bytes().all(|digit| digit.is_ascii_digit());
-        if bare { "has no unit: it must be " } else { "is not " }
+        let is_bare = Number::split(self.text.trim()).is_some_and(|(_, rest)| rest.is_empty());
+        if is_bare { "has no unit: it must be " } else { "is not " }
     }
 }
 
 /// A duration in milliseconds, never zero.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(into = "String")]
 pub struct Duration(u64);
 
 /// A size in bytes, never zero.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(into = "String")]
 pub struct Bytes(u64);
 
 impl Duration {
@@ -71,56 +71,117 @@ impl Bytes {
 struct Syntax {
     /// Returns the value of a unit, in milliseconds or bytes.
     unit: fn(&str) -> Option<u64>,
+    /// Returns the step to which a fraction of a unit is rounded up.
+    step: fn(u64) -> u64,
+    /// Whether a value may have several terms, as in `1h30m`.
+    is_compound: bool,
     /// The units for output, largest first.
     output_units: [&'static str; 5],
-    /// The values of [`UnitError::expected`] for malformed text, for zero, and for overflow.
+    /// Explains a unit that is rejected although people use it.
+    misleading: fn(&str) -> Option<&'static str>,
+    /// The values of [`UnitError::expected`] for malformed text, for a comma, for zero, and for overflow.
     malformed: &'static str,
+    comma: &'static str,
     zero: &'static str,
     overflow: &'static str,
 }
 
 const DURATION: Syntax = Syntax {
     unit: time_unit,
+    step: |_| 1,
+    is_compound: true,
     output_units: ["d", "h", "m", "s", "ms"],
-    malformed: "a duration like 500ms, 1s or 5m (a whole number and one unit)",
+    misleading: |unit| (unit == "M").then_some("a clear duration: write `m` for minutes or `months`"),
+    malformed: "a duration like 500ms, 0.5s, 5m, 1h30m or 7d",
+    comma: "a clear duration: write a fraction with a point, as in 1.5s, and no thousands separator",
     zero: "a duration like 500ms, 1s or 5m: zero is not allowed",
     overflow: "a supported duration: it exceeds 2^64 - 1 ms",
 };
 
 const SIZE: Syntax = Syntax {
     unit: size_unit,
+    // 1.1G is a whole number of MiB, as guest memory must be.
+    step: |unit| (unit >> 10).max(1),
+    is_compound: false,
     output_units: ["TiB", "GiB", "MiB", "KiB", "B"],
-    malformed: "a size like 512KiB, 256M or 2GiB (a whole number and a binary unit)",
+    misleading: |unit| {
+        let is_rate = ["bit", "bits", "bps", "/s"].iter().any(|end| unit.to_lowercase().ends_with(end));
+        is_rate.then_some("a size: a rate is given in bytes, without `/s`, such as 12M for 100 Mbit/s")
+    },
+    malformed: "a size like 512M, 1.5G or 2GiB",
+    comma: "a clear size: write a fraction with a point, as in 1.5G, and no thousands separator",
     zero: "a size like 512KiB, 256M or 2GiB: zero is not allowed",
     overflow: "a supported size: it exceeds 2^64 - 1 bytes",
 };
 
+/// Maximum digits after the decimal point, so that a fraction of any unit fits in 128 bits.
+const FRACTION_DIGITS_MAX: usize = 18;
+
 fn time_unit(unit: &str) -> Option<u64> {
-    // `humantime` reads `M` as months, which is too easily a mistyped `m`.
-    let duration = humantime::parse_duration(&format!("1{unit}")).ok().filter(|_| unit != "M")?;
+    let duration = humantime::parse_duration(&format!("1{}", unit.to_ascii_lowercase())).ok()?;
     u64::try_from(duration.as_millis()).ok().filter(|millis| *millis > 0)
 }
 
 fn size_unit(unit: &str) -> Option<u64> {
-    // As in QEMU, a single letter is binary. Decimal units are rejected, so that `1M` and `1MB` cannot differ.
-    let suffix = if matches!(unit, "K" | "M" | "G" | "T") { "iB" } else { "" };
-    let size: bytesize::ByteSize = format!("1{unit}{suffix}").parse().ok()?;
-    Some(size.as_u64()).filter(|bytes| bytes.is_power_of_two())
+    let unit = unit.to_ascii_lowercase();
+    let name = if matches!(&*unit, "byte" | "bytes") { "b" } else { &unit };
+    let size: bytesize::ByteSize = format!("1{name}").parse().ok()?;
+    // Every unit is binary, as in QEMU and Docker, so that `2G`, `2GB` and `2GiB` cannot differ.
+    1_024_u64.checked_pow(size.as_u64().checked_ilog(1_000)?)
+}
+
+/// The digits of a decimal number.
+struct Number<'a> {
+    whole: &'a str,
+    fraction: &'a str,
+}
+
+impl<'a> Number<'a> {
+    /// Splits a text into the number at its start and the rest.
+    fn split(text: &'a str) -> Option<(Self, &'a str)> {
+        let digits = |text: &'a str| text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+        let (whole, rest) = digits(text);
+        let (fraction, rest) = rest.strip_prefix('.').map_or(("", rest), digits);
+        let is_valid = whole.len() + fraction.len() > 0 && fraction.len() <= FRACTION_DIGITS_MAX;
+        is_valid.then_some((Self { whole, fraction }, rest))
+    }
+
+    /// Multiplies by `unit`, rounding up to a multiple of `step`, which divides it. `None` on overflow.
+    fn times(&self, unit: u64, step: u64) -> Option<u64> {
+        let value = |digits: &str| if digits.is_empty() { Some(0) } else { digits.parse::<u64>().ok() };
+        let scaled = u128::from(value(self.fraction)?) * u128::from(unit / step);
+        let steps = u64::try_from(scaled.div_ceil(10_u128.pow(self.fraction.len() as u32))).ok()?;
+        value(self.whole)?.checked_mul(unit)?.checked_add(steps * step)
+    }
 }
 
 impl Syntax {
     fn parse(&self, text: &str) -> Result<u64, UnitError> {
-        let error = |expected| UnitError { text: text.to_owned(), expected };
-        let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-        let unit = unit.trim_start();
-        let is_well_formed = !number.is_empty() && !unit.is_empty() && unit.chars().all(char::is_alphabetic);
-        let factor =
-            is_well_formed.then(|| (self.unit)(unit)).flatten().ok_or_else(|| error(self.malformed))?;
-        match number.parse::<u64>().ok().and_then(|number| number.checked_mul(factor)) {
-            None => Err(error(self.overflow)),
-            Some(0) => Err(error(self.zero)),
-            Some(value) => Ok(value),
+        self.sum(text.trim()).map_err(|expected| UnitError { text: text.to_owned(), expected })
+    }
+
+    /// Adds up the terms of a value, or returns what was expected instead.
+    fn sum(&self, mut text: &str) -> Result<u64, &'static str> {
+        if text.contains(',') {
+            return Err(self.comma);
         }
+        let (mut total, mut previous_unit) = (0_u64, None);
+        while !text.is_empty() || previous_unit.is_none() {
+            let (number, rest) = Number::split(text).ok_or(self.malformed)?;
+            let rest = rest.trim_start();
+            let end = rest.find(|next: char| !next.is_alphabetic() && next != '/');
+            let (name, rest) = rest.split_at(end.unwrap_or(rest.len()));
+            (self.misleading)(name).map_or(Ok(()), Err)?;
+            // Units must decrease: `1m1m` and `30m1h` are more likely typing errors than sums.
+            let is_next =
+                |unit: &u64| previous_unit.is_none_or(|previous| self.is_compound && *unit < previous);
+            let unit =
+                (self.unit)(name).filter(|_| !name.is_empty()).filter(is_next).ok_or(self.malformed)?;
+            let term = number.times(unit, (self.step)(unit));
+            total = term.and_then(|term| total.checked_add(term)).ok_or(self.overflow)?;
+            (text, previous_unit) = (rest.trim_start(), Some(unit));
+        }
+        if total == 0 { Err(self.zero) } else { Ok(total) }
     }
 
     /// Writes `value` in the largest unit that represents it exactly.
@@ -128,6 +189,27 @@ impl Syntax {
         let mut units = self.output_units.iter().filter_map(|name| Some((*name, (self.unit)(name)?)));
         let (name, factor) = units.find(|(_, factor)| value % factor == 0).unwrap_or(("", 1));
         write!(f, "{}{name}", value / factor)
+    }
+}
+
+/// Also accepts numbers, in order to report their missing unit.
+impl de::Visitor<'_> for &Syntax {
+    type Value = u64;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, in quotes", self.malformed)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<u64, E> {
+        self.parse(text).map_err(E::custom)
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<u64, E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<u64, E> {
+        self.visit_str(&number.to_string())
     }
 }
 
@@ -143,6 +225,12 @@ macro_rules! as_text {
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 $syntax.write(self.0, f)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                deserializer.deserialize_str(&$syntax).map(Self)
             }
         }
 
@@ -200,10 +288,9 @@ mod tests {
 
     #[test]
     fn missing_units_zero_and_overflow_are_rejected() {
-        for text in ["", "5", "0s", "-1s", "1.5s", "s", "99999999999999999999s", "18446744073709551615m"] {
+        for text in ["", "5", "0s", "-1s", "0.0s", "s", "99999999999999999999s", "18446744073709551615m"] {
             assert!(text.parse::<Duration>().is_err(), "{text}");
         }
-        assert!("1MB".parse::<Bytes>().is_err());
         let message = "512".parse::<Bytes>().unwrap_err().to_string();
         assert!(message.starts_with("`512` has no unit"), "{message}");
         assert!("5x".parse::<Duration>().unwrap_err().to_string().starts_with("`5x` is not a duration"));
@@ -251,11 +338,65 @@ mod tests {
     }
 
     #[test]
+    fn values_are_read_as_people_type_them() {
+        for text in
+            ["2g", "2G", "2GB", "2 GB", "2gb", "2Gi", " 2 GiB\r\n", "2048m", "2.0G", "2147483648 bytes"]
+        {
+            assert_eq!(text.parse(), Ok(Bytes(2 << 30)), "{text}");
+        }
+        for (text, written) in [("1.5G", "1536MiB"), (".5t", "512GiB"), ("1.1G", "1127MiB"), ("0.1K", "103B")]
+        {
+            assert_eq!(text.parse::<Bytes>().unwrap().to_string(), written);
+        }
+        for text in ["1h30m", "1h 30m", "1.5h", "1 hour 30 minutes", "1H30min", "1h29m60s", "5400000.0ms"] {
+            assert_eq!(text.parse(), Ok(Duration(5_400_000)), "{text}");
+        }
+        for (text, millis) in [("0.5s", 500), ("0.1s", 100), ("0.0001s", 1), ("0h5m", 300_000)] {
+            assert_eq!(text.parse(), Ok(Duration(millis)), "{text}");
+        }
+    }
+
+    #[test]
+    fn random_fractions_are_rounded_up_by_less_than_a_step() {
+        let mut random = StdRng::seed_from_u64(2);
+        for _ in 0..5_000 {
+            let thousandths = random.random_range(1..10_000_000_u64);
+            let number = format!("{}.{:03}", thousandths / 1_000, thousandths % 1_000);
+            assert_eq!(format!("{number}s").parse(), Ok(Duration(thousandths)));
+            let bytes = format!("{number}G").parse::<Bytes>().unwrap().get();
+            assert_eq!(bytes, (thousandths * 1_024).div_ceil(1_000) << 20, "{number}");
+        }
+    }
+
+    #[test]
+    fn random_text_is_rejected_or_round_trips() {
+        let mut random = StdRng::seed_from_u64(3);
+        let pieces =
+            ["0", "1", "999999999", ".", ",", " ", "-", "m", "s", "h", "y", "E", "G", "i", "B", "é", "/"];
+        let mut accepted = 0;
+        for _ in 0..50_000 {
+            let count = random.random_range(0..8);
+            let text: String = (0..count).map(|_| *pieces.choose(&mut random).unwrap()).collect();
+            if let Ok(size) = text.parse::<Bytes>() {
+                assert_eq!(size.to_string().parse(), Ok(size), "{text:?}");
+                accepted += 1;
+            }
+            if let Ok(duration) = text.parse::<Duration>() {
+                assert_eq!(duration.to_string().parse(), Ok(duration), "{text:?}");
+                accepted += 1;
+            }
+        }
+        assert!(accepted > 500, "{accepted}");
+    }
+
+    #[test]
     fn errors_name_their_cause() {
-        for text in ["5M", "1ns", "1000us", "1 2s", "1h30m", "1s ", " 1s", "+1s", "ms", "1é"] {
+        for text in
+            ["1ns", "1000us", "1 2s", "1h30", "30m1h", "1m1m", "1:30", "1..5s", ".s", "+1s", "ms", "1é"]
+        {
             assert_eq!(text.parse::<Duration>().unwrap_err().expected, DURATION.malformed, "{text}");
         }
-        for text in ["512m", "1kB", "1GB", "1P", "1.5G", "1 2B", "1e3B", "5 MiB!", "MiB", "5iB"] {
+        for text in ["1G512M", "1.2.3G", "-1G", "0x10M", "1 2B", "1e3B", "5 MiB!", "MiB", "5iB", "NaN", " "] {
             assert_eq!(text.parse::<Bytes>().unwrap_err().expected, SIZE.malformed, "{text}");
         }
         for text in ["18446744073709551616ms", "213503982335d"] {
@@ -264,6 +405,17 @@ mod tests {
         for text in ["18446744073709551616B", "16777216T", "16EiB"] {
             assert_eq!(text.parse::<Bytes>().unwrap_err().expected, SIZE.overflow, "{text}");
         }
+        for (text, cause) in [
+            ("1,5G", "with a point"),
+            ("100Mbit", "in bytes"),
+            ("10MB/s", "without `/s`"),
+            ("1.5", "no unit"),
+        ] {
+            assert!(text.parse::<Bytes>().unwrap_err().to_string().contains(cause), "{text}");
+        }
+        assert!("5M".parse::<Duration>().unwrap_err().to_string().contains("`m` for minutes"));
+        let error = toml::from_str::<std::collections::BTreeMap<String, Bytes>>("memory = 512").unwrap_err();
+        assert!(error.message().starts_with("`512` has no unit"), "{error}");
         assert_eq!("0s".parse::<Duration>().unwrap_err().expected, DURATION.zero);
         assert_eq!("0M".parse::<Bytes>().unwrap_err().expected, SIZE.zero);
     }
@@ -280,7 +432,7 @@ mod tests {
             for _ in 0..20_000 {
                 // The numbers have up to 66 bits, so that some overflow in every unit.
                 let number = random.random::<u128>() >> random.random_range(62..128);
-                let prefix = ["", "", "", "00", " ", "+", "-", "1."].choose(&mut random).unwrap();
+                let prefix = ["", "", "", "00", "+", "-"].choose(&mut random).unwrap();
                 let gap = ["", "", " ", " \t", "\u{a0}"].choose(&mut random).unwrap();
                 let text = format!("{prefix}{number}{gap}{}", read.choose(&mut random).unwrap().0);
                 let value = syntax.parse(&text).ok();

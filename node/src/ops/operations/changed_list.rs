@@ -23,7 +23,7 @@ pub enum ChangedListError {
 }
 
 /// Parses a list. Each line has the offset and the length of a range in bytes, in decimal, separated by a space.
-/// Ranges may be in any order, overlap or be empty. Empty lines are ignored.
+/// Ranges may be in any order, overlap or be empty. Empty lines and byte order marks are ignored.
 ///
 /// # Errors
 /// If a line is anything else, or its range ends beyond the region.
@@ -31,7 +31,8 @@ pub fn parse_changed_list(text: &str, region_bytes: u64) -> Result<Vec<Range<u64
     let mut ranges = Vec::new();
     for (number, text) in text.lines().enumerate() {
         let line = number + 1;
-        let words: Vec<&str> = text.split_ascii_whitespace().take(3).collect();
+        // Lists that were concatenated have a mark on later lines too.
+        let words: Vec<&str> = text.trim_start_matches('\u{feff}').split_ascii_whitespace().take(3).collect();
         let (start, bytes) = match words[..] {
             [] => continue,
             [start, bytes] => (decimal(start), decimal(bytes)),
@@ -58,7 +59,7 @@ mod tests {
 
     #[test]
     fn ranges_in_any_order() {
-        let list = "4096 10\n\n0 4096\n  50\t50 \r\n100 0";
+        let list = "\u{feff}4096 10\n\n\u{feff}0 4096\n  50\t50 \r\n100 0";
         let ranges = parse_changed_list(list, 4_106).unwrap();
         assert_eq!(ranges, [4_096..4_106, 0..4_096, 50..100, 100..100]);
         assert_eq!(parse_changed_list("", 0), Ok(Vec::new()));

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::human::decode_text;
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{
     DirectoryTarget, FileSource, Progress, PushError, PushLineage, PushReport, PushRequest, ReadError,
@@ -253,15 +254,14 @@ fn read_list(region: &RegionFile, region_bytes: u64) -> Result<Option<Vec<Range<
         Failure::new(exit_code, what)
     };
     let file = File::open(path).map_err(|error| failed(1, &error).with_hint(LIST_HINT))?;
-    let mut text = String::new();
-    let read = file.take(limits::CHANGED_LIST_BYTES_MAX + 1).read_to_string(&mut text);
-    // Invalid UTF-8 is a usage error; anything else is an I/O error.
-    let code = |error: &io::Error| if error.kind() == io::ErrorKind::InvalidData { 2 } else { 1 };
-    read.map_err(|error| failed(code(&error), &error).with_hint(LIST_HINT))?;
-    if text.len() as u64 > limits::CHANGED_LIST_BYTES_MAX {
-        let bytes_max = limits::CHANGED_LIST_BYTES_MAX;
+    let (mut bytes, bytes_max) = (Vec::new(), limits::CHANGED_LIST_BYTES_MAX);
+    file.take(bytes_max + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| failed(1, &error).with_hint(LIST_HINT))?;
+    if bytes.len() as u64 > bytes_max {
         return Err(failed(2, &format_args!("it has more than {bytes_max} bytes")).with_hint(LIST_HINT));
     }
+    let text = decode_text(&bytes).map_err(|error| failed(2, &error).with_hint(LIST_HINT))?;
     let ranges = parse_changed_list(&text, region_bytes);
     ranges.map(Some).map_err(|error| failed(2, &error).with_hint(LIST_HINT))
 }
