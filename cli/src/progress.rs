@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde_json::json;
+use sustain_proto::human::escaped;
 use sustain_store::Progress;
 
 use crate::interrupt::Interrupt;
@@ -62,7 +63,7 @@ impl Bar {
     /// Shows the progress of a phase.
     pub(crate) fn show(&self, phase: &str, bytes: u64, bytes_total: u64) {
         if bytes_total > 0 && !self.bar.is_hidden() {
-            self.bar.set_message(phase.to_owned());
+            self.bar.set_message(escaped(phase).into_owned());
             self.bar.set_length(bytes_total);
             self.bar.set_position(bytes);
         }

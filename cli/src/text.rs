@@ -1,6 +1,7 @@
 //! Formats values and tables for human-readable output.
 
 use sustain_node::logic::Role;
+use sustain_proto::human::escaped;
 
 /// The name of a role in text output. JSON uses [`Role::as_str`].
 pub(crate) const fn role(role: Role) -> &'static str {
@@ -32,15 +33,16 @@ pub(crate) fn seconds(value: f64) -> String {
     }
 }
 
-/// Formats a table with left-aligned columns, two spaces apart.
+/// Formats a table with left-aligned columns, two spaces apart. Cells are escaped, so each row is one line.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(|cell| escaped(cell)).collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();
     let mut text = String::new();
-    for row in rows {
+    for row in &rows {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(&widths) {
             line.push_str(cell);
@@ -86,5 +88,7 @@ mod tests {
         assert_eq!(bytes(1 << 20), "1.0 MiB");
         let rows = [vec!["a".to_owned(), "b".to_owned()], vec!["long".to_owned(), "c".to_owned()]];
         assert_eq!(table(&rows), "a     b\nlong  c\n");
+        let rows = [vec!["a\n".to_owned(), "b".to_owned()], vec!["c".to_owned(), "d".to_owned()]];
+        assert_eq!(table(&rows), "a\\n  b\nc    d\n");
     }
 }

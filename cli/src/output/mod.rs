@@ -1,4 +1,10 @@
 //! Output: data goes to standard output, messages to standard error.
+//!
+//! Text may contain names and messages from files, guests and other nodes. Everything except [`Output::data`] is
+//! therefore escaped here, whether or not the stream is a terminal: a pipe often ends at one.
+
+mod arguments;
+mod log;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -7,7 +13,10 @@ use std::os::fd::AsFd;
 use serde::Serialize;
 use serde_json::Value;
 use sustain_node::operations::Failure;
+use sustain_proto::human::{escaped_json, escaped_lines};
 
+pub(crate) use self::arguments::parse_arguments;
+pub(crate) use self::log::EscapedFields;
 use crate::exit_codes::BROKEN_PIPE;
 
 /// Converts a local result to JSON, so that it is printed like a daemon's response.
@@ -49,8 +58,10 @@ impl Output {
 
     /// Prints a line of data. A closed pipe (`| head`) ends the command silently.
     pub(crate) fn line(&self, text: &str) -> Result<(), Failure> {
+        let text = text.trim_end_matches('\n');
+        let text = if self.json { escaped_json(text) } else { text.into() };
         let mut out = io::stdout().lock();
-        let written = writeln!(out, "{}", text.trim_end_matches('\n')).and_then(|()| out.flush());
+        let written = writeln!(out, "{}", escaped_lines(&text)).and_then(|()| out.flush());
         written.map_err(|error| Self::write_failure(&error))
     }
 
@@ -69,7 +80,7 @@ impl Output {
     /// Prints a message to standard error.
     pub(crate) fn message(&self, text: &str) {
         // A failure to write to standard error cannot be reported.
-        let _ = writeln!(io::stderr().lock(), "{text}");
+        let _ = writeln!(io::stderr().lock(), "{}", escaped_lines(text));
     }
 
     /// Prints a failure to standard error, and also as JSON if requested.
@@ -87,9 +98,14 @@ impl Output {
 
     /// Prints a failure to standard error only, for commands that have already printed their data.
     pub(crate) fn report(&self, failure: &Failure) {
-        self.message(&format!("error: {}", failure.error));
+        self.message(&format!("error: {}", indented(&failure.error)));
         if let Some(hint) = &failure.hint {
-            self.message(&format!("hint: {hint}"));
+            self.message(&format!("hint: {}", indented(hint)));
         }
     }
+}
+
+/// Indents further lines, so that a line feed in a name cannot start a false `error:` or `hint:` line.
+fn indented(text: &str) -> String {
+    text.trim_end_matches('\n').replace('\n', "\n  ")
 }

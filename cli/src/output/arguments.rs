@@ -1,0 +1,44 @@
+//! Parses the command line so that errors cannot echo control characters from it.
+
+use std::ffi::OsString;
+
+use clap::Parser;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use sustain_proto::human::{escaped, escaped_lines, quoted};
+
+use super::Output;
+
+/// Parses the process's arguments, or prints the help, version or error and returns the exit code.
+pub(crate) fn parse_arguments<P: Parser>() -> Result<P, u8> {
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    P::try_parse_from(&arguments).map_err(|error| {
+        let code = u8::try_from(error.exit_code()).unwrap_or(2);
+        if error.use_stderr() && arguments.iter().any(needs_escaping) {
+            Output::new(false).message(describe(error, &arguments).trim_end());
+        } else {
+            // A closed pipe cannot be reported.
+            let _ = error.print();
+        }
+        code
+    })
+}
+
+fn needs_escaping(argument: &OsString) -> bool {
+    argument.to_str().is_none_or(|text| escaped(text) != text)
+}
+
+/// Renders an error without colours, which could not be told from the escape sequences of an argument.
+fn describe(mut error: clap::Error, arguments: &[OsString]) -> String {
+    if error.kind() == ErrorKind::InvalidUtf8 {
+        let invalid: Vec<_> = arguments.iter().filter(|word| word.to_str().is_none()).map(quoted).collect();
+        return format!("error: only paths may contain bytes that are not UTF-8: {}", invalid.join(" "));
+    }
+    // Rendering would drop the sequences, and the value would look valid.
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(text)) = error.get(kind) {
+            let text = escaped(text).into_owned();
+            error.insert(kind, ContextValue::String(text));
+        }
+    }
+    escaped_lines(&error.to_string()).into_owned()
+}
