@@ -77,7 +77,9 @@ pub(crate) enum Command {
     Recover(commands::recover::RecoverArgs),
     Doctor(commands::doctor::DoctorArgs),
     Completions(commands::completions::CompletionsArgs),
+    ManPages(commands::completions::ManPagesArgs),
     Demo(commands::demo::DemoArgs),
+    DemoCounter(crate::demo::counter::CounterArgs),
     DiskServer(commands::disk_server::DiskServerArgs),
 }
 

@@ -38,12 +38,30 @@ pub(crate) struct GuestArgs {
     guest_port: NonZeroU16,
 }
 
-/// Describes the guest in `directory` as a service for every node's configuration.
-pub(crate) fn planned_service(
-    guest: &GuestArgs,
-    directory: &Path,
-    listen: Vec<SocketAddr>,
-) -> Result<PlannedService, Failure> {
+/// Describes the service for every node's configuration. Its VM has no kernel yet.
+pub(crate) fn planned_service(guest: &GuestArgs, listen: Vec<SocketAddr>) -> PlannedService {
+    PlannedService {
+        name: guest.service.clone(),
+        interval: guest.interval,
+        tolerance: guest.tolerance,
+        rebase_after: guest.rebase_after,
+        listen,
+        vm: VmConfig {
+            memory: guest.memory,
+            cpus: 1,
+            kernel: None,
+            initramfs: None,
+            kernel_args: None,
+            outbound: false,
+            disk: None,
+            accel: sustain_vmdriver::Accel::Auto,
+        },
+        guest_port: guest.guest_port,
+    }
+}
+
+/// Makes a VM boot the guest in `directory`.
+pub(crate) fn boot_files(vm: &mut VmConfig, directory: &Path) -> Result<(), Failure> {
     let file = |name: &str| -> Result<PathBuf, Failure> {
         let path = directory.join(name);
         let missing = |error| {
@@ -54,22 +72,7 @@ pub(crate) fn planned_service(
         std::fs::metadata(&path).map_err(missing)?;
         std::path::absolute(&path).map_err(missing)
     };
-    Ok(PlannedService {
-        name: guest.service.clone(),
-        interval: guest.interval,
-        tolerance: guest.tolerance,
-        rebase_after: guest.rebase_after,
-        listen,
-        vm: VmConfig {
-            memory: guest.memory,
-            cpus: 1,
-            kernel: Some(file("vmlinuz")?),
-            initramfs: Some(file("initramfs.cpio.gz")?),
-            kernel_args: None,
-            outbound: false,
-            disk: None,
-            accel: sustain_vmdriver::Accel::Auto,
-        },
-        guest_port: guest.guest_port,
-    })
+    vm.kernel = Some(file("vmlinuz")?);
+    vm.initramfs = Some(file("initramfs.cpio.gz")?);
+    Ok(())
 }

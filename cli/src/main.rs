@@ -12,6 +12,7 @@ mod demo;
 mod exit_codes;
 mod graph;
 mod guest;
+mod install;
 mod interrupt;
 mod output;
 mod progress;
@@ -87,11 +88,13 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Rollback(args) => commands::rollback::run(args, &selection, output),
         Command::Recover(args) => commands::recover::run(args, &selection, output),
         Command::Doctor(args) => commands::doctor::run(args, &selection, output),
-        Command::Completions(args) => commands::completions::run(args, &selection, output),
+        Command::Completions(args) => commands::completions::run(&args, output),
+        Command::ManPages(args) => commands::completions::man_pages(&args),
         Command::Demo(args) => {
             selection.reject_options("demo")?;
             commands::demo::run(args, output)
         }
+        Command::DemoCounter(args) => demo::counter::run(&args),
         Command::DiskServer(args) => commands::disk_server::run(&args),
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use sustain_node::operations::Failure;
 
-use crate::demo;
+use crate::demo::{self, Source};
 use crate::guest::GuestArgs;
 use crate::output::Output;
 
@@ -15,6 +15,9 @@ use crate::output::Output;
 /// memory only, and a client sends requests through another node. The demo then kills the primary's daemon and QEMU
 /// with SIGKILL. The standbys detect the failure and elect a new primary, which gathers and restores the last durable
 /// snapshot, and the count continues from there. All processes and files are removed on exit, including after Ctrl-C.
+///
+/// The demo needs neither root nor a network. It builds its guest from this machine's kernel. If there is no QEMU or
+/// no readable kernel, it says so and runs the service as a plain process.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// Number of nodes
@@ -29,33 +32,42 @@ pub(crate) struct DemoArgs {
     #[arg(long)]
     keep: bool,
 
-    /// Directory with the guest's vmlinuz and initramfs.cpio.gz [default: $SUSTAIN_GUEST_DIR, or target/guest, which
-    /// `make setup` builds]
+    /// Directory with the guest's vmlinuz and initramfs.cpio.gz [default: $SUSTAIN_GUEST_DIR, target/guest in a
+    /// checkout, or a guest built from this machine's kernel]
     #[arg(long = "guest", value_name = "DIR")]
     guest_dir: Option<PathBuf>,
+
+    /// Run the service as a plain process, with the command driver
+    #[arg(long, conflicts_with = "guest_dir")]
+    no_vm: bool,
 
     #[command(flatten)]
     guest: GuestArgs,
 }
 
-/// The default guest directory.
-fn default_guest_dir() -> PathBuf {
+/// The test guest of a checkout, if there is one.
+fn built_guest() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os("SUSTAIN_GUEST_DIR") {
-        return directory.into();
+        return Some(directory.into());
     }
     // Look next to this executable's build directory, regardless of the working directory.
     let program = std::env::current_exe().ok();
     let built = program.as_deref().and_then(|path| path.parent()?.parent()).map(|path| path.join("guest"));
-    built.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from("target/guest"))
+    built.into_iter().chain([PathBuf::from("target/guest")]).find(|path| path.join("vmlinuz").exists())
 }
 
 pub(crate) fn run(args: DemoArgs, output: &Output) -> Result<u8, Failure> {
+    let source = if args.no_vm {
+        Source::Process { why: "--no-vm is set".to_owned() }
+    } else {
+        args.guest_dir.or_else(built_guest).map_or_else(Source::of_this_host, Source::Directory)
+    };
     let settings = demo::Settings {
         nodes: usize::from(args.nodes),
         snapshots: args.snapshots,
         keep: args.keep,
         guest: args.guest,
-        guest_dir: args.guest_dir.unwrap_or_else(default_guest_dir),
+        source,
     };
     demo::run(&settings, output)
 }

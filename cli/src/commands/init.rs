@@ -1,58 +1,92 @@
-//! `snapctl init`: generates keys and configurations for a new cluster.
+//! `snapctl init`: creates a cluster, either by installing its first node or by writing the files of all nodes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::json;
 use sustain_node::config::ServiceType;
 use sustain_node::operations::Failure;
-use sustain_node::{ClusterPlan, PlanError, PlannedNode};
-use sustain_proto::human::counted;
+use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode};
+use sustain_proto::Details;
+use sustain_proto::human::{counted, quoted_path};
 use sustain_store::error_chain;
 
 use super::service::CLIENT_ADDRESS_WARNING;
-use crate::guest::{GuestArgs, planned_service};
+use crate::guest::{GuestArgs, boot_files, planned_service};
+use crate::install::{Installation, NodeOptions, PORT, default_address, machine_name, parse_address};
 use crate::output::Output;
 use crate::text;
 
-/// Create keys and configurations for a new cluster
+/// The election priority of an installed first node, which is the same as that of `node-1`.
+const PRIORITY: u32 = 1_000;
+
+const PLANNED_SERVICE: &str = "Service options, with --dir";
+
+/// The options that apply only with `--dir`.
+const PLAN_OPTIONS: [&str; 8] =
+    ["service_port", "guest_dir", "service", "interval", "tolerance", "rebase_after", "memory", "guest_port"];
+
+/// Create a cluster, with this machine as its first node
 ///
-/// Creates DIR/node-1, DIR/node-2 and so on, and never overwrites existing files. A service is configured only with
-/// --guest. Without --address, all nodes listen on this machine. Copy each directory to its machine, keeping the key
-/// and the secret at mode 0600, and start the node with `snapctl node --config node-1/config.toml`.
+/// Generates the keys in /var/lib/sustain, writes /etc/sustain/config.toml, and starts and enables sustain.service.
+/// This requires root and systemd. Add further machines with `snapctl invite` and `snapctl join`.
+///
+/// With --dir and --nodes, the command installs nothing. It creates DIR/node-1, DIR/node-2 and so on, and never
+/// overwrites existing files. A service is configured only with --guest. Without --address, all nodes listen on this
+/// machine. Copy each directory to its machine, keeping the key and the secret at mode 0600, and start the node with
+/// `snapctl node --config node-1/config.toml`.
+///
+/// Example: sudo snapctl init --cluster home --allow outbound
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("plan").args(PLAN_OPTIONS).multiple(true).requires("dir"))]
 pub(crate) struct InitArgs {
     /// Cluster name
-    #[arg(long, value_name = "NAME", value_parser = cluster_name)]
+    #[arg(long, value_name = "NAME", value_parser = cluster_name, default_value = "sustain")]
     cluster: String,
 
-    /// Number of nodes
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=255))]
-    nodes: u16,
+    /// Node name [default: this machine's host name]
+    #[arg(long, conflicts_with = "dir")]
+    name: Option<String>,
 
-    /// Output directory
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
+    /// Failure domain, such as `upstairs`: use one label for nodes that can fail together
+    #[arg(long, value_name = "LABEL", default_value = "", conflicts_with = "dir")]
+    domain: String,
 
-    /// IP address of a node; repeat once per node, in order, even if nodes share a machine [default: 127.0.0.1]
+    /// UDP address to listen on [default: the node's address]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address, conflicts_with = "dir")]
+    listen: Option<SocketAddr>,
+
+    #[command(flatten)]
+    node: NodeOptions,
+
+    /// Write the files of all nodes to this directory, instead of installing a node
+    #[arg(long, value_name = "DIR", requires = "nodes")]
+    dir: Option<PathBuf>,
+
+    /// Number of nodes in --dir
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=255), requires = "dir")]
+    nodes: Option<u16>,
+
+    /// IP address at which other nodes reach this one [default: the address of the default route]
+    ///
+    /// With --dir, repeat it once per node, in order, even if nodes share a machine [default: 127.0.0.1]
     #[arg(long = "address", value_name = "IP")]
     addresses: Vec<IpAddr>,
 
     /// UDP port for cluster traffic; nodes that share an address use consecutive ports
-    #[arg(long, default_value_t = 7411)]
+    #[arg(long, default_value_t = PORT)]
     port: u16,
 
     /// TCP port for the service's clients; nodes that share an address use consecutive ports
-    #[arg(long, default_value_t = 8080)]
+    #[arg(long, default_value_t = 8080, help_heading = PLANNED_SERVICE)]
     service_port: u16,
 
-    /// Configure a service from the vmlinuz and initramfs.cpio.gz in this directory [default: no service; add one
-    /// later with `snapctl service add`]
-    #[arg(long = "guest", value_name = "DIR")]
+    /// Configure a service from the vmlinuz and initramfs.cpio.gz in this directory [default: no service]
+    #[arg(long = "guest", value_name = "DIR", help_heading = PLANNED_SERVICE)]
     guest_dir: Option<PathBuf>,
 
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = PLANNED_SERVICE)]
     guest: GuestArgs,
 }
 
@@ -64,9 +98,48 @@ fn cluster_name(text: &str) -> Result<String, String> {
 }
 
 pub(crate) fn run(args: InitArgs, output: &Output) -> Result<u8, Failure> {
-    let plan = plan(&args)?;
-    let written = plan.write(&args.dir).map_err(|error| failure(&error))?;
-    warn(&args, output);
+    let nodes = args.nodes.unwrap_or(1);
+    check_addresses(&args.addresses, nodes)?;
+    match &args.dir {
+        Some(directory) => write_nodes(&args, directory, nodes, output),
+        None => install(args, output),
+    }
+}
+
+fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
+    let installation = Installation::begin(&args.node)?;
+    let ip = args.addresses.first().copied().map_or_else(default_address, Ok)?;
+    let details = Details {
+        name: args.name.map_or_else(machine_name, Ok)?,
+        address: SocketAddr::new(ip, args.port),
+        domain: args.domain,
+        priority: PRIORITY,
+    };
+    details.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    installation.check_new_node(args.listen.unwrap_or(details.address))?;
+    let failed = |error| Failure::new(1, error_chain(&error));
+    let node = NewNode::prepare(installation.directory()).map_err(failed)?;
+    node.create_cluster(&args.cluster, details.clone(), args.listen).map_err(failed)?;
+    let started = installation.finish()?;
+    let Details { name, address, .. } = details;
+    let value = json!({
+        "cluster": args.cluster,
+        "nodes": [{ "name": name, "id": node.key.node_id(), "address": address, "config": started.config }],
+        "status_page": started.status_page,
+    });
+    output.result(&value, |_| {
+        format!(
+            "{name} at {address} is the first node of cluster {}\n{}to add a machine: sudo snapctl invite",
+            args.cluster,
+            started.describe()
+        )
+    })?;
+    Ok(0)
+}
+
+fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -> Result<u8, Failure> {
+    let written = plan(args, nodes.into())?.write(directory).map_err(|error| failure(&error))?;
+    warn(args, nodes, output);
     let value = json!({
         "cluster": args.cluster,
         "nodes": written.iter().map(node_value).collect::<Vec<_>>(),
@@ -76,7 +149,7 @@ pub(crate) fn run(args: InitArgs, output: &Output) -> Result<u8, Failure> {
 }
 
 /// Warns about settings that are valid but probably unintended.
-fn warn(args: &InitArgs, output: &Output) {
+fn warn(args: &InitArgs, nodes: u16, output: &Output) {
     if args.guest_dir.is_none() {
         output.message(
             "warning: no service is configured yet; `snapctl service add` adds one to each configuration",
@@ -88,30 +161,33 @@ fn warn(args: &InitArgs, output: &Output) {
     }
     // The primary does not count, and one copy must remain after the tolerated losses.
     let needed = args.guest.tolerance.saturating_add(2);
-    if u32::from(args.nodes) < needed {
+    if u32::from(nodes) < needed {
         let losses = text::losses(args.guest.tolerance);
         output.message(&format!(
             "warning: snapshots that survive {losses} need {needed} nodes or more; nothing will be durable"
         ));
-    } else if u32::from(args.nodes) == needed {
+    } else if u32::from(nodes) == needed {
         output.message(
             "warning: while any node is down, no new snapshot becomes durable; one more node avoids this",
         );
     }
 }
 
-fn plan(args: &InitArgs) -> Result<ClusterPlan, Failure> {
-    let nodes = usize::from(args.nodes);
-    if !args.addresses.is_empty() && args.addresses.len() != nodes {
-        let given = counted(args.addresses.len() as u64, "address", "addresses");
-        let nodes = counted(args.nodes.into(), "node", "nodes");
+fn check_addresses(addresses: &[IpAddr], nodes: u16) -> Result<(), Failure> {
+    if !addresses.is_empty() && addresses.len() != usize::from(nodes) {
+        let given = counted(addresses.len() as u64, "address", "addresses");
+        let nodes = counted(nodes.into(), "node", "nodes");
         return Err(Failure::new(2, format!("{given} for {nodes}"))
             .with_hint("give --address once per node, in order"));
     }
-    if let Some(address) = args.addresses.iter().find(|address| address.is_unspecified()) {
-        return Err(Failure::new(2, format!("other nodes cannot connect to {address}"))
-            .with_hint("give the address at which the other machines reach each node"));
+    match addresses.iter().find(|address| address.is_unspecified()) {
+        Some(address) => Err(Failure::new(2, format!("other nodes cannot connect to {address}"))
+            .with_hint("give the address at which the other machines reach each node")),
+        None => Ok(()),
     }
+}
+
+fn plan(args: &InitArgs, nodes: usize) -> Result<ClusterPlan, Failure> {
     let address = |number: usize| args.addresses.get(number).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
     // Nodes that share an address use consecutive ports.
     let at = |number: usize, port: u16| -> Result<SocketAddr, Failure> {
@@ -125,10 +201,12 @@ fn plan(args: &InitArgs) -> Result<ClusterPlan, Failure> {
     };
     let addresses = (0..nodes).map(|number| at(number, args.port)).collect::<Result<Vec<_>, _>>()?;
     let listen = (0..nodes).map(|number| at(number, args.service_port)).collect::<Result<Vec<_>, _>>()?;
-    let services = match &args.guest_dir {
-        Some(directory) => vec![planned_service(&args.guest, directory, listen)?],
-        None => Vec::new(),
-    };
+    let mut services = Vec::new();
+    if let Some(directory) = &args.guest_dir {
+        let mut service = planned_service(&args.guest, listen);
+        boot_files(&mut service.vm, directory)?;
+        services.push(service);
+    }
     Ok(ClusterPlan { cluster: args.cluster.clone(), addresses, services })
 }
 
@@ -145,7 +223,7 @@ fn node_value(planned: &PlannedNode) -> serde_json::Value {
         "name": planned.node.name,
         "id": planned.node.id,
         "address": planned.node.address,
-        "config": planned.config,
+        "config": planned.config.to_string_lossy(),
     })
 }
 
@@ -160,7 +238,7 @@ fn describe(written: &[PlannedNode]) -> String {
         ));
     }
     if let Some(first) = written.first() {
-        text.push_str(&format!("start each with: snapctl node --config {}", first.config.display()));
+        text.push_str(&format!("start each with: snapctl node --config {}", quoted_path(&first.config)));
     }
     text
 }

@@ -16,7 +16,7 @@ use crate::target::Selection;
 /// the new node joins. The new node receives the cluster secret and can read and run the services. With --holder it
 /// receives no secret and only stores encrypted data.
 ///
-/// Example: snapctl invite --config node-1/config.toml
+/// Example: sudo snapctl invite
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct InviteArgs {
@@ -35,7 +35,7 @@ pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> R
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;
     if !output.is_json() {
         output.message(&format!("the token is valid once, for {}; on the new machine, run:", args.valid));
-        output.message("snapctl join TOKEN --dir DIR");
+        output.message("sudo snapctl join TOKEN");
     }
     Ok(0)
 }

@@ -12,37 +12,41 @@ use sustain_node::operations::Failure;
 use sustain_node::{JoinedError, NewNode, adopt};
 use sustain_proto::Details;
 use sustain_proto::ServiceName;
+use sustain_proto::human::quoted_path;
 use sustain_proto::join::{JoinRefusal, Offered, Token};
 use sustain_store::error_chain;
 
 use super::service::{CLIENT_ADDRESS_WARNING, as_command};
 use crate::client::runtime;
 use crate::exit_codes::EXIT_CODES;
+use crate::install::{CONFIG, Installation, NodeOptions, PORT, STATE, Started, machine_name, parse_address};
 use crate::output::Output;
 use crate::target::read_config;
-
-/// Default UDP port for cluster traffic.
-const PORT: u16 = 7411;
 
 /// Default election priority. It is below those that `init` assigns, so a new node is not the first to take over.
 const PRIORITY: u32 = 100;
 
 /// Join a cluster with a token from `snapctl invite`
 ///
-/// Generates a key, contacts the node that created the token, and writes the key, secret, roster and configuration to
-/// DIR. Then start the node with `snapctl node --config DIR/config.toml`. If the command is interrupted, run it again
-/// with the same DIR. The output lists the cluster's services and what this machine needs to run them.
+/// Generates a key in /var/lib/sustain, contacts the node that created the token, writes /etc/sustain/config.toml, and
+/// starts and enables sustain.service. This requires root and systemd. If the command is interrupted, run it again.
 ///
-/// Example: snapctl join TOKEN --dir ~/sustain --name attic --domain upstairs
+/// With --dir, the command installs nothing. It writes the key, secret, roster and configuration to DIR; start the
+/// node with `snapctl node --config DIR/config.toml`.
+///
+/// Services made by `snapctl service create` reach the new node by themselves. The output lists the services in the
+/// inviter's configuration file, and what this machine needs to run them.
+///
+/// Example: sudo snapctl join TOKEN --name attic --domain upstairs
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct JoinArgs {
     /// Token printed by `snapctl invite`
     token: String,
 
-    /// Output directory
+    /// Write the node's files to this directory, instead of installing it
     #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
+    dir: Option<PathBuf>,
 
     /// Node name [default: this machine's host name]
     #[arg(long)]
@@ -64,9 +68,12 @@ pub(crate) struct JoinArgs {
     #[arg(long, default_value_t = PRIORITY)]
     priority: u32,
 
-    /// Also configure the cluster's services as the inviter defines them, if this machine can run them
+    /// Also copy the services in the inviter's configuration file, if this machine can run them
     #[arg(long)]
     with_services: bool,
+
+    #[command(flatten)]
+    node: NodeOptions,
 }
 
 /// A service of the cluster and its status on the new node.
@@ -78,13 +85,6 @@ struct ServiceReport {
     problems: Vec<String>,
     /// The command that adds the service.
     command: Option<String>,
-}
-
-/// Parses an address with an optional port.
-fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    let with_port = text.parse().ok();
-    let parse_address = with_port.or_else(|| Some(SocketAddr::new(text.parse().ok()?, PORT)));
-    parse_address.ok_or_else(|| "expected an IP address with an optional port".to_owned())
 }
 
 pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
@@ -101,7 +101,13 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         checked.address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     checked.check().map_err(|error| Failure::new(2, error.to_string()))?;
-    let node = NewNode::prepare(&args.dir).map_err(|error| local_failure(&error))?;
+    let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
+    if let Some(installation) = &installation {
+        // Fail before the token is used up.
+        installation.check_new_node(args.listen.unwrap_or(address))?;
+    }
+    let node = NewNode::prepare(args.dir.as_deref().unwrap_or(Path::new(STATE)));
+    let node = node.map_err(|error| local_failure(&error))?;
     let runtime = runtime(&mut tokio::runtime::Builder::new_current_thread())?;
     let joined = runtime.block_on(sustain_gossip::join(&node.key, &token, details));
     let mut welcome = joined.map_err(|error| failure(&error))?;
@@ -110,29 +116,32 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         (welcome.cluster.clone(), welcome.details.clone(), welcome.secrets.is_none());
     let seed = token.addresses.first().copied().unwrap_or(details.address);
     let config = node.finish((token.inviter, seed), welcome, args.listen);
-    let config = config.map_err(|error| local_failure(&error))?;
+    let mut config = config.map_err(|error| local_failure(&error))?;
+    if let Some(installation) = &installation {
+        installation.configure()?;
+        config = CONFIG.into();
+    }
     let services = adopt_services(&services, &config, args.with_services)?;
     if services.iter().any(|service| service.added) {
         output.message(&format!("warning: {CLIENT_ADDRESS_WARNING}"));
     }
+    let started = installation.map(Installation::start).transpose()?;
     let value = json!({
         "cluster": cluster,
         "name": details.name,
         "id": node.key.node_id(),
         "address": details.address,
-        "config": config,
+        "config": config.to_string_lossy(),
         "holder": holder,
         "services": services,
+        "status_page": started.as_ref().and_then(|started| started.status_page.as_ref()),
     });
     output.result(&value, |_| {
         let role = if holder { "stores data for" } else { "is a node of" };
-        format!(
-            "{} at {} {role} cluster {cluster}\n{}start it with: snapctl node --config {}",
-            details.name,
-            details.address,
-            describe_services(&services, holder),
-            config.display()
-        )
+        let by_hand = || format!("start it with: snapctl node --config {}", quoted_path(&config));
+        let next = started.as_ref().map_or_else(by_hand, Started::describe);
+        let services = describe_services(&services, holder);
+        format!("{} at {} {role} cluster {cluster}\n{services}{next}", details.name, details.address)
     })?;
     Ok(0)
 }
@@ -190,16 +199,6 @@ fn describe_services(services: &[ServiceReport], holder: bool) -> String {
     text
 }
 
-fn machine_name() -> Result<String, Failure> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    match name.trim() {
-        "" => {
-            Err(Failure::new(2, "this machine has no host name").with_hint("name the node with --name NAME"))
-        }
-        name => Ok(name.to_owned()),
-    }
-}
-
 fn local_failure(error: &JoinedError) -> Failure {
     let failure = Failure::new(1, error_chain(error));
     match error {
@@ -225,9 +224,9 @@ fn failure(error: &JoinError) -> Failure {
         JoinError::Refused(JoinRefusal::NameTaken { .. }) => {
             Failure::new(2, text).with_hint("choose another name with --name; the token is still valid")
         }
-        JoinError::Refused(JoinRefusal::Removed) => {
-            Failure::new(15, text).with_hint("join with a new key: use another --dir and a new token")
-        }
+        JoinError::Refused(JoinRefusal::Removed) => Failure::new(15, text).with_hint(format!(
+            "join with a new key and a new token: move {STATE} away, or use another --dir"
+        )),
         JoinError::Refused(JoinRefusal::Other { .. }) | JoinError::Here { .. } => Failure::new(1, text),
         _ => Failure::new(1, text).with_hint(NEW_TOKEN_HINT),
     }

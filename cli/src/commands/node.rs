@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use sustain_node::config::{self, Config};
+use sd_notify::NotifyState;
+use sustain_node::config::{self, NodeSettings};
 use sustain_node::operations::Failure;
 use sustain_node::{Daemon, DaemonError};
 use sustain_store::error_chain;
@@ -14,6 +15,7 @@ use tokio::signal::unix::{self, Signal, SignalKind};
 
 use crate::client::runtime;
 use crate::cores;
+use crate::install::switch_to_daemon_user;
 use crate::interrupt::signal;
 use crate::output::Output;
 use crate::target::Selection;
@@ -22,6 +24,8 @@ use crate::target::Selection;
 ///
 /// Runs in the foreground and logs to standard error. On Ctrl-C or SIGTERM, the node hands its services over to other
 /// nodes without data loss, which takes seconds, and exits. A second signal stops it immediately.
+///
+/// `snapctl init` and `snapctl join` set up sustain.service, which runs this command as the user `sustain`.
 ///
 /// The configuration is read only at startup. SIGHUP logs whether a restart would change it. If standard error is a
 /// terminal, SIGHUP means that the terminal closed, and stops the node.
@@ -33,7 +37,8 @@ pub(crate) struct NodeArgs {
 }
 
 pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Result<u8, Failure> {
-    let (path, config) = selection.load_config()?;
+    let (path, config) = selection.load_settings()?;
+    switch_to_daemon_user(&config)?;
     if let Some(cores) = config.share.cores {
         cores::restrict_to(cores).map_err(|error| {
             Failure::new(1, format!("cannot restrict the process to {cores} cores: {error}"))
@@ -43,11 +48,18 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();
-        let daemon =
-            Daemon::start(config, Arc::new(QemuDriver::default())).await.map_err(|error| failure(&error))?;
-        tracing::info!(config = %path.display(), node = %name, address = %daemon.address(), "ready");
+        let daemon = Daemon::start_with(config, Arc::new(QemuDriver::default()))
+            .await
+            .map_err(|error| failure(&error))?;
+        let announce = async {
+            tracing::info!(config = %path.display(), node = %name, address = %daemon.address(), "ready");
+            notify(&[NotifyState::Ready]);
+            std::future::pending().await
+        };
         let (mut removed_by, mut is_signalled) = (None, false);
         tokio::select! {
+            // The signal handlers must be in place before anyone is told that the node is ready.
+            biased;
             by = daemon.removed() => removed_by = Some(by),
             result = signal() => {
                 result.map_err(|error| Failure::new(1, format!("cannot watch for signals: {error}")))?;
@@ -55,7 +67,9 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
             }
             () = stdin_closed(), if args.stop_with_stdin => {}
             () = hangups.terminal_closed() => {}
+            () = announce => {}
         }
+        notify(&[NotifyState::Stopping]);
         if let Some(by) = removed_by {
             tracing::error!(by, "this node was removed from the cluster; stopping");
             daemon.stop().await;
@@ -79,17 +93,24 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     })
 }
 
+/// Reports the node's state to systemd, if that started it.
+fn notify(state: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(false, state) {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
+}
+
 /// Handles SIGHUP, whose default action would silently kill the process and its VMs.
 struct Hangups {
     signals: Signal,
     on_terminal: bool,
     path: PathBuf,
     /// The configuration at startup.
-    config: Config,
+    config: NodeSettings,
 }
 
 impl Hangups {
-    fn watch(path: PathBuf, config: Config) -> Result<Self, Failure> {
+    fn watch(path: PathBuf, config: NodeSettings) -> Result<Self, Failure> {
         let signals = unix::signal(SignalKind::hangup());
         let signals =
             signals.map_err(|error| Failure::new(1, format!("cannot watch for signals: {error}")))?;
@@ -104,7 +125,7 @@ impl Hangups {
                 return;
             }
             let path = self.path.display();
-            match config::load(&self.path) {
+            match config::load_settings(&self.path) {
                 Ok(found) if found == self.config => {
                     tracing::warn!(config = %path, "SIGHUP: the configuration is unchanged");
                 }

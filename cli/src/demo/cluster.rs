@@ -2,13 +2,14 @@
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use sustain_node::admin::NodeStatus;
 use sustain_node::clock::wall_ms;
+use sustain_node::config::{Config, ServiceConfig};
 use sustain_node::events::NodeEvent;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, PlannedNode};
@@ -20,6 +21,7 @@ use tokio::process::{Child, Command};
 use super::Settings;
 use crate::client::Client;
 use crate::guest::planned_service;
+use crate::target::read_config;
 
 /// A node of the demo.
 pub(crate) struct DemoNode {
@@ -27,6 +29,8 @@ pub(crate) struct DemoNode {
     pub(crate) id: NodeId,
     /// The address at which the node accepts the service's clients.
     pub(crate) service: SocketAddr,
+    /// The address of its status page.
+    pub(crate) http: SocketAddr,
     config: PathBuf,
     process: Option<Child>,
     client: Client,
@@ -51,6 +55,7 @@ pub(crate) struct Killed {
 /// All nodes use the same ports, since each has its own loopback address.
 const NODE_PORT: u16 = 7411;
 const SERVICE_PORT: u16 = 8080;
+const HTTP_PORT: u16 = 7480;
 
 /// Number of subnets to try. Concurrent demos occasionally pick the same one out of about 60,000.
 const ADDRESS_TRIES: usize = 8;
@@ -75,13 +80,32 @@ fn free_addresses(nodes: usize) -> Result<Vec<IpAddr>, Failure> {
             (1..=last).map(|node| Ipv4Addr::new(127, second.max(1), third, node).into()).collect();
         let free = addresses.iter().all(|address| {
             std::net::UdpSocket::bind((*address, NODE_PORT)).is_ok()
-                && std::net::TcpListener::bind((*address, SERVICE_PORT)).is_ok()
+                && [SERVICE_PORT, HTTP_PORT]
+                    .iter()
+                    .all(|port| std::net::TcpListener::bind((*address, *port)).is_ok())
         });
         if free {
             return Ok(addresses);
         }
     }
-    Err(Failure::new(1, format!("cannot find free loopback addresses (UDP {NODE_PORT}, TCP {SERVICE_PORT})")))
+    Err(Failure::new(
+        1,
+        format!("cannot find free loopback addresses (UDP {NODE_PORT}, TCP {SERVICE_PORT} and {HTTP_PORT})"),
+    ))
+}
+
+/// Adds what a [`ClusterPlan`] cannot express to a node's configuration.
+fn complete(
+    path: &Path,
+    http: SocketAddr,
+    configure: impl FnMut(&mut ServiceConfig) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let unusable = |error: &dyn std::fmt::Display| failed("write a node's configuration", error);
+    let mut config: Config = toml::from_str(&read_config(path)?).map_err(|error| unusable(&error))?;
+    config.http = Some(http);
+    config.services.iter_mut().try_for_each(configure)?;
+    let text = toml::to_string(&config).map_err(|error| unusable(&error))?;
+    std::fs::write(path, text).map_err(|error| unusable(&error))
 }
 
 impl DemoCluster {
@@ -91,20 +115,18 @@ impl DemoCluster {
         let directory = directory.map_err(|error| failed("create a directory", &error))?;
         let addresses = free_addresses(settings.nodes)?;
         let at = |port| addresses.iter().map(move |address| SocketAddr::new(*address, port));
-        let plan = ClusterPlan {
-            cluster: "demo".to_owned(),
-            addresses: at(NODE_PORT).collect(),
-            services: vec![planned_service(
-                &settings.guest,
-                &settings.guest_dir,
-                at(SERVICE_PORT).collect(),
-            )?],
-        };
+        settings.source.prepare(directory.path())?;
+        let services = vec![planned_service(&settings.guest, at(SERVICE_PORT).collect())];
+        let plan = ClusterPlan { cluster: "demo".to_owned(), addresses: at(NODE_PORT).collect(), services };
         let written = plan.write(directory.path()).map_err(|error| Failure::new(1, error_chain(&error)))?;
+        for (planned, http) in written.iter().zip(at(HTTP_PORT)) {
+            complete(&planned.config, http, |service| settings.source.configure(service, directory.path()))?;
+        }
         let node = |planned: &PlannedNode| DemoNode {
             name: planned.node.name.clone(),
             id: planned.node.id,
             service: SocketAddr::new(planned.node.address.ip(), SERVICE_PORT),
+            http: SocketAddr::new(planned.node.address.ip(), HTTP_PORT),
             client: Client::new(planned.config.with_file_name("admin.sock")),
             config: planned.config.clone(),
             process: None,

@@ -1,11 +1,15 @@
 //! The demo: starts a cluster of processes and a VM, kills the primary, and verifies the failover.
 
 mod cluster;
+pub(crate) mod counter;
+mod init;
+mod initramfs;
+mod kernel;
+mod source;
 mod timeline;
 mod verdict;
 mod workload;
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use sustain_node::clock::wall_ms;
@@ -19,6 +23,7 @@ use crate::interrupt::signal;
 use crate::output::Output;
 
 use cluster::DemoCluster;
+pub(crate) use source::Source;
 use timeline::Timeline;
 use verdict::{Outcome, evaluate};
 use workload::Workload;
@@ -33,8 +38,8 @@ pub(crate) struct Settings {
     pub(crate) keep: bool,
     /// The guest's service.
     pub(crate) guest: GuestArgs,
-    /// The directory with the guest's kernel.
-    pub(crate) guest_dir: PathBuf,
+    /// What runs the service.
+    pub(crate) source: Source,
 }
 
 /// Boot timeout. Under emulation on a busy machine, booting takes about 30 s.
@@ -74,13 +79,17 @@ async fn run_scenario(
 ) -> Result<u8, Failure> {
     let mut timeline = Timeline::new(*output);
     timeline.note("start", &format!("{} nodes as processes, {}", cluster.nodes.len(), cluster.location()))?;
+    timeline.note("guest", &settings.source.describe())?;
+    if let Some(address) = cluster.nodes.last().map(|node| node.http) {
+        timeline.note("status-page", &format!("a status page is at http://{address}/"))?;
+    }
     let primary = wait_for_primary(cluster, &mut timeline, BOOT_TIMEOUT, "the first primary").await?;
     let last = cluster.nodes.len() - 1;
     let workload = Workload::start(cluster.nodes[last].service);
     let booted = |_: &Timeline, _: &[_]| workload.responses() > 0;
     wait_until(cluster, &mut timeline, BOOT_TIMEOUT, "the guest's first response", booted).await?;
     let at = &cluster.nodes[last].name;
-    timeline.note("serving", &format!("the guest has booted; a client sends requests through {at}"))?;
+    timeline.note("serving", &format!("the service has started; a client sends requests through {at}"))?;
     watch_snapshots(settings, cluster, &mut timeline).await?;
 
     timeline.poll(cluster).await?;
@@ -88,7 +97,8 @@ async fn run_scenario(
     workload.expect_outage();
     let killed = cluster.kill(primary).await?;
     workload.primary_is_dead();
-    timeline.kill(&cluster.nodes[primary].name, killed.time_ms, killed.vm_pid)?;
+    let vm = settings.source.is_vm();
+    timeline.kill(&cluster.nodes[primary].name, killed.time_ms, killed.vm_pid.filter(|_| vm))?;
     let successor = wait_for_primary(cluster, &mut timeline, TAKEOVER_TIMEOUT, "a new primary").await?;
     let has_continued = |_: &Timeline, _: &[_]| workload.has_continued();
     wait_until(cluster, &mut timeline, TAKEOVER_TIMEOUT, "a response after the takeover", has_continued)
@@ -97,7 +107,7 @@ async fn run_scenario(
     timeline.report_client(&observations)?;
     let returned = rejoin(cluster, &mut timeline, primary).await?;
 
-    let outcome = Outcome { nodes: cluster.nodes.len(), successor, killed_ms: killed.time_ms, returned };
+    let outcome = Outcome { nodes: cluster.nodes.len(), successor, killed_ms: killed.time_ms, returned, vm };
     let verdict = evaluate(&outcome, &timeline, &observations)?;
     timeline.end(&verdict)?;
     Ok(if verdict.ok { 0 } else { 1 })

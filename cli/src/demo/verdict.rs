@@ -19,6 +19,8 @@ pub(crate) struct Outcome {
     pub(crate) killed_ms: u64,
     /// Whether the killed node returned as a standby without a VM.
     pub(crate) returned: bool,
+    /// Whether the service ran in a VM.
+    pub(crate) vm: bool,
 }
 
 /// The demo's result.
@@ -50,7 +52,9 @@ pub(crate) struct Verdict {
     pub(crate) restored_seq: u64,
     /// Number of the newest snapshot that was known to be durable before the kill.
     pub(crate) durable_seq: u64,
-    /// Whether the guest was resumed: its kernel's boot id is the same as before.
+    /// Whether the service ran in a VM.
+    pub(crate) vm: bool,
+    /// Whether the guest was resumed: the ID that it chose at boot is the same as before.
     pub(crate) same_boot: bool,
     /// Whether the killed node returned as a standby without a VM.
     pub(crate) returned_as_candidate: bool,
@@ -122,6 +126,7 @@ pub(crate) fn evaluate(
         counter_after: after.response.count,
         restored_seq,
         durable_seq,
+        vm: outcome.vm,
         same_boot,
         returned_as_candidate: outcome.returned,
         ok: same_boot && has_continued && from_snapshot && restored_seq >= durable_seq && outcome.returned,
@@ -174,6 +179,7 @@ impl Verdict {
     pub(crate) fn table(&self) -> String {
         let row = |what: &str, value: String| vec![what.to_owned(), value];
         let ms = |value: u64| format!("{value} ms");
+        let same_boot = if self.same_boot { "yes" } else { "no" };
         let mut table = text::table(&[
             row("snapshots before the kill", self.snapshots.to_string()),
             row("guest pause, median", format!("{:.0} ms", self.pause_ms_median)),
@@ -188,7 +194,7 @@ impl Verdict {
                 format!("{} (snapshot {})", self.counter_durable, self.restored_seq),
             ),
             row("first count after takeover", self.counter_after.to_string()),
-            row("same boot of the guest", if self.same_boot { "yes" } else { "no" }.to_owned()),
+            row("same boot of the guest", if self.vm { same_boot } else { "no VM was used" }.to_owned()),
         ]);
         table.push_str(if self.ok {
             "The service resumed from its last durable state."

@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use sustain_node::clock::wall_ms;
 
 /// Response timeout. A node holds requests while there is no primary, and retrying is cheap.
@@ -21,11 +21,11 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 const RESPONSE_BYTES_MAX: u64 = 4_096;
 
 /// The service's response.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Response {
     /// Requests counted so far.
     pub(crate) count: u64,
-    /// The guest kernel's boot id.
+    /// An ID that the guest chose at boot.
     pub(crate) boot_id: String,
 }
 

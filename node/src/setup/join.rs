@@ -1,4 +1,4 @@
-//! Writes the files of a node that has joined a cluster: key, secret, roster and configuration.
+//! Writes the files of a node that has joined a cluster or starts one: key, secret, roster and configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,13 +8,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use sustain_gossip::{NodeKey, membership::Roster};
-use sustain_proto::NodeId;
 use sustain_proto::join::Welcome;
-use sustain_store::Secrets;
+use sustain_proto::{Details, NodeId};
+use sustain_store::{Secret, Secrets};
 
-use crate::config::{Config, NodeConfig, save_secrets};
+use super::plan::HEADER;
+use crate::config::{Config, NodeConfig, SecretError, save_secrets};
 
-/// Why a joined node's directory cannot be written.
+/// Why a new node's directory cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinedError {
@@ -29,7 +30,7 @@ pub enum JoinedError {
     Key(#[from] sustain_gossip::KeyError),
     /// The secret cannot be saved.
     #[error("cannot save the cluster's secret")]
-    Secret(#[from] crate::config::SecretError),
+    Secret(#[from] SecretError),
     /// The inviter's reply is invalid.
     #[error("the inviter's reply is invalid: {reason}")]
     Strange {
@@ -49,7 +50,7 @@ pub enum JoinedError {
     },
 }
 
-/// The directory of a joining node: new, or left by an incomplete attempt.
+/// The directory of a new node: new, or left by an incomplete attempt.
 #[derive(Debug)]
 pub struct NewNode {
     directory: PathBuf,
@@ -109,13 +110,40 @@ impl NewNode {
         sustain_gossip::save_roster(&self.directory.join("node.roster"), &roster)?;
         let config = Config {
             secret_file: secrets.map(|_| "cluster.secret".into()),
-
             listen: listen.filter(|listen| *listen != welcome.details.address),
             ..Config::new(welcome.cluster, welcome.details.name.clone(), nodes_of(&roster))
         };
-        let text = toml::to_string(&config).map_err(|error| invalid(error.to_string()))?;
+        self.write_config(&config)
+    }
+
+    /// Makes this node the only member of a new cluster with a new secret, and returns its configuration's path.
+    ///
+    /// # Errors
+    /// If the directory has a secret already, or a file cannot be written.
+    pub fn create_cluster(
+        &self,
+        cluster: &str,
+        details: Details,
+        listen: Option<SocketAddr>,
+    ) -> Result<PathBuf, JoinedError> {
+        let path = self.directory.join("cluster.secret");
+        if path.exists() {
+            return Err(JoinedError::Exists { path });
+        }
+        save_secrets(&path, &Secrets::one(Secret::generate().map_err(SecretError::from)?))?;
+        let Details { name, address, domain, priority } = details;
+        let own = NodeConfig { name: name.clone(), id: self.key.node_id(), address, priority, domain };
+        self.write_config(&Config {
+            secret_file: Some("cluster.secret".into()),
+            listen: listen.filter(|listen| *listen != address),
+            ..Config::new(cluster.to_owned(), name, vec![own])
+        })
+    }
+
+    fn write_config(&self, config: &Config) -> Result<PathBuf, JoinedError> {
         let path = self.directory.join("config.toml");
         let written = || {
+            let text = toml::to_string(config).map_err(io::Error::other)?;
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
             file.write_all(format!("{HEADER}{text}").as_bytes())?;
             file.sync_all()?;
@@ -125,9 +153,6 @@ impl NewNode {
         Ok(path)
     }
 }
-
-const HEADER: &str =
-    "# Configuration of a sustain node that has joined. docs/config.toml explains every key.\n\n";
 
 /// This node first, then the others. A configuration cannot repeat a name or an address, so only the first such node
 /// is kept.

@@ -157,14 +157,13 @@ impl ClusterPlan {
         };
         Config {
             secret_file: Some("cluster.secret".into()),
-
             services: self.services.iter().map(service).collect(),
             ..Config::new(self.cluster.clone(), nodes[number].name.clone(), nodes.to_vec())
         }
     }
 }
 
-const HEADER: &str = "# Configuration of a sustain node. docs/config.toml explains every key.\n\n";
+pub(super) const HEADER: &str = "# Configuration of a sustain node. docs/config.toml explains every key.\n\n";
 
 fn planned_node((number, (address, key)): (usize, (&SocketAddr, &NodeKey))) -> NodeConfig {
     NodeConfig {
