@@ -25,6 +25,8 @@ RELEASED_SNAPCTL = dev/scripts/earlier $(or $(FROM),$(RELEASE)) $(TARGET_DIR)/ea
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
 	faults::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
 
+GUEST_CLOUD := $(or $(SUSTAIN_GUEST_CLOUD_DIR),target/guest-cloud)
+
 EXPERIMENTS := $(TARGET_DIR)/experiments
 EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/release/snapctl --scratch $(EXPERIMENTS)/scratch \
 	--guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail)
@@ -44,6 +46,12 @@ setup: ## Install missing packages on Debian 12 or 13, and build the test guest
 build: ## Build snapctl
 	cargo build -p sustain-cli $(CARGO_FLAGS)
 
+.PHONY: deb
+deb: ## Build the Debian package in target/deb (SNAPCTL=FILE packages that binary)
+	dev/scripts/setup-packages dpkg-dev:dpkg-shlibdeps binutils:strip
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	packaging/build-deb $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(TARGET_DIR)/deb
+
 .PHONY: demo
 demo: setup build ## Kill the primary of a five-node cluster and watch its VM fail over
 	$(TARGET_DIR)/debug/snapctl demo
@@ -58,6 +66,7 @@ demo-mail: guest-mail ## Partition a mail server, accept mail on both sides, and
 
 .PHONY: lint
 lint: ## Check formatting, lints, shell scripts and API documentation
+	@dev/scripts/require-cargo-tools fmt clippy
 	cargo fmt --all --check
 	dev/scripts/lint-shell
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
@@ -67,7 +76,9 @@ lint: ## Check formatting, lints, shell scripts and API documentation
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 
 .PHONY: check
-check: lint ## Lint and run the fast tests (needs cargo-nextest)
+check: ## Lint and run the fast tests (needs cargo-nextest)
+	@dev/scripts/require-cargo-tools fmt clippy nextest
+	$(MAKE) lint
 	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((2 * $$(nproc))) $(CARGO_FLAGS)
 
 # The guest is built while the tests compile, and the lints use the CPU time that waiting tests leave. nextest gets the
@@ -114,6 +125,23 @@ record-compat: ## Rewrite testdata/compat from the release's binary
 	old=$$($(RELEASED_SNAPCTL)); \
 	SUSTAIN_OLD_SNAPCTL="$$old" $(SUITE) --ignored --exact compat::record_the_release
 
+##@ The package
+
+.PHONY: lint-deb
+lint-deb: deb ## Check the package with lintian
+	dev/scripts/setup-packages lintian:lintian
+	lintian --fail-on error,warning $(TARGET_DIR)/deb/sustain_*.deb
+
+.PHONY: test-install
+test-install: deb guest-cloud ## Follow the README's quick start on three containers (root)
+	dev/scripts/setup-packages systemd-container:systemd-nspawn iproute2:ip
+	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/test-install
+
+.PHONY: test-systemd
+test-systemd: deb guest-cloud setup ## Install, upgrade and remove the package in a VM, and let the kernel kill a guest
+	dev/scripts/setup-packages openssh-client:ssh
+	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(or $(SUSTAIN_GUEST_DIR),target/guest) $(TARGET_DIR)/test-systemd
+
 ##@ Long test suites
 
 .PHONY: test-long
@@ -148,6 +176,16 @@ test-dns: ## Test the DNS hook against BIND
 	dev/scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --exact \
 		dns_hook::a_name_resolves_to_the_next_primary
+
+.PHONY: test-kvm
+test-kvm: setup ## Test failover, write tracking and the clock under KVM, nested in an emulated VM
+	dev/scripts/setup-packages kmod:depmod
+	dev/scripts/test-kvm $(TARGET_DIR)/nested-kvm $(CARGO_FLAGS)
+
+.PHONY: test-page
+test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
+	dev/scripts/setup-packages chromium:chromium promtool:promtool
+	$(SUITE) --ignored --nocapture --test-threads 1 status_page::
 
 .PHONY: test-qemu-versions
 test-qemu-versions: setup ## Restore across QEMU versions (SUSTAIN_QEMU_OTHER=/path/to/qemu)
@@ -332,9 +370,14 @@ guest-db: setup-mail ## Build the database guest: a self-booting Debian disk wit
 	dev/scripts/setup-packages fdisk:sfdisk
 	testdata/guest-db/build
 
+.PHONY: guest-cloud
+guest-cloud: setup-mail ## Build the cloud guest: Debian with cloud-init, bootable by BIOS and UEFI
+	dev/scripts/setup-packages fdisk:sfdisk mtools:mformat
+	testdata/guest-cloud/build
+
 .PHONY: clean-guest
 clean-guest: ## Remove the built guests
-	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db
+	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db $(TARGET_DIR)/guest-cloud
 
 # store/tests/store-v1 is never rewritten.
 .PHONY: fixture

@@ -67,7 +67,7 @@ fn a_name_resolves_to_the_next_primary() {
     let bench = Bench::new();
     let bind = Bind::start(&bench);
     let mut cluster: Cluster = planned(&example(&bench));
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/hooks/dns");
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/hooks/dns");
     let (program, key) = (program.display().to_string(), bench.path("mail.key").display().to_string());
     let server = format!("127.0.0.1:{}", bind.port);
     let hook = [program.as_str(), &server, "example.org", "mail.example.org", &key];

@@ -26,7 +26,7 @@ fn ask(cluster: &Cluster, path: &str) -> Option<(Value, String)> {
     Some((response?, mac))
 }
 
-/// Starts the service on four of five nodes, with the hook in `testdata/hooks`.
+/// Starts the service on four of five nodes, with the hook in `packaging/hooks`.
 fn start(bench: &Bench) -> std::io::Result<Cluster> {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), CLIENT + 1)?;
     let mut add = snapctl();
@@ -36,7 +36,7 @@ fn start(bench: &Bench) -> std::io::Result<Cluster> {
         add.arg("--config").arg(cluster.config(node));
     }
     assert!(add.output().unwrap().status.success());
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/hooks/address");
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/hooks/address");
     let hook = format!(
         "hook = [{:?}, \"{FLOATING}/24\", \"eth0\"]\ndriver = \"command\"",
         program.display().to_string()
