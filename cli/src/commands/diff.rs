@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde::Serialize;
-use sustain_inspect::{DiffError, FileChange, FileKind, FilesDiff, RegionDiff, Span, compare};
+use sustain_inspect::{
+    DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare_disks,
+};
 use sustain_node::operations::{self, Failure};
-use sustain_proto::human::counted;
+use sustain_proto::human::{counted, escaped};
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::error_chain;
 
@@ -23,8 +25,9 @@ const FILE_RANGES: usize = 3;
 
 /// Show the differences between two snapshots of a service
 ///
-/// Lists the changed 4 KiB pages of each region, without reading chunks that both snapshots share. For a region with
-/// an ext4 file system, also lists the files whose blocks changed, by their names in the later snapshot.
+/// Lists the changed 4 KiB pages of each region, without reading chunks that both snapshots share. For an ext4 file
+/// system in a region or in its MBR or GPT partitions, also lists the files whose blocks changed, by their names in the
+/// later snapshot.
 ///
 /// Example (changes in the latest snapshot): snapctl --store ./states diff mail@-1 mail@latest
 #[derive(Debug, Args)]
@@ -47,7 +50,7 @@ struct Differences {
     service: ServiceName,
     before: SnapshotId,
     after: SnapshotId,
-    regions: Vec<RegionDiff>,
+    regions: Vec<DiskDiff>,
 }
 
 pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -55,7 +58,7 @@ pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Re
     let (before, after) =
         (operations::open(&store, &args.before)?, Arc::new(operations::open(&store, &args.after)?));
     let bar = Bar::new("diff", output.is_json());
-    let compared = compare(&before, &after, &bar);
+    let compared = compare_disks(&before, &after, &bar);
     bar.finish();
     let regions = compared.map_err(|error| match &error {
         DiffError::Read(fault) => Failure::of(fault, fault.source.kind()),
@@ -73,17 +76,32 @@ pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Re
 fn describe(found: &Differences, all: bool) -> String {
     let mut text = format!("{}, from {} to {}\n", found.service, found.before.short(), found.after.short());
     let limit = |some: usize| if all { usize::MAX } else { some };
-    for region in &found.regions {
+    let ext4 = |files: &Option<FilesDiff>, problem: &Option<String>| match (files, problem) {
+        (Some(files), _) => describe_files(files, limit(FILES), limit(FILE_RANGES)),
+        (None, Some(problem)) => format!("  cannot parse its ext4 file system: {problem}\n"),
+        (None, None) => String::new(),
+    };
+    for DiskDiff { region, partitions, .. } in &found.regions {
         text.push_str(&format!("{}: {}\n", region.region, summary(region)));
         text.push_str(&ranges(&region.ranges, limit(REGION_RANGES), "  "));
-        if let Some(files) = &region.ext4 {
-            text.push_str(&describe_files(files, limit(FILES), limit(FILE_RANGES)));
-        }
-        if let Some(problem) = &region.ext4_problem {
-            text.push_str(&format!("  cannot parse its ext4 file system: {problem}\n"));
+        text.push_str(&ext4(&region.ext4, &region.ext4_problem));
+        for partition in partitions.iter().filter(|partition| partition.bytes_changed > 0) {
+            text.push_str(&describe_partition(partition));
+            text.extend(
+                ext4(&partition.ext4, &partition.ext4_problem).lines().map(|line| format!("  {line}\n")),
+            );
         }
     }
     text
+}
+
+fn describe_partition(partition: &PartitionDiff) -> String {
+    let PartitionDiff { number, offset, bytes, bytes_changed, .. } = *partition;
+    format!(
+        "  partition {number} at {offset}: {}, {} changed\n",
+        text::bytes(bytes),
+        text::bytes(bytes_changed)
+    )
 }
 
 fn summary(region: &RegionDiff) -> String {
@@ -140,14 +158,14 @@ fn describe_files(files: &FilesDiff, limit: usize, range_limit: usize) -> String
         text.push_str(&format!("    {} {what}\n", text::bytes(bytes)));
     }
     for problem in &files.problems {
-        text.push_str(&format!("    cannot parse: {}\n", printable(problem)));
+        text.push_str(&format!("    cannot parse: {}\n", escaped(problem)));
     }
     text
 }
 
 fn describe_file(change: &FileChange) -> String {
     let path = match &change.path {
-        Some(path) => printable(path),
+        Some(path) => escaped(path).into_owned(),
         None => format!("inode {}, in no directory", change.inode),
     };
     let kind = match change.kind {
@@ -156,21 +174,4 @@ fn describe_file(change: &FileChange) -> String {
         FileKind::Link => " (link)",
     };
     format!("{path}{kind}: {} of {}", text::bytes(change.bytes_changed), text::bytes(change.bytes))
-}
-
-/// Escapes control characters in a name from a guest's disk, which a terminal would interpret.
-fn printable(name: &str) -> String {
-    name.chars()
-        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::printable;
-
-    #[test]
-    fn control_characters_in_file_names_are_escaped() {
-        assert_eq!(printable("/tmp/\u{1b}[2J\u{7f}\n\u{9b}ü"), "/tmp/\\u{1b}[2J\\u{7f}\\n\\u{9b}ü");
-    }
 }

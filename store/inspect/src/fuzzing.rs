@@ -1,4 +1,4 @@
-//! The fuzzing entry point for the ext4 parser. Not a stable interface.
+//! The fuzzing entry points for the ext4 and partition table parsers. Not a stable interface.
 
 use crate::diff;
 use crate::diff::Span;
@@ -34,4 +34,10 @@ pub fn ext4(image: &[u8]) {
         let _ = ext4::holds_ext4(&head);
     }
     let _ = diff::fuzz_map(image, &all);
+}
+
+/// Attributes every block of a partitioned disk. Must not panic.
+pub fn partitions(disk: &[u8]) {
+    let disk = Padded(disk);
+    let _ = diff::fuzz_partitions(&disk, &[Span { offset: 0, bytes: disk.bytes() }]);
 }

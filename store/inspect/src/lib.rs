@@ -17,6 +17,9 @@ mod readers;
 mod view;
 
 pub use cat::{CatError, cat};
-pub use diff::{DiffError, FileChange, FileKind, FilesDiff, RegionDiff, Span, compare};
+pub use diff::{
+    DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare,
+    compare_disks,
+};
 pub use mount::{Mount, MountError, Unmounted};
 pub use view::ChunkFault;

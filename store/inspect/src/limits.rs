@@ -96,3 +96,6 @@ pub const PROBLEMS_MAX: usize = 16;
 
 /// Size of the chunk cache used while parsing a file system.
 pub const EXT4_CACHE_BYTES: usize = 16 << 20;
+
+/// Maximum changed file systems read per disk. The limits above apply to each, and partitions may overlap.
+pub const FILE_SYSTEMS_MAX: usize = 16;

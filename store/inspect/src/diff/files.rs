@@ -6,8 +6,9 @@ use serde::Serialize;
 
 use super::paths::{self, ROOT_INODE};
 use super::spans::{self, Span};
-use crate::ext4::{Bytes, Ext4Fault, Image, Inode, InodeKind, damaged};
+use crate::ext4::{Bytes, Ext4Fault, Image, Inode, InodeKind, damaged, holds_ext4};
 use crate::limits;
+use crate::view::ChunkFault;
 
 /// The type of a changed file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -68,6 +69,23 @@ struct Mapping<'a, B> {
     /// Changed blocks whose owner is known.
     owned: Vec<Span>,
     diff: FilesDiff,
+}
+
+/// Returns the changes by file, or the reason why the file system cannot be parsed, or neither if it is not ext4.
+pub(super) fn map_if_ext4<B: Bytes>(
+    bytes: B,
+    changed: &[Span],
+) -> Result<(Option<FilesDiff>, Option<String>), ChunkFault> {
+    let mut superblock = [0; 1024];
+    bytes.read(1024, &mut superblock)?;
+    if !holds_ext4(&superblock) {
+        return Ok((None, None));
+    }
+    match map(bytes, changed) {
+        Ok(files) => Ok((Some(files), None)),
+        Err(Ext4Fault::Read(fault)) => Err(fault),
+        Err(fault) => Ok((None, Some(fault.to_string()))),
+    }
 }
 
 /// Attributes the changed ranges of an image.

@@ -1,7 +1,8 @@
-//! Compares two snapshots of a service page by page, and attributes changes in ext4 regions to files.
+//! Compares two snapshots of a service page by page, and attributes changes in ext4 file systems to files.
 
 mod files;
 mod pages;
+mod partitions;
 mod paths;
 mod spans;
 
@@ -16,8 +17,10 @@ use sustain_store::{Progress, ReadError, SnapshotReader};
 pub(crate) use self::files::map as fuzz_map;
 pub use self::files::{FileChange, FileKind, FilesDiff};
 use self::pages::Side;
+pub use self::partitions::PartitionDiff;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use self::partitions::map as fuzz_partitions;
 pub use self::spans::Span;
-use crate::ext4::{self, Bytes, Ext4Fault};
 use crate::limits;
 use crate::view::{ChunkFault, Chunks, RegionView};
 
@@ -44,6 +47,17 @@ pub struct RegionDiff {
     pub ext4: Option<FilesDiff>,
     /// The reason why `ext4` is `None` although the region has an ext4 superblock.
     pub ext4_problem: Option<String>,
+}
+
+/// The differences in one region, which may be a partitioned disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DiskDiff {
+    /// The region as a whole.
+    #[serde(flatten)]
+    pub region: RegionDiff,
+    /// Its partitions, if it has changed and has an MBR or GPT in the later snapshot.
+    pub partitions: Vec<PartitionDiff>,
 }
 
 /// An error from [`compare`].
@@ -111,27 +125,35 @@ pub fn compare(
             ext4: None,
             ext4_problem: None,
         };
-        if diff.pages_changed > 0 && diff.bytes_after.is_some() {
-            attribute_to_files(after, &mut diff)?;
+        if let Some(view) = changed_view(after, &diff) {
+            (diff.ext4, diff.ext4_problem) = files::map_if_ext4(view, &diff.ranges)?;
         }
         diffs.push(diff);
     }
     Ok(diffs)
 }
 
-/// Attributes the changed pages to files, if the region holds an ext4 file system.
-fn attribute_to_files(reader: &Arc<SnapshotReader>, diff: &mut RegionDiff) -> Result<(), DiffError> {
-    let chunks = Arc::new(Chunks::new(limits::EXT4_CACHE_BYTES));
-    let Some(view) = RegionView::new(reader.clone(), chunks, &diff.region) else { return Ok(()) };
-    let mut superblock = [0; 1024];
-    Bytes::read(&view, 1024, &mut superblock)?;
-    if !ext4::holds_ext4(&superblock) {
-        return Ok(());
+/// Like [`compare`], and also looks inside the partitions of changed regions.
+///
+/// # Errors
+/// As for [`compare`].
+pub fn compare_disks(
+    before: &SnapshotReader,
+    after: &Arc<SnapshotReader>,
+    progress: &dyn Progress,
+) -> Result<Vec<DiskDiff>, DiffError> {
+    let with_partitions = |region: RegionDiff| {
+        let view = changed_view(after, &region);
+        let partitions = view.map(|view| partitions::map(&view, &region.ranges)).transpose()?;
+        Ok(DiskDiff { region, partitions: partitions.unwrap_or_default() })
+    };
+    compare(before, after, progress)?.into_iter().map(with_partitions).collect()
+}
+
+/// The later content of a region, if it has changed and still exists.
+fn changed_view(after: &Arc<SnapshotReader>, diff: &RegionDiff) -> Option<RegionView> {
+    if diff.pages_changed == 0 {
+        return None;
     }
-    match files::map(view, &diff.ranges) {
-        Ok(files) => diff.ext4 = Some(files),
-        Err(Ext4Fault::Read(fault)) => return Err(fault.into()),
-        Err(fault) => diff.ext4_problem = Some(fault.to_string()),
-    }
-    Ok(())
+    RegionView::new(after.clone(), Arc::new(Chunks::new(limits::EXT4_CACHE_BYTES)), &diff.region)
 }

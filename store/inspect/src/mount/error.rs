@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use sustain_proto::human::quoted_path;
+
 /// An error in mounting or unmounting a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -68,8 +70,10 @@ impl MountError {
                 format!("create an empty directory first: mkdir {}", path.display())
             }
             Self::NotEmpty { .. } => "use an empty directory: a mount hides the existing contents".to_owned(),
-            Self::Mounted { path } => format!("use it there, or unmount it first: umount {}", path.display()),
-            Self::Dead { path } => format!("unmount it first: umount -l {}", path.display()),
+            Self::Mounted { path } => {
+                format!("use it there, or unmount it first: umount {}", quoted_path(path))
+            }
+            Self::Dead { path } => format!("unmount it first: umount -l {}", quoted_path(path)),
             Self::NoDevice => "load the kernel module (modprobe fuse); start a container with \
                  --device /dev/fuse --cap-add SYS_ADMIN"
                 .to_owned(),

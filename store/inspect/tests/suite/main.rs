@@ -8,6 +8,7 @@ mod bytes;
 mod differences;
 mod ext4;
 mod mounted;
+mod partitions;
 mod reading;
 mod support;
 
