@@ -1,9 +1,9 @@
 //! Metrics in the Prometheus text format, version 0.0.4
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 //!
-//! `prometheus-client` writes OpenMetrics. For gauges, that differs from 0.0.4 only in the final `# EOF`, which is
-//! omitted here. A counter would also differ: its samples get a `_total` suffix that its `# TYPE` line lacks. The
-//! encoder does not escape label values; service names need no escaping.
+//! `prometheus-client` writes OpenMetrics. For gauges and histograms, that differs from 0.0.4 only in the final
+//! `# EOF`, which is omitted here. A counter would also differ: its samples get a `_total` suffix that its `# TYPE`
+//! line lacks. The encoder does not escape label values; service names need no escaping.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,18 +14,21 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode_registry;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, EncodeMetric};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use sustain_proto::ServiceName;
 
-use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_health};
+use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_vitals};
+use crate::api::monitor::Safety;
 use crate::clock;
 use crate::logic::Role;
+use crate::service::vitals::{Latencies, Vitals};
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
-    let (status, health) = node_health(&state).await;
-    let text = Scrape { status, health, now_ms: clock::wall_ms() }.render();
+    let (status, health, vitals) = node_vitals(&state).await;
+    let text = Scrape { status, health, vitals, now_ms: clock::wall_ms() }.render();
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }
 
@@ -34,6 +37,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl
 struct Scrape {
     status: NodeStatus,
     health: NodeHealth,
+    vitals: Vec<Vitals>,
     now_ms: u64,
 }
 
@@ -121,13 +125,51 @@ impl Scrape {
             Some(health.standbys.iter().filter(|standby| standby.obstacle.is_none()).count())
         })
     }
+
+    fn encode_safety(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let help = "1 for the state that the status page shows, and 0 for the others.";
+        let mut family = out.0.encode_descriptor("sustain_service_safety", help, None, MetricType::Gauge)?;
+        for verdict in &self.health.verdicts {
+            for safety in Safety::ALL {
+                let labels = [("service", verdict.service.as_str()), ("state", safety.as_str())];
+                family.encode_family(&labels)?.encode_gauge(&u32::from(safety == verdict.safety))?;
+            }
+        }
+        let all: Vec<_> = self.health.verdicts.iter().map(|verdict| (&verdict.service, verdict)).collect();
+        let help = "Nodes, the primary included, whose simultaneous loss the service survives.";
+        out.services("sustain_service_survivable_losses", help, &all, |verdict| Some(verdict.survives))?;
+        let all: Vec<_> = self.vitals.iter().map(|vitals| (&vitals.service, vitals)).collect();
+        let help = "Age of the newest durable snapshot: the work that a failover would lose.";
+        out.services("sustain_service_replication_lag_seconds", help, &all, |vitals| {
+            Some(vitals.replication.lag_ms? as f64 / 1e3)
+        })
+    }
+
+    fn encode_latencies(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let mut encode = |name, help, pick: fn(&Latencies) -> &Histogram| {
+            let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+            self.vitals.iter().try_for_each(|vitals| {
+                pick(&vitals.latencies).encode(family.encode_family(&[("service", vitals.service.as_str())])?)
+            })
+        };
+        let help = "Guest pause of each snapshot taken on this node.";
+        encode("sustain_service_snapshot_pause_seconds", help, |all| &all.pause)?;
+        let help = "Time from the start of each snapshot on this node to its commit.";
+        encode("sustain_service_snapshot_duration_seconds", help, |all| &all.snapshot)?;
+        let help = "Time from the start of each snapshot on this node until it is durable.";
+        encode("sustain_service_durability_delay_seconds", help, |all| &all.durability)?;
+        let help = "Time from the last heartbeat of a failed primary until the service runs on this node.";
+        encode("sustain_service_failover_duration_seconds", help, |all| &all.failover)
+    }
 }
 
 impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = Gauges(encoder);
         self.encode_node(&mut out)?;
-        self.encode_services(&mut out)
+        self.encode_services(&mut out)?;
+        self.encode_safety(&mut out)?;
+        self.encode_latencies(&mut out.0)
     }
 }
 
@@ -191,20 +233,21 @@ mod tests {
         });
         let mut status: NodeStatus = serde_json::from_value(node.clone()).unwrap();
         status.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
-        Scrape { status, health: serde_json::from_value(node).unwrap(), now_ms: 3_500 }
+        Scrape { status, health: serde_json::from_value(node).unwrap(), vitals: Vec::new(), now_ms: 3_500 }
     }
 
     #[test]
     fn every_series_keeps_its_name_label_and_type() {
         let text = scrape().render().unwrap();
-        let (mut family, mut samples) = ("", Vec::new());
+        let (mut family, mut is_gauge, mut samples) = ("", false, Vec::new());
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             if let Some(help) = line.strip_prefix("# HELP ") {
                 family = help.split_once(' ').unwrap().0;
-                assert_eq!(lines.next().unwrap(), format!("# TYPE {family} gauge"));
+                is_gauge = lines.next().unwrap() == format!("# TYPE {family} gauge");
             } else {
                 assert_eq!(line.split(['{', ' ']).next(), Some(family), "{line} is outside its family");
+                assert!(is_gauge, "{line}");
                 samples.push(line);
             }
         }

@@ -10,7 +10,7 @@ use super::findings::Finding;
 use super::history::{History, Point};
 use super::timeline::{Entry, Timeline};
 use super::verdict::{Safety, Verdict, assess, duration};
-use crate::service::vitals::{Fitness, Takeover, Vitals};
+use crate::service::vitals::{Condition, Fitness, Takeover, Vitals};
 
 /// How long a service's last sample stands in for a missing one.
 pub(crate) const STALE_MS: u64 = 5_000;
@@ -94,6 +94,11 @@ impl Board {
 }
 
 impl Tracked {
+    pub(crate) fn is_powered_off(&self) -> bool {
+        let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
+        primary.is_some_and(|primary| primary.conditions.has(Condition::PoweredOff))
+    }
+
     fn update(
         &mut self,
         now: Now,

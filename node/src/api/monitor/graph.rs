@@ -6,6 +6,7 @@ use sustain_proto::Term;
 use sustain_proto::wire::RunRecord;
 
 use crate::service::Conflict;
+use crate::service::vitals::Vitals;
 
 /// The most runs of the trunk that are shown, and the most other branches.
 const ROWS_MAX: usize = 6;
@@ -49,7 +50,11 @@ fn ancestry(runs: &[Run], term: Term) -> impl Iterator<Item = &Run> {
     std::iter::successors(find(term), move |(record, ..)| find(record.origin?.parent)).take(runs.len())
 }
 
-pub(crate) fn rows(runs: &[Run], running: Option<Term>, conflicts: &[Conflict]) -> Vec<Row> {
+pub(crate) fn of(vitals: &Vitals) -> Vec<Row> {
+    rows(&vitals.runs, vitals.established, &vitals.conflicts)
+}
+
+fn rows(runs: &[Run], running: Option<Term>, conflicts: &[Conflict]) -> Vec<Row> {
     let newest = running.or_else(|| runs.iter().map(|(record, ..)| record.term).max());
     let trunk: Vec<&Run> = newest.into_iter().flat_map(|term| ancestry(runs, term)).collect();
     let place = |run: &Run| trunk.iter().position(|other| other.0.term == run.0.term);

@@ -135,6 +135,7 @@ impl Driver {
             reachable: self.machine.reachable() + 1,
             pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),
             primary,
+            established,
             last_primary: established.map(|term| names.of(&term.node)),
             unserved_ms: self.meter.unserved_ms(now_ms),
             obstacle: self.machine.obstacle(),

@@ -132,7 +132,8 @@ pub(crate) struct Vitals {
     pub(crate) members: usize,
     pub(crate) reachable: usize,
     pub(crate) primary: Option<Primary>,
-    /// The name of the last established primary.
+    /// The term and the name of the last established primary.
+    pub(crate) established: Option<Term>,
     pub(crate) last_primary: Option<String>,
     /// The time since the last sign of an established primary, or else since this node started the service.
     pub(crate) unserved_ms: u64,

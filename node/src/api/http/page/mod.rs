@@ -1,0 +1,164 @@
+//! The status page: its files, which are embedded, and the data that it polls.
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use serde::{Deserialize, Serialize};
+use sustain_gossip::PeerStatus;
+use sustain_proto::{NodeId, ServiceName};
+
+use super::probes::unresponsive;
+use crate::api::admin::AdminState;
+use crate::api::monitor::history::{Range, Series};
+use crate::api::monitor::timeline::Timeline;
+use crate::api::monitor::{Board, Finding, Tracked, Verdict, graph};
+use crate::service::vitals::{Fitness, Vitals};
+
+/// The path, media type and contents of each file.
+const FILES: [(&str, &str, &str); 4] = [
+    ("/", "text/html; charset=utf-8", include_str!("index.html")),
+    ("/page/script.js", "text/javascript; charset=utf-8", include_str!("script.js")),
+    ("/page/style.css", "text/css; charset=utf-8", include_str!("style.css")),
+    ("/page/icon.svg", "image/svg+xml", include_str!("icon.svg")),
+];
+
+/// The most nodes that are listed. Unreachable ones are listed first.
+const NODES_MAX: usize = 48;
+
+pub(super) fn routes() -> Router<Arc<AdminState>> {
+    FILES.into_iter().fold(Router::new().route("/page/data", get(data)), |routes, (path, kind, contents)| {
+        routes.route(path, get(async move || ([(CONTENT_TYPE, kind)], contents)))
+    })
+}
+
+#[derive(Deserialize)]
+struct Selection {
+    /// The service to show in detail. By default, or if it is gone, that is the most urgent one.
+    service: Option<String>,
+    #[serde(default)]
+    range: Range,
+}
+
+#[derive(Serialize)]
+struct Data<'a> {
+    cluster: &'a str,
+    node: &'a str,
+    /// The most urgent first.
+    services: Vec<Service<'a>>,
+    stored: &'a [ServiceName],
+    findings: &'a [Finding],
+    members: usize,
+    reachable: usize,
+    nodes: Vec<Node<'a>>,
+    detail: Option<Detail<'a>>,
+    events: &'a Timeline,
+}
+
+#[derive(Serialize)]
+struct Service<'a> {
+    #[serde(flatten)]
+    verdict: &'a Verdict,
+    primary: Option<&'a str>,
+    lag_ms: Option<u64>,
+    durable_seq: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Node<'a> {
+    name: &'a str,
+    domain: &'a str,
+    is_own: bool,
+    is_reachable: bool,
+    /// The time since a peer became reachable or unreachable.
+    for_ms: u64,
+    rtt_ms: Option<u64>,
+    /// Its role for the selected service.
+    role: Option<&'static str>,
+}
+
+#[derive(Serialize)]
+struct Detail<'a> {
+    service: &'a ServiceName,
+    history: Series,
+    branches: Vec<graph::Row>,
+}
+
+async fn data(State(state): State<Arc<AdminState>>, Query(selection): Query<Selection>) -> Response {
+    let mut peers = state.cluster.peers();
+    peers.sort_by_key(|status| status.reachable);
+    let respond = |board: &Board| Json(assemble(&state, board, &peers, &selection)).into_response();
+    state.monitor.read(respond).unwrap_or_else(|| unresponsive().into_response())
+}
+
+fn assemble<'a>(state: &'a AdminState, board: &'a Board, peers: &'a [PeerStatus], selection: &Selection) -> Data<'a> {
+    let mut all: Vec<&Tracked> = board.services.values().collect();
+    all.sort_by_key(|tracked| std::cmp::Reverse(tracked.verdict.safety));
+    let named = all.iter().find(|one| Some(one.verdict.service.as_str()) == selection.service.as_deref());
+    let selected = named.or(all.first()).copied();
+    let vitals = selected.and_then(|tracked| tracked.vitals.as_ref());
+    let own = Node {
+        name: &state.config.name,
+        domain: state.config.own().map_or("", |own| &own.domain),
+        is_own: true,
+        is_reachable: true,
+        for_ms: 0,
+        rtt_ms: None,
+        role: vitals.map(|vitals| role(vitals, state.cluster.node_id())),
+    };
+    let others = peers.iter().map(|PeerStatus { peer, reachable, for_ms, rtt_ms, .. }| Node {
+        name: &peer.name,
+        domain: &peer.domain,
+        is_own: false,
+        is_reachable: *reachable,
+        for_ms: *for_ms,
+        rtt_ms: *rtt_ms,
+        role: vitals.map(|vitals| role(vitals, peer.id)),
+    });
+    let mut nodes: Vec<Node<'_>> = std::iter::once(own).chain(others).take(NODES_MAX).collect();
+    nodes.sort_by_key(|node| node.name);
+    Data {
+        cluster: &state.config.cluster,
+        node: &state.config.name,
+        services: all.into_iter().map(service).collect(),
+        stored: &board.stored,
+        findings: &board.findings,
+        members: peers.len() + 1,
+        reachable: peers.iter().filter(|peer| peer.reachable).count() + 1,
+        nodes,
+        detail: selected.map(|tracked| Detail {
+            service: &tracked.verdict.service,
+            history: tracked.history.series(selection.range),
+            branches: vitals.map(graph::of).unwrap_or_default(),
+        }),
+        events: &board.timeline,
+    }
+}
+
+fn service(tracked: &Tracked) -> Service<'_> {
+    let vitals = tracked.vitals.as_ref();
+    let primary = vitals.and_then(|vitals| vitals.primary.as_ref()).filter(|primary| primary.is_established);
+    let replication = vitals.filter(|_| primary.is_some()).map(|vitals| vitals.replication).unwrap_or_default();
+    Service {
+        verdict: &tracked.verdict,
+        primary: primary.map(|primary| primary.name.as_str()),
+        lag_ms: replication.lag_ms.max(replication.peak_lag_ms),
+        durable_seq: replication.durable.map(|(seq, _)| seq),
+    }
+}
+
+fn role(vitals: &Vitals, node: NodeId) -> &'static str {
+    let primary = vitals.primary.as_ref().filter(|primary| primary.term.node == node);
+    let standby = vitals.standbys.iter().find(|(id, ..)| *id == node).map(|(.., fitness)| *fitness);
+    match (primary.map(|primary| primary.is_established), standby) {
+        (Some(true), _) => "primary",
+        (Some(false), _) => "taking-over",
+        (None, Some(Fitness::Ready)) => "standby",
+        (None, Some(Fitness::Unfit)) => "unfit",
+        (None, Some(Fitness::Unreachable)) => "absent",
+        (None, None) => "storage",
+    }
+}
