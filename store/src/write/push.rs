@@ -415,6 +415,33 @@ impl Push {
         Ok(())
     }
 
+    /// Like [`Push::ingest_changes`], for a region that is larger than the parent's. Outside of these byte ranges, it
+    /// must consist of the parent's content followed by zeros.
+    ///
+    /// # Errors
+    /// As for [`Push::ingest`], and if the parent has no region of this name, or a larger one.
+    pub fn ingest_grown(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: &[Range<u64>],
+    ) -> Result<(), PushError> {
+        let region = self.check(name, source)?;
+        if self.index.regions.contains_key(name) {
+            return Err(PushError::DuplicateRegion { region: name.clone() });
+        }
+        let mut olds = self.parent.iter().flat_map(|parent| &parent.regions);
+        let old = olds.find(|old| old.name == *name && old.bytes <= region.bytes).cloned();
+        let old = old.ok_or_else(|| PushError::NothingToContinue { region: name.clone() })?;
+        let chunks = self.inherited(&old)?;
+        self.relies_on_parent = true;
+        self.index.regions.insert(name.clone(), chunks);
+        self.regions.push(region);
+        // The parent's last chunk may be short, so it is read again.
+        let last = old.bytes.saturating_sub(1)..old.bytes;
+        self.ingest_changes(name, source, &[changed, &[last]].concat())
+    }
+
     /// The parent's chunks of a region.
     fn inherited(&self, region: &Region) -> Result<RegionIndex, PushError> {
         let parent = self.parent.as_ref().filter(|parent| parent.regions.contains(region));

@@ -114,6 +114,27 @@ fn only_changed_chunks_are_read() {
 }
 
 #[test]
+fn a_grown_region_is_not_read_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    let mut content = noise(1, BYTES);
+    push(&store, "mail", &whole(&content));
+    // Within the short last chunk, to the end of a chunk, and from there.
+    for bytes in [BYTES + 5_000, 30 * CHUNK, 50 * CHUNK + 1] {
+        content.resize(bytes, 0);
+        content[bytes - 1] = 7;
+        let source = Counted(&content, AtomicU64::new(0));
+        let mut push = begin(&store, "mail").unwrap();
+        push.ingest_grown(&region("ram"), &source, &[0..0, bytes as u64 - 1..bytes as u64]).unwrap();
+        assert!(source.1.load(Ordering::Relaxed) <= 2 * CHUNK as u64);
+        assert_eq!(restore(&store, push.commit().unwrap().snapshot), whole(&content));
+    }
+    let shorter = Counted(&content[..BYTES], AtomicU64::new(0));
+    let error = begin(&store, "mail").unwrap().ingest_grown(&region("ram"), &shorter, &[]).unwrap_err();
+    assert!(matches!(error, PushError::NothingToContinue { .. }), "{error}");
+}
+
+#[test]
 fn changes_to_a_missing_region_are_refused_and_the_push_continues() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
