@@ -45,15 +45,16 @@ pub use command::{CommandDriver, CommandSettings, Verb};
 pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
 pub use driver::{
     ChannelEnd, CheckReport, Console, ConsoleOutput, GuestAgent, GuestCommand, GuestExit, Hardware, Power,
-    PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, ResumeTimings, SnapshotScope,
-    SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState, WakeReport, WakeStep,
+    PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, REGION_UEFI_VARIABLES, RestoreMode, ResumeTimings,
+    SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState, WakeReport,
+    WakeStep,
 };
 pub use error::{
     CheckError, ControlError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError,
     SnapshotError, StartError, StopError,
 };
 pub use guest::{CHANNEL_PORT, ChannelInput, ChannelLink};
-pub use qemu::QemuDriver;
+pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, kvm_state};
 pub use run_dir::remove_left_behind;
 pub use spec::{
     Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,

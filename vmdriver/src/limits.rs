@@ -60,8 +60,26 @@ pub const DEVICE_LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long QEMU may take to quit when asked, before it is killed.
 pub const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout of the KVM probe's loop. It takes 2 ms where KVM works; the rest allows for a busy host.
-pub const KVM_PROBE_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long QEMU may take to start and run the KVM probe. That takes 30 ms; the rest allows for a busy host.
+pub const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Number of machine probes whose results are kept.
+pub(crate) const MACHINE_PROBES_MAX: usize = 256;
+
+/// Maximum size of a firmware image or its variables. QEMU maps at most 8 MiB of flash.
+pub(crate) const FLASH_BYTES_MAX: u64 = 8 << 20;
+
+/// Maximum size of a kernel, an initramfs or a seed.
+pub(crate) const BOOT_FILE_BYTES_MAX: u64 = 2 << 30;
+
+/// Maximum size of an ISO: more than a dual-layer Blu-ray disc.
+pub(crate) const ISO_BYTES_MAX: u64 = 64 << 30;
+
+/// Size of a console's history, and of its region: several boots of a Linux distribution. Part of the snapshot format.
+pub(crate) const CONSOLE_HISTORY_BYTES: usize = 256 << 10;
+
+/// How long the guest agent may take to refuse a shutdown. It does not answer if it accepts.
+pub(crate) const AGENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long `qemu --version` may take.
 pub const VERSION_TIMEOUT: Duration = Duration::from_secs(10);

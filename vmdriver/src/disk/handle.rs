@@ -5,7 +5,6 @@ use std::fmt;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -25,6 +24,14 @@ use crate::driver::BlockSource;
 use crate::error::DiskError;
 use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
 use crate::sys::stamp::Stamp;
+use crate::sys::unix_socket;
+
+/// The base image in the disk's directory: a link to it, or an empty file for a blank disk. The description names
+/// this, because JSON cannot hold every path.
+const IMAGE: &str = "image";
+
+/// A guest's disk size must be a multiple of this.
+const SECTOR_BYTES: u64 = 512;
 
 /// The initial content of a disk.
 #[derive(Clone)]
@@ -68,6 +75,9 @@ impl Default for DiskOptions {
 pub struct Disk {
     socket: PathBuf,
     bytes: u64,
+    /// The sizes at the last freeze, and in the last committed snapshot.
+    frozen_bytes: u64,
+    committed_bytes: u64,
     source: Option<Arc<dyn BlockSource>>,
     /// The base image, and its metadata when the disk was created.
     image: Option<(PathBuf, Stamp)>,
@@ -138,22 +148,33 @@ impl Disk {
     /// Empties this directory, creates a disk in it and starts the disk server.
     ///
     /// # Errors
-    /// If the image, the directory or the server program is unusable.
+    /// If the image, the directory or the server program is unusable, or the path of [`Disk::socket`] would be too
+    /// long to connect to.
     pub fn create(dir: &Path, origin: DiskOrigin, options: &DiskOptions) -> Result<Self, DiskError> {
-        let socket = dir.join(NBD_SOCKET);
-        for path in [&socket, &dir.join(BLOCK_SOCKET)] {
+        for path in [&dir.join(NBD_SOCKET), &dir.join(BLOCK_SOCKET)] {
             if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
                 return Err(DiskError::SocketPath { path: path.clone(), max: SOCKET_PATH_BYTES_MAX });
             }
         }
-        let Described { bytes, kind, source, image } = describe(origin)?;
-        if bytes == 0 || bytes > DISK_BYTES_MAX {
-            return Err(DiskError::Size { found: bytes, max: DISK_BYTES_MAX });
-        }
+        Self::create_sized(dir, Some(origin), 0, options)
+    }
+
+    /// Like [`Disk::create`], in a directory with any path. An image is extended to `bytes_min`, and without an
+    /// origin the disk is blank.
+    pub(crate) fn create_sized(
+        dir: &Path,
+        origin: Option<DiskOrigin>,
+        bytes_min: u64,
+        options: &DiskOptions,
+    ) -> Result<Self, DiskError> {
+        let Described { bytes, kind, source, image } = describe(origin, bytes_min)?;
+        check_size(bytes)?;
+        let socket = dir.join(NBD_SOCKET);
         let failed = |source| DiskError::Folder { folder: dir.to_owned(), source };
         let kept = OwnedDir(dir.to_owned());
-        let listener =
-            create_files(dir, &socket, &Description::new(bytes, kind, options.syncs)).map_err(failed)?;
+        let description = Description::new(bytes, kind, options.syncs);
+        create_files(dir, image.as_ref().map(|(path, _)| path.as_path()), &description).map_err(failed)?;
+        let listener = unix_socket::bind(&socket).map_err(failed)?;
         let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), source));
         let blocks = blocks.transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
@@ -165,6 +186,8 @@ impl Disk {
         Ok(Self {
             socket,
             bytes,
+            frozen_bytes: bytes,
+            committed_bytes: bytes,
             source,
             image,
             active: 1,
@@ -186,6 +209,30 @@ impl Disk {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Extends the disk with zeros to at least this size, without reading it. No client may be connected. On error
+    /// the disk is unchanged.
+    pub(crate) fn grow(&mut self, bytes_min: u64) -> Result<(), DiskError> {
+        let bytes = whole_sectors(bytes_min);
+        if bytes <= self.bytes {
+            return Ok(());
+        }
+        check_size(bytes)?;
+        let dir = &self.dir.0;
+        let grown = self.supervisor.without_server(|| {
+            let description = Description::load(dir)?;
+            let grown = Stack::resize(dir, bytes).and_then(|()| description.grown(bytes).save(dir));
+            grown.or_else(|error| Stack::resize(dir, self.bytes).and(Err(error)))
+        });
+        grown.map_err(|source| DiskError::Control { doing: "grow the disk", source })?;
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Whether the disk is larger than in the last committed snapshot.
+    pub(crate) fn has_grown(&self) -> bool {
+        self.bytes > self.committed_bytes
     }
 
     /// The disk server's process id, if it is running, and its number of restarts.
@@ -250,6 +297,7 @@ impl Disk {
         match self.supervisor.request(&Request::Freeze { layer }, FREEZE_TIMEOUT) {
             Ok(Reply::Frozen { active }) => {
                 self.active = active;
+                self.frozen_bytes = self.bytes;
                 self.unreleased = Some(layer);
                 Ok(layer)
             }
@@ -295,6 +343,7 @@ impl Disk {
     /// Records that the snapshot of the last freeze is stored.
     pub fn committed(&mut self) {
         self.uncommitted = Some(Vec::new());
+        self.committed_bytes = self.frozen_bytes;
     }
 }
 
@@ -314,12 +363,29 @@ struct Described {
     image: Option<(PathBuf, Stamp)>,
 }
 
-fn describe(origin: DiskOrigin) -> Result<Described, DiskError> {
+fn check_size(bytes: u64) -> Result<(), DiskError> {
+    if bytes == 0 || bytes > DISK_BYTES_MAX {
+        Err(DiskError::Size { found: bytes, max: DISK_BYTES_MAX })
+    } else {
+        Ok(())
+    }
+}
+
+fn whole_sectors(bytes: u64) -> u64 {
+    bytes.div_ceil(SECTOR_BYTES).saturating_mul(SECTOR_BYTES)
+}
+
+fn describe(origin: Option<DiskOrigin>, bytes_min: u64) -> Result<Described, DiskError> {
+    let of_image = |bytes: u64, image| {
+        let kind = BaseKind::Image { path: IMAGE.into(), bytes };
+        Described { bytes: whole_sectors(bytes.max(bytes_min)), kind, source: None, image }
+    };
     match origin {
-        DiskOrigin::Blocks(source) => {
+        None => Ok(of_image(0, None)),
+        Some(DiskOrigin::Blocks(source)) => {
             Ok(Described { bytes: source.bytes(), kind: BaseKind::Lazy, source: Some(source), image: None })
         }
-        DiskOrigin::Image(path) => {
+        Some(DiskOrigin::Image(path)) => {
             let metadata = File::open(&path).and_then(|file| file.metadata()).and_then(|metadata| {
                 if metadata.is_file() { Ok(metadata) } else { Err(io::Error::other("not a regular file")) }
             });
@@ -328,23 +394,21 @@ fn describe(origin: DiskOrigin) -> Result<Described, DiskError> {
                 Err(source) => return Err(DiskError::Image { path, source }),
             };
             let path = fs::canonicalize(&path).unwrap_or(path);
-            // A guest's disk size must be a multiple of the sector size.
-            let kind = BaseKind::Image { path: path.clone(), bytes };
-            let bytes = bytes.next_multiple_of(512);
-            Ok(Described { bytes, kind, source: None, image: Some((path, stamp)) })
+            Ok(of_image(bytes, Some((path, stamp))))
         }
     }
 }
 
-fn create_files(dir: &Path, socket: &Path, description: &Description) -> io::Result<UnixListener> {
+fn create_files(dir: &Path, image: Option<&Path>, description: &Description) -> io::Result<()> {
     remove_dir(dir)?;
     fs::create_dir_all(dir)?;
     // Access to the socket grants write access to the disk.
     fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
     Stack::create(dir, description.disk_bytes)?;
-    if description.base == BaseKind::Lazy {
-        Layer::create(dir, CACHE, cache_geometry(description.disk_bytes), true)?;
+    match (&description.base, image) {
+        (BaseKind::Lazy, _) => drop(Layer::create(dir, CACHE, cache_geometry(description.disk_bytes), true)?),
+        (BaseKind::Image { .. }, Some(image)) => std::os::unix::fs::symlink(image, dir.join(IMAGE))?,
+        (BaseKind::Image { .. }, None) => drop(File::create(dir.join(IMAGE))?),
     }
-    description.save(dir)?;
-    UnixListener::bind(socket)
+    description.save(dir)
 }

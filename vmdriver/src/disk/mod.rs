@@ -31,6 +31,7 @@ pub use control::message::DiskStatus;
 pub(crate) use handle::remove_dir;
 pub use handle::{Disk, DiskOptions, DiskOrigin, FrozenDisk};
 pub use image::convert::raw_image;
+pub(crate) use nbd::NBD_SOCKET;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use nbd::fuzzing::converse as fuzz_nbd;
 pub use server::{ServeError, serve};

@@ -20,6 +20,7 @@ use super::control::message::{CONTROL_VERSION, Reply, Request};
 use super::control::socket::{receive, send};
 use crate::limits::{CONTROL_TIMEOUT, RESTART_PAUSE_MAX, RESTART_PAUSE_MIN, RESTART_SETTLED};
 use crate::sys::console::ConsoleFile;
+use crate::sys::host::running_version_of;
 use crate::sys::process::{Launch, Process};
 
 /// Keeps a disk server running until dropped.
@@ -34,6 +35,8 @@ pub(crate) struct Supervisor {
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    /// Held while a server starts, and while the disk's files are changed without one.
+    starting: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -47,6 +50,8 @@ struct State {
     restarts: u64,
     /// The exit status or start error of the last server.
     last_exit: Option<String>,
+    /// Whether the running server was asked to exit.
+    is_exit_expected: bool,
     stopping: bool,
 }
 
@@ -128,6 +133,25 @@ impl Supervisor {
         }
     }
 
+    /// Ends the server, and runs `change` while there is none. A new one starts afterwards.
+    ///
+    /// # Errors
+    /// If the server does not exit in time, or `change` fails.
+    pub(crate) fn without_server(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let _starting = self.shared.starting.lock();
+        let mut state = self.shared.state.lock();
+        if let Some((control, _)) = state.control.clone() {
+            state.is_exit_expected = true;
+            control.shutdown(std::net::Shutdown::Both)?;
+        }
+        self.shared.changed.wait_while_for(&mut state, |state| state.control.is_some(), CONTROL_TIMEOUT);
+        if state.control.is_some() {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the disk server did not exit"));
+        }
+        drop(state);
+        change()
+    }
+
     /// The server's process id, and the number of restarts.
     pub(crate) fn process(&self) -> (Option<u32>, u64) {
         let state = self.shared.state.lock();
@@ -165,9 +189,14 @@ struct Running {
 
 impl Running {
     fn start(plan: &Plan, shared: &Shared) -> io::Result<Self> {
+        let _starting = shared.starting.lock();
         let (ours, theirs) = UnixStream::pair()?;
+        let mut command_line = plan.command_line.clone();
+        if let Some(program) = command_line.first_mut() {
+            *program = running_version_of(program);
+        }
         let launch = Launch {
-            command_line: plan.command_line.clone(),
+            command_line,
             stdin: OwnedFd::from(plan.listener.try_clone()?),
             stdout: theirs.into(),
             // Each server starts a new log. The exit report contains the end of the previous one.
@@ -212,9 +241,12 @@ fn supervise(plan: &Plan, shared: &Shared, first: Running) {
             if state.stopping {
                 return;
             }
-            tracing::error!(pid = process.pid(), %report, "the disk server exited; restarting it");
-            state.last_exit = Some(report);
-            state.restarts += 1;
+            shared.changed.notify_all();
+            if !std::mem::take(&mut state.is_exit_expected) {
+                tracing::error!(pid = process.pid(), %report, "the disk server exited; restarting it");
+                state.last_exit = Some(report);
+                state.restarts += 1;
+            }
             if since.elapsed() > RESTART_SETTLED {
                 backoff = RESTART_PAUSE_MIN;
             }

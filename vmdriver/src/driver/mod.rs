@@ -33,6 +33,9 @@ pub const REGION_DEVICE: &str = "device";
 /// The region that holds the guest's disk, if it has one.
 pub const REGION_DISK: &str = "disk0";
 
+/// The region that holds the flash image with a UEFI guest's variables.
+pub const REGION_UEFI_VARIABLES: &str = "uefi-vars";
+
 /// Starts and restores VMs.
 pub trait VmDriver: Send + Sync {
     /// Checks whether this host can currently restore a VM with this spec. A problem that affects only booting is not
@@ -288,6 +291,21 @@ pub trait SnapshotSink {
         source: &dyn RegionSource,
         changed: Option<&[Range<u64>]>,
     ) -> Result<(), Box<dyn Error + Send + Sync>>;
+
+    /// Stores a region that has grown since the parent snapshot. Outside of `changed`, it has the parent's content,
+    /// followed by zeros. By default the entire region is stored.
+    ///
+    /// # Errors
+    /// Any error fails the snapshot.
+    fn grown_region(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: &[Range<u64>],
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let _ = changed;
+        self.region(name, source, None)
+    }
 
     /// Whether the snapshot has been cancelled because the VM is stopping. Drivers poll this during long waits.
     fn is_cancelled(&self) -> bool {

@@ -115,6 +115,36 @@ pub enum CheckError {
         /// The underlying error.
         source: io::Error,
     },
+    /// The KVM probe timed out. It is repeated by the next check.
+    #[error(
+        "cannot tell whether KVM works, because its probe timed out: try again when the host is less busy, or set \
+         accel = \"tcg\" to emulate"
+    )]
+    KvmUndecided,
+    /// No UEFI firmware is installed.
+    #[error("UEFI needs the OVMF firmware: install ovmf (Debian, Ubuntu) or edk2-ovmf (Fedora, Arch)")]
+    NoOvmf,
+    /// QEMU does not know the machine type or CPU model, or cannot combine them with the VM's devices.
+    #[error(
+        "QEMU cannot build machine type {machine} with CPU model {cpu} (the type must be a q35 of `qemu-system-x86_64 \
+         -machine help`; the model x86-64-v2, x86-64-v3 or one of `-cpu help`): {reason}"
+    )]
+    Machine {
+        /// The machine type.
+        machine: String,
+        /// The CPU model.
+        cpu: String,
+        /// QEMU's message.
+        reason: String,
+    },
+    /// QEMU cannot load the kernel or the initramfs.
+    #[error("QEMU cannot boot the kernel {}: {reason}", path.display())]
+    Kernel {
+        /// The kernel.
+        path: PathBuf,
+        /// QEMU's message.
+        reason: String,
+    },
 }
 
 /// Why a VM did not boot or resume from a snapshot.
@@ -223,6 +253,14 @@ pub enum StartError {
         /// The operation.
         what: &'static str,
     },
+    /// The firmware, kernel or media cannot be placed in the VM's directory.
+    #[error("cannot write the VM's boot files to {}", path.display())]
+    BootFiles {
+        /// The VM's directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
 }
 
 /// Why a snapshot failed. The VM keeps running unless the variant says otherwise.
@@ -309,6 +347,9 @@ pub enum SnapshotError {
         /// The QMP error.
         source: QmpError,
     },
+    /// The guest powered off during the snapshot. The next snapshot records that.
+    #[error("snapshot skipped: the guest has just powered off")]
+    PoweredOff,
 }
 
 /// Why a VM could not be stopped.
@@ -330,7 +371,9 @@ impl CheckError {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Spec { .. } => ErrorKind::Invalid,
+            Self::Spec { .. } | Self::Kernel { .. } => ErrorKind::Invalid,
+            Self::Machine { .. } | Self::NoOvmf => ErrorKind::Missing,
+            Self::KvmUndecided => ErrorKind::Busy,
             Self::GuestFile { .. } | Self::Qemu { .. } | Self::QemuVersion { .. } | Self::NoKvm => {
                 ErrorKind::Missing
             }
@@ -363,7 +406,9 @@ impl StartError {
             Self::MemoryFile { .. } => ErrorKind::NoMemory,
             Self::Exited { .. } => ErrorKind::Gone,
             Self::Disk { source } => source.kind(),
-            Self::RunDir { .. } | Self::Spawn { .. } | Self::Qmp { .. } => ErrorKind::Failed,
+            Self::RunDir { .. } | Self::BootFiles { .. } | Self::Spawn { .. } | Self::Qmp { .. } => {
+                ErrorKind::Failed
+            }
         }
     }
 }
@@ -377,7 +422,7 @@ impl SnapshotError {
             Self::Exited { .. } => ErrorKind::Gone,
             Self::MemoryFile { .. } => ErrorKind::NoMemory,
             Self::Disk { source } => source.kind(),
-            Self::Busy | Self::Stalled | Self::Unreachable => ErrorKind::Busy,
+            Self::Busy | Self::Stalled | Self::Unreachable | Self::PoweredOff => ErrorKind::Busy,
             _ => ErrorKind::Failed,
         }
     }

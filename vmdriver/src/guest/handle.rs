@@ -13,6 +13,7 @@ use super::ports::{self, OpenPorts};
 use super::wake::wake;
 use crate::driver::{ChannelEnd, GuestAgent, WakeReport, WakeStep};
 use crate::error::{GuestError, QmpError};
+use crate::limits::AGENT_SHUTDOWN_TIMEOUT;
 use crate::qmp::Client;
 
 /// A guest's agent and channel.
@@ -24,6 +25,8 @@ pub(crate) struct Guest {
     pub(crate) clock: Arc<Clock>,
     /// Whether the current clock warning has been logged.
     warned: bool,
+    /// The last request to shut down through the agent.
+    shutdown: Option<thread::JoinHandle<()>>,
 }
 
 impl Drop for Guest {
@@ -43,6 +46,7 @@ impl Guest {
             woken: Arc::default(),
             clock: Arc::default(),
             warned: false,
+            shutdown: None,
         })
     }
 
@@ -111,6 +115,20 @@ impl Guest {
     pub(crate) fn agent(&self, qmp: &mut Client) -> Result<Arc<dyn GuestAgent>, GuestError> {
         let open = ports::open_ports(qmp).map_err(|error| GuestError::Lost { source: error.into() })?;
         if open.agent { Ok(Arc::new(self.agent.clone())) } else { Err(GuestError::Absent) }
+    }
+
+    /// Asks the agent, if there is one, to shut the guest down. Does not wait for it.
+    pub(crate) fn request_shutdown(&mut self, qmp: &mut Client) {
+        let is_pending = self.shutdown.as_ref().is_some_and(|thread| !thread.is_finished());
+        if is_pending || self.agent(qmp).is_err() {
+            return;
+        }
+        let agent = self.agent.clone();
+        let ask = move || {
+            let outcome = agent.lock().call("guest-shutdown", &serde_json::json!({}), AGENT_SHUTDOWN_TIMEOUT);
+            tracing::debug!(?outcome, "asked the guest agent to shut down");
+        };
+        self.shutdown = thread::Builder::new().name("guest-shutdown".to_owned()).spawn(ask).ok();
     }
 
     pub(crate) fn take_channel(&mut self) -> Option<ChannelEnd> {

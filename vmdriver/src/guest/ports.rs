@@ -1,6 +1,5 @@
 //! The guest's serial ports: one for the guest agent and one for the channel.
 
-use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
@@ -46,13 +45,7 @@ pub(crate) fn plug_both(qmp: &mut Client) -> Result<(UnixStream, UnixStream), Qm
 }
 
 fn plug(qmp: &mut Client, port: &Port) -> Result<UnixStream, QmpError> {
-    let (ours, theirs) = UnixStream::pair().map_err(|source| QmpError::Io { source })?;
-    let name = json!({ "fdname": port.chardev });
-    qmp.execute_with("getfd", name, theirs.as_fd(), QMP_COMMAND_TIMEOUT)?;
-    let address = json!({ "type": "fd", "data": { "str": port.chardev } });
-    let backend = json!({ "type": "socket", "data": { "addr": address, "server": false } });
-    let chardev = json!({ "id": port.chardev, "backend": backend });
-    qmp.execute("chardev-add", chardev, QMP_COMMAND_TIMEOUT)?;
+    let ours = qmp.connect_chardev("chardev-add", port.chardev)?;
     let device = json!({
         "driver": "virtserialport", "bus": "serial0.0", "nr": port.number,
         "id": port.device, "chardev": port.chardev, "name": port.name,

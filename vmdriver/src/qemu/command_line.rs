@@ -1,13 +1,20 @@
-//! QEMU's arguments, as a pure function of the spec.
+//! QEMU's arguments, as a pure function of a blueprint.
+//!
+//! QEMU runs in the VM's directory and reaches the files there by fixed relative paths. The directory's own path may
+//! therefore have any length and any bytes.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use super::boot_files::BootFile;
+use super::device_header::MachineDescription;
+use super::{cpu, disk, serial};
 use crate::guest;
 use crate::limits::{NBD_RECONNECT_SECONDS, TCG_BUFFER_MIB};
-use crate::spec::{Accel, VmSpec};
+use crate::spec::{Accel, PortForward, VmSpec};
 
 /// QEMU's id for guest memory. It also names the RAM block in the device state.
 const MEMORY_ID: &str = "ram0";
@@ -15,11 +22,18 @@ const MEMORY_ID: &str = "ram0";
 /// QEMU's id for the firmware.
 const FIRMWARE_ID: &str = "firmware0";
 
+/// QEMU's id for the user network.
+pub(crate) const NETWORK_ID: &str = "net0";
+
+/// QEMU's ids for the optical drive and the ISO in it.
+pub(crate) const DRIVE_ID: &str = "cd0";
+pub(crate) const ISO_ID: &str = "iso0";
+
 /// The seccomp policy: no obsolete system calls, privilege changes, child processes or priority changes.
 pub(crate) const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 
 /// The guest's network address. QEMU's user network gives 10.0.2.0/24 and answers as 10.0.2.2.
-pub(crate) const GUEST_ADDRESS: &str = "10.0.2.15";
+const GUEST_ADDRESS: &str = "10.0.2.15";
 
 /// The MAC address. It is fixed because the guest's driver caches it across a restore.
 const CARD_ADDRESS: &str = "52:54:00:12:34:56";
@@ -40,15 +54,50 @@ pub(crate) enum Origin {
     Incoming,
 }
 
+/// The machine that QEMU builds. A saved state fits only the devices that it was saved with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Blueprint {
+    /// Its disk image is not used, and its kernel only if `carried` is `None`.
+    pub(crate) spec: VmSpec,
+    pub(crate) accel: Accel,
+    pub(crate) has_disk: bool,
+    /// `None` unless the VM is self-contained.
+    pub(crate) carried: Option<Carried>,
+}
+
+/// What a self-contained VM boots from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Carried {
+    pub(crate) files: BTreeSet<BootFile>,
+    /// Whether there is an optical drive. After an ejection it stays, empty, until the next power-on.
+    pub(crate) has_drive: bool,
+}
+
+impl Blueprint {
+    /// Describes the machine, without QEMU's version and the CPU features.
+    pub(crate) fn description(&self) -> MachineDescription {
+        MachineDescription {
+            machine: self.spec.machine.clone(),
+            cpu: self.spec.cpu.clone(),
+            accel: self.accel.as_str().to_owned(),
+            cpus: self.spec.cpus,
+            memory_bytes: self.spec.memory_bytes,
+            kernel_args: self.carried.as_ref().map(|_| self.spec.kernel_args.clone()),
+            has_drive: self.carried.as_ref().is_some_and(|carried| carried.has_drive),
+            ..MachineDescription::default()
+        }
+    }
+
+    /// The path of a carried file.
+    fn carried_path(&self, file: BootFile) -> Option<PathBuf> {
+        self.carried.as_ref()?.files.get(&file).map(|file| file.path().into())
+    }
+}
+
 /// Builds the arguments, without the program name. QEMU's standard descriptors are: 0, the guest's memory file; 1,
-/// the QMP socket; 2, the log, shared with the guest's serial port.
-pub(crate) fn arguments(
-    spec: &VmSpec,
-    qemu: &QemuFeatures,
-    accel: Accel,
-    origin: Origin,
-    disk: Option<&Path>,
-) -> Vec<OsString> {
+/// the QMP socket; 2, the log.
+pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Origin) -> Vec<OsString> {
+    let spec = &blueprint.spec;
     let mut line = Arguments::default();
     // Shown in process listings.
     line.option("-name", format!("sustain:{}", spec.service));
@@ -57,15 +106,9 @@ pub(crate) fn arguments(
     if qemu.sandbox {
         line.option("-sandbox", SANDBOX);
     }
-    // Saved states omit the description and configuration sections; see `device_state`.
-    line.option(
-        "-machine",
-        format!("{},memory-backend={MEMORY_ID},pflash0={FIRMWARE_ID},suppress-vmdesc=on", spec.machine),
-    );
-    line.option("-global", "migration.send-configuration=off");
-    line.option("-blockdev", firmware(qemu));
-    line.option("-accel", accelerator(accel));
-    line.option("-cpu", &spec.cpu);
+    board(&mut line, blueprint, qemu);
+    line.option("-accel", accelerator(blueprint.accel));
+    line.option("-cpu", cpu::argument(&spec.cpu));
     line.option("-smp", spec.cpus.to_string());
     line.option("-m", format!("{}M", spec.memory_bytes >> 20));
     line.option(
@@ -75,24 +118,16 @@ pub(crate) fn arguments(
             spec.memory_bytes >> 20
         ),
     );
-    if let Some(kernel) = &spec.kernel {
-        line.option("-kernel", kernel);
-        if let Some(initramfs) = &spec.initramfs {
-            line.option("-initrd", initramfs);
-        }
-        line.option("-append", &spec.kernel_args);
-    }
-    line.option("-netdev", network(spec));
-    line.option("-device", format!("virtio-net-pci,netdev=net0,romfile=,mac={CARD_ADDRESS}"));
-    if let Some(socket) = disk {
-        line.option("-blockdev", disk_backend(socket));
-        line.option("-device", DISK_DEVICE);
-    }
+    kernel(&mut line, blueprint);
+    line.option("-netdev", network(blueprint));
+    line.option("-device", format!("virtio-net-pci,netdev={NETWORK_ID},romfile=,mac={CARD_ADDRESS}"));
+    drives(&mut line, blueprint);
     for device in guest::DEVICES {
         line.option("-device", device);
     }
-    line.option("-chardev", "file,id=console0,path=/proc/self/fd/2,append=on");
-    line.option("-serial", "chardev:console0");
+    // Replaced by a socket before the guest runs.
+    line.option("-chardev", format!("null,id={}", serial::CHARDEV));
+    line.option("-serial", format!("chardev:{}", serial::CHARDEV));
     line.option("-chardev", "socket,id=control0,fd=1");
     line.option("-mon", "chardev=control0,mode=control");
     // Start paused, until the driver has checked that this QEMU is suitable.
@@ -103,10 +138,70 @@ pub(crate) fn arguments(
     line.0
 }
 
+/// The machine type and the firmware.
+fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
+    // Saved states omit the description and configuration sections; see `device_state`.
+    let mut machine = format!(
+        "{},memory-backend={MEMORY_ID},pflash0={FIRMWARE_ID},suppress-vmdesc=on",
+        blueprint.spec.machine
+    );
+    if let Some(path) = blueprint.carried_path(BootFile::Variables) {
+        machine += ",pflash1=variables0";
+        line.option("-blockdev", file_backend("variables0", &path, false));
+    }
+    if blueprint.carried.is_some() {
+        // SeaBIOS and boot loaders then use the serial port as their screen.
+        machine += ",graphics=off";
+        // Nothing would wake a suspended guest.
+        line.option("-global", "ICH9-LPC.disable_s3=1");
+    }
+    line.option("-machine", machine);
+    line.option("-global", "migration.send-configuration=off");
+    let firmware = blueprint.carried_path(BootFile::Firmware).unwrap_or_else(|| qemu.firmware.clone());
+    line.option("-blockdev", file_backend(FIRMWARE_ID, &firmware, true));
+}
+
+fn kernel(line: &mut Arguments, blueprint: &Blueprint) {
+    let (kernel, initramfs) = match blueprint.carried {
+        Some(_) => (blueprint.carried_path(BootFile::Kernel), blueprint.carried_path(BootFile::Initramfs)),
+        None => (blueprint.spec.kernel.clone(), blueprint.spec.initramfs.clone()),
+    };
+    if let Some(kernel) = kernel {
+        line.option("-kernel", kernel);
+        if let Some(initramfs) = initramfs {
+            line.option("-initrd", initramfs);
+        }
+        line.option("-append", &blueprint.spec.kernel_args);
+    }
+}
+
+/// The disk, the seed and the optical drive. The firmware tries the disk first, so an installer runs only until it
+/// has made the disk bootable.
+fn drives(line: &mut Arguments, blueprint: &Blueprint) {
+    if blueprint.has_disk {
+        line.option("-blockdev", disk_backend());
+        let order = if blueprint.carried.is_some() { ",bootindex=1" } else { "" };
+        line.option("-device", format!("{DISK_DEVICE}{order}"));
+    }
+    // On virtio, because the kernels of cloud images may have no other disk driver.
+    if let Some(path) = blueprint.carried_path(BootFile::Seed) {
+        line.option("-blockdev", file_backend("seed0", &path, true));
+        line.option("-device", "virtio-blk-pci,drive=seed0,bus=pcie.0,addr=0x12");
+    }
+    if blueprint.carried.as_ref().is_some_and(|carried| carried.has_drive) {
+        let mut drive = format!("ide-cd,id={DRIVE_ID},bus=ide.0,bootindex=2");
+        if let Some(path) = blueprint.carried_path(BootFile::Iso) {
+            line.option("-blockdev", file_backend(ISO_ID, &path, true));
+            drive += &format!(",drive={ISO_ID}");
+        }
+        line.option("-device", drive);
+    }
+}
+
 /// Uses JSON syntax, so that the path may contain any character.
-fn firmware(qemu: &QemuFeatures) -> String {
-    let filename = qemu.firmware.to_string_lossy();
-    json!({ "driver": "file", "node-name": FIRMWARE_ID, "filename": filename, "read-only": true }).to_string()
+fn file_backend(id: &str, path: &Path, read_only: bool) -> String {
+    let filename = path.to_string_lossy();
+    json!({ "driver": "file", "node-name": id, "filename": filename, "read-only": read_only }).to_string()
 }
 
 fn accelerator(accel: Accel) -> String {
@@ -118,22 +213,32 @@ fn accelerator(accel: Accel) -> String {
 
 /// The network is restricted unless the spec allows outbound connections: the guest is reachable through the
 /// forwards, but cannot reach the host or anything beyond it.
-fn network(spec: &VmSpec) -> String {
-    let mut text = format!("user,id=net0,restrict={}", if spec.outbound { "off" } else { "on" });
+fn network(blueprint: &Blueprint) -> String {
+    let spec = &blueprint.spec;
+    let mut text = format!("user,id={NETWORK_ID},restrict={}", if spec.outbound { "off" } else { "on" });
+    // A restricted DHCP server names no router and no DNS server, so a guest's attempts to connect fail at once.
+    // IPv6 would still advertise both, and each attempt would time out.
+    if blueprint.carried.is_some() && !spec.outbound {
+        text += ",ipv6=off";
+    }
     for forward in &spec.forwards {
-        let (address, port) = (forward.host.ip(), forward.host.port());
-        text += &format!(",hostfwd=tcp:{address}:{port}-{GUEST_ADDRESS}:{}", forward.guest_port);
+        text += &format!(",hostfwd={}", forward_rule(forward));
     }
     text
+}
+
+/// A forward in QEMU's syntax.
+pub(crate) fn forward_rule(forward: &PortForward) -> String {
+    format!("tcp:{}-{GUEST_ADDRESS}:{}", forward.host, forward.guest_port)
 }
 
 /// I/O errors pause the VM instead of reaching the guest; see [`super::stall`]. The disk follows the network card, so
 /// that the card has the same slot with and without a disk.
 const DISK_DEVICE: &str = "virtio-blk-pci,drive=disk0,rerror=stop,werror=stop";
 
-/// The NBD backend. QEMU waits briefly for a restarting server. Uses JSON syntax because paths may contain commas.
-fn disk_backend(socket: &Path) -> String {
-    let server = json!({ "type": "unix", "path": socket.to_string_lossy() });
+/// The NBD backend. QEMU waits briefly for a restarting server.
+fn disk_backend() -> String {
+    let server = json!({ "type": "unix", "path": disk::socket_path() });
     json!({
         "driver": "nbd",
         "node-name": "disk0",
@@ -179,6 +284,10 @@ mod tests {
         spec
     }
 
+    fn blueprint(accel: Accel) -> Blueprint {
+        Blueprint { spec: spec(), accel, has_disk: false, carried: None }
+    }
+
     fn qemu() -> QemuFeatures {
         QemuFeatures { firmware: "/share/bi\"os,256k.bin".into(), sandbox: true }
     }
@@ -216,20 +325,20 @@ mod tests {
             &["-device", "virtio-serial-pci,id=serial0,max_ports=4,bus=pcie.0,addr=0x10"],
             &["-device", "virtio-rng-pci,id=rng0,bus=pcie.0,addr=0x11"],
             &["-device", "vmgenid,id=vmgenid0,guid=auto"],
-            &["-chardev", "file,id=console0,path=/proc/self/fd/2,append=on"],
+            &["-chardev", "null,id=console0"],
             &["-serial", "chardev:console0"],
             &["-chardev", "socket,id=control0,fd=1"],
             &["-mon", "chardev=control0,mode=control"],
             &["-S"],
         ]
         .concat();
-        assert_eq!(text(arguments(&spec(), &qemu(), Accel::Tcg, Origin::Boot, None)), expected);
+        assert_eq!(text(arguments(&blueprint(Accel::Tcg), &qemu(), Origin::Boot)), expected);
     }
 
     #[test]
     fn a_restore_differs_only_in_waiting_for_the_state() {
-        let boot = text(arguments(&spec(), &qemu(), Accel::Kvm, Origin::Boot, None));
-        let restore = text(arguments(&spec(), &qemu(), Accel::Kvm, Origin::Incoming, None));
+        let boot = text(arguments(&blueprint(Accel::Kvm), &qemu(), Origin::Boot));
+        let restore = text(arguments(&blueprint(Accel::Kvm), &qemu(), Origin::Incoming));
         assert_eq!(restore[..boot.len()], boot);
         assert_eq!(restore[boot.len()..], ["-incoming", "defer"]);
         assert!(boot.windows(2).any(|pair| pair == ["-accel", "kvm"]));
@@ -237,19 +346,21 @@ mod tests {
 
     #[test]
     fn outbound_connections_are_blocked_by_default() {
-        assert!(network(&spec()).starts_with("user,id=net0,restrict=on,"));
-        assert!(network(&VmSpec { outbound: true, ..spec() }).starts_with("user,id=net0,restrict=off,"));
+        let mut blueprint = blueprint(Accel::Tcg);
+        assert!(network(&blueprint).starts_with("user,id=net0,restrict=on,"));
+        blueprint.spec.outbound = true;
+        assert!(network(&blueprint).starts_with("user,id=net0,restrict=off,"));
     }
 
     #[test]
     fn a_disk_reconnects_and_pauses_the_vm_on_errors() {
-        let socket = Path::new("/run/a,b/nbd.sock");
-        let line = text(arguments(&spec(), &qemu(), Accel::Tcg, Origin::Boot, Some(socket)));
+        let blueprint = Blueprint { has_disk: true, ..blueprint(Accel::Tcg) };
+        let line = text(arguments(&blueprint, &qemu(), Origin::Boot));
         let at = line.iter().rposition(|argument| argument == "-blockdev").unwrap();
         let backend: serde_json::Value = serde_json::from_str(&line[at + 1]).unwrap();
         let expected = json!({
             "driver": "nbd", "node-name": "disk0", "export": "disk0", "reconnect-delay": 5, "discard": "unmap",
-            "server": { "type": "unix", "path": "/run/a,b/nbd.sock" },
+            "server": { "type": "unix", "path": "disk/nbd.sock" },
         });
         assert_eq!(backend, expected);
         assert_eq!(line[at + 3], "virtio-blk-pci,drive=disk0,rerror=stop,werror=stop");

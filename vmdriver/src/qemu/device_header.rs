@@ -4,12 +4,14 @@
 //! magic (8) │ version (u32) │ description length (u32) │ description (JSON) │ QEMU's stream
 //! ```
 //! QEMU detects most mismatches only by exiting during the load, and misses others: a guest that loses a CPU feature
-//! crashes later. The driver therefore checks compatibility first.
+//! crashes later. The driver therefore checks compatibility first. The region of a VM that is powered off has no
+//! stream.
 
 use serde::{Deserialize, Serialize};
 
 use crate::guest::ClockHistory;
 use crate::limits::DEVICE_HEADER_BYTES_MAX;
+use crate::spec::{Accel, VmSpec};
 
 /// First bytes of the region.
 const MAGIC: [u8; 8] = *b"SUSTDEVC";
@@ -20,8 +22,12 @@ const VERSION: u32 = 1;
 /// Size of the fields before the description.
 const FIXED_BYTES: usize = 16;
 
+/// The bits of CPUID 0x80000001 EDX in which AMD's CPUs repeat those of CPUID 1 EDX. Under KVM, QEMU sets them on AMD
+/// hosts only, but they stand for no feature of their own.
+const AMD_ALIASES: u32 = 0x0183_f3ff;
+
 /// The machine that a state was saved on, or would be loaded into.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MachineDescription {
     /// QEMU's machine type.
     pub(crate) machine: String,
@@ -40,6 +46,15 @@ pub(crate) struct MachineDescription {
     /// The guest clock's history up to the snapshot. Earlier releases neither write nor read it.
     #[serde(default)]
     pub(crate) clock: ClockHistory,
+    /// Whether the VM is powered off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_off: bool,
+    /// Whether it has an optical drive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_drive: bool,
+    /// The arguments of a self-contained VM's kernel, for the guest's next reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) kernel_args: Option<String>,
 }
 
 /// One result register of the `CPUID` instruction.
@@ -53,6 +68,17 @@ pub(crate) struct FeatureWord {
     pub(crate) register: String,
     /// The feature bits.
     pub(crate) bits: u32,
+}
+
+impl FeatureWord {
+    /// The bits that stand for features.
+    pub(crate) fn without_aliases(&self) -> u32 {
+        if (self.eax, self.register.as_str()) == (0x8000_0001, "EDX") {
+            self.bits & !AMD_ALIASES
+        } else {
+            self.bits
+        }
+    }
 }
 
 /// A difference between the saved machine and this one.
@@ -111,6 +137,27 @@ impl MachineDescription {
         Ok((description, (FIXED_BYTES + length) as u64))
     }
 
+    /// The same machine, powered off.
+    pub(crate) fn powered_off(&self) -> Self {
+        Self { is_off: true, features: Vec::new(), clock: ClockHistory::default(), ..self.clone() }
+    }
+
+    pub(crate) fn accelerator(&self) -> Option<Accel> {
+        [Accel::Kvm, Accel::Tcg].into_iter().find(|accel| accel.as_str() == self.accel)
+    }
+
+    /// The spec, with this machine's hardware.
+    pub(crate) fn applied_to(&self, spec: &VmSpec) -> VmSpec {
+        VmSpec {
+            machine: self.machine.clone(),
+            cpu: self.cpu.clone(),
+            cpus: self.cpus,
+            memory_bytes: self.memory_bytes,
+            kernel_args: self.kernel_args.clone().unwrap_or_else(|| spec.kernel_args.clone()),
+            ..spec.clone()
+        }
+    }
+
     /// Checks that a state saved on `self` fits the spec of another machine. QEMU versions may differ, and CPU
     /// features are checked separately once they are known.
     pub(crate) fn check_spec(&self, here: &Self) -> Result<(), Mismatch> {
@@ -135,7 +182,7 @@ impl MachineDescription {
                 (word.eax, word.ecx, &word.register) == (saved.eax, saved.ecx, &saved.register)
             };
             let found = here.iter().find(same).map_or(0, |word| word.bits);
-            if saved.bits & !found != 0 {
+            if saved.without_aliases() & !found != 0 {
                 let leaf = format!("{:#x}", saved.eax);
                 let part = saved.ecx.map_or(String::new(), |ecx| format!(".{ecx}"));
                 let name = |bits: u32| format!("CPUID {leaf}{part} {} = {bits:#010x}", saved.register);
@@ -161,7 +208,7 @@ mod tests {
             memory_bytes: 256 << 20,
             qemu: "7.2.22".into(),
             features: vec![word(1, None, 0b1011), word(13, Some(1), 0)],
-            clock: ClockHistory::default(),
+            ..MachineDescription::default()
         }
     }
 

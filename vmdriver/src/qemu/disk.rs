@@ -5,28 +5,37 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use sustain_proto::{NameError, RegionName};
+
 use crate::disk::image::inspect::inspect_image;
-use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, raw_image, remove_dir};
+use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, NBD_SOCKET, raw_image, remove_dir};
 use crate::driver::{BlockSource, REGION_DISK, SnapshotScope, SnapshotSink};
 use crate::error::{DiskError, SnapshotError, StartError};
 use crate::limits::{DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL};
 use crate::memory::precopy;
-use crate::spec::VmSpec;
+use crate::spec::{MachineSpec, VmSpec};
 
 /// The disk's directory, inside the VM's.
 const DISK_DIR: &str = "disk";
 /// The directory for converted images.
 const IMAGES: &str = "images";
 
+/// The disk's socket, from the VM's directory.
+pub(crate) fn socket_path() -> String {
+    format!("{DISK_DIR}/{NBD_SOCKET}")
+}
+
 /// Creates the disk for a first boot, if the VM has one.
 pub(crate) fn for_boot(
-    spec: &VmSpec,
+    spec: &MachineSpec,
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Option<Disk>, StartError> {
-    let Some(disk) = &spec.disk else { return Ok(None) };
+    let Some(disk) = &spec.vm.disk else {
+        return spec.disk_bytes.map(|bytes| create(None, bytes, run_dir, options)).transpose();
+    };
     let failed = |source| StartError::Disk { source };
-    let service = &spec.service;
+    let service = &spec.vm.service;
     let mut logged = 0.0;
     let mut progress = |percent: f64| {
         if percent >= logged + 10.0 {
@@ -35,7 +44,32 @@ pub(crate) fn for_boot(
         }
     };
     let image = raw_image(&disk.image, &run_dir.join(IMAGES), &mut progress).map_err(failed)?;
-    Disk::create(&run_dir.join(DISK_DIR), DiskOrigin::Image(image), options).map(Some).map_err(failed)
+    create(Some(DiskOrigin::Image(image)), spec.disk_bytes.unwrap_or(0), run_dir, options).map(Some)
+}
+
+/// Gives a VM that is powered off a disk of at least this size.
+pub(crate) fn enlarge(
+    disk: &mut Option<Disk>,
+    bytes_min: Option<u64>,
+    run_dir: &Path,
+    options: &DiskOptions,
+) -> Result<(), StartError> {
+    match (disk, bytes_min) {
+        (_, None) => {}
+        (Some(disk), Some(bytes)) => disk.grow(bytes).map_err(|source| StartError::Disk { source })?,
+        (none, Some(bytes)) => *none = Some(create(None, bytes, run_dir, options)?),
+    }
+    Ok(())
+}
+
+fn create(
+    origin: Option<DiskOrigin>,
+    bytes_min: u64,
+    run_dir: &Path,
+    options: &DiskOptions,
+) -> Result<Disk, StartError> {
+    Disk::create_sized(&run_dir.join(DISK_DIR), origin, bytes_min, options)
+        .map_err(|source| StartError::Disk { source })
 }
 
 /// Why the VM cannot currently boot from its image. A restore does not need the image.
@@ -50,8 +84,7 @@ pub(crate) fn for_restore(
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Disk, StartError> {
-    Disk::create(&run_dir.join(DISK_DIR), DiskOrigin::Blocks(source), options)
-        .map_err(|source| StartError::Disk { source })
+    create(Some(DiskOrigin::Blocks(source)), 0, run_dir, options)
 }
 
 /// Removes the disk that a killed node left in `run_dir`.
@@ -129,7 +162,15 @@ fn offer_frozen(
         SnapshotScope::Whole => None,
         SnapshotScope::Changes => frozen.changed(),
     };
-    precopy::offer(sink, REGION_DISK, frozen.source(), changed)?;
+    match changed.filter(|_| disk.has_grown()) {
+        None => precopy::offer(sink, REGION_DISK, frozen.source(), changed)?,
+        Some(changed) => {
+            let invalid = |error: NameError| SnapshotError::Save { reason: error.to_string() };
+            let region = RegionName::new(REGION_DISK).map_err(invalid)?;
+            let stored = sink.grown_region(&region, frozen.source(), changed);
+            stored.map_err(|source| SnapshotError::Sink { region, source })?;
+        }
+    }
     // The image may have been modified while it was read.
     disk.check_image().map_err(|source| SnapshotError::Disk { source })
 }
@@ -147,7 +188,8 @@ mod tests {
     #[test]
     fn a_node_without_the_image_can_restore_and_reports_that_it_cannot_boot() {
         let dir = tempfile::tempdir().unwrap();
-        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/proc/self/exe");
+        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "");
+        spec.kernel = None;
         let image = dir.path().join("image");
         spec.accel = Accel::Tcg;
         spec.disk = Some(DiskSpec { image: image.clone() });

@@ -1,33 +1,30 @@
 //! [`QemuDriver`]: checks whether a VM can run on this host, then launches it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use serde_json::json;
 use sustain_proto::RegionName;
+use sustain_store::error_chain;
 
-use super::command_line::{Origin, QemuFeatures};
-use super::launch::{Plan, Settings, start_failure};
-use super::prepared::PreparedQemu;
-use super::probe::{features, host, kvm};
-use super::vm::QemuVm;
-use super::{disk, probe};
+use super::boot_files::{BootFile, BootFiles};
+use super::chassis::Chassis;
+use super::disk;
+use super::plan::{Plan, Qemu, Settings};
+use super::prepared::{Goal, PreparedQemu};
+use super::probe::{self, host};
+use super::running::Running;
+use super::vm::{AtPowerOff, QemuVm};
 use crate::disk::DiskOptions;
-use crate::driver::{
-    CheckReport, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, TrackingReport, Vm, VmDriver,
-};
+use crate::driver::{CheckReport, PreparedVm, REGION_DEVICE, REGION_DISK, RestoreMode, Vm, VmDriver};
 use crate::error::{CheckError, StartError};
-use crate::limits;
-use crate::spec::{Accel, VmSpec};
-use crate::sys::memory_file;
+use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
 
 /// Runs VMs with QEMU 7.2 or newer.
 ///
-/// The first KVM probe takes about a second where KVM does not work, and its result is cached for the life of the
-/// process. A node calls [`VmDriver::check`] at startup, so that a takeover does not wait for the probe.
+/// The first check starts QEMU several times to probe it, and the results are cached for the life of the process. A
+/// node calls [`VmDriver::check`] at startup, so that a takeover does not wait for the probes.
 #[derive(Debug, Clone, Default)]
 pub struct QemuDriver {
     settings: Settings,
-    disk: DiskOptions,
 }
 
 impl QemuDriver {
@@ -47,7 +44,7 @@ impl QemuDriver {
     /// Sets the disk server options. The default runs the current executable with the argument `disk-server`.
     #[must_use]
     pub fn with_disks(mut self, disk: DiskOptions) -> Self {
-        self.disk = disk;
+        self.settings.disk = disk;
         self
     }
 
@@ -61,98 +58,120 @@ impl QemuDriver {
     }
 }
 
-/// The results of the checks before a start.
+/// The results of the checks that a boot and a restore share.
 struct Checked {
-    qemu: PathBuf,
-    features: QemuFeatures,
+    qemu: Qemu,
     accel: Accel,
     memory_available_bytes: u64,
-    tracking: TrackingReport,
+}
+
+fn invalid(spec: &MachineSpec) -> impl FnOnce(SpecError) -> CheckError {
+    |source| CheckError::Spec { service: spec.vm.service.clone(), source }
 }
 
 impl QemuDriver {
-    fn check_host(&self, spec: &VmSpec, boots: bool) -> Result<Checked, CheckError> {
-        spec.validate().map_err(|source| CheckError::Spec { service: spec.service.clone(), source })?;
-        host::check_guest_files(spec, boots)?;
-        let qemu = host::find_qemu(spec)?;
-        let features = features::of(&qemu)?;
-        let accel = choose_accel(spec, &qemu)?;
-        let tracking = self.tracking(&qemu, &features);
-        let copy_bytes = match tracking {
-            TrackingReport::Kernel => limits::staging_bytes_max(spec.memory_bytes),
-            TrackingReport::Comparison { .. } => spec.memory_bytes,
-        };
-        let memory_available_bytes = host::check_memory(spec, copy_bytes)?;
-        Ok(Checked { qemu, features, accel, memory_available_bytes, tracking })
+    fn check_host(&self, spec: &MachineSpec, boots: bool) -> Result<Checked, CheckError> {
+        spec.validate().map_err(invalid(spec))?;
+        if boots {
+            spec.validate_boot().map_err(invalid(spec))?;
+        }
+        if boots || !spec.self_contained {
+            host::check_guest_files(&spec.vm, boots)?;
+        }
+        let qemu = Qemu::find(&spec.vm, &self.settings)?;
+        let accel = qemu.choose_accel(spec.vm.accel)?;
+        let memory_available_bytes = qemu.check_memory(&spec.vm)?;
+        Ok(Checked { qemu, accel, memory_available_bytes })
     }
 
-    /// Checks the host, and collects everything that launching QEMU needs.
-    fn plan(&self, spec: &VmSpec, run_dir: &Path, boots: bool) -> Result<Plan, CheckError> {
-        let Checked { qemu, features, accel, .. } = self.check_host(spec, boots)?;
-        let (spec, run_dir) = (spec.clone(), run_dir.to_owned());
-        Ok(Plan { spec, qemu, features, settings: self.settings, accel, run_dir })
-    }
-
-    fn tracking(&self, qemu: &Path, features: &QemuFeatures) -> TrackingReport {
-        if self.settings.compare {
-            let (reason, hint) = ("the driver is configured to compare".to_owned(), String::new());
-            return TrackingReport::Comparison { reason, hint };
+    fn boot(
+        &self,
+        spec: &MachineSpec,
+        run_dir: &Path,
+        at_power_off: AtPowerOff,
+    ) -> Result<QemuVm, StartError> {
+        let Checked { qemu, accel, .. } = self.check_host(spec, true)?;
+        let mut hardware = spec.vm.clone();
+        let sources = spec.self_contained.then(|| qemu.boot_sources(spec)).transpose()?;
+        if spec.self_contained {
+            hardware.machine = probe::machine::check(&qemu.path, &spec.vm, accel)?;
         }
-        match probe::tracking::obstacle(qemu, features) {
-            None => TrackingReport::Kernel,
-            Some((reason, hint)) => TrackingReport::Comparison { reason, hint },
-        }
+        let mut chassis = Chassis::empty(&self.settings, run_dir)?;
+        let files = sources.map(|sources| BootFiles::import(&chassis.run_dir, &sources)).transpose();
+        chassis.boot_files =
+            files.map_err(|source| StartError::BootFiles { path: run_dir.to_owned(), source })?;
+        chassis.disk = disk::for_boot(spec, &chassis.run_dir, &self.settings.disk)?;
+        let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
+        let (running, description) = Running::boot(&Plan::new(qemu, blueprint, &chassis.run_dir)?, &chassis)?;
+        Ok(QemuVm::new(Some(running), chassis, description, at_power_off))
     }
 }
 
-fn choose_accel(spec: &VmSpec, qemu: &Path) -> Result<Accel, CheckError> {
-    match spec.accel {
-        Accel::Tcg => Ok(Accel::Tcg),
-        Accel::Auto | Accel::Kvm if kvm::works(qemu, &spec.cpu) => Ok(Accel::Kvm),
-        Accel::Auto => Ok(Accel::Tcg),
-        Accel::Kvm => Err(CheckError::NoKvm),
-    }
+/// Why the VM cannot currently boot for the first time.
+fn boot_problem(spec: &MachineSpec, qemu: &Qemu, accel: Accel) -> Option<String> {
+    let files = || {
+        spec.validate_boot().map_err(invalid(spec))?;
+        if spec.self_contained {
+            qemu.boot_sources(spec)?;
+        }
+        probe::machine::check_kernel(&qemu.path, &spec.vm, accel)
+    };
+    disk::boot_problem(&spec.vm).or_else(|| files().err().map(|error| error_chain(&error)))
 }
 
 impl VmDriver for QemuDriver {
     fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
-        let Checked { qemu, accel, memory_available_bytes, tracking, .. } = self.check_host(spec, false)?;
-        let qemu_version = host::qemu_version(&qemu)?;
-        let tracking = Some(tracking);
-        let boot_problem = disk::boot_problem(spec);
+        let spec = MachineSpec::from(spec.clone());
+        spec.vm.validate().map_err(invalid(&spec))?;
+        self.check_machine(&spec)
+    }
+
+    fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
+        let Checked { qemu, accel, memory_available_bytes } = self.check_host(spec, false)?;
+        let qemu_version = host::qemu_version(&qemu.path)?;
+        probe::machine::check(&qemu.path, &spec.vm, accel)?;
+        let boot_problem = boot_problem(spec, &qemu, accel);
+        let (qemu, tracking) = (qemu.path, Some(qemu.tracking));
         Ok(CheckReport { qemu, qemu_version, accel, memory_available_bytes, tracking, boot_problem })
     }
 
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let plan = self.plan(spec, run_dir, true)?;
-        let bytes = spec.memory_bytes;
-        let memory = memory_file::create_sized("sustain-ram", bytes)
-            .map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })?;
-        let disk = disk::for_boot(spec, &plan.run_dir, &self.disk)?;
-        let (mut machine, memory) = plan.join(plan.launch(Origin::Boot, memory, disk)?)?;
-        let description = plan.describe(&mut machine)?;
-        // QEMU was started paused, so that an unsuitable QEMU never runs the guest.
-        machine
-            .qmp
-            .execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)
-            .map_err(|source| start_failure(&machine.process, "starting the guest", source))?;
-        let accel = plan.accel.as_str();
-        tracing::info!(service = %spec.service, pid = machine.process.pid(), accel, "VM started");
-        machine.guest.booted();
-        Ok(Box::new(QemuVm::new(machine, memory, description, plan.settings)))
+        Ok(Box::new(self.boot(&spec.clone().into(), run_dir, AtPowerOff::Exit)?))
     }
 
-    fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {
-        let disk = spec.disk.is_some().then(|| RegionName::new(REGION_DISK).ok());
-        disk.flatten().into_iter().collect()
+    fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
+        Ok(Box::new(self.boot(spec, run_dir, AtPowerOff::Stay)?))
     }
 
+    // Whether there is a disk depends on the snapshot, and not on the spec.
+    fn lazy_regions(&self, _spec: &VmSpec) -> Vec<RegionName> {
+        RegionName::new(REGION_DISK).into_iter().collect()
+    }
+
+    // A VM that is powered off has no memory.
     fn regions(&self) -> &'static [&'static str] {
-        &[REGION_RAM, REGION_DEVICE]
+        &[REGION_DEVICE]
     }
 
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let plan = self.plan(spec, run_dir, false)?;
-        Ok(Box::new(PreparedQemu::new(plan, self.disk.clone())?))
+        let spec = MachineSpec::from(spec.clone());
+        spec.vm.validate().map_err(invalid(&spec))?;
+        let goal = Goal::Exactly(self.check_host(&spec, false)?.accel);
+        Ok(Box::new(PreparedQemu::new(&self.settings, spec, run_dir, goal)?))
+    }
+
+    fn prepare_machine(
+        &self,
+        spec: &MachineSpec,
+        run_dir: &Path,
+        mode: RestoreMode,
+    ) -> Result<Box<dyn PreparedVm>, StartError> {
+        // What the host must offer depends on the snapshot, so those checks come later.
+        spec.validate().map_err(invalid(spec))?;
+        let goal = match mode {
+            RestoreMode::AsSaved => Goal::AsSaved,
+            RestoreMode::PoweredOff => Goal::PoweredOff,
+        };
+        Ok(Box::new(PreparedQemu::new(&self.settings, spec.clone(), run_dir, goal)?))
     }
 }

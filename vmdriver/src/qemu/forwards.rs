@@ -1,12 +1,84 @@
-//! Finds the host ports that QEMU assigned to forwards with port 0.
+//! The port forwards of a running QEMU: finds the ports that it assigned, and adds and removes forwards.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use serde_json::json;
+
+use super::command_line::{NETWORK_ID, forward_rule};
+use crate::error::{ControlError, QmpError};
+use crate::limits::QMP_COMMAND_TIMEOUT;
+use crate::qmp::Client;
 use crate::spec::PortForward;
 
+/// The forwards in effect.
+#[derive(Debug)]
+pub(crate) struct Forwards {
+    /// As requested, possibly with port 0.
+    wanted: Vec<PortForward>,
+    /// The same forwards, with their actual ports.
+    assigned: Vec<PortForward>,
+}
+
+impl Forwards {
+    /// Finds the ports of the forwards that QEMU was started with.
+    pub(crate) fn find(qmp: &mut Client, wanted: &[PortForward]) -> Result<Self, QmpError> {
+        Ok(Self { wanted: wanted.to_vec(), assigned: assigned_ports(qmp, wanted)? })
+    }
+
+    pub(crate) fn assigned(&self) -> &[PortForward] {
+        &self.assigned
+    }
+
+    /// Makes `wanted` the forwards, in that order. Established connections are not affected.
+    pub(crate) fn replace(&mut self, qmp: &mut Client, wanted: &[PortForward]) -> Result<(), ControlError> {
+        let failed = |source| ControlError::Qmp { doing: "changing a forward", source };
+        let count = |list: &[PortForward], one| list.iter().filter(|forward| **forward == one).count();
+        // Removals come first, because they may free an address.
+        for at in (0..self.wanted.len()).rev() {
+            if count(&self.wanted, self.wanted[at]) > count(wanted, self.wanted[at]) {
+                let command = format!("hostfwd_remove {NETWORK_ID} tcp:{}", self.assigned[at].host);
+                monitor(qmp, &command).map_err(failed)?;
+                self.wanted.remove(at);
+                self.assigned.remove(at);
+            }
+        }
+        for (at, forward) in wanted.iter().enumerate() {
+            if !self.wanted[at..].contains(forward) {
+                let reason = monitor(qmp, &format!("hostfwd_add {NETWORK_ID} {}", forward_rule(forward)));
+                let reason = reason.map_err(failed)?.trim().to_owned();
+                if !reason.is_empty() {
+                    return Err(ControlError::Forward { host: forward.host, reason });
+                }
+                self.assigned =
+                    assigned_ports(qmp, &[&self.assigned[..], &[*forward]].concat()).map_err(failed)?;
+                self.wanted.push(*forward);
+            }
+            let found = at + self.wanted[at..].iter().position(|known| known == forward).unwrap_or_default();
+            self.wanted.swap(at, found);
+            self.assigned.swap(at, found);
+        }
+        Ok(())
+    }
+}
+
+/// Runs a command of QEMU's text monitor, and returns its output. QMP has no commands for the user network.
+fn monitor(qmp: &mut Client, command: &str) -> Result<String, QmpError> {
+    let output =
+        qmp.execute("human-monitor-command", json!({ "command-line": command }), QMP_COMMAND_TIMEOUT)?;
+    Ok(output.as_str().unwrap_or_default().to_owned())
+}
+
+fn assigned_ports(qmp: &mut Client, wanted: &[PortForward]) -> Result<Vec<PortForward>, QmpError> {
+    if wanted.iter().all(|forward| forward.host.port() != 0) {
+        return Ok(wanted.to_vec());
+    }
+    resolve(wanted, &monitor(qmp, "info usernet")?)
+        .ok_or(QmpError::Protocol { what: "no row for a forwarded port" })
+}
+
 /// Fills in the assigned ports from QEMU's `info usernet` table. Returns `None` if one is missing.
-pub(crate) fn resolve(wanted: &[PortForward], table: &str) -> Option<Vec<PortForward>> {
+fn resolve(wanted: &[PortForward], table: &str) -> Option<Vec<PortForward>> {
     let mut listening: Vec<PortForward> = table.lines().filter_map(parse_row).collect();
     // Explicitly requested ports are not candidates.
     let fixed: BTreeSet<SocketAddr> =

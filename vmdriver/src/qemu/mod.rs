@@ -2,15 +2,20 @@
 //!
 //! | module | role |
 //! |---|---|
-//! | `command_line`, `forwards` | QEMU's arguments, and the ports that it assigns |
+//! | `cpu`, `command_line`, `forwards` | CPU models, QEMU's arguments, and the port forwards |
 //! | `device_header`, `device_state` | the `device` region |
-//! | `probe` | what the host and its QEMU support |
-//! | `pause`, `stall`, `disk` | the snapshot pause, disk I/O errors, and the disk's part in a snapshot |
+//! | `disk`, `boot_files`, `serial`, `small_region`, `chassis` | what outlasts a power cycle, and its regions |
+//! | `probe`, `plan` | what the host and its QEMU support |
 //! | `launch` | starts the process |
-//! | `vm`, `prepared` | a running VM, and one being restored |
+//! | `pause`, `stall`, `running` | a VM that is powered on: the snapshot pause and disk I/O errors |
+//! | `vm` | power states |
+//! | `target`, `prepared` | a VM that is being restored |
 //! | `driver` | [`QemuDriver`] |
 
+mod boot_files;
+mod chassis;
 mod command_line;
+mod cpu;
 mod device_header;
 mod device_state;
 mod disk;
@@ -18,10 +23,21 @@ mod driver;
 mod forwards;
 mod launch;
 mod pause;
+mod plan;
 mod prepared;
 mod probe;
+mod running;
+mod serial;
+mod small_region;
 mod stall;
+mod target;
 mod vm;
 
-pub(crate) use disk::remove_left_behind;
 pub use driver::QemuDriver;
+pub use probe::kvm::{KvmState, kvm_state};
+pub use probe::ovmf::{Ovmf, find_ovmf};
+
+/// Removes the disk and the boot files that a killed node left in `run_dir`.
+pub(crate) fn remove_left_behind(run_dir: &std::path::Path) -> std::io::Result<()> {
+    disk::remove_left_behind(run_dir).and(boot_files::remove_left_behind(run_dir))
+}

@@ -1,233 +1,217 @@
-//! Restores a QEMU VM. The store fills the memory files while QEMU starts.
+//! Restores a QEMU VM.
 //!
 //! ```text
-//! prepare ── set_disk (with a disk) ── the store fills memory ─────── resume: check · load · run
-//!        └──────────┴─ QEMU starts, maps the memory and waits ────────┘
+//! prepare ── set_disk ── the store fills the regions ── finish ── resume: check · load · run
+//!                        └ QEMU starts, on a guess       └ or now, as the snapshot describes it
 //! ```
+//! The hardware is in the snapshot's device region, and so known only at the end. It is nearly always that of the
+//! spec, so QEMU starts with that while memory is filled, and is replaced if the guess was wrong. A self-contained
+//! VM must wait, because QEMU reads its firmware at startup.
+//!
 //! Write tracking starts when QEMU maps the memory. The store writes to the file and not through QEMU's mapping, so
-//! its writes are not counted as guest writes. The file must not shrink while it is mapped, so it has its final size
-//! from the start.
+//! its writes are not counted as guest writes.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use serde_json::json;
 use sustain_proto::Region;
 use sustain_store::RestoreTarget;
 
-use super::command_line::Origin;
+use super::boot_files::BootFiles;
+use super::chassis::Chassis;
+use super::command_line::{Blueprint, Origin};
 use super::device_header::{MachineDescription, Mismatch};
 use super::device_state::{self, LoadFailure};
-use super::disk;
-use super::launch::{Launched, Machine, Plan, start_failure};
-use super::vm::{Lap, QemuVm};
-use crate::disk::DiskOptions;
-use crate::driver::{BlockSource, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
-use crate::error::StartError;
-use crate::limits::{self, DEVICE_HEADER_BYTES_MAX};
+use super::launch::{Launched, Machine, start_failure};
+use super::plan::{Plan, Qemu, Settings};
+use super::running::{Lap, Running};
+use super::target::{Target, no_such_region};
+use super::vm::{AtPowerOff, QemuVm};
+use super::{disk, probe};
+use crate::disk::Disk;
+use crate::driver::{BlockSource, PreparedVm, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
+use crate::error::{CheckError, StartError};
+use crate::limits;
 use crate::qmp::exit_report;
-use crate::sys::memory_file;
+use crate::spec::{Accel, MachineSpec, VmSpec};
 
-/// One region's memory file.
-#[derive(Debug)]
-struct Slot {
-    file: File,
-    /// Whether the file was ever opened.
-    used: AtomicBool,
-    /// Whether it was opened by a restore that has not been abandoned.
-    opened: AtomicBool,
+/// What a restore makes of the snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// A VM with the spec's hardware and this accelerator. Other snapshots are refused.
+    Exactly(Accel),
+    /// The VM as it was saved.
+    AsSaved,
+    /// The VM without its memory and devices.
+    PoweredOff,
 }
 
-impl Slot {
-    fn new(what: &'static str, bytes: u64) -> Result<Self, StartError> {
-        let file = memory_file::create_sized(what, bytes).map_err(|source| StartError::MemoryFile {
-            what,
-            bytes,
-            source,
-        })?;
-        Ok(Self { file, used: AtomicBool::new(false), opened: AtomicBool::new(false) })
-    }
+/// A VM whose regions are being filled.
+pub(crate) struct PreparedQemu(Mutex<Restore>);
 
-    /// Succeeds only once, so that data from an earlier restore cannot show through the holes of the next.
-    fn open(&self, name: &str) -> io::Result<File> {
-        let file = self.file.try_clone()?;
-        if self.used.swap(true, Ordering::SeqCst) {
-            let message = format!("the VM's region {name} was already restored: prepare another VM");
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
-        }
-        self.opened.store(true, Ordering::SeqCst);
-        Ok(file)
-    }
-
-    /// The size of the restored region.
-    fn filled_bytes(&self, name: &'static str) -> Result<u64, StartError> {
-        if !self.opened.load(Ordering::SeqCst) {
-            return Err(StartError::RegionMissing { name });
-        }
-        let metadata = self.file.metadata();
-        let read = metadata.map_err(|source| StartError::MemoryFile { what: name, bytes: 0, source })?;
-        Ok(read.len())
-    }
-}
-
-/// The files that a VM's regions are restored into.
-#[derive(Debug)]
-struct MemoryTarget {
-    ram: Slot,
-    ram_bytes: u64,
-    device: Slot,
-    /// Size of the snapshot's disk region, which is not restored here.
-    disk_bytes: AtomicU64,
-    has_disk: bool,
-}
-
-impl RestoreTarget for MemoryTarget {
-    fn is_blank(&self, region: &Region) -> bool {
-        region.name.as_str() == REGION_RAM
-    }
-
-    fn open(&self, region: &Region) -> io::Result<Option<File>> {
-        // Check before writing anything, so that a snapshot of another VM cannot exhaust this host's memory.
-        let (slot, fits) = match region.name.as_str() {
-            REGION_RAM => (&self.ram, region.bytes == self.ram_bytes),
-            REGION_DEVICE => (&self.device, region.bytes <= limits::DEVICE_BYTES_MAX),
-            REGION_DISK if self.has_disk => {
-                self.disk_bytes.store(region.bytes, Ordering::SeqCst);
-                return Ok(None);
-            }
-            name => {
-                let message = format!("the configured VM has no region {name}");
-                return Err(io::Error::new(io::ErrorKind::NotFound, message));
-            }
-        };
-        if fits {
-            return slot.open(region.name.as_str()).map(Some);
-        }
-        let (name, found) = (&region.name, region.bytes);
-        let expected = match region.name.as_str() {
-            REGION_RAM => format!("has {}", self.ram_bytes),
-            _ => format!("accepts at most {}", limits::DEVICE_BYTES_MAX),
-        };
-        let message =
-            format!("the snapshot's region {name} has {found} bytes, but the configured VM {expected}");
-        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
-    }
-
-    fn abandon(&self) {
-        for slot in [&self.ram, &self.device] {
-            slot.opened.store(false, Ordering::SeqCst);
-        }
-    }
-}
-
-/// A QEMU that starts while its memory is filled.
-pub(crate) struct PreparedQemu {
-    plan: Plan,
-    /// `None` until the disk is set, because QEMU cannot start without it.
-    launched: Option<Result<Launched, StartError>>,
-    target: MemoryTarget,
-    disk_options: DiskOptions,
-    /// Size of the disk passed to `set_disk`.
-    disk_bytes: u64,
+struct Restore {
+    /// A waiting QEMU. Declared before `chassis`, so that it exits before its disk is removed.
+    launched: Option<(Plan, Launched)>,
+    chassis: Chassis,
+    target: Target,
+    spec: MachineSpec,
+    goal: Goal,
+    /// Why `set_disk` failed.
+    disk_error: Option<StartError>,
 }
 
 impl PreparedQemu {
-    pub(crate) fn new(plan: Plan, disk_options: DiskOptions) -> Result<Self, StartError> {
-        let has_disk = plan.spec.disk.is_some();
-        let target = MemoryTarget {
-            ram: Slot::new("sustain-ram", plan.spec.memory_bytes)?,
-            ram_bytes: plan.spec.memory_bytes,
-            device: Slot::new("sustain-device", 0)?,
-            disk_bytes: AtomicU64::new(0),
-            has_disk,
+    pub(crate) fn new(
+        settings: &Settings,
+        spec: MachineSpec,
+        run_dir: &Path,
+        goal: Goal,
+    ) -> Result<Self, StartError> {
+        let chassis = Chassis::empty(settings, run_dir)?;
+        let mut restore =
+            Restore { launched: None, chassis, target: Target::default(), spec, goal, disk_error: None };
+        if restore.is_exact() {
+            let bytes = restore.spec.vm.memory_bytes;
+            let failed = |source| StartError::MemoryFile { what: "guest memory", bytes, source };
+            restore.target.create_ram(bytes).map_err(failed)?;
+            if restore.spec.vm.disk.is_none() {
+                restore.launch_on_a_guess()?;
+            }
+        }
+        Ok(Self(Mutex::new(restore)))
+    }
+}
+
+impl Restore {
+    fn is_exact(&self) -> bool {
+        matches!(self.goal, Goal::Exactly(_))
+    }
+
+    fn open(&mut self, region: &Region) -> io::Result<Option<File>> {
+        match region.name.as_str() {
+            REGION_DISK if self.is_exact() && self.spec.vm.disk.is_none() => {
+                return Err(no_such_region(REGION_DISK));
+            }
+            REGION_RAM if self.goal == Goal::PoweredOff => return Ok(None),
+            REGION_RAM if self.target.ram().is_none() => {
+                let spec = VmSpec { memory_bytes: region.bytes, ..self.spec.vm.clone() };
+                let qemu = Qemu::find(&spec, &self.chassis.settings);
+                qemu.and_then(|qemu| qemu.check_memory(&spec)).map_err(io::Error::other)?;
+                self.target.create_ram(region.bytes)?;
+                // `resume` tries again, and reports the error.
+                let _ = self.launch_on_a_guess();
+            }
+            _ => {}
+        }
+        self.target.open(region, &mut self.chassis)
+    }
+
+    /// Starts QEMU with the spec's hardware.
+    fn launch_on_a_guess(&mut self) -> Result<(), StartError> {
+        let Some((_, memory_bytes)) = self.target.ram().filter(|_| !self.spec.self_contained) else {
+            return Ok(());
         };
-        let mut prepared = Self { plan, launched: None, target, disk_options, disk_bytes: 0 };
-        if !has_disk {
-            prepared.launched = Some(Ok(prepared.launch(None)?));
-        }
-        Ok(prepared)
+        let spec = VmSpec { memory_bytes: *memory_bytes, ..self.spec.vm.clone() };
+        let qemu = Qemu::find(&spec, &self.chassis.settings)?;
+        let blueprint = self.chassis.blueprint(spec, qemu.choose_accel(self.spec.vm.accel)?, false);
+        self.launch(qemu, blueprint)
     }
 
-    fn launch(&self, disk: Option<Arc<dyn BlockSource>>) -> Result<Launched, StartError> {
-        let disk = disk.map(|source| disk::for_restore(source, &self.plan.run_dir, &self.disk_options));
-        let memory = self.target.ram.file.try_clone().map_err(|source| StartError::Spawn { source })?;
-        self.plan.launch(Origin::Incoming, memory, disk.transpose()?)
+    /// Starts QEMU with the snapshot's hardware.
+    fn launch_as(&mut self, saved: &MachineDescription) -> Result<(), StartError> {
+        let spec = saved.applied_to(&self.spec.vm);
+        // The values become QEMU's arguments.
+        spec.validate_settings().map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
+        let qemu = Qemu::find(&spec, &self.chassis.settings)?;
+        let accel = match (spec.accel, saved.accelerator()) {
+            // Emulation is slower, but a cold boot would lose the guest's memory.
+            (Accel::Auto, Some(Accel::Tcg)) => Accel::Tcg,
+            (wanted, _) => qemu.choose_accel(wanted)?,
+        };
+        let blueprint = self.chassis.blueprint(spec, accel, saved.has_drive);
+        saved.check_spec(&blueprint.description()).map_err(incompatible)?;
+        self.launch(qemu, blueprint)
     }
 
-    /// Checks that the required regions were restored with the right sizes, and that the saved machine is compatible.
-    /// Returns its description and the offset of QEMU's stream.
-    fn check_regions(&self) -> Result<(MachineDescription, u64), StartError> {
-        let found_bytes = self.target.ram.filled_bytes(REGION_RAM)?;
-        if found_bytes != self.target.ram_bytes {
-            let expected_bytes = self.target.ram_bytes;
-            return Err(StartError::RegionSize { name: REGION_RAM, expected_bytes, found_bytes });
-        }
-        let device_bytes = self.target.device.filled_bytes(REGION_DEVICE)?;
-        let head_bytes = usize::try_from(device_bytes).unwrap_or(usize::MAX).min(DEVICE_HEADER_BYTES_MAX);
-        let mut head = vec![0; head_bytes];
-        let read = self.target.device.file.read_exact_at(&mut head, 0);
-        read.map_err(|source| StartError::MemoryFile { what: REGION_DEVICE, bytes: device_bytes, source })?;
-        let (saved, start) = MachineDescription::from_header(&head)
-            .map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
-        // The QEMU version and CPU features are not known yet.
-        saved.check_spec(&self.plan.description(String::new())).map_err(incompatible)?;
-        Ok((saved, start))
-    }
-
-    /// Checks that the block source matches the snapshot, if the VM has a disk.
-    fn check_disk(&self) -> Result<(), StartError> {
-        if self.plan.spec.disk.is_none() {
+    /// Starts QEMU, unless one with this blueprint is waiting.
+    fn launch(&mut self, qemu: Qemu, blueprint: Blueprint) -> Result<(), StartError> {
+        let plan = Plan::new(qemu, blueprint, &self.chassis.run_dir)?;
+        if self.launched.as_ref().is_some_and(|(waiting, _)| waiting.blueprint == plan.blueprint) {
             return Ok(());
         }
-        let (found_bytes, expected_bytes) = (self.target.disk_bytes.load(Ordering::SeqCst), self.disk_bytes);
-        if found_bytes == 0 || expected_bytes == 0 {
-            return Err(StartError::RegionMissing { name: REGION_DISK });
-        }
-        if found_bytes != expected_bytes {
-            return Err(StartError::RegionSize { name: REGION_DISK, expected_bytes, found_bytes });
-        }
+        self.launched = None;
+        let (memory, _) = self.target.ram().ok_or(StartError::RegionMissing { name: REGION_RAM })?;
+        let memory = memory.try_clone().map_err(|source| StartError::Spawn { source })?;
+        let launched = Launched::start(&plan, Origin::Incoming, memory, &self.chassis)?;
+        self.launched = Some((plan, launched));
         Ok(())
     }
-}
 
-fn incompatible(mismatch: Mismatch) -> StartError {
-    let Mismatch { what, saved, here } = mismatch;
-    StartError::Incompatible { what, saved, here }
-}
-
-impl PreparedVm for PreparedQemu {
-    fn target(&self) -> &dyn RestoreTarget {
-        &self.target
-    }
-
-    fn set_disk(&mut self, source: Arc<dyn BlockSource>) {
-        if self.plan.spec.disk.is_some() {
-            self.disk_bytes = source.bytes();
-            // Stop any QEMU started with an earlier source first, because it uses the same directory.
-            self.launched = None;
-            self.launched = Some(self.launch(Some(source)));
+    /// Checks that all required regions were restored. Returns the saved machine, and the offset of QEMU's stream
+    /// unless the VM is to be powered off.
+    fn check_regions(&self) -> Result<(MachineDescription, Option<u64>), StartError> {
+        self.target.check_disk(self.chassis.disk.as_ref().map(Disk::bytes))?;
+        if self.is_exact() {
+            if self.spec.vm.disk.is_some() && self.chassis.disk.is_none() {
+                return Err(StartError::RegionMissing { name: REGION_DISK });
+            }
+            self.target.check_ram(self.spec.vm.memory_bytes)?;
         }
+        let (saved, start) = self.target.description()?;
+        if let Goal::Exactly(accel) = self.goal {
+            let here = self.chassis.blueprint(self.spec.vm.clone(), accel, false).description();
+            saved.check_spec(&here).map_err(incompatible)?;
+        } else if saved.is_off || self.goal == Goal::PoweredOff {
+            return Ok((saved, None));
+        }
+        self.target.check_ram(saved.memory_bytes)?;
+        Ok((saved, Some(start)))
     }
 
-    fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
-        self.check_disk()?;
+    fn resume(mut self) -> Result<QemuVm, StartError> {
+        self.disk_error.take().map_or(Ok(()), Err)?;
         let (saved, start) = self.check_regions()?;
-        let Self { plan, launched, target, .. } = *self;
+        let restored = self.chassis.boot_files.as_mut().map_or(Ok(()), BootFiles::restored);
+        restored.map_err(|source| StartError::BootFiles { path: self.chassis.run_dir.clone(), source })?;
+        if let Some(region) = self.target.console()? {
+            self.chassis.restore_console(region);
+        }
+        let (running, description, timings) = match start {
+            Some(start) => {
+                self.load(saved, start).map(|(running, here, timings)| (Some(running), here, timings))?
+            }
+            None => (None, saved, ResumeTimings::default()),
+        };
+        self.launched = None;
+        self.chassis.disk.iter().for_each(Disk::prefetch);
+        let at_power_off = if self.is_exact() { AtPowerOff::Exit } else { AtPowerOff::Stay };
+        Ok(QemuVm::new(running, self.chassis, description, at_power_off).restored(timings))
+    }
+
+    /// Loads the device state into QEMU, and lets the guest run.
+    fn load(
+        &mut self,
+        saved: MachineDescription,
+        start: u64,
+    ) -> Result<(Running, MachineDescription, ResumeTimings), StartError> {
         let mut clock = Lap::start();
-        let launched = launched.unwrap_or(Err(StartError::RegionMissing { name: REGION_DISK }))?;
-        let (mut machine, memory) = plan.join(launched)?;
-        let here = plan.describe(&mut machine)?;
+        self.launch_as(&saved)?;
+        let (plan, launched) = self.launched.take().ok_or(StartError::RegionMissing { name: REGION_RAM })?;
+        let (mut machine, memory) =
+            launched.join(&plan, &self.chassis).map_err(|error| refusal(&plan, error))?;
+        let here = machine.describe(&plan.blueprint)?;
         saved.check_features(&here.features).map_err(incompatible)?;
-        let service = &plan.spec.service;
+        let service = &self.spec.vm.service;
         if saved.qemu != here.qemu {
             let (saved, here) = (&saved.qemu, &here.qemu);
             tracing::warn!(%service, saved, here, "the snapshot was taken with a different QEMU version");
         }
         let start_ms = clock.lap_ms();
-        device_state::load(&mut machine.qmp, &target.device.file, start)
+        device_state::load(&mut machine.qmp, self.target.device()?, start)
             .map_err(|failure| load_failure(&machine, failure))?;
         let load_ms = clock.lap_ms();
         machine
@@ -236,12 +220,79 @@ impl PreparedVm for PreparedQemu {
             .map_err(|source| start_failure(&machine.process, "resuming the restored guest", source))?;
         let timings = ResumeTimings { start_ms, load_ms, resume_ms: clock.lap_ms() };
         machine.guest.restored(&mut machine.qmp, saved.clock);
-        if let Some(disk) = &machine.disk {
-            disk.prefetch();
+        tracing::info!(%service, pid = machine.process.pid(), accel = here.accel, "VM restored");
+        Ok((Running::new(machine, memory, Origin::Incoming), here, timings))
+    }
+}
+
+fn incompatible(mismatch: Mismatch) -> StartError {
+    let Mismatch { what, saved, here } = mismatch;
+    StartError::Incompatible { what, saved, here }
+}
+
+/// Recognizes a QEMU that exited at startup because it lacks the saved machine type or CPU model.
+fn refusal(plan: &Plan, error: StartError) -> StartError {
+    if !matches!(&error, StartError::Exited { report, .. } if report.signal.is_none()) {
+        return error;
+    }
+    match probe::machine::check(&plan.qemu.path, &plan.blueprint.spec, plan.blueprint.accel) {
+        Err(CheckError::Machine { machine, cpu, reason }) => StartError::Incompatible {
+            what: "machine type and CPU model",
+            saved: format!("{machine} and {cpu}"),
+            here: format!("this QEMU: {reason}"),
+        },
+        _ => error,
+    }
+}
+
+impl RestoreTarget for PreparedQemu {
+    fn is_blank(&self, region: &Region) -> bool {
+        region.name.as_str() == REGION_RAM
+    }
+
+    fn open(&self, region: &Region) -> io::Result<Option<File>> {
+        self.0.lock().open(region)
+    }
+
+    fn finish(&self) -> io::Result<()> {
+        let mut restore = self.0.lock();
+        // `resume` tries again, and reports the error.
+        if let Ok((saved, Some(_))) = restore.check_regions() {
+            let _ = restore.launch_as(&saved);
         }
-        let accel = plan.accel.as_str();
-        tracing::info!(%service, pid = machine.process.pid(), accel, "VM restored");
-        Ok(Box::new(QemuVm::new(machine, memory, here, plan.settings).restored(timings)))
+        Ok(())
+    }
+
+    fn abandon(&self) {
+        self.0.lock().target.abandon();
+    }
+}
+
+impl PreparedVm for PreparedQemu {
+    fn target(&self) -> &dyn RestoreTarget {
+        self
+    }
+
+    fn set_disk(&mut self, source: Arc<dyn BlockSource>) {
+        let restore = self.0.get_mut();
+        if restore.is_exact() && restore.spec.vm.disk.is_none() {
+            return;
+        }
+        // An earlier disk uses the same directory.
+        restore.launched = None;
+        restore.chassis.disk = None;
+        match disk::for_restore(source, &restore.chassis.run_dir, &restore.chassis.settings.disk) {
+            Ok(disk) => {
+                (restore.chassis.disk, restore.disk_error) = (Some(disk), None);
+                // `resume` tries again, and reports the error.
+                let _ = restore.launch_on_a_guess();
+            }
+            Err(error) => restore.disk_error = Some(error),
+        }
+    }
+
+    fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
+        Ok(Box::new(self.0.into_inner().resume()?))
     }
 }
 

@@ -68,8 +68,8 @@ impl MachineSpec {
         Self { self_contained: true, ..vm.into() }
     }
 
-    /// Performs the checks that do not depend on the host. A self-contained VM may lack something to boot from,
-    /// because its snapshots supply that.
+    /// Performs the checks that do not depend on the host. The VM may lack something to boot from, because a restore
+    /// needs nothing.
     ///
     /// # Errors
     /// Names the first invalid field.
@@ -79,17 +79,14 @@ impl MachineSpec {
         if let Some(found) = self.disk_bytes.filter(|bytes| *bytes == 0 || *bytes > max) {
             return Err(SpecError::DiskSize { found, max });
         }
-        if self.self_contained {
-            return Ok(());
-        }
         let extras = [
             ("UEFI", self.firmware == Firmware::Uefi),
             ("a cloud-init seed", self.seed.is_some()),
             ("an ISO", self.iso.is_some()),
         ];
-        match extras.into_iter().find(|(_, is_used)| *is_used) {
+        match extras.into_iter().find(|(_, is_used)| *is_used && !self.self_contained) {
             Some((what, _)) => Err(SpecError::NotSelfContained { what }),
-            None => self.validate_boot(),
+            None => Ok(()),
         }
     }
 

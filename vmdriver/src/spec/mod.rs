@@ -247,7 +247,7 @@ impl VmSpec {
         Ok(())
     }
 
-    fn validate_settings(&self) -> Result<(), SpecError> {
+    pub(crate) fn validate_settings(&self) -> Result<(), SpecError> {
         let max = sustain_proto::limits::REGION_BYTES_MAX;
         let min = limits::MEMORY_BYTES_MIN;
         let found = self.memory_bytes;

@@ -38,9 +38,12 @@ impl Tail {
     }
 }
 
-/// A log file that is rotated when full.
+/// A log file that is rotated when full. Clones write to the same log.
+#[derive(Debug, Clone)]
+pub(crate) struct ConsoleFile(Arc<Mutex<Log>>);
+
 #[derive(Debug)]
-pub(crate) struct ConsoleFile {
+struct Log {
     path: PathBuf,
     file: File,
     bytes: u64,
@@ -57,9 +60,11 @@ impl ConsoleFile {
         fs::create_dir_all(run_dir)?;
         let path = run_dir.join(name);
         let file = File::create(&path)?;
-        Ok(Self { path, file, bytes: 0 })
+        Ok(Self(Arc::new(Mutex::new(Log { path, file, bytes: 0 }))))
     }
+}
 
+impl Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.bytes + bytes.len() as u64 > CONSOLE_FILE_BYTES_MAX {
             fs::rename(&self.path, self.path.with_extension("log.1"))?;
@@ -87,11 +92,12 @@ pub(crate) fn pump(mut output: impl Read, mut console: Option<ConsoleFile>, tail
             }
         };
         tail.push(bytes);
-        let Some(file) = &mut console else { continue };
-        if let Err(error) = file.write(bytes) {
-            tracing::warn!(%error, path = %file.path.display(), "cannot write the console log; logging stops");
-            console = None;
-        }
+        console = console.filter(|file| {
+            let mut log = file.0.lock();
+            let Err(error) = log.write(bytes) else { return true };
+            tracing::warn!(%error, path = %log.path.display(), "cannot write the console log; logging stops");
+            false
+        });
     }
 }
 

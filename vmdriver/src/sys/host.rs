@@ -1,5 +1,6 @@
 //! Queries about the host: executables and free memory.
 
+use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
@@ -37,5 +38,18 @@ mod tests {
         for other in ["", "MemAvailable: 12", "MemAvailable: x kB", "MemAvailable: 99999999999999999999 kB"] {
             assert_eq!(parse_available(other), None, "{other:?}");
         }
+    }
+}
+
+/// The path under which a child can run `program`. If that is this process's executable, and an upgrade has replaced
+/// the file, it is the running version and not the new one.
+pub(crate) fn running_version_of(program: &OsStr) -> OsString {
+    let link = format!("/proc/{}/exe", std::process::id());
+    let own = std::fs::read_link(&link).unwrap_or_default();
+    let own = own.as_os_str().as_encoded_bytes();
+    let program_bytes = program.as_encoded_bytes();
+    match own.strip_suffix(b" (deleted)") {
+        Some(former) if program_bytes == former || program_bytes == own => link.into(),
+        _ => program.to_owned(),
     }
 }

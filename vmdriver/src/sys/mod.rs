@@ -10,3 +10,4 @@ pub(crate) mod space_reserve;
 pub(crate) mod stamp;
 pub(crate) mod temp_file;
 pub(crate) mod timeout;
+pub(crate) mod unix_socket;

@@ -5,8 +5,7 @@
 //! ```
 //! The kernel sends the death signal when the *thread* that started the child exits, so each child has a dedicated
 //! thread that waits for it. A second thread copies its output to the log. `setpriv`, `sh` and `env` each exec the
-//! next program, so there is a single process id. QEMU receives everything through its three standard descriptors, so
-//! no file names are involved.
+//! next program, so there is a single process id. Only the three standard descriptors are passed on.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -14,6 +13,7 @@ use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -37,7 +37,11 @@ use crate::limits;
 /// Signals sent to the node by name, terminal or cgroup, as by a service manager, also reach the child. They are
 /// blocked so that the node can take a final snapshot first. QEMU installs handlers for them but does not unblock
 /// them.
-const STARTER: &str = r#"[ "$PPID" = "$1" ] || exit 1; shift; exec env --block-signal=HUP,INT,TERM -- "$@""#;
+///
+/// The child does not inherit the node's protection from the OOM killer, which must choose a VM before its node.
+const STARTER: &str = r#"[ "$PPID" = "$1" ] || exit 1; shift
+{ read -r score </proc/self/oom_score_adj && [ "$score" -lt 100 ] && echo 100 >/proc/self/oom_score_adj; } 2>/dev/null
+exec env --block-signal=HUP,INT,TERM -- "$@""#;
 
 /// A command line and its standard descriptors.
 pub(crate) struct Launch {
@@ -75,6 +79,11 @@ impl Process {
     /// # Errors
     /// If a thread or process cannot be created, or `setpriv` is missing.
     pub(crate) fn start(launch: Launch) -> io::Result<Self> {
+        Self::start_in(launch, None)
+    }
+
+    /// Like [`Process::start`], with this working directory.
+    pub(crate) fn start_in(launch: Launch, dir: Option<PathBuf>) -> io::Result<Self> {
         let exit = Arc::new(Exit::default());
         let tail = Tail::default();
         let (started, result) = mpsc::sync_channel(1);
@@ -82,7 +91,7 @@ impl Process {
         let command_line = launch.command_line;
         let (stdin, stdout) = (launch.stdin, launch.stdout);
         let thread = std::thread::Builder::new().name("vm-supervisor".into()).spawn(move || {
-            let spawned = spawn(&command_line, stdin, stdout);
+            let spawned = spawn(&command_line, dir, stdin, stdout);
             supervisor.run(spawned, &started);
         })?;
         let (pid, descriptor) =
@@ -120,6 +129,11 @@ impl Process {
         self.tail.text()
     }
 
+    /// The buffer behind [`Process::tail`], for more output of the same process.
+    pub(crate) fn tail_buffer(&self) -> Tail {
+        self.tail.clone()
+    }
+
     fn report(&self, status: ExitStatus) -> ExitReport {
         ExitReport { code: status.code(), signal: status.signal(), output_tail: self.tail() }
     }
@@ -138,12 +152,20 @@ impl Drop for Process {
     }
 }
 
-fn spawn(command_line: &[OsString], stdin: OwnedFd, stdout: OwnedFd) -> io::Result<Child> {
+fn spawn(
+    command_line: &[OsString],
+    dir: Option<PathBuf>,
+    stdin: OwnedFd,
+    stdout: OwnedFd,
+) -> io::Result<Child> {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "--", "/bin/sh", "-c", STARTER, "sh"]);
     command.arg(std::process::id().to_string()).args(command_line);
     // A separate process group keeps Ctrl-C from the child; the node stops its VMs itself.
     command.process_group(0);
+    if let Some(dir) = dir {
+        command.current_dir(dir);
+    }
     command.stdin(stdin).stdout(stdout).stderr(Stdio::piped());
     command.spawn().map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => io::Error::new(error.kind(), "setpriv (of util-linux) is not installed"),

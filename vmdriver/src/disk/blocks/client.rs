@@ -14,6 +14,7 @@ use super::wire::{self, Head};
 use crate::disk::storage::read_timeout::ReadTimeout;
 use crate::driver::{BlockSource, ChunkContent, Unavailable};
 use crate::limits::{BLOCK_CONNECTIONS_IDLE_MAX, BLOCK_READ_TIMEOUT, DEMAND_LOOK_INTERVAL};
+use crate::sys::unix_socket;
 
 /// A connection pool. Each request has exclusive use of one connection.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl Client {
     }
 
     fn connect(&self) -> io::Result<UnixStream> {
-        let mut stream = UnixStream::connect(&self.socket)?;
+        let mut stream = unix_socket::connect(&self.socket)?;
         stream.set_read_timeout(Some(BLOCK_READ_TIMEOUT))?;
         stream.set_write_timeout(Some(BLOCK_READ_TIMEOUT))?;
         stream.write_all(&wire::HELLO)?;

@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use super::wire;
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
 use crate::limits::{BLOCK_CONNECTIONS_MAX, BLOCK_WRITE_TIMEOUT};
+use crate::sys::unix_socket;
 
 /// Serves a block source on a socket until dropped.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ impl Server {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let listener = UnixListener::bind(socket)?;
+        let listener = unix_socket::bind(socket)?;
         let stopping = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&stopping);
         let thread = std::thread::Builder::new().name("disk-blocks".into()).spawn(move || {
@@ -41,7 +42,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::SeqCst);
         // Wake the accepting thread.
-        let woken = UnixStream::connect(&self.socket).is_ok();
+        let woken = unix_socket::connect(&self.socket).is_ok();
         if let Some(thread) = self.thread.take().filter(|_| woken) {
             let _ = thread.join();
         }

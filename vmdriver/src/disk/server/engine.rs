@@ -54,8 +54,15 @@ impl Engine {
     ) -> io::Result<Arc<Self>> {
         let bytes = description.disk_bytes;
         let base = match &description.base {
-            BaseKind::Image { path, bytes } => Base::Image { file: File::open(path)?, bytes: *bytes },
-            BaseKind::Lazy => Base::Lazy(Arc::new(Lazy::open(dir, bytes, source(), Arc::clone(&timeout))?)),
+            BaseKind::Image { path, bytes } => {
+                Base::Image { file: File::open(dir.join(path))?, bytes: *bytes }
+            }
+            BaseKind::Lazy => Base::Lazy(Arc::new(Lazy::open(
+                dir,
+                description.base_bytes(),
+                source(),
+                Arc::clone(&timeout),
+            )?)),
         };
         let stack = Stack::open(dir, bytes)?;
         let volume = Arc::new(Volume::new(bytes, stack, base, description.syncs));

@@ -43,7 +43,7 @@ pub fn serve(dir: &Path) -> Result<(), ServeError> {
     let control = control.map_err(failed("open the control connection"))?;
     let description = Description::load(dir).map_err(failed("read the description"))?;
     super::storage::reserve::establish(dir);
-    let bytes = description.disk_bytes;
+    let bytes = description.base_bytes();
     let timeout = Arc::new(ReadTimeout::new(DEMAND_PATIENCE));
     let source = || Box::new(Client::new(dir.join(BLOCK_SOCKET), bytes, Arc::clone(&timeout))) as Box<_>;
     let engine = Engine::open(dir, &description, source, Arc::clone(&timeout));

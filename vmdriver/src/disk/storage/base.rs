@@ -19,11 +19,11 @@ pub(crate) enum Base {
 }
 
 impl Base {
-    /// Fills the buffer. Reads past the end of an image return zeros.
+    /// Fills the buffer. Reads past the end of the base return zeros.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match self {
-            Self::Image { file, bytes } => read_image(file, *bytes, offset, buffer),
-            Self::Lazy(lazy) => lazy.read(offset, buffer),
+            Self::Image { file, bytes } => file.read_exact_at(inside(*bytes, offset, buffer), offset),
+            Self::Lazy(lazy) => lazy.read(offset, inside(lazy.bytes(), offset, buffer)),
         }
     }
 
@@ -35,6 +35,7 @@ impl Base {
         while at < range.end {
             let (end, is_hole) = match self {
                 Self::Image { file, bytes } => next_part(file, *bytes, at),
+                Self::Lazy(lazy) if at >= lazy.bytes() => (u64::MAX, true),
                 Self::Lazy(lazy) => {
                     let size = sustain_proto::limits::CHUNK_BYTES as u64;
                     ((at / size + 1) * size, lazy.is_zero_at(at))
@@ -54,12 +55,11 @@ impl Base {
     }
 }
 
-/// Reads from an image, returning zeros past its end.
-fn read_image(file: &File, bytes: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-    let inside = bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
-    let (inside, past) = buffer.split_at_mut(inside);
+/// Zeroes the part of a read at `offset` that is past the end of a base of this size, and returns the rest.
+pub(super) fn inside(bytes: u64, offset: u64, buffer: &mut [u8]) -> &mut [u8] {
+    let (inside, past) = buffer.split_at_mut(bytes.saturating_sub(offset).min(buffer.len() as u64) as usize);
     past.fill(0);
-    file.read_exact_at(inside, offset)
+    inside
 }
 
 /// Returns the end of the part that starts at `at`, and whether it is a hole.

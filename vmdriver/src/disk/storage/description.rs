@@ -1,4 +1,4 @@
-//! `disk.json`, which describes a disk. It is written once, when the disk's directory is created.
+//! `disk.json`, which describes a disk. It is written when the disk is created, and when it grows.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,12 +11,15 @@ const VERSION: u32 = 1;
 /// Maximum size of the file.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// The fixed properties of a disk.
+/// The properties of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Description {
     version: u32,
     pub(crate) disk_bytes: u64,
+    /// The size that the disk was created with, if it has grown since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    grown_from: Option<u64>,
     pub(crate) base: BaseKind,
     /// Whether a flush syncs to stable storage.
     pub(crate) syncs: bool,
@@ -26,7 +29,7 @@ pub(crate) struct Description {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum BaseKind {
-    /// A raw image.
+    /// A raw image. A relative path starts at the disk's directory.
     Image { path: PathBuf, bytes: u64 },
     /// Chunks fetched on demand.
     Lazy,
@@ -34,7 +37,17 @@ pub(crate) enum BaseKind {
 
 impl Description {
     pub(crate) fn new(disk_bytes: u64, base: BaseKind, syncs: bool) -> Self {
-        Self { version: VERSION, disk_bytes, base, syncs }
+        Self { version: VERSION, disk_bytes, grown_from: None, base, syncs }
+    }
+
+    /// The size of a lazy base.
+    pub(crate) fn base_bytes(&self) -> u64 {
+        self.grown_from.unwrap_or(self.disk_bytes)
+    }
+
+    /// The same disk, with a larger size.
+    pub(crate) fn grown(&self, disk_bytes: u64) -> Self {
+        Self { disk_bytes, grown_from: Some(self.base_bytes()), ..self.clone() }
     }
 
     /// Reads and validates the file.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use sustain_store::RegionSource;
 
-use super::base::Base;
+use super::base::{Base, inside};
 use super::description::{BaseKind, Description};
 use super::layer::Layer;
 use super::lazy::{CACHE, cache_geometry};
@@ -37,11 +37,12 @@ impl FrozenSource {
         let bytes = description.disk_bytes;
         let base = match (&description.base, source) {
             (BaseKind::Image { path, bytes }, _) => {
-                FrozenBase::Image(Base::Image { file: File::open(path)?, bytes: *bytes })
+                FrozenBase::Image(Base::Image { file: File::open(dir.join(path))?, bytes: *bytes })
             }
-            (BaseKind::Lazy, Some(source)) => {
-                FrozenBase::Lazy(Layer::open(dir, CACHE, cache_geometry(bytes))?, Arc::clone(source))
-            }
+            (BaseKind::Lazy, Some(source)) => FrozenBase::Lazy(
+                Layer::open(dir, CACHE, cache_geometry(description.base_bytes()))?,
+                Arc::clone(source),
+            ),
             (BaseKind::Lazy, None) => return Err(io::Error::other("the disk has no block source")),
         };
         Ok(Self { bytes, view: View { layers: open_below(dir, layer, bytes)? }, base })
@@ -59,6 +60,7 @@ impl FrozenSource {
         match &self.base {
             FrozenBase::Image(base) => base.read(offset, buffer),
             FrozenBase::Lazy(cache, source) => {
+                let buffer = inside(source.bytes(), offset, buffer);
                 let end = offset + buffer.len() as u64;
                 let mut at = offset;
                 while at < end {
@@ -79,7 +81,7 @@ impl FrozenSource {
 
     fn ask(&self, source: &dyn BlockSource, chunk: u64, at: u64, part: &mut [u8]) -> io::Result<()> {
         let size = sustain_proto::limits::CHUNK_BYTES as u64;
-        let mut aligned = vec![0; chunk_bytes(chunk, self.bytes).unwrap_or_default()];
+        let mut aligned = vec![0; chunk_bytes(chunk, source.bytes()).unwrap_or_default()];
         match source.read_chunk(chunk, &mut aligned).map_err(io::Error::other)? {
             ChunkContent::Zero => part.fill(0),
             ChunkContent::Data => {
@@ -114,7 +116,11 @@ impl RegionSource for FrozenSource {
                         at = end;
                     }
                 }
-                _ => ranges.push(run),
+                (Location::Base, FrozenBase::Lazy(_, source)) => {
+                    ranges
+                        .extend((run.start < source.bytes()).then(|| run.start..run.end.min(source.bytes())));
+                }
+                (Location::Layer(_), _) => ranges.push(run),
             }
         }
         Ok(ranges)

@@ -52,6 +52,13 @@ impl Layer {
         Ok(Self { geometry, data, map })
     }
 
+    /// Changes the disk size in a layer that nobody has open.
+    pub(crate) fn resize(dir: &Path, name: &str, geometry: Geometry) -> io::Result<()> {
+        let (map_path, data_path) = paths(dir, name);
+        OpenOptions::new().write(true).open(data_path)?.set_len(geometry.disk_bytes)?;
+        Map::resize(&map_path, &geometry)
+    }
+
     /// Removes a layer's files. The map goes first; an orphaned data file is swept on the next open.
     pub(crate) fn remove(dir: &Path, name: &str) -> io::Result<()> {
         let (map_path, data_path) = paths(dir, name);

@@ -108,6 +108,13 @@ impl Map {
         Ok(map)
     }
 
+    /// Changes the disk size in a map that nobody has open. Added units are absent.
+    pub(crate) fn resize(path: &Path, geometry: &Geometry) -> io::Result<()> {
+        let file = OpenOptions::new().write(true).open(path)?;
+        file.set_len(HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES)?;
+        file.write_all_at(&geometry.head(), 0)
+    }
+
     fn empty(file: File, geometry: &Geometry) -> Self {
         let pages = (0..pages_of(geometry.units())).map(|_| OnceLock::new()).collect();
         Self { file, units: geometry.units(), pages, change: Mutex::new(()) }

@@ -88,6 +88,13 @@ impl Stack {
         Ok(Self { dir: dir.to_owned(), disk_bytes, active, frozen: layers, lower, prepared: None })
     }
 
+    /// Changes the size of a disk that nobody has open. After an error, resizing to the old size undoes it.
+    pub(crate) fn resize(dir: &Path, disk_bytes: u64) -> io::Result<()> {
+        Layer::resize(dir, LOWER, geometry(0, disk_bytes))?;
+        let resize = |number| Layer::resize(dir, &name(number), geometry(number, disk_bytes));
+        Self::sweep(dir)?.into_iter().try_for_each(resize)
+    }
+
     /// Removes the files of layers without a map. Returns the numbers of the other layers, ascending.
     fn sweep(dir: &Path) -> io::Result<Vec<u64>> {
         let (mut numbers, mut others) = (Vec::new(), Vec::new());

@@ -45,7 +45,7 @@ fn find(qemu: &Path) -> io::Result<QemuFeatures> {
     };
     let firmware = dirs.lines().map(|dir| Path::new(dir).join(FIRMWARE)).find(|path| path.is_file());
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("its firmware {FIRMWARE} is missing"));
-    Ok(QemuFeatures { firmware: firmware.ok_or_else(missing)?, sandbox })
+    Ok(QemuFeatures { firmware: std::path::absolute(firmware.ok_or_else(missing)?)?, sandbox })
 }
 
 #[cfg(test)]

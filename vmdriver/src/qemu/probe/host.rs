@@ -3,8 +3,10 @@
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
-
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+
+use sustain_proto::human::Size;
 
 use crate::error::CheckError;
 use crate::limits;
@@ -23,7 +25,10 @@ pub(crate) const QEMU_OLDEST_TEXT: &str = "7.2";
 pub(crate) fn find_qemu(spec: &VmSpec) -> Result<PathBuf, CheckError> {
     let wanted = spec.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = find_program(&wanted, &path).map_err(|source| CheckError::Qemu { path: wanted, source })?;
+    // Absolute, because QEMU runs in the VM's directory.
+    let found = find_program(&wanted, &path)
+        .and_then(std::path::absolute)
+        .map_err(|source| CheckError::Qemu { path: wanted, source })?;
     // A process whose executable is unreadable cannot open its own descriptors through /proc, as guest memory
     // requires.
     fs::File::open(&found).map_err(|error| {
@@ -78,13 +83,27 @@ pub(crate) fn check_guest_files(spec: &VmSpec, boots: bool) -> Result<(), CheckE
     let disk = spec.disk.as_ref().filter(|_| boots).map(|disk| &disk.image);
     let files = [("kernel", spec.kernel.as_ref()), ("initramfs", spec.initramfs.as_ref()), ("disk", disk)];
     for (what, path) in files.into_iter().filter_map(|(what, path)| Some((what, path?))) {
-        let opened = fs::File::open(path).and_then(|file| file.metadata());
-        let checked = opened.and_then(|metadata| {
-            if metadata.is_file() { Ok(()) } else { Err(io::Error::other("not a regular file")) }
-        });
-        checked.map_err(|source| CheckError::GuestFile { what, path: path.clone(), source })?;
+        check_file(what, path, 0..=u64::MAX)?;
     }
     Ok(())
+}
+
+/// Checks that a path is a readable, regular file with a size in this range.
+pub(crate) fn check_file(
+    what: &'static str,
+    path: &Path,
+    sizes: RangeInclusive<u64>,
+) -> Result<(), CheckError> {
+    // Opening a FIFO would block, so the type is checked first.
+    let checked = fs::metadata(path).and_then(|metadata| match metadata.len() {
+        _ if !metadata.is_file() => Err(io::Error::other("not a regular file")),
+        bytes if bytes < *sizes.start() => Err(io::Error::other("it is empty")),
+        bytes if bytes > *sizes.end() => {
+            Err(io::Error::other(format!("it is larger than {}", Size(*sizes.end()))))
+        }
+        _ => fs::File::open(path).map(drop),
+    });
+    checked.map_err(|source| CheckError::GuestFile { what, path: path.to_owned(), source })
 }
 
 /// Checks that the host has enough memory for the VM plus `copy_bytes` for snapshots, and returns the available

@@ -15,13 +15,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::error::ExitReport;
+use crate::limits::KVM_PROBE_TIMEOUT;
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
 
 const DEVICE: &str = "/dev/kvm";
-
-/// How long QEMU may take to start and run the loop. That takes 30 ms on an idle host; the rest allows for a busy one.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Minimum size of a PC firmware image.
 const ROM_BYTES: usize = 64 * 1024;
@@ -76,7 +74,7 @@ impl fmt::Display for KvmState {
             Self::Denied => write!(f, "this user may not open {DEVICE}"),
             Self::Failed(why) => write!(f, "KVM failed: {why}"),
             Self::Undecided => {
-                write!(f, "the KVM probe did not finish within {} s", PROBE_TIMEOUT.as_secs())
+                write!(f, "the KVM probe did not finish within {} s", KVM_PROBE_TIMEOUT.as_secs())
             }
         }
     }
@@ -105,12 +103,7 @@ impl Results {
 /// [`KvmState::Undecided`]. Concurrent callers wait for one probe.
 pub fn kvm_state(qemu: &Path, cpu: &str) -> KvmState {
     static RESULTS: Mutex<Results> = Mutex::new(Results(BTreeMap::new()));
-    RESULTS.lock().get(qemu, cpu, || obstacle().unwrap_or_else(|| probe(qemu, "kvm", cpu, PROBE_TIMEOUT)))
-}
-
-/// Whether KVM is known to work.
-pub(crate) fn works(qemu: &Path, cpu: &str) -> bool {
-    kvm_state(qemu, cpu) == KvmState::Works
+    RESULTS.lock().get(qemu, cpu, || obstacle().unwrap_or_else(|| probe(qemu, "kvm", cpu, KVM_PROBE_TIMEOUT)))
 }
 
 /// What rules KVM out without a probe.
@@ -187,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_probe_succeeds_only_with_a_working_accelerator() {
-        let (qemu, timeout) = (Path::new("qemu-system-x86_64"), PROBE_TIMEOUT);
+        let (qemu, timeout) = (Path::new("qemu-system-x86_64"), KVM_PROBE_TIMEOUT);
         assert_eq!(
             probe(qemu, "tcg", "qemu64", timeout),
             KvmState::Works,
@@ -204,7 +197,7 @@ mod tests {
         let (qemu, mut results) = (Path::new("qemu-system-x86_64"), Results(BTreeMap::new()));
         let mut within = |timeout| results.get(qemu, "qemu64", || probe(qemu, "tcg", "qemu64", timeout));
         assert_eq!(within(Duration::ZERO), KvmState::Undecided);
-        assert_eq!(within(PROBE_TIMEOUT), KvmState::Works);
+        assert_eq!(within(KVM_PROBE_TIMEOUT), KvmState::Works);
         assert_eq!(within(Duration::ZERO), KvmState::Works);
     }
 

@@ -3,4 +3,6 @@
 pub(crate) mod features;
 pub(crate) mod host;
 pub(crate) mod kvm;
+pub(crate) mod machine;
+pub(crate) mod ovmf;
 pub(crate) mod tracking;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::message::{Event, Message, parse};
 use crate::error::QmpError;
-use crate::limits::{QMP_EVENTS_MAX, QMP_LINE_BYTES_MAX, QMP_WATCH_TIMEOUT};
+use crate::limits::{QMP_COMMAND_TIMEOUT, QMP_EVENTS_MAX, QMP_LINE_BYTES_MAX, QMP_WATCH_TIMEOUT};
 use crate::sys::lines::{LineTooLong, Lines};
 use crate::sys::timeout::{ActiveTimeout, STEP};
 
@@ -27,6 +27,8 @@ pub(crate) struct Client {
     events: VecDeque<Event>,
     /// The latest state of each serial port that changed. Separate from `events`, which may be dropped.
     port_changes: BTreeMap<String, bool>,
+    /// Whether the guest has powered off. Separate from `events` too.
+    has_guest_powered_off: bool,
     next_id: u64,
     version: (u64, u64, u64),
     unresponsive: Option<Duration>,
@@ -40,6 +42,7 @@ impl Client {
             lines: Lines::new(QMP_LINE_BYTES_MAX),
             events: VecDeque::new(),
             port_changes: BTreeMap::new(),
+            has_guest_powered_off: false,
             next_id: 1,
             version: (0, 0, 0),
             unresponsive: None,
@@ -82,6 +85,21 @@ impl Client {
     ) -> Result<Value, QmpError> {
         let pending = self.begin_with(command, &arguments, timeout, Some(descriptor))?;
         self.finish(pending)
+    }
+
+    /// Backs a character device with a new socket pair, and returns the other end. `command` is `chardev-add` or
+    /// `chardev-change`.
+    pub(crate) fn connect_chardev(
+        &mut self,
+        command: &'static str,
+        id: &str,
+    ) -> Result<UnixStream, QmpError> {
+        let (ours, theirs) = UnixStream::pair().map_err(QmpError::io)?;
+        self.execute_with("getfd", json!({ "fdname": id }), theirs.as_fd(), QMP_COMMAND_TIMEOUT)?;
+        let address = json!({ "type": "fd", "data": { "str": id } });
+        let backend = json!({ "type": "socket", "data": { "addr": address, "server": false } });
+        self.execute(command, json!({ "id": id, "backend": backend }), QMP_COMMAND_TIMEOUT)?;
+        Ok(ours)
     }
 
     /// Reads what has arrived, without blocking, and takes all queued events.
@@ -242,7 +260,14 @@ impl Client {
         self.port_changes.remove(device)
     }
 
+    /// Whether an event has reported that the guest powered off.
+    pub(crate) fn has_guest_powered_off(&self) -> bool {
+        self.has_guest_powered_off
+    }
+
     fn keep(&mut self, event: Event) {
+        self.has_guest_powered_off |=
+            event.name == "SHUTDOWN" && event.text("reason") == Some("guest-shutdown");
         if let ("VSERPORT_CHANGE", Some(device)) = (event.name.as_str(), event.text("id")) {
             self.port_changes.insert(device.to_owned(), event.data.get("open") == Some(&Value::Bool(true)));
         }

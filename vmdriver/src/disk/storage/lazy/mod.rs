@@ -80,6 +80,11 @@ impl Lazy {
         })
     }
 
+    /// The size of the base, which is less than that of a disk that has grown.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.disk_bytes
+    }
+
     fn chunks(&self) -> u64 {
         cache_geometry(self.disk_bytes).units()
     }

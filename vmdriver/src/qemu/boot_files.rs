@@ -1,0 +1,172 @@
+//! The files that a self-contained VM carries in its snapshots: firmware, UEFI variables, kernel, seed and ISO.
+//!
+//! Each is a region of the same name, and a file in the VM's directory for QEMU to open. Only the variables change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use sustain_store::FileSource;
+
+use super::small_region::SmallRegion;
+use crate::disk::remove_dir;
+use crate::driver::{REGION_UEFI_VARIABLES, SnapshotScope, SnapshotSink};
+use crate::error::SnapshotError;
+use crate::limits::{BOOT_FILE_BYTES_MAX, FLASH_BYTES_MAX, ISO_BYTES_MAX};
+use crate::memory::precopy::offer;
+
+/// The files' directory, inside the VM's.
+const BOOT_DIR: &str = "boot";
+
+/// The role of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum BootFile {
+    Firmware,
+    Variables,
+    Kernel,
+    Initramfs,
+    Seed,
+    Iso,
+}
+
+impl BootFile {
+    const ALL: [Self; 6] =
+        [Self::Firmware, Self::Variables, Self::Kernel, Self::Initramfs, Self::Seed, Self::Iso];
+
+    /// The file that a region holds.
+    pub(crate) fn of_region(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|file| file.name() == name)
+    }
+
+    /// The name of its region and of its file.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Firmware => "firmware",
+            Self::Variables => REGION_UEFI_VARIABLES,
+            Self::Kernel => "kernel",
+            Self::Initramfs => "initramfs",
+            Self::Seed => "seed",
+            Self::Iso => "iso",
+        }
+    }
+
+    pub(crate) const fn bytes_max(self) -> u64 {
+        match self {
+            Self::Firmware | Self::Variables => FLASH_BYTES_MAX,
+            Self::Kernel | Self::Initramfs | Self::Seed => BOOT_FILE_BYTES_MAX,
+            Self::Iso => ISO_BYTES_MAX,
+        }
+    }
+
+    /// Its path from the VM's directory.
+    pub(crate) fn path(self) -> String {
+        format!("{BOOT_DIR}/{}", self.name())
+    }
+}
+
+/// The files of one VM. Dropping this removes them.
+#[derive(Debug)]
+pub(crate) struct BootFiles {
+    run_dir: PathBuf,
+    files: BTreeSet<BootFile>,
+    /// Whether the constant files are in a committed snapshot.
+    is_stored: bool,
+    variables: SmallRegion,
+}
+
+impl BootFiles {
+    /// Starts without files.
+    pub(crate) fn empty(run_dir: &Path) -> io::Result<Self> {
+        remove_left_behind(run_dir)?;
+        // The seed may hold passwords.
+        fs::DirBuilder::new().mode(0o700).create(run_dir.join(BOOT_DIR))?;
+        let variables = SmallRegion::default();
+        Ok(Self { run_dir: run_dir.to_owned(), files: BTreeSet::new(), is_stored: false, variables })
+    }
+
+    /// Copies the files of a first boot.
+    pub(crate) fn import(run_dir: &Path, sources: &BTreeMap<BootFile, PathBuf>) -> io::Result<Self> {
+        let mut files = Self::empty(run_dir)?;
+        for (file, source) in sources {
+            // An ISO has gigabytes, so it is linked where possible.
+            if *file == BootFile::Iso && fs::hard_link(fs::canonicalize(source)?, files.path(*file)).is_ok() {
+                files.files.insert(*file);
+            } else {
+                io::copy(&mut File::open(source)?, &mut files.create(*file)?)?;
+            }
+        }
+        Ok(files)
+    }
+
+    /// Adds an empty file, for a restore to fill.
+    pub(crate) fn create(&mut self, file: BootFile) -> io::Result<File> {
+        let created =
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(self.path(file))?;
+        self.files.insert(file);
+        Ok(created)
+    }
+
+    /// Records that the files were filled from a snapshot.
+    pub(crate) fn restored(&mut self) -> io::Result<()> {
+        self.variables = self.read_variables()?.map(SmallRegion::restored).unwrap_or_default();
+        self.is_stored = true;
+        Ok(())
+    }
+
+    pub(crate) fn present(&self) -> &BTreeSet<BootFile> {
+        &self.files
+    }
+
+    /// Removes a file, also from later snapshots.
+    pub(crate) fn remove(&mut self, file: BootFile) {
+        if self.files.remove(&file) {
+            if let Err(error) = fs::remove_file(self.path(file)) {
+                tracing::warn!(%error, file = file.name(), "cannot remove a boot file");
+            }
+        }
+    }
+
+    /// The UEFI variables. QEMU writes each change through to the file, so that of a paused guest is current.
+    pub(crate) fn read_variables(&self) -> io::Result<Option<Vec<u8>>> {
+        self.files.get(&BootFile::Variables).map(|file| fs::read(self.path(*file))).transpose()
+    }
+
+    /// Passes all files to the sink, with `variables` from [`BootFiles::read_variables`].
+    pub(crate) fn offer(
+        &mut self,
+        variables: Option<Vec<u8>>,
+        scope: SnapshotScope,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<(), SnapshotError> {
+        let changed = (self.is_stored && scope == SnapshotScope::Changes).then_some([].as_slice());
+        for file in self.files.iter().filter(|file| **file != BootFile::Variables) {
+            let failed = |source| SnapshotError::MemoryFile { doing: "open a boot file", source };
+            offer(sink, file.name(), &FileSource::open(&self.path(*file)).map_err(failed)?, changed)?;
+        }
+        variables.map_or(Ok(()), |content| self.variables.offer(REGION_UEFI_VARIABLES, content, scope, sink))
+    }
+
+    pub(crate) fn committed(&mut self) {
+        self.is_stored = true;
+        self.variables.committed();
+    }
+
+    fn path(&self, file: BootFile) -> PathBuf {
+        self.run_dir.join(file.path())
+    }
+}
+
+impl Drop for BootFiles {
+    fn drop(&mut self) {
+        if let Err(error) = remove_left_behind(&self.run_dir) {
+            tracing::warn!(dir = %self.run_dir.display(), %error, "cannot remove the VM's boot files");
+        }
+    }
+}
+
+/// Removes the boot files in `run_dir`.
+pub(crate) fn remove_left_behind(run_dir: &Path) -> io::Result<()> {
+    remove_dir(&run_dir.join(BOOT_DIR))
+}

@@ -1,0 +1,105 @@
+//! The parts of a VM that outlast a power cycle: its disk, its boot files and its console.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::boot_files::{BootFile, BootFiles};
+use super::command_line::{Blueprint, Carried};
+use super::disk;
+use super::plan::Settings;
+use super::serial::Serial;
+use super::small_region::SmallRegion;
+use crate::disk::Disk;
+use crate::driver::{SnapshotScope, SnapshotSink};
+use crate::error::{SnapshotError, StartError};
+use crate::spec::{Accel, VmSpec};
+use crate::sys::console::ConsoleFile;
+
+/// The region that holds the console's history.
+pub(crate) const REGION_CONSOLE: &str = "console";
+
+pub(crate) struct Chassis {
+    pub(crate) settings: Settings,
+    pub(crate) run_dir: PathBuf,
+    pub(crate) log: ConsoleFile,
+    pub(crate) disk: Option<Disk>,
+    /// `None` unless the VM is self-contained.
+    pub(crate) boot_files: Option<BootFiles>,
+    pub(crate) serial: Arc<Serial>,
+    console_region: SmallRegion,
+}
+
+/// The chassis at one instant.
+pub(crate) struct Frozen {
+    layer: Option<u64>,
+    variables: Option<Vec<u8>>,
+}
+
+impl Chassis {
+    /// Creates the VM's directory and its log.
+    pub(crate) fn empty(settings: &Settings, run_dir: &Path) -> Result<Self, StartError> {
+        let failed = |source| StartError::RunDir { path: run_dir.to_owned(), source };
+        Ok(Self {
+            settings: settings.clone(),
+            run_dir: std::path::absolute(run_dir).map_err(failed)?,
+            log: ConsoleFile::create(run_dir).map_err(failed)?,
+            disk: None,
+            boot_files: None,
+            serial: Arc::default(),
+            console_region: SmallRegion::default(),
+        })
+    }
+
+    /// Continues the console's history from a snapshot. No QEMU may be attached yet.
+    pub(crate) fn restore_console(&mut self, region: Vec<u8>) {
+        self.serial = Arc::new(Serial::restored(&region));
+        self.console_region = SmallRegion::restored(region);
+    }
+
+    pub(crate) fn carries(&self, file: BootFile) -> bool {
+        self.boot_files.as_ref().is_some_and(|files| files.present().contains(&file))
+    }
+
+    /// The machine that consists of this chassis and the spec's hardware.
+    pub(crate) fn blueprint(&self, spec: VmSpec, accel: Accel, has_drive: bool) -> Blueprint {
+        let carried =
+            self.boot_files.as_ref().map(|files| Carried { files: files.present().clone(), has_drive });
+        Blueprint { spec, accel, has_disk: self.disk.is_some(), carried }
+    }
+
+    /// Captures the disk and the UEFI variables. The guest must be paused or powered off.
+    pub(crate) fn freeze(&mut self) -> Result<Frozen, SnapshotError> {
+        let variables = self.boot_files.as_ref().map_or(Ok(None), BootFiles::read_variables);
+        let variables = variables
+            .map_err(|source| SnapshotError::MemoryFile { doing: "read the UEFI variables", source })?;
+        Ok(Frozen { layer: self.disk.as_mut().map(disk::freeze).transpose()?, variables })
+    }
+
+    /// Passes its regions to the sink.
+    pub(crate) fn offer(
+        &mut self,
+        frozen: Frozen,
+        scope: SnapshotScope,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<(), SnapshotError> {
+        if let (Some(layer), Some(disk)) = (frozen.layer, &mut self.disk) {
+            disk::offer(disk, layer, scope, sink)?;
+        }
+        // Earlier releases refuse unknown regions, so other VMs save no history.
+        let Some(files) = &mut self.boot_files else { return Ok(()) };
+        files.offer(frozen.variables, scope, sink)?;
+        self.console_region.offer(REGION_CONSOLE, self.serial.to_region(), scope, sink)
+    }
+
+    pub(crate) fn committed(&mut self) {
+        self.disk.iter_mut().for_each(Disk::committed);
+        self.boot_files.iter_mut().for_each(BootFiles::committed);
+        self.console_region.committed();
+    }
+}
+
+impl Drop for Chassis {
+    fn drop(&mut self) {
+        self.serial.close();
+    }
+}

@@ -1,0 +1,71 @@
+//! Tests that need KVM. `make test-kvm` runs them in one process with the consistency and clock tests.
+
+use std::fs;
+
+use sustain_vmdriver::{Accel, QemuDriver, SnapshotScope, TrackingReport, VmDriver, VmSpec};
+
+use crate::agent::run;
+use crate::support::{Regions, spec, wait_for_agent, wait_for_boot};
+
+/// The size of the file that the guest reads.
+const READ_MIB: u64 = 32;
+
+const ROUNDS: usize = 5;
+
+/// The probe's result is cached, so this also shows that the other tests of the process use KVM.
+#[test]
+#[ignore = "needs KVM: make test-kvm"]
+fn kvm_and_kernel_tracking_are_the_default() {
+    let report = QemuDriver::new().check(&spec("default")).unwrap();
+    assert_eq!((report.accel, report.tracking), (Accel::Kvm, Some(TrackingReport::Kernel)));
+}
+
+/// The page faults that KVM has handled for the VM of this process.
+fn faults(pid: u32) -> u64 {
+    let mut vms = fs::read_dir("/sys/kernel/debug/kvm").unwrap().map(Result::unwrap);
+    let vm = vms.find(|vm| vm.file_name().to_string_lossy().starts_with(&format!("{pid}-"))).unwrap();
+    fs::read_to_string(vm.path().join("pf_taken")).unwrap().trim().parse().unwrap()
+}
+
+/// Regression: each scan made KVM drop all mappings, so every page that the guest read faulted again.
+#[test]
+#[ignore = "needs KVM and debugfs: make test-kvm"]
+fn a_snapshot_does_not_make_read_pages_fault_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let spec = VmSpec { memory_bytes: 256 << 20, ..spec("reader") };
+    let mut vm = QemuDriver::new().start(&spec, dir.path()).unwrap();
+    wait_for_boot(&mut *vm);
+    let agent = wait_for_agent(&mut *vm);
+    let shell = |script: &str| assert_eq!(run(&*agent, script).unwrap().0.code, Some(0), "{script}");
+    shell(&format!("dd if=/dev/zero of=/file bs=1M count={READ_MIB}"));
+    let (mut regions, pid) = (Regions::default(), vm.pid());
+    vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
+    vm.committed();
+
+    let mut median_faults = |script: &str, takes_snapshots: bool| {
+        let mut round = || {
+            let before = faults(pid);
+            if takes_snapshots {
+                vm.snapshot(SnapshotScope::Changes, &mut regions).unwrap();
+                vm.committed();
+            }
+            shell(script);
+            faults(pid) - before
+        };
+        let mut counts: Vec<u64> = (0..ROUNDS).map(|_| round()).collect();
+        counts.sort_unstable();
+        counts[ROUNDS / 2]
+    };
+    let read = "dd if=/file of=/dev/null bs=16k";
+    let unprotected = median_faults(read, false);
+    // Starting a program writes to memory, which must fault.
+    let starting = median_faults(&format!("{read} count=1"), true);
+    let reading = median_faults(read, true);
+    let pages = READ_MIB << 8;
+    println!(
+        "KVM page faults per round: {reading} with a snapshot and {pages} pages read, \
+         {starting} with a snapshot and 4 pages read, {unprotected} without a snapshot"
+    );
+    assert!(starting > 0, "the counter does not count");
+    assert!(reading < starting + pages / 4, "read pages fault after a snapshot");
+}
