@@ -8,6 +8,7 @@ use clap::Args;
 use serde::Serialize;
 use sustain_inspect::{Mount, MountError, Unmounted};
 use sustain_node::operations::Failure;
+use sustain_proto::human::escaped;
 use sustain_store::error_chain;
 
 use crate::exit_codes::EXIT_CODES;
@@ -43,20 +44,25 @@ pub(crate) struct MountArgs {
 #[derive(Serialize)]
 struct Event {
     event: &'static str,
-    path: PathBuf,
-    store: PathBuf,
+    path: String,
+    store: String,
     pid: u32,
 }
 
 pub(crate) fn run(args: &MountArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let store = selection.readable_store()?;
-    let directory = store.path().to_owned();
+    let directory = store.path().display().to_string();
     // Handle signals before mounting, so that an interrupt cannot leave a stale mount.
     let interrupt = Interrupt::watch();
     let mount = Mount::new(store, &args.dir, args.allow_other).map_err(|error| failure(&error))?;
     let path = mount.path().to_owned();
-    let event = Event { event: "mounted", path: path.clone(), store: directory, pid: std::process::id() };
-    output.result(&event, |event| format!("mounted on {}; Ctrl-C unmounts", event.path.display()))?;
+    let event = Event {
+        event: "mounted",
+        path: path.display().to_string(),
+        store: directory,
+        pid: std::process::id(),
+    };
+    output.result(&event, |event| format!("mounted on {}; Ctrl-C unmounts", escaped(&event.path)))?;
     while !interrupt.is_set() && mount.is_alive() {
         thread::sleep(POLL_INTERVAL);
     }

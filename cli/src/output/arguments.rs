@@ -31,7 +31,10 @@ fn needs_escaping(argument: &OsString) -> bool {
 fn describe(mut error: clap::Error, arguments: &[OsString]) -> String {
     if error.kind() == ErrorKind::InvalidUtf8 {
         let invalid: Vec<_> = arguments.iter().filter(|word| word.to_str().is_none()).map(quoted).collect();
-        return format!("error: only paths may contain bytes that are not UTF-8: {}", invalid.join(" "));
+        return format!(
+            "error: an argument that must be UTF-8 text has other bytes: {}",
+            invalid.join(" or ")
+        );
     }
     // Rendering would drop the sequences, and the value would look valid.
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {

@@ -67,7 +67,7 @@ impl MountError {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::NoFolder { path, .. } => {
-                format!("create an empty directory first: mkdir {}", path.display())
+                format!("create an empty directory first: mkdir -p {}", quoted_path(path))
             }
             Self::NotEmpty { .. } => "use an empty directory: a mount hides the existing contents".to_owned(),
             Self::Mounted { path } => {
