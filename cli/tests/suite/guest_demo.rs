@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::support::{guest, processes_with, snapctl};
+use crate::support::{PROGRAM, guest, processes_with, snapctl};
 
 /// Starts a demo with its files under `temporary`, so that its leftovers can be identified.
 fn start_demo(temporary: &Path, service: &str) -> Child {
@@ -64,6 +64,29 @@ fn run_demos(services: &[&str]) {
 #[test]
 fn guest_demo_resumes_from_the_durable_snapshot_and_cleans_up() {
     run_demos(&["single"]);
+}
+
+/// An installed program has no test guest beside it, and may have no QEMU.
+#[test]
+fn guest_demo_without_a_checkout_or_qemu_says_so_and_fails_over() {
+    let (elsewhere, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let bin = elsewhere.path().join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    let mut copy = std::process::Command::new("cp");
+    assert!(copy.arg(PROGRAM).arg(&bin).status().unwrap().success());
+    for entry in std::fs::read_dir("/usr/bin").unwrap().flatten() {
+        if !["qemu", "snapctl"].iter().any(|name| entry.file_name().to_string_lossy().starts_with(name)) {
+            std::os::unix::fs::symlink(entry.path(), bin.join(entry.file_name())).unwrap();
+        }
+    }
+    let mut demo = std::process::Command::new(bin.join("snapctl"));
+    demo.args(["demo", "--nodes", "3", "--snapshots", "1"]).current_dir(elsewhere.path());
+    let output = demo.env_clear().env("PATH", &bin).env("TMPDIR", temporary.path()).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(printed.contains("without a VM: qemu-system-x86_64 is not installed"), "{printed}");
+    assert!(printed.contains("The service resumed"), "{printed}");
+    assert_nothing_is_left(temporary.path(), "no-vm");
 }
 
 #[test]

@@ -81,6 +81,7 @@ fn a_hint_names_only_what_the_command_can_use() {
     let stderr = fails(&[&["--store", store], &init[..], &["home"]].concat(), 2);
     assert!(stderr.contains("`init` does not accept --store"), "{stderr}");
     assert!(fails(&[&init[..], &[""]].concat(), 2).contains("needs a name"));
+    assert!(fails(&[&init[..], &["home", "--allow", "hooks"]].concat(), 2).contains("cannot be used with"));
     assert!(!dir.exists());
     assert!(fails(&["demo", "--snapshots", "0"], 2).contains("0 is not in 1..=100"));
     let help = snapctl().args(["init", "--help"]).output().unwrap();
@@ -125,6 +126,16 @@ fn init_writes_private_keys_and_never_overwrites() {
     assert_eq!(again.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&again.stderr).into_owned();
     assert!(stderr.contains("never overwritten") && !stderr.contains("warning"), "{stderr}");
+}
+
+#[test]
+fn init_quotes_the_command_that_it_prints() {
+    let bench = Bench::new();
+    let mut init = snapctl();
+    let output =
+        init.args(["init", "--nodes", "1", "--dir", "my nodes"]).current_dir(bench.path("")).output();
+    let printed = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(printed.contains("snapctl node --config 'my nodes/node-1/config.toml'"), "{printed}");
 }
 
 #[test]
