@@ -11,6 +11,7 @@ use sustain_store::Progress;
 
 use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
+use crate::install::is_root_at_installed_node;
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::target::{Selection, Target};
@@ -64,11 +65,15 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
             });
             gathered.and_then(|gathered| to_value(&gathered))
         }
-        Target::Daemon(client) => gather_on_daemon(
-            &client,
-            GatherCall { snapshot: args.snapshot, to, force: args.force, watch: None },
-            &bar,
-        ),
+        Target::Daemon(client) => {
+            let call = GatherCall { snapshot: args.snapshot, to, force: args.force, watch: None };
+            // A request is JSON, which cannot hold a path that is not UTF-8.
+            if is_root_at_installed_node(&selection.load_config()?.1) || call.to.to_str().is_none() {
+                fetch_and_write_here(&client, selection, call, &bar)
+            } else {
+                gather_on_daemon(&client, &operations::identity_query([&call.to]), call, &bar)
+            }
+        }
     };
     bar.finish();
     let value = value?;
@@ -79,12 +84,32 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
     Ok(0)
 }
 
+/// Lets the daemon fetch the snapshot, and writes it from its store, for a directory that the daemon cannot use.
+fn fetch_and_write_here(
+    client: &Client,
+    selection: &Selection,
+    call: GatherCall,
+    bar: &Bar,
+) -> Result<Value, Failure> {
+    let fetch = GatherCall { to: PathBuf::new(), ..call.clone() };
+    let mut value = gather_on_daemon(client, "fetch_only=true", fetch, bar)?;
+    let store = selection.readable_store()?;
+    bar.show("write", 0, 0);
+    let written =
+        operations::with_snapshot(&store, value["snapshot"].as_str().unwrap_or_default(), |snapshot| {
+            operations::gather(&store, snapshot, &call.to, call.force, bar)
+        })?;
+    value["bytes_out"] = written.bytes_out.into();
+    value["seconds"] = (value["seconds"].as_f64().unwrap_or(0.0) + written.seconds).into();
+    Ok(value)
+}
+
 /// Asks the daemon to gather, and shows its progress.
-fn gather_on_daemon(client: &Client, call: GatherCall, bar: &Bar) -> Result<Value, Failure> {
+fn gather_on_daemon(client: &Client, query: &str, call: GatherCall, bar: &Bar) -> Result<Value, Failure> {
     let watch = rand::random();
     let call = GatherCall { watch: Some(watch), ..call };
     client.post_with_progress(
-        &format!("/v1/gather?{}", operations::identity_query([&call.to])),
+        &format!("/v1/gather?{query}"),
         &call,
         &format!("/v1/gather?watch={watch}"),
         |progress: Option<GatherProgress>| {

@@ -1,18 +1,22 @@
 //! `snapctl push`: creates a snapshot from files.
 
 use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use serde::Deserialize;
 use serde_json::Value;
 use sustain_node::admin::PushCall;
+use sustain_node::config::Config;
 use sustain_node::limits::CHANGED_LIST_BYTES_MAX;
 use sustain_node::operations::{self, Failure, PushFiles, RegionFile, is_process_relative};
 use sustain_proto::human::counted;
@@ -20,6 +24,7 @@ use sustain_proto::{NodeId, RegionName, ServiceName};
 
 use super::wait::{Losses, Pushed, check_possible, wait_until_durable};
 use crate::exit_codes::EXIT_CODES;
+use crate::install::{Handoff, is_root_at_installed_node};
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::target::{Selection, Target};
@@ -32,7 +37,8 @@ use crate::text;
 /// --changed, only the listed ranges are read.
 ///
 /// With --store, the store is created if necessary. Otherwise the node stores the snapshot and replicates it in the
-/// background; use --wait to wait for replication.
+/// background; use --wait to wait for replication. An installed node cannot read your files, so the command copies
+/// them to /var/cache/sustain for the time of the push.
 ///
 /// Example: snapctl --store ./states push mail --region ram=ram.img --region disk0=disk.img
 #[derive(Debug, Args)]
@@ -42,7 +48,7 @@ pub(crate) struct PushArgs {
     service: ServiceName,
 
     /// Region name and the file to read (can be repeated)
-    #[arg(long = "region", value_name = "NAME=FILE", required = true, value_parser = parse_region)]
+    #[arg(long = "region", value_name = "NAME=FILE", required = true, value_parser = OsStringValueParser::new().try_map(parse_region))]
     regions: Vec<RegionFile>,
 
     /// Read only the listed ranges of a region (can be repeated)
@@ -50,7 +56,7 @@ pub(crate) struct PushArgs {
     /// Each line of LIST gives the offset and length, in bytes, of a range that changed since the newest snapshot.
     /// All other data is taken from that snapshot, regardless of the file's contents. LIST may be a pipe, such as
     /// /dev/stdin.
-    #[arg(long = "changed", value_name = "NAME=LIST", value_parser = parse_region)]
+    #[arg(long = "changed", value_name = "NAME=LIST", value_parser = OsStringValueParser::new().try_map(parse_region))]
     changed: Vec<RegionFile>,
 
     /// Snapshot that the lists are relative to; the push fails if a newer one exists
@@ -63,13 +69,14 @@ pub(crate) struct PushArgs {
     wait: Option<Losses>,
 
     /// Stop waiting after this long; the snapshot is kept and replication continues
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "wait")]
-    timeout: u64,
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = crate::sizes::timeout, requires = "wait")]
+    timeout: Duration,
 }
 
-fn parse_region(text: &str) -> Result<RegionFile, String> {
-    let (name, path) = text.split_once('=').ok_or("expected NAME=FILE, such as ram=memory.img")?;
-    let name: RegionName = name.parse().map_err(|error| format!("{error}"))?;
+fn parse_region(text: OsString) -> Result<RegionFile, String> {
+    let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+    let (name, path) = parts.next().zip(parts.next()).ok_or("expected NAME=FILE, such as ram=memory.img")?;
+    let name: RegionName = name.to_string_lossy().parse().map_err(|error| format!("{error}"))?;
     if path.is_empty() {
         return Err("the file name is missing".to_owned());
     }
@@ -118,15 +125,14 @@ pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Res
             to_value(&pushed?)?
         }
         Target::Daemon(client) => {
-            let mut paths = DaemonPaths::default();
+            let mut paths = DaemonPaths::new(&selection.load_config()?.1)?;
             let regions = regions.iter().map(|region| for_daemon(region, &mut paths));
             let regions = regions.collect::<Result<Vec<_>, _>>()?;
             let query = operations::identity_query(regions.iter().flat_map(RegionFile::paths));
             wait.map_or(Ok(()), |losses| check_possible(&client, losses))?;
-            let mut value: Value =
-                client.post(&format!("/v1/push?{query}"), &PushCall { service, regions, since })?;
+            let posted = client.post(&format!("/v1/push?{query}"), &PushCall { service, regions, since });
+            let mut value: Value = posted.map_err(|failure| paths.with_original_names(failure))?;
             if let Some(losses) = wait {
-                let timeout = Duration::from_secs(timeout);
                 value["survives"] =
                     wait_until_durable(&client, pushed(&value)?, (losses, timeout), output)?.into();
             }
@@ -180,15 +186,37 @@ fn describe(value: &Value) -> String {
 /// Translates paths for the daemon, which has its own working directory and file descriptors.
 ///
 /// Holds the descriptors that translated paths refer to, so it must outlive the request.
-#[derive(Debug, Default)]
-struct DaemonPaths(Vec<OwnedFd>);
+#[derive(Debug)]
+struct DaemonPaths {
+    shared: Vec<OwnedFd>,
+    /// Set if the daemon is confined, and can read only copies.
+    handoff: Option<Handoff>,
+}
 
 impl DaemonPaths {
+    fn new(config: &Config) -> Result<Self, Failure> {
+        let handoff = is_root_at_installed_node(config).then(Handoff::new).transpose();
+        let unusable =
+            |error| Failure::new(1, format!("cannot create a directory for the daemon's copies: {error}"));
+        Ok(Self { shared: Vec::new(), handoff: handoff.map_err(unusable)? })
+    }
+
+    fn with_original_names(&self, failure: Failure) -> Failure {
+        match &self.handoff {
+            Some(handoff) => Failure { error: handoff.with_original_names(&failure.error), ..failure },
+            None => failure,
+        }
+    }
+
     /// The path by which the daemon can open an existing file.
     fn file(&mut self, path: &Path) -> io::Result<PathBuf> {
+        if let Some(handoff) = &mut self.handoff {
+            return handoff.copy(path);
+        }
         let path = std::path::absolute(path)?;
         let file = rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(if is_process_relative(&path) { self.share(file) } else { path })
+        // A request is JSON, which cannot hold a path that is not UTF-8.
+        Ok(if is_process_relative(&path) || path.to_str().is_none() { self.share(file) } else { path })
     }
 
     /// Like [`Self::file`], for a list of changes. A stream is copied, because the daemon reads the list again when
@@ -200,12 +228,13 @@ impl DaemonPaths {
         let mut copy = File::from(memfd_create("changed", MemfdFlags::CLOEXEC)?);
         // The extra byte makes the daemon refuse an overlong list instead of using a truncated one.
         io::copy(&mut File::open(path)?.take(CHANGED_LIST_BYTES_MAX + 1), &mut copy)?;
-        Ok(self.share(copy.into()))
+        let path = self.share(copy.into());
+        self.handoff.as_mut().map_or(Ok(path.clone()), |handoff| handoff.copy(&path))
     }
 
     fn share(&mut self, file: OwnedFd) -> PathBuf {
         let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-        self.0.push(file);
+        self.shared.push(file);
         path.into()
     }
 }

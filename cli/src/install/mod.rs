@@ -3,6 +3,7 @@
 //! A command writes a node's files to [`Installation::directory`], as it would to any other directory. The
 //! installation then moves the configuration to `/etc`, gives the rest to the daemon's user, and starts the unit.
 
+mod handoff;
 mod layout;
 mod options;
 mod systemd;
@@ -20,6 +21,7 @@ use sustain_node::config::{self, Config};
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
+pub(crate) use handoff::Handoff;
 use layout::USER;
 pub(crate) use layout::{CONFIG, STATE};
 pub(crate) use options::{NodeOptions, PORT, default_address, machine_name, parse_address};
@@ -125,12 +127,18 @@ fn check_host(is_root: bool, has_systemd: bool) -> Result<(), Failure> {
     }
 }
 
+/// Whether this command runs as root, while the node runs as the confined user that [`Installation`] set up.
+pub(crate) fn is_root_at_installed_node(config: &Config) -> bool {
+    let is_daemons = |key: fs::Metadata| systemd::user().is_ok_and(|(uid, _)| uid == key.uid());
+    rustix::process::geteuid().is_root()
+        && config.key_file.starts_with(STATE)
+        && config.key_file.metadata().is_ok_and(is_daemons)
+}
+
 /// Replaces this process with the same command run by the daemon's user, if root started the installed node by hand.
 /// The node would otherwise create files that it cannot read when systemd starts it.
 pub(crate) fn switch_to_daemon_user(config: &Config) -> Result<(), Failure> {
-    let is_installed = config.key_file.starts_with(STATE)
-        && config.key_file.metadata().is_ok_and(|key| systemd::user().is_ok_and(|(uid, _)| uid == key.uid()));
-    if !rustix::process::geteuid().is_root() || !is_installed {
+    if !is_root_at_installed_node(config) {
         return Ok(());
     }
     let error = Command::new("setpriv")
