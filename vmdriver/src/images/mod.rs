@@ -5,6 +5,9 @@ mod check;
 mod cloud_init;
 mod decompress;
 mod error;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod import;
 mod scratch;
 #[cfg(test)]
