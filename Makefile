@@ -25,6 +25,10 @@ RELEASED_SNAPCTL = dev/scripts/earlier $(or $(FROM),$(RELEASE)) $(TARGET_DIR)/ea
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
 	faults::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
 
+# Debian 12 has promtool only in the server's package.
+PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus)
+
+GUEST := $(or $(SUSTAIN_GUEST_DIR),target/guest)
 GUEST_CLOUD := $(or $(SUSTAIN_GUEST_CLOUD_DIR),target/guest-cloud)
 
 EXPERIMENTS := $(TARGET_DIR)/experiments
@@ -133,14 +137,19 @@ lint-deb: deb ## Check the package with lintian
 	lintian --fail-on error,warning $(TARGET_DIR)/deb/sustain_*.deb
 
 .PHONY: test-install
-test-install: deb guest-cloud ## Follow the README's quick start on three containers (root)
-	dev/scripts/setup-packages systemd-container:systemd-nspawn iproute2:ip
-	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/test-install
+test-install: deb setup guest-cloud ## Follow the README's quick start on three containers (root)
+	dev/scripts/setup-packages systemd-container:systemd-nspawn
+	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
+
+.PHONY: test-package
+test-package: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers (root)
+	dev/scripts/setup-packages systemd-container:systemd-nspawn
+	packaging/tests/features $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
 
 .PHONY: test-systemd
-test-systemd: deb guest-cloud setup ## Install, upgrade and remove the package in a VM, and let the kernel kill a guest
-	dev/scripts/setup-packages openssh-client:ssh
-	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(or $(SUSTAIN_GUEST_DIR),target/guest) $(TARGET_DIR)/test-systemd
+test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike (root)
+	dev/scripts/setup-packages curl:curl
+	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
 
 ##@ Long test suites
 
@@ -184,8 +193,8 @@ test-kvm: setup ## Test failover, write tracking and the clock under KVM, nested
 
 .PHONY: test-page
 test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
-	dev/scripts/setup-packages chromium:chromium promtool:promtool
-	$(SUITE) --ignored --nocapture --test-threads 1 status_page::
+	dev/scripts/setup-packages chromium:chromium $(PROMTOOL_PACKAGE):promtool
+	$(SUITE) --include-ignored --nocapture --test-threads 1 status_page::
 
 .PHONY: test-qemu-versions
 test-qemu-versions: setup ## Restore across QEMU versions (SUSTAIN_QEMU_OTHER=/path/to/qemu)

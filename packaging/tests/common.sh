@@ -90,6 +90,17 @@ refused() {
 # unit HOST PROPERTY
 unit() { on "$1" "systemctl show --value --property=$2 sustain"; }
 
+# status_number HOST FIELD: a number from the status of the first service.
+status_number() { on "$1" 'sudo snapctl status --json' | grep -oP "\"$2\":\K[0-9]+" | sed -n 1p; }
+
+# wait_until_durable PRIMARY: waits until the guest's earlier writes would survive the loss of that host.
+wait_until_durable() {
+    # The next snapshot may have begun before the writes.
+    local number=$(($(status_number "$1" running_seq) + 2))
+    eventually "snapshot $number is durable" is_durable "$1" $number
+}
+is_durable() { (($(status_number "$1" durable_seq) >= $2)); }
+
 # newer PACKAGE FILE: writes the same package with a higher version.
 newer() {
     dpkg-deb --raw-extract "$1" "$2.files"

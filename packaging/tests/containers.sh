@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Hosts that are containers with their own systemd, on a network that reaches nothing else. Host N has the address
 # 192.0.2.N, and its files are an overlay on `root` in `work`.
-# shellcheck disable=SC2154 # The caller sets root and work, and common.sh sets ssh_options.
+# shellcheck disable=SC2154 # The caller sets package and work, and common.sh the rest.
 
 network=sustain-test-$$
 declare -A supervisors=()
@@ -68,6 +68,21 @@ power_off() {
     wait "${supervisors[$1]}" || true
     unset "supervisors[$1]"
     for group in $(control_groups "$1"); do find "$group" -depth -type d -delete || true; done
+}
+
+# start_hosts N...: boots new hosts, which are removed when the script ends.
+start_hosts() {
+    local host
+    build_root "$package" "$(dirname "$work")"
+    find "$work" -maxdepth 1 -type f -delete
+    # shellcheck disable=SC2064 # The arguments are those of this call.
+    trap "destroy_hosts $*" EXIT
+    create_network
+    for host in "$@"; do
+        create_host "$host"
+        power_on "$host"
+    done
+    for host in "$@"; do eventually "host$host is up" on "$host" true; done
 }
 
 # Removes the hosts, and keeps their logs in `work`.
