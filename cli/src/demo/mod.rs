@@ -43,7 +43,7 @@ pub(crate) struct Settings {
 }
 
 /// Boot timeout. Under emulation on a busy machine, booting takes about 30 s.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// How long the requested snapshots may take to become durable.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -85,8 +85,9 @@ impl Source {
                 vm.kernel = Some(kernel.image.clone());
                 vm.initramfs = Some(directory.join("initramfs"));
                 // The kernel passes unknown assignments to /init as its environment, and what follows `--` as its
-                // arguments.
-                let init = format!("LD_LIBRARY_PATH=/{LIBRARIES} -- demo-counter 0.0.0.0:{port}");
+                // arguments. `rdinit=` discards the unknown words before it, which would be arguments too.
+                let init =
+                    format!("rdinit=/init LD_LIBRARY_PATH=/{LIBRARIES} -- demo-counter 0.0.0.0:{port}");
                 vm.kernel_args = Some(format!("{KERNEL_ARGS_DEFAULT} {init}"));
             }
             _ => {
