@@ -5,6 +5,13 @@ use std::time::Duration;
 /// Events that a node keeps in memory.
 pub const EVENTS_KEPT: usize = 4_096;
 
+/// How long a guest has to power off after the request, unless the operator sets another timeout. systemd gives each
+/// unit 90 s to stop.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The longest wait before the failed snapshot of a VM that is powered off is tried again.
+pub(crate) const OFF_SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
+
 /// Notices that a node keeps. They are rare, so this covers weeks.
 pub(crate) const NOTICES_KEPT: usize = 256;
 

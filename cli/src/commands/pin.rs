@@ -67,7 +67,7 @@ fn describe(value: &Value) -> String {
 
 /// Remove the pin from a snapshot
 ///
-/// The next `rebase` or `gc` removes data that only this pin retained.
+/// The next `rebase` or `gc` removes data that only this pin retained. The pin of a rollback is removed on every node.
 ///
 /// Example: snapctl --store ./states unpin before-upgrade
 #[derive(Debug, Args)]

@@ -21,6 +21,7 @@ mod merges;
 mod merging;
 mod missing;
 mod moving;
+pub(crate) mod operation;
 mod quorum;
 mod rate_limit;
 mod state;

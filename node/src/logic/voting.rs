@@ -10,7 +10,7 @@ use super::machine::Machine;
 use super::state::Leadership;
 use super::succession::{Candidate, Choice, Inputs};
 use super::view::Obstacle;
-use super::{Action, Stand, State};
+use super::{Action, Stand, State, newest_of_lineage};
 
 impl Machine {
     /// Starts an election and polls all nodes. Allowed from any state except yielding.
@@ -73,11 +73,18 @@ impl Machine {
             self.enter(State::Candidate { patient_until_ms }, lost, "another node still hears a primary");
             return;
         }
-        if (lost.is_none() || self.config.quorum) && !self.has_enough_voters(now_ms, ballots.len()) {
+        let is_allowed = !self.config.quorum || self.is_majority(ballots.len());
+        if self.branches.is_ordered && is_allowed && self.claim_as_ordered(now_ms, lost, &ballots, random) {
+            return;
+        }
+        let needs_operator = self.needs_operator(&ballots);
+        if needs_operator
+            || ((lost.is_none() || self.config.quorum) && !self.has_enough_voters(now_ms, ballots.len()))
+        {
             self.obstacle = Some(Obstacle::TooFewAnswer {
                 answered: ballots.len() + 1,
                 nodes: self.config.peers.len() + 1,
-                for_ever: self.config.quorum,
+                for_ever: self.config.quorum || needs_operator,
             });
             self.back_off(now_ms, "too few nodes respond to determine the newest snapshot");
             return;
@@ -112,6 +119,25 @@ impl Machine {
                 self.back_off(now_ms, "no node can take over");
             }
         }
+    }
+
+    /// Claims the newest snapshot for this node, whatever has failed before. Returns false if that is impossible.
+    fn claim_as_ordered(
+        &mut self,
+        now_ms: u64,
+        lost: Option<Term>,
+        ballots: &BTreeMap<NodeId, Ballot>,
+        random: &mut dyn RngCore,
+    ) -> bool {
+        let known = self.all_known(ballots);
+        let (lineage, lost) = (&self.lineage, self.branch_to_restore(&known, lost));
+        let Some(chosen) = newest_of_lineage(&known, lineage, lost).filter(|_| self.able()) else {
+            return false;
+        };
+        let snapshot = self.newest_descendant(&known, chosen);
+        self.branches.is_ordered = false;
+        self.claim(now_ms, Some(snapshot), ballots, random);
+        true
     }
 
     /// Chooses the snapshot to restore, and the nodes that may restore it.
@@ -218,6 +244,7 @@ impl Machine {
         let leadership = Leadership { term, origin, parent: from.map(|summary| summary.id) };
         self.learn_term(term, origin);
         self.acknowledged.clear();
+        self.branches.claimed = Some(term);
         self.watermark = Some(self.first_watermark(&leadership, ballots));
         self.heard = None;
         self.obstacle = None;

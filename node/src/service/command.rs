@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
+use sustain_proto::wire::{Ballot, Call, Reply, SharedPin, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
 use tokio::sync::oneshot;
 
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{Ports, ProblemKind};
 use super::vm::VmCommand;
@@ -68,6 +69,13 @@ pub(crate) enum Command {
     Offer { term: Term, answer: oneshot::Sender<bool> },
     /// The chosen standby is ready to take over from this term.
     HandOver(Term),
+
+    /// An operator's request, from this node or authenticated.
+    Request(Request, oneshot::Sender<Response>),
+    /// An operator orders this node to take over. The answer is false if there was a primary already.
+    TakeOver { cold_boot: bool, answer: Answer<bool> },
+    /// The pins of rollbacks were compared with the store.
+    PinsChecked(Vec<SharedPin>),
 
     /// The forks that a peer knows.
     Forks(Box<Forks>),

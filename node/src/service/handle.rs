@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::command::{Answer, Command, LossRequest, STOPPING};
 use super::proxy::{Copies, WaitingClients};
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::requests::{Progress, Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{NewestSnapshot, Target};
 use super::vm::VmCommand;
@@ -200,6 +201,18 @@ impl ServiceHandle {
     /// Where the service's branches diverged, as far as this node knows.
     pub(crate) async fn forks(&self) -> Option<Forks> {
         self.ask(|answer| Command::GetForks { answer }).await
+    }
+
+    /// Answers an operator's request on this node. The caller has checked that its sender has the service's key.
+    pub(crate) async fn operate(&self, request: Request) -> Response {
+        let response = self.ask(|answer| Command::Request(request, answer)).await;
+        response.unwrap_or_else(|| Ok(Progress::Busy(STOPPING.to_owned())))
+    }
+
+    /// Takes the service over from its newest snapshot, even without enough nodes. Returns true when this node is the
+    /// primary, and false if there was one already.
+    pub(crate) async fn take_over(&self, cold_boot: bool) -> Result<bool, String> {
+        self.request(|answer| Command::TakeOver { cold_boot, answer }).await
     }
 
     /// Answers a call about this service.

@@ -35,3 +35,4 @@ pub use status::{
     Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, Standby, Unmerged,
 };
 pub(crate) use types::{VmSettings, vitals};
+pub(crate) use types::{hardware_of, requests};

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::wire::{Hardware, PowerState};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 
 use crate::logic::Role;
@@ -84,6 +85,31 @@ pub struct ServiceHealth {
     /// Limitations that do not count as problems.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// Whether the service runs or is stopped; none while there is no primary.
+    #[serde(default)]
+    pub power: Option<PowerState>,
+    /// The hardware of the primary's VM.
+    #[serde(default)]
+    pub hardware: Option<Hardware>,
+    /// The hardware that a created service gets at its next boot. Its disk size is a minimum.
+    #[serde(default)]
+    pub next_hardware: Option<Hardware>,
+    /// The node losses, besides the primary, that a snapshot must survive now to be durable.
+    #[serde(default)]
+    pub tolerance: Option<u32>,
+    /// Whether the service has no primary until more nodes return or an operator orders a takeover.
+    #[serde(default)]
+    pub awaits_operator: bool,
+}
+
+impl ServiceHealth {
+    /// Whether the VM gets different hardware at its next boot.
+    #[must_use]
+    pub fn needs_restart(&self) -> bool {
+        self.hardware.as_ref().zip(self.next_hardware.as_ref()).is_some_and(|(now, next)| {
+            *now != Hardware { disk_bytes: next.disk_bytes.max(now.disk_bytes), ..next.clone() }
+        })
+    }
 }
 
 /// A current problem, as `snapctl status` shows it.

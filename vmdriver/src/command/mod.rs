@@ -7,10 +7,12 @@
 //! | `programs` | the verbs, and the environment of each |
 //! | `regions` | snapshot files as regions |
 //! | `agent` | `run-in-guest` |
-//! | `vm`, `prepared` | a running service, and one being restored |
+//! | `vm` | a running service, and one being restored |
+//! | `machine` | the same with power states |
 
 mod agent;
 mod job;
+mod machine;
 mod output;
 mod programs;
 mod regions;
@@ -23,11 +25,12 @@ use std::time::Duration;
 pub use programs::Verb;
 pub(crate) use programs::remove_left_behind;
 
-use crate::driver::{CheckReport, PreparedVm, Vm, VmDriver};
+use crate::driver::{CheckReport, PreparedVm, RestoreMode, Vm, VmDriver};
 use crate::error::{CheckError, StartError};
 use crate::limits;
-use crate::spec::{Accel, VmSpec};
+use crate::spec::{Accel, MachineSpec, VmSpec};
 use crate::sys::host;
+use machine::{CommandMachine, PreparedMachine};
 use programs::Programs;
 use vm::{CommandVm, PreparedCommand};
 
@@ -93,5 +96,20 @@ impl VmDriver for CommandDriver {
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
         let programs = self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.forwards)?;
         Ok(Box::new(PreparedCommand::new(programs)?))
+    }
+
+    fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
+        let programs = self.programs(&spec.vm)?.with_dirs(run_dir)?.with_ports(&spec.vm.forwards)?;
+        Ok(Box::new(CommandMachine::start(programs)?))
+    }
+
+    fn prepare_machine(
+        &self,
+        spec: &MachineSpec,
+        run_dir: &Path,
+        mode: RestoreMode,
+    ) -> Result<Box<dyn PreparedVm>, StartError> {
+        let programs = self.programs(&spec.vm)?.with_dirs(run_dir)?.with_ports(&spec.vm.forwards)?;
+        Ok(Box::new(PreparedMachine { prepared: PreparedCommand::new(programs)?, mode }))
     }
 }

@@ -142,6 +142,7 @@ impl Programs {
     pub(super) fn with_ports(mut self, wanted: &[PortForward]) -> Result<Self, ProgramError> {
         // Hold the listeners until all ports are picked, so that the ports are distinct.
         let mut held = Vec::new();
+        self.forwards.clear();
         for forward in wanted {
             let failed = |source| ProgramError::Port { guest_port: forward.guest_port, source };
             let mut found = *forward;
@@ -165,6 +166,12 @@ impl Programs {
         let path = self.snapshot_dir()?;
         let failed = |source| ProgramError::Folder { doing: "empty", path: path.to_owned(), source };
         empty(path).map_err(failed)
+    }
+
+    /// Empties the directory of the live state.
+    pub(super) fn empty_state_dir(&self) -> Result<(), ProgramError> {
+        let path = &self.dirs.as_ref().ok_or(ProgramError::Incomplete)?.state;
+        empty(path).map_err(|source| ProgramError::Folder { doing: "empty", path: path.clone(), source })
     }
 
     /// Recreates the snapshot directory if a program removed it or replaced it with a symlink.

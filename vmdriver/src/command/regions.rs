@@ -14,7 +14,8 @@ use sustain_proto::limits::{REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{Region, RegionName};
 use sustain_store::{FileSource, RegionSource, RestoreTarget};
 
-use crate::error::ProgramError;
+use crate::driver::SnapshotSink;
+use crate::error::{ProgramError, SnapshotError};
 use crate::sys::stamp::Stamp;
 
 /// A file of a snapshot.
@@ -83,6 +84,16 @@ pub(super) fn list(dir: &Path) -> Result<Vec<RegionFile>, ProgramError> {
     }
     regions.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(regions)
+}
+
+/// Passes each file to the sink as an entire region.
+pub(super) fn pass(files: Vec<RegionFile>, sink: &mut dyn SnapshotSink) -> Result<(), SnapshotError> {
+    for file in files {
+        sink.region(&file.name, &file.source, None)
+            .map_err(|source| SnapshotError::Sink { region: file.name.clone(), source })?;
+        file.check_unchanged()?;
+    }
+    Ok(())
 }
 
 /// Replaces the /proc path in an error with the path that the user knows.

@@ -46,6 +46,57 @@ impl CommandVm {
         Ok(vm)
     }
 
+    /// Runs `restore` on the files in the snapshot directory, and starts the service.
+    pub(super) fn restore(programs: Programs) -> Result<Self, ProgramError> {
+        let call = programs.call(Verb::Restore).ok_or(ProgramError::Incomplete)?;
+        call.run(programs.settings.start_timeout)?;
+        Self::start(programs, true)
+    }
+
+    /// Saves the state to the snapshot directory, leaves the service paused, and calls `then` with the number of files.
+    /// After any failure the service runs again.
+    pub(super) fn save_last(
+        &mut self,
+        then: impl FnOnce(usize) -> Result<(), ProgramError>,
+    ) -> Result<(), ProgramError> {
+        self.stay_paused = true;
+        let saved = self.save(&mut SnapshotTimings::default(), &|| false).and_then(|files| then(files.len()));
+        if saved.is_err() {
+            self.stay_paused = false;
+            self.job.resume().map_err(|source| ProgramError::Signal { source })?;
+            self.programs.empty_snapshot_dir()?;
+        }
+        saved
+    }
+
+    /// Runs `snapshot`, and returns its files.
+    fn save(
+        &mut self,
+        timings: &mut SnapshotTimings,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Vec<RegionFile>, ProgramError> {
+        if let Some(report) = self.job.exited() {
+            return Err(ProgramError::Ended { report: Box::new(report) });
+        }
+        let files = match self.take(timings, is_cancelled) {
+            Ok(files) => files,
+            Err(error) => {
+                // The program may have been killed while the service was paused.
+                if let Err(error) = self.job.resume() {
+                    tracing::error!(service = %self.programs.service, %error, "cannot resume the service");
+                }
+                self.programs.empty_snapshot_dir()?;
+                return Err(error);
+            }
+        };
+        if self.stay_paused {
+            // The program may or may not have left the service paused.
+            self.job.pause().map_err(|source| ProgramError::Signal { source })?;
+        }
+        self.listed = Some(Instant::now());
+        Ok(files)
+    }
+
     /// Builds a call that includes the service's process id.
     fn call(&self, verb: Verb) -> Option<Call> {
         self.programs.call(verb).map(|call| call.with("SUSTAIN_PID", self.job.pid().to_string()))
@@ -90,7 +141,7 @@ impl CommandVm {
     fn take(
         &self,
         timings: &mut SnapshotTimings,
-        sink: &dyn SnapshotSink,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Vec<RegionFile>, ProgramError> {
         let path = self.programs.settings.folder.join(Verb::Snapshot.as_str());
         let mut call = self.call(Verb::Snapshot).ok_or(ProgramError::Missing { path })?;
@@ -107,7 +158,7 @@ impl CommandVm {
         let started = Instant::now();
         let mut abort = || {
             let gone = |report| ProgramError::Gone { report: Box::new(report) };
-            self.job.exited().map(gone).or_else(|| sink.is_cancelled().then_some(ProgramError::Cancelled))
+            self.job.exited().map(gone).or_else(|| is_cancelled().then_some(ProgramError::Cancelled))
         };
         let finished = call.run_unless(self.programs.settings.snapshot_timeout, &mut abort)?;
         // Without the keywords, assume that the service was paused for the entire call.
@@ -148,32 +199,10 @@ impl Vm for CommandVm {
         _scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
-        if let Some(report) = self.job.exited() {
-            return Err(ProgramError::Ended { report: Box::new(report) }.into());
-        }
         let mut timings = SnapshotTimings::default();
-        let files = match self.take(&mut timings, sink) {
-            Ok(files) => files,
-            Err(error) => {
-                // The program may have been killed while the service was paused.
-                if let Err(error) = self.job.resume() {
-                    tracing::error!(service = %self.programs.service, %error, "cannot resume the service");
-                }
-                self.programs.empty_snapshot_dir()?;
-                return Err(error.into());
-            }
-        };
-        if self.stay_paused {
-            // The program may or may not have left the service paused.
-            self.job.pause().map_err(|source| ProgramError::Signal { source })?;
-        }
-        self.listed = Some(Instant::now());
+        let files = self.save(&mut timings, &|| sink.is_cancelled())?;
         let started = Instant::now();
-        for file in files {
-            sink.region(&file.name, &file.source, None)
-                .map_err(|source| SnapshotError::Sink { region: file.name.clone(), source })?;
-            file.check_unchanged()?;
-        }
+        regions::pass(files, sink)?;
         timings.after_ms = milliseconds(started.elapsed());
         Ok(timings)
     }
@@ -238,6 +267,11 @@ impl PreparedCommand {
         let target = DirTarget::new(programs.snapshot_dir()?.to_owned());
         Ok(Self { programs, target })
     }
+
+    /// The programs, once all regions are restored.
+    pub(super) fn completed(self) -> Result<Programs, ProgramError> {
+        if self.target.is_complete() { Ok(self.programs) } else { Err(ProgramError::Incomplete) }
+    }
 }
 
 impl PreparedVm for PreparedCommand {
@@ -246,12 +280,7 @@ impl PreparedVm for PreparedCommand {
     }
 
     fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
-        if !self.target.is_complete() {
-            return Err(ProgramError::Incomplete.into());
-        }
-        let call = self.programs.call(Verb::Restore).ok_or(ProgramError::Incomplete)?;
-        call.run(self.programs.settings.start_timeout)?;
-        Ok(Box::new(CommandVm::start(self.programs, true)?))
+        Ok(Box::new(CommandVm::restore(self.completed()?)?))
     }
 }
 

@@ -4,5 +4,6 @@
 
 mod example;
 mod failures;
+mod power;
 
 mod support;

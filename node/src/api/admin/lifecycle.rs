@@ -1,17 +1,342 @@
-//! The routes that stop, start, restart and roll back a service.
+//! The routes that stop, start, restart, roll back and take over a service. All need the service's key.
+//!
+//! | route | response |
+//! |---|---|
+//! | `POST /v1/power` [`PowerCall`] | the [`Outcome`], once it is durable |
+//! | `POST /v1/rollback/choose` [`ChooseCall`] | the [`Chosen`] snapshot; nothing changes |
+//! | `POST /v1/rollback` [`RollbackCall`] | the [`Outcome`], once it is durable |
+//! | `POST /v1/take-over` [`TakeOverCall`] | the [`Outcome`], once the service has a primary |
+//!
+//! A command continues on the primary if its caller disconnects.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::Router;
+use axum::extract::State;
+use axum::routing::post;
+use axum::{Json, Router};
+use serde::{Deserialize, Serialize};
+use sustain_proto::wire::{self, PowerState};
+use sustain_proto::{Held, ServiceName};
+use tokio::time::{Instant, sleep};
 
-use super::routes::AdminState;
-use crate::service::{ControlClient, ServiceHandle};
+use super::move_service::ask;
+use super::routes::{AdminState, ApiResult, Body, Shared};
+use crate::clock::millis;
+use crate::config::ServiceSettings;
+use crate::config::drivers::machine_of;
+use crate::failure::Failure;
+use crate::limits;
+use crate::logic::operation::{Goal, Shutdown};
+pub use crate::service::requests::{Chosen, Outcome};
+use crate::service::requests::{Order, Progress, Request, Response, Selector};
+use crate::service::{ControlClient, SendError, ServiceHandle, Topic, hardware_of};
+
+/// How long the primary may take to answer one request.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long it may take to check hardware, which starts QEMU.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Between two requests for a command's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a command waits for a primary that can begin it.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a command that has begun waits for the successor of a lost primary.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The primaries on which a command is tried. If more fail, the command is probably the cause.
+const PRIMARIES_MAX: usize = 3;
+
+/// A change of a service's power state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum PowerAction {
+    /// Power it off.
+    Stop,
+    /// Power it on.
+    Start,
+    /// Power it off, if it runs, and on.
+    Restart,
+    /// Restart it unless it is stopped.
+    RestartIfRunning,
+}
+
+/// A request to stop, start or restart a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PowerCall {
+    /// The service.
+    pub service: ServiceName,
+    /// The change.
+    pub action: PowerAction,
+    /// Cut the power instead of asking the guest to shut down.
+    #[serde(default)]
+    pub force: bool,
+    /// How long the guest has to shut down. Defaults to [`limits::SHUTDOWN_TIMEOUT`].
+    #[serde(default)]
+    pub timeout_ms: Option<u64>,
+}
+
+impl PowerCall {
+    /// A request with a clean shutdown and the default timeout.
+    #[must_use]
+    pub const fn new(service: ServiceName, action: PowerAction) -> Self {
+        Self { service, action, force: false, timeout_ms: None }
+    }
+}
+
+/// A request to find the snapshot for a rollback.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ChooseCall {
+    /// The service.
+    pub service: ServiceName,
+    /// The name of a pin, a snapshot's id or a prefix of it, or `SERVICE@...`.
+    pub to: String,
+    /// Unless `to` is a pin, choose the newest snapshot of the running branch up to this time, in milliseconds since
+    /// 1970.
+    #[serde(default)]
+    pub time_ms: Option<u64>,
+}
+
+impl ChooseCall {
+    /// A request with these values.
+    #[must_use]
+    pub const fn new(service: ServiceName, to: String, time_ms: Option<u64>) -> Self {
+        Self { service, to, time_ms }
+    }
+}
+
+/// A request to return a service to a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RollbackCall {
+    /// The service.
+    pub service: ServiceName,
+    /// The snapshot's [`Chosen::position`].
+    pub to: Held,
+    /// Proceed without a majority, and without other nodes that pin the current state.
+    #[serde(default)]
+    pub force: bool,
+    /// Boot the snapshot's disk if its memory cannot be restored, even if the service's settings do not allow that.
+    #[serde(default)]
+    pub cold_boot: bool,
+}
+
+impl RollbackCall {
+    /// A request without overrides.
+    #[must_use]
+    pub const fn new(service: ServiceName, to: Held) -> Self {
+        Self { service, to, force: false, cold_boot: false }
+    }
+}
+
+/// A request to make this node the primary of a service that has none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TakeOverCall {
+    /// The service.
+    pub service: ServiceName,
+    /// Boot from the newest snapshot's disk. If there is a primary, its VM is power-cycled instead.
+    #[serde(default)]
+    pub cold_boot: bool,
+}
+
+impl TakeOverCall {
+    /// A request with these values.
+    #[must_use]
+    pub const fn new(service: ServiceName, cold_boot: bool) -> Self {
+        Self { service, cold_boot }
+    }
+}
+
+pub(super) fn routes() -> Router<Arc<AdminState>> {
+    Router::new()
+        .route("/v1/power", post(power))
+        .route("/v1/rollback/choose", post(choose))
+        .route("/v1/rollback", post(roll_back))
+        .route("/v1/take-over", post(take_over))
+}
 
 /// This node's end of a service's control path.
 pub(super) fn control<'a>(state: &'a AdminState, handle: &'a ServiceHandle) -> ControlClient<'a> {
     ControlClient { handle, cluster: &state.cluster, store: &state.store }
 }
 
-pub(super) fn routes() -> Router<Arc<AdminState>> {
-    Router::new()
+/// Finds a service whose key this node has.
+fn handle_with_key(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {
+    // A node that only stores a created service may not run its driver.
+    if state.store.lacks_key(service).is_some() && state.store.control_key(service).is_none() {
+        return Err(ControlClient::lacks_key(service));
+    }
+    let handle = state.handle_of(service)?;
+    control(state, &handle).key()?;
+    Ok(handle)
+}
+
+async fn send(control: ControlClient<'_>, request: &Request) -> Result<Response, SendError> {
+    let invalid = |error: serde_json::Error| {
+        SendError::Refused(Failure::new(1, format!("invalid control message: {error}")))
+    };
+    let timeout = if matches!(request, Request::Check(_)) { CHECK_TIMEOUT } else { ANSWER_TIMEOUT };
+    let reply =
+        control.send(Topic::Lifecycle, &serde_json::to_vec(request).map_err(invalid)?, timeout).await?;
+    serde_json::from_slice(&reply).map_err(invalid)
+}
+
+/// Has the primary carry out a command, and repeats it on the successor of a primary that is lost meanwhile.
+async fn run(control: ControlClient<'_>, goal: Goal, if_running: bool) -> Result<Outcome, Failure> {
+    let (handle, service) = (control.handle, control.handle.name());
+    let boots = matches!(goal, Goal::Start | Goal::Restart(_));
+    let mut order = Order { id: rand::random(), goal, if_running, hardware: None };
+    let (mut deadline, mut primaries) = (Instant::now() + BEGIN_TIMEOUT, BTreeSet::new());
+    loop {
+        if boots {
+            order.hardware = handle.report().await.and_then(|(_, health)| health.next_hardware);
+        }
+        let failure = match send(control, &Request::Run(order.clone())).await {
+            Ok(response) => match response? {
+                Progress::Done(outcome) => {
+                    return Ok(Outcome { changed: outcome.changed || !primaries.is_empty(), ..outcome });
+                }
+                Progress::Busy(why) => Failure::new(11, format!("{service} is busy: {why}")),
+                _ => {
+                    primaries.extend((*handle.leader().borrow()).map(|term| term.run()));
+                    // The service may be off now because of this very command.
+                    (order.if_running, deadline) = (false, Instant::now() + FAILOVER_TIMEOUT);
+                    Failure::new(
+                        1,
+                        format!("{service} has failed over {PRIMARIES_MAX} times during the command"),
+                    )
+                }
+            },
+            Err(SendError::Refused(failure)) => return Err(failure),
+            Err(error) => error.into_failure(service),
+        };
+        let awaits_operator = handle.report().await.is_some_and(|(_, health)| health.awaits_operator);
+        if Instant::now() >= deadline || primaries.len() > PRIMARIES_MAX || awaits_operator {
+            return Err(failure.with_hint(if primaries.is_empty() {
+                "`snapctl status` shows the reason"
+            } else {
+                "the command may have taken effect; `snapctl status` shows the service's state"
+            }));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn power(State(state): Shared, Body(call): Body<PowerCall>) -> ApiResult<Outcome> {
+    let handle = handle_with_key(&state, &call.service)?;
+    let timeout_ms = call.timeout_ms.unwrap_or(millis(limits::SHUTDOWN_TIMEOUT));
+    let shutdown = if call.force { Shutdown::Force } else { Shutdown::Clean { timeout_ms } };
+    let goal = match call.action {
+        PowerAction::Stop => Goal::Stop(shutdown),
+        PowerAction::Start => Goal::Start,
+        PowerAction::Restart | PowerAction::RestartIfRunning => Goal::Restart(shutdown),
+    };
+    run(control(&state, &handle), goal, call.action == PowerAction::RestartIfRunning).await.map(Json)
+}
+
+/// Refuses settings whose hardware the primary could not boot. A service without a primary passes.
+pub(super) async fn check_hardware(
+    state: &AdminState,
+    handle: &ServiceHandle,
+    settings: &ServiceSettings,
+) -> Result<(), Failure> {
+    match send(control(state, handle), &Request::Check(hardware_of(&machine_of(settings)))).await {
+        Ok(response) => response.map(drop),
+        Err(SendError::NoPrimary) => Ok(()),
+        Err(error) => Err(error.into_failure(handle.name())),
+    }
+}
+
+fn chosen(response: Response) -> Result<Chosen, Failure> {
+    match response? {
+        Progress::Chosen(chosen) => Ok(chosen),
+        _ => Err(Failure::new(11, "the node is stopping")),
+    }
+}
+
+/// Looks in the primary's store and in this node's. Pins belong to one node, so each may have snapshots of its own.
+async fn choose(State(state): Shared, Body(call): Body<ChooseCall>) -> ApiResult<Chosen> {
+    let ChooseCall { service, to, time_ms } = call;
+    let handle = handle_with_key(&state, &service)?;
+    let is_own_pin = state.store.pins().is_ok_and(|pins| pins.iter().any(|pin| pin.name.as_str() == to));
+    let request = Request::Choose(Selector { text: to, time_ms });
+    let theirs =
+        send(control(&state, &handle), &request).await.map_err(|error| error.into_failure(&service))?;
+    match (chosen(theirs), chosen(handle.operate(request).await)) {
+        (_, own) if is_own_pin => own,
+        (Ok(theirs), Ok(own)) if time_ms.is_some() && own.position.seq > theirs.position.seq => Ok(own),
+        (Err(failure), Ok(own)) if failure.exit_code == 10 => Ok(own),
+        (theirs, _) => theirs,
+    }
+    .map(Json)
+}
+
+async fn roll_back(State(state): Shared, Body(call): Body<RollbackCall>) -> ApiResult<Outcome> {
+    let RollbackCall { service, to, force, cold_boot } = call;
+    let handle = handle_with_key(&state, &service)?;
+    let (control, goal) = (control(&state, &handle), Goal::RollBack { to, force, cold_boot });
+    let outcome = run(control, goal, false).await;
+    let stored = state.store.snapshots_known(&service);
+    let is_here =
+        stored.iter().any(|(info, is_whole)| *is_whole && (info.term, info.seq) == (to.term, to.seq));
+    if !is_here || !outcome.as_ref().is_err_and(|failure| failure.exit_code == 10) {
+        return outcome.map(Json);
+    }
+    move_here(&state, &handle).await.map_err(|why| {
+        Failure::new(
+            11,
+            format!("only this node has snapshot {}, but {service} cannot move here: {why}", to.seq),
+        )
+    })?;
+    run(control, goal, false).await.map(Json)
+}
+
+/// Hands the service over to this node, without loss.
+async fn move_here(state: &AdminState, handle: &ServiceHandle) -> Result<(), String> {
+    let (own, mut leader) = (state.cluster.node_id(), handle.leader());
+    let Some(primary) = (*leader.borrow()).map(|term| term.node).filter(|node| *node != own) else {
+        return Ok(());
+    };
+    ask(state, primary, wire::Request::Move { service: handle.name().clone(), to: own }).await?;
+    let arrived = leader.wait_for(|term| term.is_some_and(|term| term.node == own));
+    tokio::time::timeout(FAILOVER_TIMEOUT, arrived)
+        .await
+        .map(drop)
+        .map_err(|_| "the handover timed out".to_owned())
+}
+
+async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiResult<Outcome> {
+    let TakeOverCall { service, cold_boot } = call;
+    let handle = handle_with_key(&state, &service)?;
+    let control = control(&state, &handle);
+    let has_taken_over = handle.take_over(cold_boot).await.map_err(|why| {
+        Failure::new(1, format!("cannot take over {service}: {why}"))
+            .with_hint("`snapctl status` shows each node's state")
+    })?;
+    if cold_boot && !has_taken_over {
+        return run(control, Goal::Restart(Shutdown::Force), false).await.map(Json);
+    }
+    let (status, health) = handle.report().await.ok_or_else(|| Failure::new(12, "the node is stopping"))?;
+    Ok(Json(Outcome {
+        running: health.power != Some(PowerState::Stopped),
+        changed: has_taken_over,
+        durable: status.durable_seq.is_some() && status.durable_seq == status.running_seq && !has_taken_over,
+        enough_members: health
+            .tolerance
+            .is_some_and(|tolerance| state.cluster.peers().len() > tolerance as usize),
+        pinned: None,
+        cold_boot,
+    }))
 }

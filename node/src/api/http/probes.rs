@@ -28,12 +28,17 @@ fn verdicts(board: &Board) -> impl Iterator<Item = &Verdict> {
 
 fn ok_unless<'a>(failing: impl Iterator<Item = &'a Verdict>) -> Answer {
     let reasons: String = failing.map(|verdict| format!("{}\n", verdict.headline)).collect();
-    if reasons.is_empty() { (StatusCode::OK, "ok\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, reasons) }
+    if reasons.is_empty() {
+        (StatusCode::OK, "ok\n".to_owned())
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, reasons)
+    }
 }
 
 /// Depends on this node alone, because a supervisor restarts the node when it fails.
 pub(super) async fn healthz(State(state): State<Arc<AdminState>>) -> Answer {
-    let check = |board: &Board| ok_unless(verdicts(board).filter(|verdict| verdict.safety == Safety::Unknown));
+    let check =
+        |board: &Board| ok_unless(verdicts(board).filter(|verdict| verdict.safety == Safety::Unknown));
     state.monitor.read(check).unwrap_or_else(unresponsive)
 }
 

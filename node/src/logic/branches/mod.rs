@@ -6,6 +6,7 @@
 //! | `ancestry` | forks, and the traffic that a branch has served since its fork |
 //! | `views` | polls the peers for their records and for the primary that they back |
 //! | `takeover` | whether an election may restore a snapshot, and from which branch |
+//! | `orders` | takeovers that need an operator |
 //! | `arbitration` | the protocol between two live primaries |
 //! | `switching` | a primary moves to a stored branch, automatically or at the operator's command |
 //! | `conflicts` | branches with writes that the running service lacks |
@@ -16,6 +17,7 @@ mod ancestry;
 mod arbitration;
 mod conflicts;
 mod ledger;
+mod orders;
 mod switching;
 mod takeover;
 #[cfg(test)]
@@ -119,6 +121,10 @@ pub(super) struct Branches {
     arbitration: arbitration::Arbitration,
     switching: switching::Switching,
     effects: Vec<Effect>,
+    /// An operator has ordered this node to take over.
+    pub(super) is_ordered: bool,
+    /// The last term that this process has claimed.
+    pub(super) claimed: Option<Term>,
 }
 
 impl Machine {

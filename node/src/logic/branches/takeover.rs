@@ -7,7 +7,7 @@ use sustain_proto::{NodeId, Term};
 
 use super::ancestry::position;
 use super::ledger::live;
-use crate::logic::{Action, Machine, Obstacle, newest_of_lineage};
+use crate::logic::{Action, Machine, Obstacle, Role, newest_of_lineage};
 
 impl Machine {
     /// The term whose branch an election continues: that of the lost primary, unless another has more to lose.
@@ -82,6 +82,9 @@ impl Machine {
     /// Abandons a takeover without counting the failure against the snapshot. The driver disqualifies the node.
     pub(super) fn node_failed(&mut self, now_ms: u64, term: Term) {
         if self.state.leading_term() == Some(term) {
+            if self.role() == Role::Server {
+                self.actions.push(Action::Follow { term: None });
+            }
             self.actions.push(Action::Stop);
             self.elect(now_ms, Some(term), "this node cannot run the service");
         }

@@ -4,7 +4,18 @@ use sustain_proto::wire::Reply;
 use tokio::sync::oneshot;
 
 use super::Driver;
+use crate::failure::Failure;
 use crate::service::control::Topic;
+use crate::service::handle::ServiceHandle;
+
+async fn operate(handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
+    let response = match serde_json::from_slice(request) {
+        Ok(request) => handle.operate(request).await,
+        Err(error) => Err(Failure::new(1, format!("the primary does not understand the request: {error}"))),
+    };
+    // These types always encode.
+    serde_json::to_vec(&response).unwrap_or_default()
+}
 
 impl Driver {
     pub(super) fn control(&mut self, request: &[u8], answer: oneshot::Sender<Reply>) {
@@ -18,7 +29,7 @@ impl Driver {
         self.cx.tasks.spawn(self.cx.cancel.clone().run_until_cancelled_owned(async move {
             let reply = match accepted.topic {
                 Topic::Access => sessions.serve(&handle, &accepted.payload).await,
-                Topic::Lifecycle => Vec::new(),
+                Topic::Lifecycle => operate(&handle, &accepted.payload).await,
             };
             let _ = answer.send(Reply::Control(accepted.exchange.reply(reply)));
         }));

@@ -1,8 +1,8 @@
 //! Passes the commands in the inbox and the reports of the VM thread to the state machine and the jobs.
 
 use sustain_gossip::LineView;
-use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{SnapshotId, Stored, Term};
+use sustain_proto::wire::{PowerState, SnapshotSummary};
+use sustain_proto::{SnapshotId, Stored};
 use sustain_store::{ReadError, error_chain};
 
 use super::Driver;
@@ -70,6 +70,10 @@ impl Driver {
                 }
             }
 
+            Command::Request(request, answer) => self.request(request, answer),
+            Command::TakeOver { cold_boot, answer } => self.order_takeover(cold_boot, answer),
+            Command::PinsChecked(pins) => self.pins.checked(&self.cx, &pins),
+
             Command::Forks(forks) => self.merger.learn_forks(&self.cx, &forks),
             Command::GetForks { answer } => drop(answer.send(self.merger.forks().clone())),
             Command::Merged { term, head, outcome } => {
@@ -100,9 +104,17 @@ impl Driver {
 
             Command::Probed { term, outcome } => {
                 let Some(prober) = &mut self.prober else { return };
-                if let Some(event) = prober.finished(&mut self.cx, &self.vm, term, outcome) {
-                    self.event(event);
+                if let Some(event @ Event::Silent { term }) =
+                    prober.finished(&mut self.cx, &self.vm, term, outcome)
+                {
+                    if !self.operation_unhealthy() {
+                        self.on_vm_failure(term, event);
+                    }
                 }
+            }
+            Command::Drill { answer } if !self.is_powered() => {
+                let state = self.known_power.map_or("", PowerState::as_str);
+                drop(answer.send(Err(format!("the service is {state}"))));
             }
             Command::Drill { answer } => self.driller.start(&self.cx, &self.machine, Some(answer)),
             Command::Drilled(report) => self.driller.finished(&mut self.cx, report),
@@ -121,16 +133,10 @@ impl Driver {
         let service = self.cx.service.clone();
         match report {
             VmReport::Event(event) => self.on_vm_event(event),
-            VmReport::Running { ports, pid, channel, incomplete } => {
-                self.local.started(self.cx.now_ms(), ports, pid, incomplete);
-                match channel {
-                    Some(channel) => self.channel.open(&self.cx, &self.vm, channel),
-                    None => self.channel.close(&self.cx),
-                }
-                if self.local.incomplete.is_none() {
-                    self.replicate();
-                }
-            }
+            VmReport::Started(started) => self.on_started(*started),
+            VmReport::ColdBooting(why) => self.boots_cold(why),
+            VmReport::Frozen(left) => self.frozen(left),
+            VmReport::Stepped { id, step, outcome } => self.stepped(id, step, outcome),
             VmReport::Renewed { term, origin } => {
                 tracing::info!(%service, %term, "the primary continues in a greater term");
                 self.input(Input::Renewed { term, origin });
@@ -207,17 +213,9 @@ impl Driver {
             self.forget_vm();
             self.channel.close(&self.cx);
         }
-        match (event, self.host.doubt()) {
-            (Event::StartFailed { term }, Some(what)) => self.on_node_failure(term, what),
-            (event, _) => self.event(event),
-        }
-    }
-
-    /// A takeover failed because of this node, not because of the snapshot.
-    fn on_node_failure(&mut self, term: Term, what: String) {
-        if self.machine.state().leading_term() == Some(term) {
-            self.host.disqualify(what, self.cx.now_ms() + self.cx.timing.penalty_ms);
-            self.input(Input::NodeFailed { term });
+        match event {
+            Event::StartFailed { term } | Event::Exited { term } => self.on_vm_failure(term, event),
+            event => self.event(event),
         }
     }
 
@@ -312,6 +310,7 @@ impl Driver {
         self.event(Event::Readable(missing_key.is_none()));
         self.event(Event::Known(self.cx.held.clone()));
         merged.iter().for_each(|tip| self.machine.settle(*tip));
+        self.pins.listed(&self.cx);
         self.tick_resolver();
         self.durability.mark(&mut self.cx, &self.machine);
     }

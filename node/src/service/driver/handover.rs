@@ -31,6 +31,12 @@ impl Handover {
 }
 
 impl Driver {
+    /// Whether the VM takes or has taken its last snapshot on this node, so that clients must wait.
+    pub(super) fn is_saving_last(&self) -> bool {
+        self.primary_term().is_some()
+            && (self.retiring.is_some() || self.handover.as_ref().is_some_and(Handover::is_final))
+    }
+
     /// The node is shutting down.
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.event(Event::Leaving);
@@ -44,6 +50,7 @@ impl Driver {
     pub(super) fn retire(&mut self, done: oneshot::Sender<()>) {
         self.event(Event::Leaving);
         if self.machine.role() == Role::Server {
+            self.interrupt_operation();
             self.retiring = Some(done);
             self.route_clients(None);
             self.save(true);
@@ -57,6 +64,7 @@ impl Driver {
             Some(_) if self.handover.is_some() || self.machine.is_switching() => {
                 "a handover is already in progress"
             }
+            Some(_) if self.operations.logic().is_some() => "it is being stopped, started or rolled back",
             Some(_) if self.cx.problems.has(ProblemKind::Snapshot) && !self.host.is_disk_full() => {
                 "no snapshot of it can be taken now"
             }
@@ -70,6 +78,7 @@ impl Driver {
 
     pub(super) fn begin_handover(&mut self, done: Option<oneshot::Sender<()>>) {
         let now_ms = self.cx.now_ms();
+        self.interrupt_operation();
         let logic = HandOver::new(now_ms, self.cx.tolerance, done.is_none());
         let logic = if self.host.is_disk_full() { logic.urgent(now_ms) } else { logic };
         self.handover = Some(Handover { logic, done, merge_until_ms: now_ms + limits::MERGE_LEAVE_MS });
@@ -97,7 +106,7 @@ impl Driver {
             HandOverStep::Save => self.save(false),
             HandOverStep::SaveLast => {
                 // Clients wait from now on: this VM would process their requests and lose them.
-                self.target.send_replace(Target::Hold);
+                self.target.send_replace(self.diversion.clone().unwrap_or(Target::Hold));
                 self.save(true);
             }
             HandOverStep::GiveUp => self.step_down(),

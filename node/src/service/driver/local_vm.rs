@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
+use sustain_proto::wire::Hardware;
 
 use crate::service::types::Ports;
 
@@ -14,6 +15,11 @@ const PAUSES_KEPT: usize = 900;
 pub(super) struct LocalVm {
     pub(super) ports: Option<Ports>,
     pub(super) pid: Option<u32>,
+    /// The VM is on this node, and powered off.
+    pub(super) is_off: bool,
+    /// The number of the first snapshot since the VM was last started, replaced, or powered on or off.
+    pub(super) since_seq: u64,
+    pub(super) hardware: Option<Hardware>,
     /// The guest is paused because its disk is unavailable.
     pub(super) is_stalled: bool,
     /// Why the guest's clock is not kept in step with the host's.
@@ -31,17 +37,19 @@ impl LocalVm {
     pub(super) fn started(
         &mut self,
         now_ms: u64,
-        ports: Ports,
+        ports: Option<Ports>,
         pid: u32,
         incomplete: Option<Arc<RemoteSnapshot>>,
     ) {
-        (self.ports, self.pid, self.saved_ms, self.incomplete) =
-            (Some(ports.gated()), Some(pid), now_ms, incomplete);
+        (self.is_off, self.pid) = (ports.is_none(), ports.is_some().then_some(pid));
+        (self.ports, self.saved_ms, self.incomplete) = (ports.map(Ports::gated), now_ms, incomplete);
     }
 
     pub(super) fn stopped(&mut self) {
         self.ports = None;
         self.pid = None;
+        self.is_off = false;
+        self.hardware = None;
         self.is_stalled = false;
         self.clock_warning = None;
         self.incomplete = None;

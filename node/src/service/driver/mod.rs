@@ -8,6 +8,9 @@
 //! | `dispatch.rs` | passes commands and VM reports to the state machine and the jobs |
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
 //! | `handover.rs` | moves the service to another node |
+//! | `operations.rs` | stops, starts and rolls back the service |
+//! | `power.rs` | tracks the power state, on every node |
+//! | `takeover.rs` | cold boots, and takeovers on an operator's order |
 //! | `status.rs` | assembles the status, and answers for marks |
 //! | `vitals.rs` | measures lag and takeovers for monitoring |
 
@@ -15,8 +18,11 @@ mod control;
 mod dispatch;
 mod handover;
 mod local_vm;
+mod operations;
+mod power;
 mod status;
 mod step;
+mod takeover;
 mod task;
 mod vitals;
 
@@ -29,6 +35,7 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_gossip::Cluster;
+use sustain_proto::wire::{Hardware, PowerState};
 use sustain_proto::{NodeId, Term};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
@@ -37,6 +44,9 @@ use tokio_util::task::TaskTracker;
 
 use self::handover::Handover;
 use self::local_vm::LocalVm;
+use self::operations::Operations;
+use self::power::next_hardware;
+use self::takeover::Order;
 pub(crate) use self::task::{ServiceTask, start};
 use self::task::{Update, branch_settings};
 use super::access::Sessions;
@@ -45,6 +55,7 @@ use super::control::ControlServer;
 use super::handle::{Endpoints, ServiceHandle};
 use super::jobs::Context;
 use super::jobs::admission::Admission;
+use super::jobs::cold_boot::Attempts;
 use super::jobs::conflicts::Conflicts;
 use super::jobs::copy::Copier;
 use super::jobs::demotion::Demotion;
@@ -57,6 +68,7 @@ use super::jobs::lag::LagMonitor;
 use super::jobs::merge::{Helper, Losses, Merger, Resolver};
 use super::jobs::probe::Prober;
 use super::jobs::run_log::RunLog;
+use super::jobs::shared_pins::SharedPins;
 use super::proxy::{Copies, WaitingClients};
 use super::types::vitals::Meter;
 use super::types::{NewestSnapshot, ProblemKind, Problems, Target, VmSettings};
@@ -64,6 +76,7 @@ use super::vm::{VmReport, VmThread};
 use crate::clock::Monotonic;
 use crate::config::ServiceType;
 use crate::events::EventLog;
+use crate::logic::operation::Operation;
 use crate::logic::{ElectionRule, Event, Machine, MachineConfig, Role};
 use crate::names::Names;
 
@@ -139,7 +152,19 @@ struct Driver {
     copies: Arc<Copies>,
     waiting: WaitingClients,
 
+    operations: Operations,
+    /// The last state that a primary reported.
+    known_power: Option<PowerState>,
+    /// What happens to all clients because of that state.
+    diversion: Option<Target>,
+    next_hardware: Option<Hardware>,
+    order: Option<Order>,
+    /// The wait for an operator has been reported.
+    awaits_operator: bool,
+
     admission: Admission,
+    attempts: Attempts,
+    pins: SharedPins,
     channel: GuestChannel,
     conflicts: Conflicts,
     copier: Copier,
@@ -158,6 +183,7 @@ struct Driver {
 }
 
 impl Driver {
+    #[expect(clippy::too_many_lines, reason = "one line for each field")]
     fn new(parts: ServiceParts, endpoints: Endpoints) -> io::Result<Self> {
         let (clock, settings) = (Monotonic::start(), &parts.vm);
         let (run_log, runs) = RunLog::load(&settings.run);
@@ -205,6 +231,14 @@ impl Driver {
             prober: parts.prober,
             resolver: Resolver::load(&settings.run),
             run_log,
+            operations: Operations::default(),
+            known_power: None,
+            diversion: None,
+            next_hardware: next_hardware(&settings.spec),
+            order: None,
+            awaits_operator: false,
+            attempts: Attempts::default(),
+            pins: SharedPins::load(&settings.run),
             policy: parts.policy,
             handle: endpoints.handle,
             leader: endpoints.leader,
@@ -268,6 +302,9 @@ impl Driver {
         self.follow_members();
         self.channel.tick(&self.cx, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);
+        self.follow_power();
+        self.advance_operation();
+        self.tick_order();
         self.advance_handover();
         self.demotion.tick(&self.cx, &self.machine, &self.vm);
         if self.host.manage_reserve(&self.cx, &self.machine, self.handover.is_some()) {
@@ -276,13 +313,13 @@ impl Driver {
         }
         self.retry_deferred_level();
         self.tick_resolver();
-        self.merger.tick(&self.cx, &self.machine, self.serving_term());
+        self.merger.tick(&self.cx, &self.machine, self.serving_term().filter(|_| self.is_powered()));
         if let Some(term) = self.merging_term() {
             self.losses.tick(&self.cx, term);
         }
         self.tick_admission();
         self.tick_prober();
-        self.driller.tick(&self.cx, &self.machine);
+        self.driller.tick(&self.cx, &self.machine, self.is_powered());
         self.tick_copier();
     }
 
@@ -293,7 +330,10 @@ impl Driver {
 
     /// This node's term, if it serves clients from a complete snapshot and is not handing over.
     fn serving_term(&self) -> Option<Term> {
-        let is_serving = self.machine.serves() && self.local.incomplete.is_none() && self.handover.is_none();
+        let is_serving = self.machine.serves()
+            && self.local.incomplete.is_none()
+            && self.handover.is_none()
+            && self.retiring.is_none();
         self.machine.state().leading_term().filter(|_| is_serving)
     }
 
@@ -318,6 +358,14 @@ impl Driver {
     }
 
     fn tick_prober(&mut self) {
+        let has_booted = !self.local.is_off && self.operations.logic().is_some_and(Operation::is_saving);
+        if !self.is_powered() && !has_booted {
+            // The health of a VM that a command has just started is kept for its first probe.
+            if self.local.ports.is_none() || self.operations.logic().is_none() {
+                self.prober.iter_mut().for_each(|prober| prober.suspend(&mut self.cx));
+            }
+            return;
+        }
         let is_served = self.admission.is_open()
             && self.handover.is_none()
             && !self.local.is_stalled
@@ -328,7 +376,8 @@ impl Driver {
     }
 
     fn tick_copier(&mut self) {
-        let needs_rerouting = self.copier.tick(&self.cx, &self.machine, &self.target.borrow());
+        let needs_rerouting =
+            self.copier.tick(&self.cx, &self.machine, &self.target.borrow(), self.is_powered());
         if needs_rerouting {
             self.route_clients(self.machine.following());
         }

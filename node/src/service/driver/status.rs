@@ -1,5 +1,6 @@
 //! Assembles a service's status, and answers clients' questions about marks.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use sustain_proto::Held;
@@ -73,8 +74,25 @@ impl Driver {
             conflicts: self.conflicts.list().to_vec(),
             running_snapshot: on_branch.max_by_key(|one| one.seq).map(|one| one.id),
             standbys: self.host.standbys(&self.cx, &self.machine),
+            power: self.power(),
+            hardware: self.hardware(),
+            next_hardware: self.next_hardware.clone(),
+            tolerance: Some(self.cx.tolerance),
+            awaits_operator: self.machine.awaits_operator(),
             warnings: outdated.chain(self.local.clock_warning.clone()).collect(),
         }
+    }
+
+    /// The stored snapshots that the running service descends from.
+    pub(super) fn branch(&self) -> BTreeSet<Held> {
+        let Some(term) = self.machine.following() else { return BTreeSet::new() };
+        let (lineage, tip) = (self.merger.lineage(&self.machine), Held { term, seq: u64::MAX });
+        let stored = self.cx.held.iter().map(|one| Held { term: one.term, seq: one.seq });
+        stored
+            .filter(|one| {
+                lineage.contains(&term, tip.seq, &one.term, one.seq) || self.machine.includes(tip, *one)
+            })
+            .collect()
     }
 
     /// Shows why there is no primary, for as long as the machine cannot elect one.
@@ -84,6 +102,11 @@ impl Driver {
         };
         let seconds = self.cx.timing.lonely_ms / 1_000;
         let mut what = match obstacle {
+            Obstacle::TooFewAnswer { answered, nodes, .. } if self.machine.awaits_operator() => format!(
+                "no primary: only {answered} of {nodes} nodes answer, and the others may still run the service. If \
+                 they are down, `snapctl service take-over {}` resumes it here",
+                self.cx.service
+            ),
             Obstacle::TooFewAnswer { answered, nodes, for_ever: true } => format!(
                 "no primary: {answered} of {nodes} nodes answer, and the service's type needs a majority; \
                  `snapctl remove` removes nodes that are permanently gone"

@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use sustain_proto::Term;
-use sustain_proto::wire::{Call, Message, Reply, SnapshotSummary};
+use sustain_proto::wire::{Call, Message, Reply, SnapshotSummary, View};
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::handover::Handover;
 use crate::events::Happening;
 use crate::logic::branches::{Conditions, Effect, Input};
+use crate::logic::operation::Operation;
 use crate::logic::{Action, Event};
 use crate::service::command::Command;
 use crate::service::jobs::peers;
@@ -37,7 +38,7 @@ impl Driver {
             Call::View(cursor) => {
                 let mut view = self.machine.view(now_ms, cursor, self.host.readiness(&self.cx));
                 view.readiness.pulse = self.pulse();
-                (Reply::View(Box::new(view)), Vec::new())
+                (Reply::View(Box::new(View { lifecycle: self.lifecycle(), ..view })), Vec::new())
             }
             Call::Arbitrate(report) => {
                 let (winner, actions) = self.machine.decide(now_ms, report);
@@ -64,7 +65,9 @@ impl Driver {
             is_disqualified: self.host.disqualification().is_some()
                 || self.cx.cluster.is_refused_as_duplicate(),
             is_last_resort: self.host.doubt().is_some(),
-            is_busy: self.handover.is_some() || self.merger.is_running(),
+            is_busy: self.handover.is_some()
+                || self.merger.is_running()
+                || self.operations.logic().is_some_and(Operation::holds_clients),
         });
         self.cx.now_ms()
     }
@@ -76,7 +79,7 @@ impl Driver {
         if let Some(gate) = gate.filter(|_| !is_final && self.machine.releases_output(self.cx.now_ms())) {
             gate.open(until);
         }
-        self.run_log.save(&self.cx, &self.machine, self.local.ports.is_some());
+        self.run_log.save(&self.cx, &self.machine, self.local.ports.is_some() || self.local.is_off);
         actions.into_iter().for_each(|action| self.act(action));
         self.machine.take_effects().into_iter().for_each(|effect| self.effect(effect));
         self.show_election_obstacle();
@@ -92,12 +95,16 @@ impl Driver {
         match action {
             Action::Heartbeat(heartbeat) => _ = self.cx.cluster.broadcast(&Message::Heartbeat(heartbeat)),
             Action::Poll { round, lost } => peers::poll(&self.cx, &self.machine, round, lost),
-            Action::Claim { term, origin } => peers::claim(&self.cx, term, origin),
+            Action::Claim { term, origin } => {
+                self.claimed(term);
+                peers::claim(&self.cx, term, origin);
+            }
             Action::PassedOver { passed, instead } => self.report_skipped(&passed, &instead),
             Action::Gather { term, snapshot } => self.fetcher.start_takeover(&self.cx, term, snapshot),
             Action::Prepare { term, snapshot } => {
                 let remote = self.fetcher.take_startable(term);
-                self.start_vm(term, VmCommand::Prepare { term, snapshot, remote });
+                let cold_boot = self.cold_boot(term);
+                self.start_vm(term, VmCommand::Prepare { term, snapshot, remote, cold_boot });
             }
             Action::Resume { term, origin, parent } => {
                 self.start_vm(term, VmCommand::Resume { term, origin, parent });
@@ -116,6 +123,7 @@ impl Driver {
                 if term.is_some() {
                     self.cx.problems.clear(&[ProblemKind::Lost, ProblemKind::Gather]);
                 }
+                self.route_by_power();
                 self.route_clients(term);
             }
             Action::Changed { from, to, term, why } => {
@@ -190,6 +198,7 @@ impl Driver {
             }
             (None, Some(other)) => Target::Remote(other),
         });
+        let target = self.diversion.clone().unwrap_or(target);
         self.target.send_if_modified(|now| {
             let is_new = *now != target;
             *now = target;

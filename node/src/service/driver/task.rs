@@ -6,6 +6,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::power::next_hardware;
 use super::{Driver, ServiceParts, ServicePolicy};
 use crate::logic::branches::BranchSettings;
 use crate::service::handle::{Endpoints, ServiceHandle};
@@ -67,6 +68,7 @@ impl Driver {
         let branches = branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed);
         self.machine.reconfigure(parts.machine, parts.rule, branches);
         self.cx.track(ProblemKind::Host, parts.problem);
+        self.next_hardware = next_hardware(&settings.spec);
         self.admission.set_kind(parts.kind);
         self.copier.reconfigure(parts.kind, settings);
         self.driller.reconfigure(parts.drill, settings, self.cx.now_ms());

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use sustain_proto::SnapshotId;
 use sustain_proto::wire::Message;
-use sustain_vmdriver::VmState;
+use sustain_vmdriver::{Power, VmState};
 
 use super::Context;
 use super::state_file::StateFile;
@@ -84,12 +84,18 @@ impl Copier {
     }
 
     /// Starts, stops or announces the copy when that is due. Returns whether clients must be routed again.
-    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, target: &Target) -> bool {
+    pub(crate) fn tick(
+        &mut self,
+        cx: &Context,
+        machine: &Machine,
+        target: &Target,
+        is_powered: bool,
+    ) -> bool {
         if !self.is_allowed {
             return false;
         }
         let (now_ms, role) = (cx.now_ms(), machine.role());
-        let may_run = self.is_wanted && matches!(role, Role::Candidate | Role::Electing);
+        let may_run = self.is_wanted && is_powered && matches!(role, Role::Candidate | Role::Electing);
         if !may_run {
             self.running.iter().for_each(CancelOnDrop::cancel);
         } else if self.running.is_none() && now_ms >= self.retry_ms {
@@ -172,6 +178,10 @@ fn run(
             VmState::Hung { silent } => {
                 auxiliary::stop(vm, &settings.run);
                 return Err(format!("it has not answered for {} s", silent.as_secs()));
+            }
+            _ if vm.power() == Power::Off => {
+                auxiliary::stop(vm, &settings.run);
+                return Err("its guest has powered off".to_owned());
             }
             _ => std::thread::sleep(limits::VM_WATCH),
         }

@@ -104,13 +104,14 @@ impl Driller {
     }
 
     /// Starts a drill that is due, and cancels a running one if this node may take over.
-    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine) {
+    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, is_powered: bool) {
         let is_standby = machine.role() == Role::Candidate;
         if let Some((drill, _)) = self.running.as_ref().filter(|_| !is_standby) {
             drill.cancel();
         }
         let is_due = self.settings.every.is_some() && cx.now_ms() >= self.due_ms;
-        let is_possible = is_standby && machine.watermark().is_some_and(|mark| mark.durable.is_some());
+        let is_possible =
+            is_standby && is_powered && machine.watermark().is_some_and(|mark| mark.durable.is_some());
         if is_due && is_possible && self.running.is_none() {
             self.start(cx, machine, None);
         }

@@ -2,6 +2,8 @@
 //! of the state machine. Slow work runs in spawned tasks, whose results return through the driver's inbox.
 
 pub(super) mod admission;
+pub(super) mod choose;
+pub(super) mod cold_boot;
 pub(super) mod conflicts;
 mod context;
 pub(super) mod copy;
@@ -17,6 +19,7 @@ pub(super) mod merge;
 pub(super) mod peers;
 pub(super) mod probe;
 pub(super) mod run_log;
+pub(super) mod shared_pins;
 mod state_file;
 
 pub(super) use context::Context;

@@ -1,11 +1,15 @@
 //! Types that the proxy, the VM thread and the driver share.
 
+mod hardware;
 mod output_gate;
 mod problems;
+pub(crate) mod requests;
 mod settings;
 mod target;
 pub(crate) mod vitals;
 
+pub(crate) use hardware::hardware_of;
+pub(super) use hardware::{current_hardware, with_hardware};
 pub(super) use problems::{ProblemKind, Problems};
 pub(crate) use settings::VmSettings;
 pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY};

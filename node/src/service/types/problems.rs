@@ -38,6 +38,8 @@ pub(crate) enum ProblemKind {
     Snapshot,
     /// The service could not be started here.
     Start,
+    /// The service is stopped because it could not be powered on.
+    Power,
     /// The key of the newest snapshot is missing.
     Key,
     /// This host cannot run the service.

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 
 use sustain_proto::SnapshotId;
 use sustain_store::{NoProgress, error_chain};
-use sustain_vmdriver::{Vm, remove_left_behind};
+use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
 use super::restore::Restorer;
 use crate::service::types::VmSettings;
@@ -35,7 +35,7 @@ pub(crate) fn start(
     cancelled: &AtomicBool,
 ) -> Result<Box<dyn Vm>, String> {
     remove_left_behind(&settings.run).map_err(|error| error.to_string())?;
-    let restorer = Restorer { settings, cancelled };
+    let restorer = Restorer { settings, cancelled, mode: RestoreMode::AsSaved };
     let prepared = restorer.prepare_or_repair(snapshot, None, |what| tracing::warn!("{what}"));
     prepared.map_err(|error| error_chain(&error))?.vm.resume().map_err(|error| error_chain(&error))
 }

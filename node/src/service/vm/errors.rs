@@ -26,11 +26,18 @@ pub(crate) fn is_out_of_space(error: &(dyn Error + 'static)) -> bool {
 
 /// Whether a restore failed because of this node's resources or configuration, not because of the snapshot.
 pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
-    use StartError::{Check, Incompatible, RegionSize, RunDir, Spawn};
+    use StartError::{BootFiles, Check, Incompatible, RegionSize, RunDir, Spawn};
     use io::ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem};
     let is_local = |error: &StartError| {
-        matches!(error, Check(_) | Incompatible { .. } | RegionSize { .. } | RunDir { .. } | Spawn { .. })
-            || matches!(error.kind(), ErrorKind::Missing | ErrorKind::NoMemory)
+        matches!(
+            error,
+            BootFiles { .. }
+                | Check(_)
+                | Incompatible { .. }
+                | RegionSize { .. }
+                | RunDir { .. }
+                | Spawn { .. }
+        ) || matches!(error.kind(), ErrorKind::Missing | ErrorKind::NoMemory)
     };
     cause(error).is_some_and(is_local)
         || matches!(cause(error), Some(RestoreError::Target { .. } | RestoreError::Finish { .. }))
@@ -39,6 +46,11 @@ pub(super) fn is_node_failure(error: &(dyn Error + 'static)) -> bool {
             cause(error).map(io::Error::kind),
             Some(OutOfMemory | PermissionDenied | ReadOnlyFilesystem)
         )
+}
+
+/// Whether a restore failed because this host cannot use the snapshot's memory, so that its disk would still boot.
+pub(super) fn needs_cold_boot(error: &(dyn Error + 'static)) -> bool {
+    cause(error).is_some_and(StartError::needs_cold_boot)
 }
 
 /// Until the parent is complete, a snapshot would be a base that holds all of the memory and disk.

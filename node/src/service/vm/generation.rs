@@ -30,6 +30,10 @@ impl Generation {
         Self { deltas, policy, delta_bytes_begun: 0, rebase_at: 0, full: false }
     }
 
+    pub(super) const fn set_policy(&mut self, policy: RebasePolicy) {
+        self.policy = policy;
+    }
+
     pub(super) fn taken(&mut self) {
         self.deltas = self.deltas.saturating_add(1);
     }

@@ -1,6 +1,7 @@
 //! Feeds a VM's snapshot into the store. Ingestion runs outside the pause: the VM driver has captured the changes,
 //! and the guest has resumed unless this is its final snapshot.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,8 +10,27 @@ use sustain_proto::RegionName;
 use sustain_store::{Push, RegionSource};
 use sustain_vmdriver::SnapshotSink;
 
+use super::revert::Revert;
+
 /// Passes each captured region to a push, until the flag cancels it.
-pub(super) struct Ingest<'a>(pub(super) &'a mut Push, pub(super) &'a AtomicBool);
+pub(super) struct Ingest<'a> {
+    push: &'a mut Push,
+    cancelled: &'a AtomicBool,
+    revert: Option<&'a Revert>,
+    /// The regions that no longer have the parent's contents.
+    begun: BTreeSet<RegionName>,
+}
+
+impl<'a> Ingest<'a> {
+    /// With `revert`, changes are relative to its old snapshot instead of the push's parent.
+    pub(super) const fn new(
+        push: &'a mut Push,
+        cancelled: &'a AtomicBool,
+        revert: Option<&'a Revert>,
+    ) -> Self {
+        Self { push, cancelled, revert, begun: BTreeSet::new() }
+    }
+}
 
 impl SnapshotSink for Ingest<'_> {
     fn region(
@@ -19,14 +39,30 @@ impl SnapshotSink for Ingest<'_> {
         source: &dyn RegionSource,
         changed: Option<&[Range<u64>]>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        match changed {
-            None => self.0.ingest(name, source)?,
-            Some(ranges) => self.0.ingest_changes(name, source, ranges)?,
+        let Some(ranges) = changed else {
+            self.begun.insert(name.clone());
+            return Ok(self.push.ingest(name, source)?);
+        };
+        if let Some(revert) = self.revert {
+            revert.apply(self.push, name, &mut self.begun)?;
         }
-        Ok(())
+        Ok(self.push.ingest_changes(name, source, ranges)?)
+    }
+
+    fn grown_region(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: &[Range<u64>],
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        match self.revert {
+            // It has grown from the old snapshot's region, not from the parent's.
+            Some(_) => self.region(name, source, None),
+            None => Ok(self.push.ingest_grown(name, source, changed)?),
+        }
     }
 
     fn is_cancelled(&self) -> bool {
-        self.1.load(Ordering::Acquire)
+        self.cancelled.load(Ordering::Acquire)
     }
 }

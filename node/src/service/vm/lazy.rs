@@ -64,6 +64,10 @@ impl LazySource {
         Self { snapshot, remote, repairer, disk: disk.map(Arc::new) }
     }
 
+    pub(super) fn remote(&self) -> Arc<RemoteSnapshot> {
+        self.remote.clone()
+    }
+
     /// The snapshot's disk, if it has one.
     pub(super) fn disk(&self) -> Option<Arc<dyn BlockSource>> {
         self.disk.clone().map(|disk| disk as Arc<dyn BlockSource>)

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::{SnapshotId, Term, TermOrigin};
+use sustain_proto::wire::Hardware;
+use sustain_proto::{Held, SnapshotId, Term, TermOrigin};
 use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, WakeReport};
 use tokio::sync::oneshot;
 
+use crate::logic::operation::Step;
 use crate::logic::{Event, SnapshotToken};
 use crate::service::types::{Ports, ProblemKind, VmSettings};
 
@@ -21,6 +23,7 @@ pub(crate) enum VmCommand {
         snapshot: SnapshotId,
         /// The snapshot, if part of it is still on peers.
         remote: Option<Arc<RemoteSnapshot>>,
+        cold_boot: ColdBoot,
     },
     Resume {
         term: Term,
@@ -51,6 +54,11 @@ pub(crate) enum VmCommand {
     Agent {
         answer: oneshot::Sender<Result<Arc<dyn GuestAgent>, GuestError>>,
     },
+    /// Do a step of an operator's command.
+    Step {
+        id: u64,
+        step: Step,
+    },
     /// Call a function with the VM, if there is one.
     With(VmWork),
     /// Use these settings from now on.
@@ -61,6 +69,15 @@ pub(crate) enum VmCommand {
 }
 
 pub(crate) type VmWork = Box<dyn FnOnce(&mut dyn Vm) + Send>;
+
+/// When a takeover boots from the snapshot's disk instead of resuming its memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ColdBoot {
+    Never,
+    /// If this host cannot restore the memory.
+    IfNeeded,
+    Always,
+}
 
 /// A report from the VM thread.
 pub(crate) enum VmReport {
@@ -75,11 +92,16 @@ pub(crate) enum VmReport {
     OutOfSpace,
     /// Why the guest's clock is not corrected; none once it is again.
     ClockWarning(Option<String>),
-    Running {
-        ports: Ports,
-        pid: u32,
-        channel: Option<OpenChannel>,
-        incomplete: Option<Arc<RemoteSnapshot>>,
+    Started(Box<Started>),
+    /// The snapshot's memory cannot be restored here, for this reason, so its disk is booted.
+    ColdBooting(String),
+    /// A rollback has saved this state and paused the guest.
+    Frozen(Held),
+    /// The outcome of [`VmCommand::Step`].
+    Stepped {
+        id: u64,
+        step: Step,
+        outcome: Result<(), String>,
     },
     /// The restored snapshot is now complete in the store.
     Complete {
@@ -115,6 +137,27 @@ pub(crate) enum VmReport {
     Warning(String),
     /// A problem that the status shows until it is cleared.
     Problem(ProblemKind, String),
+}
+
+/// A VM that has started, was replaced, or has powered on or off.
+pub(crate) struct Started {
+    pub(crate) start: Start,
+    /// None if it is powered off.
+    pub(crate) ports: Option<Ports>,
+    pub(crate) pid: u32,
+    pub(crate) channel: Option<OpenChannel>,
+    pub(crate) incomplete: Option<Arc<RemoteSnapshot>>,
+    pub(crate) hardware: Option<Hardware>,
+    /// The number of the first snapshot of this state.
+    pub(crate) since_seq: u64,
+}
+
+/// How a VM came to its state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Start {
+    Booted,
+    Resumed,
+    Off,
 }
 
 /// The channel of a guest that has just started.

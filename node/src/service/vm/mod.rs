@@ -10,11 +10,13 @@ mod lazy;
 mod messages;
 mod rebase;
 mod restore;
+mod revert;
 mod running;
+mod steps;
 mod thread;
 
 pub(super) use cancel::CancelOnDrop;
 pub(super) use errors::is_out_of_space;
-pub(super) use messages::{OpenChannel, SnapshotReport, VmCommand, VmReport};
+pub(super) use messages::{ColdBoot, OpenChannel, SnapshotReport, Start, Started, VmCommand, VmReport};
 pub(super) use restore::{PrepareError, Restorer};
 pub(super) use thread::VmThread;

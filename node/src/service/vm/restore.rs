@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, RestoreError, error_chain};
-use sustain_vmdriver::{PreparedVm, StartError};
+use sustain_vmdriver::{PreparedVm, RestoreMode, StartError};
 
 use super::cancel::Cancel;
 use super::lazy::LazySource;
@@ -43,6 +43,7 @@ impl PrepareError {
 pub(crate) struct Restorer<'a> {
     pub(crate) settings: &'a VmSettings,
     pub(crate) cancelled: &'a AtomicBool,
+    pub(crate) mode: RestoreMode,
 }
 
 impl Restorer<'_> {
@@ -86,7 +87,7 @@ impl Restorer<'_> {
         if let Some(what) = of_pushed_files(&*settings.driver, &manifest) {
             return Err(PrepareError::Files(what));
         }
-        let mut vm = settings.driver.prepare(&settings.spec.vm, &settings.run)?;
+        let mut vm = settings.driver.prepare_machine(&settings.spec, &settings.run, self.mode)?;
         let cancel = Cancel(self.cancelled);
         let Some(remote) = remote else {
             if let Some(blocks) = self.repairer().disk(snapshot).map_err(RestoreError::from)? {

@@ -11,18 +11,18 @@ use std::{io, thread};
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
-use sustain_vmdriver::{ChannelLink, GuestError, Vm, remove_left_behind};
+use sustain_vmdriver::{ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, Vm, remove_left_behind};
 use tokio::sync::mpsc;
 
-use super::errors::is_node_failure;
-use super::lazy::Backfill;
-use super::messages::{OpenChannel, VmCommand, VmReport};
-use super::restore::{Prepared, Restorer};
-use super::running::{NextSeq, Running, SnapshotSettings};
+use super::errors::{is_node_failure, needs_cold_boot};
+use super::lazy::{Backfill, LazySource};
+use super::messages::{ColdBoot, OpenChannel, Start, Started, VmCommand, VmReport};
+use super::restore::{PrepareError, Prepared, Restorer};
+use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Event;
 use crate::service::types::{
-    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, VmSettings,
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, VmSettings, current_hardware,
 };
 
 /// A handle on the thread.
@@ -50,6 +50,7 @@ impl VmThread {
             interrupted: interrupted.clone(),
             next: next.clone(),
             vm: Slot::Nothing,
+            ports: None,
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
         Ok((Self { commands, cancelled, interrupted, next, thread }, outbox))
@@ -89,20 +90,22 @@ const fn ends_run(command: &VmCommand) -> bool {
     matches!(command, VmCommand::Stop | VmCommand::Save { last: true })
 }
 
-enum Slot {
+pub(super) enum Slot {
     Nothing,
-    Prepared { term: Term, prepared: Prepared },
+    Prepared { term: Term, prepared: Prepared, cold_boot: ColdBoot },
     Running(Box<Running>),
 }
 
-struct Worker {
-    settings: VmSettings,
+pub(super) struct Worker {
+    pub(super) settings: VmSettings,
     inbox: Receiver<VmCommand>,
     reports: mpsc::Sender<VmReport>,
-    cancelled: Arc<AtomicBool>,
+    pub(super) cancelled: Arc<AtomicBool>,
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
-    vm: Slot,
+    pub(super) vm: Slot,
+    /// The ports of the running VM, as the proxy has them.
+    pub(super) ports: Option<Ports>,
 }
 
 impl Worker {
@@ -132,18 +135,21 @@ impl Worker {
         }
     }
 
-    fn report(&self, report: VmReport) {
+    pub(super) fn report(&self, report: VmReport) {
         // Fails only if the driver has ended, which the inbox will show too.
         let _ = self.reports.blocking_send(report);
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn execute(&mut self, command: VmCommand) {
         if ends_run(&command) {
             self.interrupted.store(false, Ordering::Release);
         }
         match command {
             VmCommand::Boot { term } => self.boot(term),
-            VmCommand::Prepare { term, snapshot, remote } => self.prepare(term, snapshot, remote),
+            VmCommand::Prepare { term, snapshot, remote, cold_boot } => {
+                self.prepare(term, snapshot, remote, cold_boot)
+            }
             VmCommand::Resume { term, origin, parent } => self.resume(term, origin, parent),
             VmCommand::Renew { term } => {
                 let Slot::Running(running) = &mut self.vm else { return };
@@ -193,8 +199,19 @@ impl Worker {
                     work(running.vm());
                 }
             }
-            VmCommand::Reconfigure(settings) => self.settings = *settings,
-            VmCommand::Refresh => {}
+            VmCommand::Step { id, step } => {
+                let outcome = self.step(step);
+                self.report(VmReport::Stepped { id, step, outcome });
+            }
+            VmCommand::Reconfigure(settings) => {
+                self.settings = *settings;
+                self.apply_settings();
+            }
+            VmCommand::Refresh => {
+                if let Slot::Running(running) = &mut self.vm {
+                    running.refresh();
+                }
+            }
             VmCommand::Stop => {
                 self.stop();
                 self.cancelled.store(false, Ordering::Release);
@@ -208,7 +225,13 @@ impl Worker {
         if self.cancelled.load(Ordering::Acquire) {
             return;
         }
-        let what = format!("{doing}: {}", error_chain(error));
+        let mut what = format!("{doing}: {}", error_chain(error));
+        if needs_cold_boot(error) {
+            what += &format!(
+                "; `snapctl service cold-boot {}` boots from its disk instead",
+                self.settings.service
+            );
+        }
         self.report(VmReport::Problem(ProblemKind::Start, what.clone()));
         self.report(if is_node_failure(error) {
             VmReport::NodeFailed(term, what)
@@ -219,43 +242,87 @@ impl Worker {
 
     fn boot(&mut self, term: Term) {
         self.stop();
-        match self.settings.driver.start(&self.settings.spec.vm, &self.settings.run) {
-            Ok(vm) => self.started(term, None, None, vm, None),
+        match self.settings.driver.start_machine(&self.settings.spec, &self.settings.run) {
+            Ok(vm) => self.started(vm, Position::start(term, None, None), Start::Booted, None),
             Err(error) => self.failed(term, "cannot start the VM", &error),
         }
     }
 
-    fn prepare(&mut self, term: Term, snapshot: SnapshotId, remote: Option<Arc<RemoteSnapshot>>) {
+    fn prepare(
+        &mut self,
+        term: Term,
+        snapshot: SnapshotId,
+        remote: Option<Arc<RemoteSnapshot>>,
+        mut cold_boot: ColdBoot,
+    ) {
         self.stop();
-        let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled };
-        let prepared =
-            match restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what))) {
-                Ok(prepared) => prepared,
-                Err(error) => return self.failed(term, "cannot restore the VM", &error),
-            };
-        self.vm = Slot::Prepared { term, prepared };
-        self.report(VmReport::Event(Event::Prepared { term }));
+        let mut prepared = self.load(snapshot, remote.clone(), cold_boot);
+        if prepared.as_ref().is_err_and(|error| self.falls_back(cold_boot, error)) {
+            cold_boot = ColdBoot::Always;
+            prepared = self.load(snapshot, remote, cold_boot);
+        }
+        match prepared {
+            Ok(prepared) => {
+                self.vm = Slot::Prepared { term, prepared, cold_boot };
+                self.report(VmReport::Event(Event::Prepared { term }));
+            }
+            Err(error) => self.failed(term, "cannot restore the VM", &error),
+        }
+    }
+
+    fn load(
+        &self,
+        snapshot: SnapshotId,
+        remote: Option<Arc<RemoteSnapshot>>,
+        cold_boot: ColdBoot,
+    ) -> Result<Prepared, PrepareError> {
+        let mode = if cold_boot == ColdBoot::Always { RestoreMode::PoweredOff } else { RestoreMode::AsSaved };
+        let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled, mode };
+        restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what)))
+    }
+
+    /// Whether a failed restore is followed by a cold boot, which is then reported.
+    fn falls_back(&self, cold_boot: ColdBoot, error: &(dyn std::error::Error + 'static)) -> bool {
+        let falls_back = cold_boot == ColdBoot::IfNeeded && needs_cold_boot(error);
+        if falls_back {
+            self.report(VmReport::ColdBooting(error_chain(error)));
+        }
+        falls_back
     }
 
     fn resume(&mut self, term: Term, origin: Option<TermOrigin>, parent: SnapshotId) {
-        match std::mem::replace(&mut self.vm, Slot::Nothing) {
-            Slot::Prepared { term: prepared_for, prepared } if prepared_for == term => {
-                let Prepared { vm, remote } = prepared;
-                match vm.resume() {
-                    Ok(vm) => {
-                        let seq = origin.map_or(0, |origin| origin.seq);
-                        self.report(VmReport::Restored { snapshot: parent, seq });
-                        let backfill = remote.map(|blocks| Backfill::fetch(blocks, self.reports.clone()));
-                        self.started(term, origin, Some(parent), vm, backfill);
-                    }
-                    Err(error) => self.failed(term, &self.resume_context(parent), &error),
-                }
+        let slot = std::mem::replace(&mut self.vm, Slot::Nothing);
+        let (Prepared { vm, remote }, cold_boot) = match slot {
+            Slot::Prepared { term: prepared_for, prepared, cold_boot } if prepared_for == term => {
+                (prepared, cold_boot)
             }
             other => {
                 drop(other);
                 self.report(VmReport::Warning("cannot resume a VM that was not prepared".to_owned()));
-                self.report(VmReport::Event(Event::StartFailed { term }));
+                return self.report(VmReport::Event(Event::StartFailed { term }));
             }
+        };
+        let (resumed, start) = match cold_boot {
+            ColdBoot::Always => (vm.resume().and_then(|vm| self.boot_disk(vm)), Start::Booted),
+            _ => (vm.resume(), Start::Resumed),
+        };
+        match resumed {
+            Ok(vm) => {
+                let position = Position::start(term, origin, Some(parent));
+                self.report(VmReport::Restored { snapshot: parent, seq: position.seq });
+                let backfill = remote.map(|blocks| Backfill::fetch(blocks, self.reports.clone()));
+                self.started(vm, position, start, backfill);
+            }
+            Err(error) if self.falls_back(cold_boot, &error) => {
+                match self.load(parent, remote.as_ref().map(LazySource::remote), ColdBoot::Always) {
+                    Ok(prepared) => {
+                        self.vm = Slot::Prepared { term, prepared, cold_boot: ColdBoot::Always };
+                        self.resume(term, origin, parent);
+                    }
+                    Err(error) => self.failed(term, "cannot restore the VM's disk", &error),
+                }
+            }
+            Err(error) => self.failed(term, &self.resume_context(parent), &error),
         }
     }
 
@@ -269,18 +336,37 @@ impl Worker {
         format!("cannot resume the VM from snapshot {} (regions: {})", manifest.seq, names.join(", "))
     }
 
-    fn started(
-        &mut self,
-        term: Term,
-        origin: Option<TermOrigin>,
-        parent: Option<SnapshotId>,
-        mut vm: Box<dyn Vm>,
-        backfill: Option<Backfill>,
-    ) {
-        let channel = self.open_channel(term, origin, &mut *vm);
-        let (ports, pid, remote) =
-            (Ports::new(vm.forwards()), vm.pid(), backfill.as_ref().map(Backfill::remote));
-        self.report(VmReport::Running { ports, pid, channel, incomplete: remote });
+    /// Completes a takeover.
+    fn started(&mut self, vm: Box<dyn Vm>, position: Position, start: Start, backfill: Option<Backfill>) {
+        self.install(vm, position, backfill);
+        self.announce(start, Some(position.seq));
+        self.report(VmReport::Event(Event::Running { term: position.term }));
+    }
+
+    /// Tells the driver of the VM's new state, which the next snapshot will have. `restored` is the number of the
+    /// snapshot that it was restored from.
+    pub(super) fn announce(&mut self, start: Start, restored: Option<u64>) {
+        if let Slot::Running(running) = &self.vm {
+            self.announce_since(start, restored, running.next_seq());
+        }
+    }
+
+    pub(super) fn announce_since(&mut self, start: Start, restored: Option<u64>, since_seq: u64) {
+        let Slot::Running(running) = &mut self.vm else { return };
+        let (term, incomplete, vm) = (running.term(), running.incomplete(), running.vm());
+        let start = if vm.power() == Power::Off { Start::Off } else { start };
+        let hardware = current_hardware(vm);
+        self.ports = (start != Start::Off).then(|| Ports::new(vm.forwards()));
+        let (ports, pid, end) = (self.ports.clone(), vm.pid(), vm.take_channel());
+        let channel = end.and_then(|end| self.open_channel(term, restored, end));
+        let started = Started { start, ports, pid, channel, incomplete, hardware, since_seq };
+        self.report(VmReport::Started(Box::new(started)));
+        // A restored VM may have an ISO that was ejected since.
+        self.apply_settings();
+    }
+
+    /// Makes `vm` the one whose snapshots follow `position`.
+    pub(super) fn install(&mut self, vm: Box<dyn Vm>, position: Position, backfill: Option<Backfill>) {
         let VmSettings { service, store, interval, policy, retention, is_probed, .. } = &self.settings;
         let (service, store, awaits_probe) = (service.clone(), store.clone(), *is_probed);
         let (interval, policy, retention) = (*interval, *policy, *retention);
@@ -297,13 +383,11 @@ impl Worker {
             interrupted,
             next,
         };
-        self.vm = Slot::Running(Box::new(Running::new(vm, term, origin, parent, settings, backfill)));
-        self.report(VmReport::Event(Event::Running { term }));
+        self.vm = Slot::Running(Box::new(Running::new(vm, position, settings, backfill)));
     }
 
-    fn open_channel(&self, term: Term, origin: Option<TermOrigin>, vm: &mut dyn Vm) -> Option<OpenChannel> {
-        let end = vm.take_channel()?;
-        let restored = end.waiting.then(|| origin.map_or(0, |origin| origin.seq));
+    fn open_channel(&self, term: Term, restored: Option<u64>, end: ChannelEnd) -> Option<OpenChannel> {
+        let restored = restored.filter(|_| end.waiting);
         let reports = self.reports.clone();
         // Blocks while the driver is behind, which makes the guest wait.
         let input = move |input| {
@@ -319,7 +403,7 @@ impl Worker {
         }
     }
 
-    fn take_snapshot(&mut self) -> Result<u64, String> {
+    pub(super) fn take_snapshot(&mut self) -> Result<u64, String> {
         let Slot::Running(running) = &mut self.vm else { return Err("the VM is not running".to_owned()) };
         let mut reports = Vec::new();
         let outcome = running.take_snapshot(&mut reports);
@@ -338,6 +422,8 @@ impl Worker {
             drop(lost);
             return;
         }
+        self.notice_power_off();
+        let Slot::Running(running) = &mut self.vm else { return };
         let (due, woken) = (running.due_in().is_zero(), running.wake_report());
         let mut reports: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
         reports.extend(running.clock_change());
@@ -352,7 +438,7 @@ impl Worker {
         }
     }
 
-    fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         if let Slot::Running(running) = std::mem::replace(&mut self.vm, Slot::Nothing) {
             if let Err(error) = running.stop() {
                 self.report(VmReport::Warning(format!("cannot stop the VM: {}", error_chain(&*error))));

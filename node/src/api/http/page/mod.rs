@@ -94,7 +94,12 @@ async fn data(State(state): State<Arc<AdminState>>, Query(selection): Query<Sele
     state.monitor.read(respond).unwrap_or_else(|| unresponsive().into_response())
 }
 
-fn assemble<'a>(state: &'a AdminState, board: &'a Board, peers: &'a [PeerStatus], selection: &Selection) -> Data<'a> {
+fn assemble<'a>(
+    state: &'a AdminState,
+    board: &'a Board,
+    peers: &'a [PeerStatus],
+    selection: &Selection,
+) -> Data<'a> {
     let mut all: Vec<&Tracked> = board.services.values().collect();
     all.sort_by_key(|tracked| std::cmp::Reverse(tracked.verdict.safety));
     let named = all.iter().find(|one| Some(one.verdict.service.as_str()) == selection.service.as_deref());
@@ -141,7 +146,8 @@ fn assemble<'a>(state: &'a AdminState, board: &'a Board, peers: &'a [PeerStatus]
 fn service(tracked: &Tracked) -> Service<'_> {
     let vitals = tracked.vitals.as_ref();
     let primary = vitals.and_then(|vitals| vitals.primary.as_ref()).filter(|primary| primary.is_established);
-    let replication = vitals.filter(|_| primary.is_some()).map(|vitals| vitals.replication).unwrap_or_default();
+    let replication =
+        vitals.filter(|_| primary.is_some()).map(|vitals| vitals.replication).unwrap_or_default();
     Service {
         verdict: &tracked.verdict,
         primary: primary.map(|primary| primary.name.as_str()),

@@ -4,8 +4,10 @@ mod definition;
 mod monitor;
 mod reserve;
 
-use sustain_proto::wire::Readiness;
+use sustain_proto::wire::{Hardware, Readiness};
 use sustain_proto::{NodeId, limits};
+use sustain_store::error_chain;
+use sustain_vmdriver::CheckError;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
@@ -16,7 +18,7 @@ pub(crate) use self::reserve::ReserveDisk;
 use super::Context;
 use crate::logic::{Machine, Role};
 use crate::service::status::Standby;
-use crate::service::types::{ProblemKind, VmSettings};
+use crate::service::types::{ProblemKind, VmSettings, with_hardware};
 
 /// The bounds of the space that a primary reserves for its last snapshot. Guesses.
 const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
@@ -25,8 +27,8 @@ const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
 const RESERVE_SNAPSHOTS: u64 = 2;
 
 /// The primary's problems that every node shows.
-const SHARED: [ProblemKind; 4] =
-    [ProblemKind::Snapshot, ProblemKind::Rebase, ProblemKind::Merge, ProblemKind::Lag];
+const SHARED: [ProblemKind; 5] =
+    [ProblemKind::Power, ProblemKind::Snapshot, ProblemKind::Rebase, ProblemKind::Merge, ProblemKind::Lag];
 
 /// The state of this host.
 pub(crate) struct Host {
@@ -81,6 +83,24 @@ impl Host {
         self.settings.send_replace(settings.clone());
     }
 
+    /// Returns a blocking check of whether this host could boot other hardware in place of a VM with `freed_bytes`.
+    pub(crate) fn check(
+        &self,
+        hardware: Hardware,
+        freed_bytes: u64,
+    ) -> impl FnOnce() -> Result<(), String> + use<> {
+        let settings = self.settings.borrow();
+        let (driver, spec) = (settings.driver.clone(), with_hardware(&settings.spec, hardware));
+        move || match driver.check_machine(&spec) {
+            Err(CheckError::Memory { needed_bytes, available_bytes, .. })
+                if needed_bytes <= available_bytes.saturating_add(freed_bytes) =>
+            {
+                Ok(())
+            }
+            checked => checked.map(drop).map_err(|error| error_chain(&error)),
+        }
+    }
+
     pub(crate) fn snapshot_stored(&mut self, bytes: u64) {
         self.largest_snapshot_bytes = self.largest_snapshot_bytes.max(bytes);
         self.is_out_of_space = false;
@@ -89,6 +109,11 @@ impl Host {
     /// Keeps this node out of elections until `until_ms`.
     pub(crate) fn disqualify(&mut self, what: String, until_ms: u64) {
         self.failure = Some((what, until_ms));
+    }
+
+    /// Ends a disqualification early.
+    pub(crate) fn requalify(&mut self) {
+        self.failure = None;
     }
 
     fn definition(&self) -> Definition {

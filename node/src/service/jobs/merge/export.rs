@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::Size;
 use sustain_vmdriver::{
-    ErrorKind, GuestAgent, GuestCommand, GuestError, GuestExit, StartError, Vm, nameless_file,
-    remove_left_behind,
+    ErrorKind, GuestAgent, GuestCommand, GuestError, GuestExit, Power, RestoreMode, StartError, Vm,
+    nameless_file, remove_left_behind,
 };
 
 use crate::limits;
@@ -132,9 +132,13 @@ impl Export {
     pub(super) fn run(&self, primary: &dyn GuestAgent, cancelled: &AtomicBool) -> Result<File, MergeError> {
         let directory = &self.settings.run;
         remove_left_behind(directory)?;
-        let restorer = Restorer { settings: &self.settings, cancelled };
+        let restorer = Restorer { settings: &self.settings, cancelled, mode: RestoreMode::AsSaved };
         let prepared = restorer.prepare_or_repair(self.snapshot, None, |what| tracing::warn!("{what}"))?;
         let mut vm = prepared.vm.resume()?;
+        // The other primary's guest may have been stopped.
+        if vm.power() == Power::Off {
+            vm.power_on(&self.settings.spec)?;
+        }
         let archive = wait_for_agent(&mut *vm, cancelled).and_then(|branch| {
             let since_ms = if self.since_ms == 0 { 0 } else { vm.guest_time_ms(self.since_ms)? };
             tracing::info!(host_since_ms = self.since_ms, guest_since_ms = since_ms, "exporting a branch");

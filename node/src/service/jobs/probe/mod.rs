@@ -110,6 +110,17 @@ impl Prober {
         if self.health.is_some_and(|(of, _)| of.run() == term.run()) {
             return;
         }
+        self.restart(now_ms, term, is_restored);
+    }
+
+    /// Forgets the service's health while it is stopped or being stopped.
+    pub(crate) fn suspend(&mut self, cx: &mut Context) {
+        self.health = None;
+        cx.problems.clear(&[ProblemKind::Unhealthy]);
+    }
+
+    /// Starts tracking the health of a VM that has just been booted or restored.
+    pub(crate) fn restart(&mut self, now_ms: u64, term: Term, is_restored: bool) {
         // A restored VM worked a moment ago, so it gets no time to boot.
         let timeout =
             if is_restored { self.interval.saturating_mul(self.failures) } else { self.start_timeout };

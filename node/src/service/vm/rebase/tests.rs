@@ -14,7 +14,7 @@ use sustain_vmdriver::{
 };
 
 use crate::service::vm::messages::VmReport;
-use crate::service::vm::running::{NextSeq, Running, SnapshotSettings};
+use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
 
 /// The time that each snapshot reports to have taken after its pause.
 const AFTER: Duration = Duration::from_millis(700);
@@ -133,7 +133,12 @@ impl Fixture {
             next: NextSeq::default(),
         };
         let parent = parent.map(|(parent, _)| parent);
-        Running::new(Box::new(Memory { bytes, saved: 0 }), term(counter), origin, parent, settings, None)
+        Running::new(
+            Box::new(Memory { bytes, saved: 0 }),
+            Position::start(term(counter), origin, parent),
+            settings,
+            None,
+        )
     }
 
     /// Takes a snapshot, which is durable at once.

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     Growth, Pace, PushLineage, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
     SnapshotInfo, Store, error_chain,
 };
-use sustain_vmdriver::{GuestAgent, GuestError, SnapshotError, SnapshotScope, Vm, VmState, WakeReport};
+use sustain_vmdriver::{
+    GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, Vm, VmState, WakeReport,
+};
 
 use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
@@ -19,9 +22,11 @@ use super::ingest::Ingest;
 use super::lazy::Backfill;
 use super::messages::{SnapshotReport, VmReport};
 use super::rebase::BackgroundRebase;
+use super::revert::Revert;
 use crate::clock;
+use crate::limits;
 use crate::logic::Event;
-use crate::service::types::ProblemKind;
+use crate::service::types::{ProblemKind, VmSettings};
 
 /// Where a VM's snapshots go, and how often.
 pub(super) struct SnapshotSettings {
@@ -50,6 +55,32 @@ impl Drop for NextSeq {
     }
 }
 
+/// The newest snapshot of a VM, or the one that it was restored from.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Position {
+    /// The term in which the VM runs, and that term's origin.
+    pub(super) term: Term,
+    pub(super) origin: Option<TermOrigin>,
+    pub(super) parent: Option<SnapshotId>,
+    pub(super) seq: u64,
+}
+
+impl Position {
+    /// The beginning of a term.
+    pub(super) fn start(term: Term, origin: Option<TermOrigin>, parent: Option<SnapshotId>) -> Self {
+        Self { term, origin, parent, seq: origin.map_or(0, |origin| origin.seq) }
+    }
+}
+
+/// A VM's power state, as far as its snapshots are concerned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    On,
+    /// It is off, and needs one more snapshot.
+    OffUnsaved,
+    Off,
+}
+
 /// A VM and the lineage of its next snapshot.
 pub(super) struct Running {
     settings: SnapshotSettings,
@@ -63,6 +94,9 @@ pub(super) struct Running {
     due: Instant,
     /// The guest is paused, or will stay paused after its next snapshot, so no periodic one is due.
     stays_paused: bool,
+    activity: Activity,
+    /// The rollback that the next snapshot completes.
+    revert: Option<Revert>,
     stall: Stall,
     clock_warning: Option<String>,
     generation: Generation,
@@ -89,13 +123,11 @@ impl Stall {
 impl Running {
     pub(super) fn new(
         vm: Box<dyn Vm>,
-        term: Term,
-        origin: Option<TermOrigin>,
-        parent: Option<SnapshotId>,
+        Position { term, origin, parent, seq }: Position,
         settings: SnapshotSettings,
         backfill: Option<Backfill>,
     ) -> Self {
-        let seq = origin.map_or(0, |origin| origin.seq);
+        let is_off = vm.power() == Power::Off;
         let list = settings.store.snapshots(Some(&settings.service)).unwrap_or_else(|error| {
             tracing::warn!(error = error_chain(&error), "cannot list the store's snapshots");
             Vec::new()
@@ -109,7 +141,9 @@ impl Running {
             merged: None,
             seq,
             stall: Stall::default(),
-            due: Instant::now() + settings.interval,
+            due: Instant::now() + if is_off { Duration::ZERO } else { settings.interval },
+            activity: if is_off { Activity::OffUnsaved } else { Activity::On },
+            revert: None,
             clock_warning: None,
             stays_paused: false,
             settings,
@@ -125,12 +159,67 @@ impl Running {
     /// Publishes the number of the first snapshot that includes all that the service has done so far.
     fn publish_next(&self, seq: u64) {
         // No snapshot follows the final one of a handover.
-        let seq = if self.due_in() < Duration::MAX { seq } else { 0 };
+        let seq = match self.activity {
+            Activity::Off if !self.stays_paused => self.seq,
+            _ if self.due_in() < Duration::MAX => seq,
+            _ => 0,
+        };
         self.settings.next.0.store(seq, Ordering::SeqCst);
     }
 
     pub(super) fn term(&self) -> Term {
         self.term
+    }
+
+    pub(super) const fn position(&self) -> Position {
+        Position { term: self.term, origin: self.origin, parent: self.parent, seq: self.seq }
+    }
+
+    pub(super) const fn stays_paused(&self) -> bool {
+        self.stays_paused
+    }
+
+    /// The restored snapshot, while part of it is still on peers.
+    pub(super) fn incomplete(&self) -> Option<Arc<RemoteSnapshot>> {
+        self.backfill.as_ref().filter(|backfill| !backfill.is_complete()).map(Backfill::remote)
+    }
+
+    /// The VM was restored from the old snapshot of `revert`, and not from its parent.
+    pub(super) fn reverts(&mut self, revert: Revert) {
+        self.revert = Some(revert);
+    }
+
+    pub(super) fn reconfigure(&mut self, settings: &VmSettings) {
+        self.due = self.due.min(Instant::now() + settings.interval);
+        let own = &mut self.settings;
+        (own.interval, own.policy, own.retention) = (settings.interval, settings.policy, settings.retention);
+        own.awaits_probe &= settings.is_probed;
+        self.generation.set_policy(settings.policy);
+        self.publish_next(self.next_seq());
+    }
+
+    /// Whether the VM has powered off since the last call. One more snapshot is then due.
+    pub(super) fn has_powered_off(&mut self) -> bool {
+        let has_changed = self.activity == Activity::On && self.vm.power() == Power::Off;
+        if has_changed {
+            self.activity = Activity::Off;
+            self.refresh();
+        }
+        has_changed
+    }
+
+    /// The VM has booted. Its first snapshot is due at once, or after its first successful probe.
+    pub(super) fn powered_on(&mut self, awaits_probe: bool) {
+        (self.activity, self.due, self.settings.awaits_probe) = (Activity::On, Instant::now(), awaits_probe);
+        self.publish_next(self.next_seq());
+    }
+
+    /// Makes a snapshot due at once if the VM is off. A running one gets the next anyway.
+    pub(super) fn refresh(&mut self) {
+        if self.activity == Activity::Off {
+            (self.activity, self.due) = (Activity::OffUnsaved, Instant::now());
+            self.publish_next(self.next_seq());
+        }
     }
 
     /// Continues in a greater term of the same run, with a snapshot at once.
@@ -143,12 +232,18 @@ impl Running {
             self.origin = Some(TermOrigin { parent: self.term, seq: self.seq });
         }
         (self.term, self.due) = (term, Instant::now());
+        self.refresh();
         Some(VmReport::Renewed { term, origin: self.origin })
     }
 
     /// Time left until the next snapshot; zero when it is due.
     pub(super) fn due_in(&self) -> Duration {
-        if self.stays_paused || self.settings.awaits_probe {
+        let is_idle = match self.activity {
+            Activity::On => self.settings.awaits_probe,
+            Activity::OffUnsaved => false,
+            Activity::Off => true,
+        };
+        if self.stays_paused || is_idle {
             Duration::MAX
         } else {
             self.due.saturating_duration_since(Instant::now())
@@ -229,10 +324,16 @@ impl Running {
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
         let started = Instant::now();
         let outcome = self.try_snapshot();
+        if outcome.is_ok() && self.activity == Activity::OffUnsaved {
+            self.activity = Activity::Off;
+        }
         self.publish_next(self.next_seq());
         // A snapshot that fails before one is due was requested, and must not postpone the periodic one.
         if outcome.is_ok() || started >= self.due {
             self.due = next_due(self.due, started, Instant::now(), self.settings.interval);
+        }
+        if outcome.is_err() && self.activity == Activity::OffUnsaved {
+            self.due = Instant::now() + self.settings.interval.min(limits::OFF_SNAPSHOT_RETRY);
         }
         match outcome {
             Ok(mut report) => {
@@ -296,7 +397,9 @@ impl Running {
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let timings = self.vm.snapshot(scope, &mut Ingest(&mut push, &self.settings.cancelled))?;
+        let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
+        let timings =
+            self.vm.snapshot(scope, &mut Ingest::new(&mut push, &self.settings.cancelled, revert))?;
         let now = Instant::now();
         // The guest resumed before ingestion, which took this long.
         let after = Duration::try_from_secs_f64(timings.after_ms / 1e3).unwrap_or_default();
@@ -304,7 +407,7 @@ impl Running {
         let report = push.commit()?;
         self.vm.committed();
         self.parent = Some(report.snapshot);
-        self.merged = None;
+        (self.merged, self.revert) = (None, None);
         self.seq = report.seq;
         self.generation.taken();
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })

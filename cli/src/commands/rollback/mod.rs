@@ -1,0 +1,118 @@
+//! `snapctl rollback`: returns a service to an earlier snapshot.
+
+mod time;
+
+use clap::Args;
+use jiff::{Timestamp, Zoned};
+use serde::Serialize;
+use sustain_node::admin::lifecycle::{ChooseCall, Chosen, Outcome, RollbackCall};
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+
+use crate::confirm::Confirm;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::Output;
+use crate::target::Selection;
+use crate::text;
+
+/// Return a service to an earlier snapshot
+///
+/// The service gets the memory, disk, hardware and power state of the snapshot, and open connections end. The state
+/// that it leaves is pinned on every node, and a rollback to that pin undoes this one. A time selects the newest
+/// snapshot up to then, which may be much older; the command shows it before it asks. Run it at any node.
+///
+/// Example: snapctl rollback web --to '10m ago'
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct RollbackArgs {
+    /// Service name
+    service: ServiceName,
+
+    /// Pin, snapshot ID or prefix, SERVICE@-N, or a time: '2h ago', 14:30, '2027-03-01 14:30', 2027-03-01T13:30:00Z
+    #[arg(long, value_name = "SNAPSHOT|TIME")]
+    to: String,
+
+    /// Only show which snapshot would be restored
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Proceed without a majority of the nodes
+    #[arg(long)]
+    force: bool,
+
+    /// Boot the snapshot's disk if its memory cannot be restored
+    #[arg(long)]
+    cold_boot: bool,
+
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+#[derive(Serialize)]
+struct Report {
+    service: ServiceName,
+    to: Chosen,
+    /// None for a dry run.
+    #[serde(flatten)]
+    outcome: Option<Outcome>,
+}
+
+pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let RollbackArgs { service, to, dry_run, force, cold_boot, confirm } = args;
+    let (to, now) = (to.trim(), Zoned::now());
+    let time_ms = time::parse(to, &now).map_err(|why| {
+        Failure::new(2, why)
+            .with_hint("give a time such as '10m ago', 14:30, '2027-03-01 14:30' or 2027-03-01T13:30:00Z")
+    })?;
+    let client = selection.client()?;
+    let chosen: Chosen =
+        client.post("/v1/rollback/choose", &ChooseCall::new(service.clone(), to.to_owned(), time_ms))?;
+    let snapshot = describe(&chosen, &now);
+    let mut call = RollbackCall::new(service.clone(), chosen.position);
+    (call.force, call.cold_boot) = (force, cold_boot);
+    if dry_run {
+        let text = format!("{service} would return to {snapshot}");
+        return output.result(&Report { service, to: chosen, outcome: None }, |_| text).map(|()| 0);
+    }
+    confirm
+        .ask(&format!("{service} returns to {snapshot}, and no longer has anything written since"), output)?;
+    let outcome: Outcome = client.post("/v1/rollback", &call)?;
+    let state = match (outcome.running, outcome.cold_boot) {
+        (false, _) => "\nit was stopped then, and is stopped now",
+        (true, true) => "\nits memory could not be restored, so it has booted from its disk",
+        (true, false) => "",
+    };
+    let mut text = format!("{service} is rolled back to {snapshot}{state}");
+    if let Some(pin) = &outcome.pinned {
+        text += &format!("\nto undo this: snapctl rollback {service} --to {pin}");
+        text += &format!("\nto free that state's space: snapctl unpin {pin}");
+    }
+    let code = exit_code(&outcome, output);
+    output.result(&Report { service, to: chosen, outcome: Some(outcome) }, |_| text)?;
+    Ok(code)
+}
+
+/// Warns of a result that is not durable. That is only a partial success if the cluster could have made it durable.
+pub(crate) fn exit_code(outcome: &Outcome, output: &Output) -> u8 {
+    if outcome.durable {
+        return 0;
+    }
+    let (why, code) = if outcome.enough_members {
+        ("too few other nodes have stored it", 3)
+    } else {
+        ("the cluster has too few nodes", 0)
+    };
+    output.message(&format!(
+        "warning: this is not durable, because {why}; the loss of the primary may undo it"
+    ));
+    code
+}
+
+fn describe(chosen: &Chosen, now: &Zoned) -> String {
+    let time = i64::try_from(chosen.time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let time = time.unwrap_or_default().to_zoned(now.time_zone().clone());
+    let age_ms = u64::try_from(now.duration_since(&time).as_millis()).unwrap_or(0);
+    let (seq, id, time) =
+        (chosen.position.seq, chosen.snapshot.short(), time.strftime("%Y-%m-%d %H:%M:%S %Z"));
+    format!("snapshot {seq} ({id}) of {time}, {} ago", text::millis(age_ms))
+}

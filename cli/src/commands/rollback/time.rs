@@ -1,0 +1,112 @@
+//! Logic: reads the time of `rollback --to`.
+
+use jiff::civil::{DateTime, Time};
+use jiff::{Timestamp, Zoned};
+use sustain_node::config::Duration;
+use sustain_proto::human::quoted;
+
+/// Returns the time in milliseconds since 1970, or none if the text is meant as a pin, an id or a selector.
+///
+/// A time without an offset is in the zone of `now`, and a time of day alone is the most recent such time.
+pub(super) fn parse(text: &str, now: &Zoned) -> Result<Option<u64>, String> {
+    let invalid = |why: &dyn std::fmt::Display| format!("{} is not a valid time: {why}", quoted(text));
+    let lower = text.to_ascii_lowercase();
+    let now_ms = now.timestamp().as_millisecond();
+    let time_ms = if let Some(age) = lower.strip_suffix(" ago") {
+        let age: Duration = age.trim().parse().map_err(|error| invalid(&error))?;
+        now_ms.saturating_sub_unsigned(age.as_millis())
+    } else if text.contains(':') || is_date(text) {
+        absolute(text, now).map_err(|error| invalid(&error))?.as_millisecond()
+    } else {
+        return Ok(None);
+    };
+    if time_ms > now_ms {
+        return Err(invalid(&"it is in the future"));
+    }
+    Ok(Some(u64::try_from(time_ms).unwrap_or(0)))
+}
+
+/// Whether the text has the form `YYYY-MM-DD`.
+fn is_date(text: &str) -> bool {
+    text.len() == 10
+        && text
+            .bytes()
+            .enumerate()
+            .all(|(at, byte)| if matches!(at, 4 | 7) { byte == b'-' } else { byte.is_ascii_digit() })
+}
+
+fn absolute(text: &str, now: &Zoned) -> Result<Timestamp, jiff::Error> {
+    if let Ok(timestamp) = text.parse() {
+        return Ok(timestamp);
+    }
+    // The form in which snapshots are shown.
+    if let Some(utc) = text.strip_suffix(" UTC") {
+        return jiff::tz::TimeZone::UTC.to_timestamp(utc.parse()?);
+    }
+    let zone = now.time_zone();
+    let text = text.strip_suffix(&format!(" {}", now.strftime("%Z"))).unwrap_or(text);
+    if text.get(..10).is_some_and(is_date) {
+        return zone.to_timestamp(text.parse::<DateTime>()?);
+    }
+    let padding = if text.find(':') == Some(1) { "0" } else { "" };
+    // Parsing would ignore an offset.
+    let format = if text.matches(':').count() == 1 { "%H:%M" } else { "%H:%M:%S%.f" };
+    let time = Time::strptime(format, format!("{padding}{text}"))?;
+    let date = if time > now.time() { now.date().yesterday()? } else { now.date() };
+    zone.to_timestamp(date.to_datetime(time))
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::TimeZone;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// 12:00 local time.
+    fn now() -> Zoned {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        "2027-03-02T11:00:00Z".parse::<Timestamp>().unwrap().to_zoned(zone)
+    }
+
+    #[test]
+    fn times_are_read_as_people_write_them() {
+        for (text, utc) in [
+            ("10m ago", "2027-03-02T10:50:00Z"),
+            ("1h30m  AGO", "2027-03-02T09:30:00Z"),
+            ("2 days ago", "2027-02-28T11:00:00Z"),
+            ("9:05", "2027-03-02T08:05:00Z"),
+            ("14:30:10", "2027-03-01T13:30:10Z"),
+            ("2027-03-01", "2027-02-28T23:00:00Z"),
+            ("2026-07-01 14:30", "2026-07-01T12:30:00Z"),
+            ("2027-03-01 14:30:00 CET", "2027-03-01T13:30:00Z"),
+            ("2027-03-01 14:30:00 UTC", "2027-03-01T14:30:00Z"),
+            ("2027-03-01T14:30:00.25Z", "2027-03-01T14:30:00.25Z"),
+            ("2027-03-01T14:30:00-05:00", "2027-03-01T19:30:00Z"),
+        ] {
+            let expected = utc.parse::<Timestamp>().unwrap().as_millisecond() as u64;
+            assert_eq!(parse(text, &now()), Ok(Some(expected)), "{text}");
+        }
+    }
+
+    #[test]
+    fn names_are_not_times_and_bad_times_are_not_names() {
+        for text in ["20270301", "9e1976ef", "web@-3", "before-upgrade", "chicago", ""] {
+            assert_eq!(parse(text, &now()), Ok(None), "{text}");
+        }
+        for text in
+            ["2027-03-03", "2027-02-30", "25:00", "10 ago", "-1h ago", "11:00+05:00", "2027-03-01 14:30 PST"]
+        {
+            assert!(parse(text, &now()).unwrap_err().contains("not a valid time"), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_selects_the_future(text in "[0-9:TZ +.é-]{0,26}( ago|d ago| UTC)?") {
+            if let Ok(Some(time_ms)) = parse(&text, &now()) {
+                prop_assert!(time_ms as i64 <= now().timestamp().as_millisecond());
+            }
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Carries out operators' commands on the primary: admits them, feeds [`Operation`], and keeps their results.
+
+use std::collections::VecDeque;
+
+use sustain_proto::wire::{PendingRestart, PowerState, SharedPin};
+use sustain_proto::{Held, Term};
+use tokio::sync::oneshot;
+
+use super::Driver;
+use crate::events::NoticeKind;
+use crate::failure::Failure;
+use crate::limits;
+use crate::logic::Role;
+use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step};
+use crate::service::jobs::choose::choose;
+use crate::service::jobs::host::printable;
+use crate::service::jobs::shared_pins::pin_name;
+use crate::service::types::ProblemKind;
+use crate::service::types::requests::{Order, Outcome, Progress, Request, Response};
+use crate::service::vm::VmCommand;
+
+/// Results kept for callers that have not asked yet.
+const RESULTS_KEPT: usize = 8;
+
+/// The commands of this node.
+#[derive(Default)]
+pub(super) struct Operations {
+    current: Option<Current>,
+    results: VecDeque<(u64, Result<Outcome, Failure>)>,
+    /// A restart that the end of this node's term has interrupted, or that this node has inherited.
+    pub(super) unfinished: Option<PendingRestart>,
+}
+
+struct Current {
+    id: u64,
+    term: Term,
+    logic: Operation,
+    /// The state that a rollback leaves.
+    left: Option<Held>,
+    /// The rollback has replaced the VM.
+    has_left: bool,
+    is_cold_boot: bool,
+}
+
+impl Operations {
+    pub(super) fn logic(&self) -> Option<&Operation> {
+        self.current.as_ref().map(|current| &current.logic)
+    }
+
+    /// The restart that a successor must complete.
+    pub(super) fn restart(&self) -> Option<PendingRestart> {
+        let current = self.current.as_ref().filter(|current| current.logic.power().is_some());
+        let running = current.and_then(|current| match current.logic.goal() {
+            Goal::Restart(how) => {
+                Some(PendingRestart { term: current.term, id: current.id, force: how == Shutdown::Force })
+            }
+            _ => None,
+        });
+        running.or(self.unfinished)
+    }
+
+    pub(super) fn last_failure(&self) -> Option<(u64, String)> {
+        let (id, result) = self.results.back()?;
+        Some((*id, printable(&result.as_ref().err()?.error)))
+    }
+}
+
+const fn verb(goal: Goal) -> &'static str {
+    match goal {
+        Goal::Stop(_) => "stop",
+        Goal::Start => "start",
+        Goal::Restart(_) => "restart",
+        Goal::RollBack { .. } => "roll back",
+    }
+}
+
+impl Driver {
+    /// Answers a request of this node's admin API, or an authenticated one of a peer.
+    pub(super) fn request(&mut self, request: Request, answer: oneshot::Sender<Response>) {
+        match request {
+            // The caller may have gone.
+            Request::Run(order) => drop(answer.send(self.run_order(order))),
+            Request::Check(hardware) => {
+                let running = self.local.hardware.as_ref().filter(|_| !self.local.is_off);
+                let check = self.host.check(hardware, running.map_or(0, |hardware| hardware.memory_bytes));
+                let name = self.cx.names.of(&self.cx.cluster.node_id());
+                let refused =
+                    move |why| Failure::new(2, format!("the primary {name} cannot run this hardware: {why}"));
+                self.cx.tasks.spawn_blocking(move || {
+                    drop(answer.send(check().map(|()| Progress::Fits).map_err(refused)))
+                });
+            }
+            Request::Choose(selector) => {
+                let (store, service, branch) =
+                    (self.cx.store.clone(), self.cx.service.clone(), self.branch());
+                self.cx.tasks.spawn_blocking(move || {
+                    let _ = answer.send(choose(&store, &service, &branch, &selector).map(Progress::Chosen));
+                });
+            }
+        }
+    }
+
+    fn run_order(&mut self, Order { id, goal, if_running, hardware }: Order) -> Response {
+        if let Some((_, result)) = self.operations.results.iter().find(|(of, _)| *of == id) {
+            return result.clone().map(Progress::Done);
+        }
+        // The command may have ended the previous primary's term.
+        let mut failures =
+            self.cx.peers.iter().filter_map(|peer| self.machine.last_view(peer)?.lifecycle.failed.as_ref());
+        if let Some((_, why)) = failures.find(|(of, _)| *of == id) {
+            return Err(Failure::new(1, printable(why)));
+        }
+        let term = match (&self.operations.current, self.merging_term()) {
+            (Some(current), _) if current.id == id => return Ok(Progress::Pending),
+            (Some(current), _) => {
+                let what = format!("another command to {} it is in progress", verb(current.logic.goal()));
+                // A power cut is the way out of a shutdown that hangs.
+                let is_forced = matches!(goal, Goal::Stop(Shutdown::Force) | Goal::Restart(Shutdown::Force));
+                if is_forced && !matches!(current.logic.goal(), Goal::RollBack { .. }) {
+                    self.finish(Err(Setback::Failed("another command has cut the power".to_owned())));
+                }
+                return Ok(Progress::Busy(what));
+            }
+            (None, Some(term)) if !self.merger.is_running() && !self.admission.is_vm_paused() => term,
+            _ => {
+                return Ok(Progress::Busy(
+                    "it is being restored, moved or merged, or has no majority".to_owned(),
+                ));
+            }
+        };
+        if hardware.is_some() && hardware != self.next_hardware {
+            return Ok(Progress::Busy("the primary has not received the new settings".to_owned()));
+        }
+        let is_done = match goal {
+            Goal::Start => !self.local.is_off,
+            Goal::Stop(_) => self.local.is_off && self.facts().is_durable,
+            _ => self.local.is_off && if_running,
+        };
+        if is_done {
+            // No restart of an earlier primary may undo a stop.
+            self.operations.unfinished = None;
+            return Ok(Progress::Done(Outcome { changed: false, ..self.outcome(true) }));
+        }
+        self.admit(goal)?;
+        self.begin_operation(id, term, goal);
+        Ok(Progress::Pending)
+    }
+
+    fn admit(&self, goal: Goal) -> Result<(), Failure> {
+        let refusal =
+            |code, why: &str| Failure::new(code, format!("cannot {} {}: {why}", verb(goal), self.cx.service));
+        let is_forced = matches!(goal, Goal::Start | Goal::RollBack { force: true, .. });
+        if let Some(peer) = self.machine.outdated_peers().next().filter(|_| !is_forced) {
+            let why = format!(
+                "{} runs an older version, which could not take over afterwards",
+                self.cx.names.of(peer)
+            );
+            return Err(refusal(1, &why).with_hint("upgrade that node first"));
+        }
+        let Goal::RollBack { to, force, .. } = goal else { return Ok(()) };
+        let (reached, nodes) = (self.machine.reachable() + 1, self.cx.peers.len() + 1);
+        if !force && 2 * reached <= nodes {
+            let why = format!("the primary reaches {reached} of {nodes} nodes, which is no majority");
+            return Err(refusal(12, &why).with_hint("--force overrides this, if the other nodes are down"));
+        }
+        if !self.cx.held.iter().any(|one| (one.term, one.seq) == (to.term, to.seq)) {
+            return Err(refusal(10, &format!("the primary no longer stores snapshot {}", to.seq)));
+        }
+        Ok(())
+    }
+
+    fn begin_operation(&mut self, id: u64, term: Term, mut goal: Goal) {
+        if let Goal::RollBack { cold_boot, .. } = &mut goal {
+            *cold_boot |= self.policy.cold_boot;
+        }
+        tracing::info!(service = %self.cx.service, "received a command to {} the service", verb(goal));
+        // Like a client's write, the command must not be discarded silently after a partition.
+        self.machine.note_traffic(0);
+        let logic = Operation::new(goal, self.cx.now_ms());
+        self.operations.current =
+            Some(Current { id, term, logic, left: None, has_left: false, is_cold_boot: false });
+        self.operations.unfinished = None;
+        self.cx.problems.clear(&[ProblemKind::Power]);
+        self.route_by_power();
+    }
+
+    fn facts(&self) -> Facts {
+        let (now_ms, mark, power) = (self.cx.now_ms(), self.machine.watermark(), self.known_power);
+        let left = self.operations.current.as_ref().and_then(|current| current.left);
+        let holds = |pins: &[SharedPin]| pins.iter().any(|pin| Some(pin.snapshot) == left && pin.is_held);
+        let views = || self.machine.views(now_ms).map(|(_, view)| &view.lifecycle);
+        let needed = self.cx.tolerance as usize + 1;
+        Facts {
+            is_off: self.local.is_off,
+            is_saved: mark.is_some_and(|mark| mark.running_seq >= self.local.since_seq),
+            is_durable: mark
+                .and_then(|mark| mark.durable)
+                .is_some_and(|(_, seq)| seq >= self.local.since_seq),
+            can_be_durable: self.machine.reachable() >= needed,
+            peers_agree: views().all(|view| view.power == power),
+            is_pinned: holds(self.pins.list())
+                && views().filter(|view| holds(&view.pins)).count() >= needed.min(views().count()),
+            snapshot_error: self.cx.problems.first_of(&[ProblemKind::Snapshot]).map(str::to_owned),
+        }
+    }
+
+    fn outcome(&self, durable: bool) -> Outcome {
+        Outcome {
+            running: !self.local.is_off,
+            changed: true,
+            durable,
+            enough_members: self.cx.peers.len() > self.cx.tolerance as usize,
+            pinned: None,
+            cold_boot: false,
+        }
+    }
+
+    /// Takes the next step of the current command, or begins an inherited restart.
+    pub(super) fn advance_operation(&mut self) {
+        let term = self.merging_term();
+        let Some(current) = &self.operations.current else {
+            if let Some((term, restart)) = term.zip(self.operations.unfinished) {
+                let timeout_ms = crate::clock::millis(limits::SHUTDOWN_TIMEOUT);
+                let how = if restart.force { Shutdown::Force } else { Shutdown::Clean { timeout_ms } };
+                self.begin_operation(restart.id, term, Goal::Restart(how));
+            }
+            return;
+        };
+        if term.is_none_or(|term| term.run() != current.term.run()) {
+            return self.interrupt_operation();
+        }
+        self.cx.peers.iter().for_each(|peer| self.machine.ask_soon(*peer));
+        let (now_ms, facts) = (self.cx.now_ms(), self.facts());
+        let next = self.operations.current.as_mut().and_then(|current| current.logic.next(now_ms, &facts));
+        self.perform(next);
+    }
+
+    fn perform(&mut self, next: Option<Next>) {
+        // Clients are held before a freeze begins.
+        self.route_by_power();
+        match (next, &self.operations.current) {
+            (Some(Next::Do(step)), Some(Current { id, .. })) => {
+                if !self.vm.send(VmCommand::Step { id: *id, step }) {
+                    self.stepped(*id, step, Err("the VM is too busy".to_owned()));
+                }
+            }
+            (Some(Next::Done(result)), _) => self.finish(result),
+            _ => {}
+        }
+    }
+
+    /// The VM thread has finished a step of command `id`.
+    pub(super) fn stepped(&mut self, id: u64, step: Step, outcome: Result<(), String>) {
+        let now_ms = self.cx.now_ms();
+        let Some(current) = self.operations.current.as_mut().filter(|current| current.id == id) else {
+            return;
+        };
+        current.has_left |= matches!(step, Step::Restore { .. }) && outcome.is_ok();
+        current.is_cold_boot &= outcome.is_ok();
+        current.logic.stepped(now_ms, outcome);
+        self.route_by_power();
+    }
+
+    /// A rollback has saved the state that it leaves.
+    pub(super) fn frozen(&mut self, left: Held) {
+        if let Some(current) = &mut self.operations.current {
+            current.left = Some(left);
+            self.pins.record(&self.cx, left, false);
+        }
+    }
+
+    /// The VM is booted from a snapshot's disk. Returns whether that is part of a command.
+    pub(super) fn operation_boots_cold(&mut self) -> bool {
+        self.operations.current.as_mut().map(|current| current.is_cold_boot = true).is_some()
+    }
+
+    /// The service has failed its probes. Returns whether the current command deals with that.
+    pub(super) fn operation_unhealthy(&mut self) -> bool {
+        let why = self.cx.problems.first_of(&[ProblemKind::Unhealthy]).unwrap_or_default().to_owned();
+        let now_ms = self.cx.now_ms();
+        let next = self.operations.current.as_mut().and_then(|current| current.logic.unhealthy(now_ms, why));
+        next.map(|next| self.perform(Some(next))).is_some()
+    }
+
+    /// The VM has failed. A command that booted it has failed with it, and must not be repeated on every node.
+    pub(super) fn operation_lost_vm(&mut self) {
+        let has_booted =
+            |logic: &Operation| logic.is_saving() && matches!(logic.goal(), Goal::Start | Goal::Restart(_));
+        if self.operations.logic().is_some_and(has_booted) {
+            let why = self.cx.problems.first_of(&[ProblemKind::Lost]).unwrap_or("the VM is lost");
+            self.finish(Err(Setback::Failed(why.to_owned())));
+        }
+    }
+
+    /// This node no longer serves. The caller repeats the command on the next primary.
+    pub(super) fn interrupt_operation(&mut self) {
+        self.operations.unfinished = self.operations.restart();
+        let Some(Current { id, logic, left, .. }) = self.operations.current.take() else { return };
+        if logic.is_frozen() {
+            left.into_iter().for_each(|left| self.pins.record(&self.cx, left, true));
+            let is_paused_anyway =
+                self.handover.is_some() || self.machine.is_switching() || self.admission.is_vm_paused();
+            if self.machine.role() == Role::Server && !is_paused_anyway {
+                self.vm.send(VmCommand::Step { id, step: Step::Thaw });
+            }
+        }
+        self.route_by_power();
+    }
+
+    fn finish(&mut self, result: Result<bool, Setback>) {
+        let Some(Current { id, logic, left, has_left, is_cold_boot, .. }) = self.operations.current.take()
+        else {
+            return;
+        };
+        let (goal, pinned) = (logic.goal(), left.filter(|_| has_left).and_then(pin_name));
+        left.filter(|_| !has_left).into_iter().for_each(|left| self.pins.record(&self.cx, left, true));
+        match (goal, &pinned) {
+            (Goal::RollBack { to, .. }, Some(pin)) => {
+                let what =
+                    format!("rolled back to snapshot {}; the previous state is pinned as {pin}", to.seq);
+                self.notify(NoticeKind::RolledBack, what);
+            }
+            (Goal::Start, _) if result.is_ok() => self.notify(NoticeKind::Started, "started".to_owned()),
+            (Goal::Restart(_), _) if result.is_ok() => {
+                self.notify(NoticeKind::Started, "restarted".to_owned())
+            }
+            (Goal::Stop(_), _) if result.is_ok() => self.notify(NoticeKind::Stopped, "stopped".to_owned()),
+            _ => {}
+        }
+        let result = match result {
+            Ok(durable) => Ok(Outcome { pinned, cold_boot: is_cold_boot, ..self.outcome(durable) }),
+            Err(setback) => Err(self.report_setback(goal, setback)),
+        };
+        if self.operations.results.len() == RESULTS_KEPT {
+            self.operations.results.pop_front();
+        }
+        self.operations.results.push_back((id, result));
+        self.route_by_power();
+    }
+
+    fn report_setback(&mut self, goal: Goal, setback: Setback) -> Failure {
+        let service = &self.cx.service;
+        let (why, hint) = match setback {
+            Setback::StillRunning { timeout_ms } => (
+                format!(
+                    "the guest did not power off within {}",
+                    crate::config::Duration::from_millis(timeout_ms)
+                ),
+                "it may ignore the ACPI power button, or power off later; --force cuts the power".to_owned(),
+            ),
+            Setback::NotPinned => (
+                "too few nodes stored and pinned its current state in time".to_owned(),
+                "`snapctl status` shows the standbys; --force proceeds without them".to_owned(),
+            ),
+            Setback::Failed(why) if self.local.is_off => (
+                why,
+                format!("it is stopped and its data is intact; `snapctl service start {service}` starts it"),
+            ),
+            Setback::Failed(why) => (why, "`snapctl status` shows the service's state".to_owned()),
+        };
+        let what = format!("cannot {} {service}: {why}", verb(goal));
+        if self.local.is_off && matches!(goal, Goal::Start | Goal::Restart(_)) {
+            self.cx.raise(ProblemKind::Power, what.clone());
+        } else {
+            self.cx.warn(what.clone());
+        }
+        Failure::new(1, what).with_hint(hint)
+    }
+
+    /// The state of the service, if this node is its primary.
+    pub(super) fn own_power(&self) -> Option<PowerState> {
+        let settled = match (self.local.is_off, self.operations.unfinished) {
+            (_, Some(_)) => PowerState::Restarting,
+            (true, None) => PowerState::Stopped,
+            (false, None) => PowerState::Running,
+        };
+        self.primary_term().map(|_| self.operations.logic().and_then(Operation::power).unwrap_or(settled))
+    }
+}

@@ -1,0 +1,149 @@
+//! The service's power state as every node knows it, and what follows from it for clients and for the other jobs.
+
+use sustain_proto::wire::{Hardware, Lifecycle, PowerState};
+use sustain_vmdriver::MachineSpec;
+
+use super::Driver;
+use crate::events::{Happening, NoticeKind};
+use crate::logic::operation::Operation;
+use crate::service::types::{ProblemKind, Target, hardware_of};
+use crate::service::vm::{Start, Started};
+
+/// The hardware that a self-contained VM gets at its next boot. Nodes may configure any other VM differently.
+pub(super) fn next_hardware(spec: &MachineSpec) -> Option<Hardware> {
+    spec.self_contained.then(|| hardware_of(spec))
+}
+
+impl Driver {
+    /// The service's state; none while there is no primary.
+    pub(super) fn power(&self) -> Option<PowerState> {
+        self.machine.live_primary(self.cx.now_ms()).and(self.known_power)
+    }
+
+    /// Whether the service is meant to serve, and no command is changing that.
+    pub(super) fn is_powered(&self) -> bool {
+        matches!(self.known_power, None | Some(PowerState::Running))
+    }
+
+    /// The last report of the primary, if that is another node.
+    fn primary_lifecycle(&self) -> Option<&Lifecycle> {
+        let primary = self.machine.live_primary(self.cx.now_ms())?;
+        let view = self.machine.last_view(&primary.node)?;
+        view.primary.filter(|term| term.run() == primary.run() && view.lifecycle.is_primary)?;
+        Some(&view.lifecycle)
+    }
+
+    /// Whether any node has completed its takeover and is live.
+    pub(super) fn has_primary(&self) -> bool {
+        let is_outdated =
+            |term: sustain_proto::Term| self.machine.outdated_peers().any(|peer| *peer == term.node);
+        self.primary_term().is_some()
+            || self.primary_lifecycle().is_some()
+            || self.machine.live_primary(self.cx.now_ms()).is_some_and(is_outdated)
+    }
+
+    pub(super) fn hardware(&self) -> Option<Hardware> {
+        self.local.hardware.clone().or_else(|| self.primary_lifecycle()?.hardware.clone())
+    }
+
+    /// What this node tells its peers.
+    pub(super) fn lifecycle(&self) -> Lifecycle {
+        let is_unfit =
+            [ProblemKind::Host, ProblemKind::Key].into_iter().any(|kind| self.cx.problems.has(kind));
+        Lifecycle {
+            is_primary: self.primary_term().is_some(),
+            power: self.known_power,
+            hardware: self.local.hardware.clone(),
+            restart: self.operations.restart(),
+            failed: self.operations.last_failure(),
+            cannot_resume: self.attempts.cannot_resume(),
+            cannot_run: is_unfit || self.host.is_disk_full(),
+            pins: self.pins.list().to_vec(),
+        }
+    }
+
+    /// Learns from the peers' views, and asks the primary for a new one while a command is in progress.
+    pub(super) fn follow_power(&mut self) {
+        for (_, view) in self.machine.views(self.cx.now_ms()) {
+            view.lifecycle
+                .pins
+                .iter()
+                .for_each(|pin| self.pins.record(&self.cx, pin.snapshot, pin.is_released));
+        }
+        self.pins.tick(&self.cx);
+        if self.primary_lifecycle().is_some() {
+            self.operations.unfinished = None;
+            self.cx.problems.clear(&[ProblemKind::Power]);
+        }
+        self.route_by_power();
+        let is_changing = !self.is_powered() && self.known_power != Some(PowerState::Stopped);
+        if let Some(primary) = self.machine.live_primary(self.cx.now_ms()).filter(|_| is_changing) {
+            self.machine.ask_soon(primary.node);
+        }
+    }
+
+    /// Updates the known state, and routes clients again if that changes what happens to them. The state outlasts its
+    /// primary, so a stopped service refuses clients during a failover too.
+    pub(super) fn route_by_power(&mut self) {
+        let of_peer = || match self.primary_lifecycle() {
+            Some(lifecycle) => lifecycle.power,
+            None => self.has_primary().then_some(PowerState::Running),
+        };
+        self.known_power = self.own_power().or_else(of_peer).or(self.known_power);
+        let is_off_here = self.primary_term().is_some() && self.local.is_off;
+        let diversion = match self.known_power {
+            Some(PowerState::Stopped) => Some(Target::Refuse),
+            Some(PowerState::Stopping) if is_off_here => Some(Target::Refuse),
+            _ => self.operations.logic().is_some_and(Operation::holds_clients).then_some(Target::Hold),
+        };
+        if std::mem::replace(&mut self.diversion, diversion) != self.diversion {
+            self.reroute();
+        }
+    }
+
+    /// Routes clients again, unless they must wait for the last snapshot.
+    pub(super) fn reroute(&self) {
+        if !self.is_saving_last() {
+            self.route_clients(self.machine.following());
+        }
+    }
+
+    /// The VM on this node has started, been replaced, or powered on or off.
+    pub(super) fn on_started(&mut self, started: Started) {
+        let Started { start, ports, pid, channel, incomplete, hardware, since_seq } = started;
+        let (now_ms, is_takeover) = (self.cx.now_ms(), self.primary_term().is_none());
+        self.local.started(now_ms, ports, pid, incomplete);
+        (self.local.hardware, self.local.since_seq) = (hardware, since_seq);
+        match channel {
+            Some(channel) => self.channel.open(&self.cx, &self.vm, channel),
+            None => self.channel.close(&self.cx),
+        }
+        if let Some((prober, term)) = self.prober.as_mut().zip(self.machine.state().leading_term()) {
+            prober.restart(now_ms, term, start == Start::Resumed);
+        }
+        if self.local.incomplete.is_none() {
+            self.replicate();
+        }
+        if is_takeover {
+            return self.took_over();
+        }
+        let is_commanded = self.operations.logic().is_some_and(|logic| logic.power().is_some());
+        if start == Start::Off && !is_commanded && !self.cx.problems.has(ProblemKind::Unhealthy) {
+            self.notify(NoticeKind::Stopped, "the guest has powered off, and stays off".to_owned());
+        }
+        self.route_by_power();
+        self.reroute();
+    }
+
+    /// Records a notice, and an event with the same text.
+    pub(super) fn notify(&self, kind: NoticeKind, what: String) {
+        let (service, role, term) = (self.cx.service.clone(), self.machine.role(), self.machine.following());
+        self.cx.events.add(match kind {
+            NoticeKind::ColdBoot | NoticeKind::AwaitsOperator => {
+                Happening::Problem { service: Some(service), what: what.clone() }
+            }
+            _ => Happening::Role { service, from: role, to: role, term, why: what.clone() },
+        });
+        self.cx.events.notify(self.cx.service.clone(), kind, what);
+    }
+}

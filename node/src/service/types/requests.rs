@@ -1,0 +1,82 @@
+//! Operators' requests about a service's lifecycle, and the answers. They travel as JSON on the control path.
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::wire::Hardware;
+use sustain_proto::{Held, PinName, SnapshotId};
+
+use crate::failure::Failure;
+use crate::logic::operation::Goal;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Finds a snapshot in the receiver's store.
+    Choose(Selector),
+    /// Asks whether the receiver could boot the service with this hardware.
+    Check(Hardware),
+    /// Begins a command on the primary, or asks for its progress if it has begun.
+    Run(Order),
+}
+
+/// An operator's command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Order {
+    /// Random, and the same in each repetition.
+    pub(crate) id: u64,
+    pub(crate) goal: Goal,
+    /// A stopped service is left as it is.
+    pub(crate) if_running: bool,
+    /// The command waits until the primary's settings have this hardware.
+    pub(crate) hardware: Option<Hardware>,
+}
+
+/// A snapshot, as the operator named it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Selector {
+    /// A pin's name, an id, a prefix of one, or `SERVICE@...`.
+    pub(crate) text: String,
+    /// The text as a time, in milliseconds since 1970, if it is one.
+    pub(crate) time_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Progress {
+    Chosen(Chosen),
+    /// The command cannot begin yet, for this reason.
+    Busy(String),
+    Pending,
+    /// The hardware would boot.
+    Fits,
+    Done(Outcome),
+}
+
+pub(crate) type Response = Result<Progress, Failure>;
+
+/// The snapshot that a rollback would restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Chosen {
+    /// Its id.
+    pub snapshot: SnapshotId,
+    /// Its term and number, which stay the same when a rebase changes the id.
+    pub position: Held,
+    /// When it was taken, in milliseconds since 1970.
+    pub time_ms: u64,
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// Whether the service is powered on now.
+    pub running: bool,
+    /// False if the service was in the requested state already.
+    pub changed: bool,
+    /// Whether the result is durable.
+    pub durable: bool,
+    /// Whether the cluster has enough members for any snapshot to be durable.
+    pub enough_members: bool,
+    /// The pin of the state that a rollback has left.
+    pub pinned: Option<PinName>,
+    /// Whether the guest was booted because its saved memory could not be restored.
+    pub cold_boot: bool,
+}

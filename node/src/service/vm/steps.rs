@@ -1,0 +1,215 @@
+//! The VM thread's part in stopping, starting and rolling back a service.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::time::Duration;
+
+use sustain_proto::{Held, SnapshotId};
+use sustain_store::error_chain;
+use sustain_vmdriver::{MachineSpec, PortForward, Power, RestoreMode, StartError, Vm};
+
+use super::errors::needs_cold_boot;
+use super::messages::{Start, VmReport};
+use super::restore::{PrepareError, Prepared, Restorer};
+use super::revert::Revert;
+use super::running::{Position, Running};
+use super::thread::{Slot, Worker};
+use crate::logic::Event;
+use crate::logic::operation::Step;
+use crate::service::types::{ProblemKind, current_hardware, with_hardware};
+
+/// Whether `spec` would change the hardware of a VM that `current` describes. A disk never shrinks.
+fn has_other_hardware(spec: &MachineSpec, current: &MachineSpec) -> bool {
+    spec.vm != current.vm || spec.disk_bytes > current.disk_bytes
+}
+
+fn text(error: impl Error) -> String {
+    error_chain(&error)
+}
+
+impl Worker {
+    pub(super) fn step(&mut self, step: Step) -> Result<(), String> {
+        let running = self.running()?;
+        // The guest must not run again after the last snapshot of a handover.
+        if running.stays_paused() && !matches!(step, Step::Thaw | Step::Restore { .. }) {
+            return Err("the service is being handed over".to_owned());
+        }
+        let outcome = match step {
+            Step::RequestShutdown => running.vm().request_shutdown().map_err(text),
+            Step::PowerOff => running.vm().power_off().map_err(text),
+            Step::PowerOn { fall_back } => self.power_on(fall_back),
+            Step::Freeze { to } => self.freeze(to),
+            Step::Thaw => running.stay_after_snapshot(false).map_err(text),
+            Step::Restore { to, cold_boot } => self.roll_back(to, cold_boot),
+        };
+        self.notice_power_off();
+        outcome
+    }
+
+    fn running(&mut self) -> Result<&mut Running, String> {
+        match &mut self.vm {
+            Slot::Running(running) => Ok(running),
+            _ => Err("the VM is not on this node any more".to_owned()),
+        }
+    }
+
+    /// Reports a VM that has been powered off since the last call.
+    pub(super) fn notice_power_off(&mut self) {
+        if self.running().is_ok_and(Running::has_powered_off) {
+            self.announce(Start::Off, None);
+        }
+    }
+
+    fn power_on(&mut self, fall_back: bool) -> Result<(), String> {
+        self.notice_power_off();
+        if self.running()?.vm().power() == Power::On {
+            return Ok(());
+        }
+        if self.running()?.due_in() < Duration::MAX {
+            // A boot that fails must not lose what the shutdown wrote. The reports carry the outcome.
+            let _ = self.take_snapshot();
+        }
+        let (spec, awaits_probe) = (self.settings.spec.clone(), self.settings.is_probed);
+        let running = self.running()?;
+        let previous = current_hardware(running.vm()).map(|hardware| with_hardware(&spec, hardware));
+        let outcome = running.vm().power_on(&spec).map_err(text);
+        let outcome = outcome.map_err(|why| {
+            match previous.filter(|previous| fall_back && has_other_hardware(&spec, previous)) {
+                Some(previous) if running.vm().power_on(&previous).is_ok() => {
+                    format!("{why}; it has booted with its previous hardware instead")
+                }
+                _ => why,
+            }
+        });
+        if running.vm().power() == Power::On {
+            running.powered_on(awaits_probe);
+            self.announce(Start::Booted, None);
+        }
+        outcome
+    }
+
+    /// The current id of a snapshot in this node's store.
+    fn find(&self, snapshot: Held) -> Result<SnapshotId, String> {
+        let list = self.settings.store.snapshots(Some(&self.settings.service)).map_err(text)?;
+        let found = list.iter().rfind(|info| (info.term, info.seq) == (snapshot.term, snapshot.seq));
+        found.map(|info| info.id).ok_or_else(|| format!("snapshot {} is no longer stored", snapshot.seq))
+    }
+
+    fn freeze(&mut self, to: Held) -> Result<(), String> {
+        self.find(to)?;
+        let frozen =
+            self.running()?.stay_after_snapshot(true).map_err(text).and_then(|()| self.take_snapshot());
+        if let Err(why) = frozen {
+            self.running()?.stay_after_snapshot(false).map_err(text)?;
+            return Err(format!("the current state cannot be saved: {why}"));
+        }
+        let Position { term, seq, .. } = self.running()?.position();
+        self.report(VmReport::Frozen(Held { term, seq }));
+        Ok(())
+    }
+
+    /// Replaces the frozen VM. After a failure it is restored as it was frozen.
+    fn roll_back(&mut self, to: Held, cold_boot: bool) -> Result<(), String> {
+        let running = self.running()?;
+        let position = running.position();
+        let Some(left) = position.parent.filter(|_| running.stays_paused()) else {
+            return Err("the service has resumed in the meantime".to_owned());
+        };
+        let opened = self
+            .find(to)
+            .and_then(|old| Ok((old, Revert::open(&self.settings.store, old, left).map_err(text)?)));
+        let (old, revert) = match opened {
+            Ok(opened) => opened,
+            Err(why) => return self.step(Step::Thaw).and(Err(why)),
+        };
+        self.stop();
+        let Err(why) = self.continue_from(old, revert, position, cold_boot) else { return Ok(()) };
+        self.stop();
+        match self.restore(left, RestoreMode::AsSaved) {
+            Ok(vm) => {
+                self.install(vm, position, None);
+                self.announce(Start::Resumed, Some(position.seq));
+            }
+            // An election restores the same snapshot, on any node.
+            Err(error) => {
+                self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {}", text(error))));
+                self.report(VmReport::Event(Event::Exited { term: position.term }));
+            }
+        }
+        Err(why)
+    }
+
+    fn continue_from(
+        &mut self,
+        old: SnapshotId,
+        revert: Revert,
+        at: Position,
+        cold_boot: bool,
+    ) -> Result<(), String> {
+        let (vm, start) = match self.restore(old, RestoreMode::AsSaved) {
+            Ok(vm) => (vm, Start::Resumed),
+            Err(error) if needs_cold_boot(&error) && cold_boot => {
+                self.report(VmReport::ColdBooting(text(error)));
+                let vm = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
+                (self.boot_disk(vm).map_err(text)?, Start::Booted)
+            }
+            Err(error) if needs_cold_boot(&error) => {
+                return Err(format!("{}; --cold-boot boots the snapshot's disk instead", text(error)));
+            }
+            Err(error) => return Err(text(error)),
+        };
+        let restored = revert.old_seq();
+        self.install(vm, at, None);
+        self.running()?.reverts(revert);
+        // No client reaches the old state before it is the newest snapshot.
+        self.take_snapshot()
+            .map_err(|why| format!("the old state cannot be saved as a new snapshot: {why}"))?;
+        self.announce_since(start, Some(restored), at.seq + 1);
+        Ok(())
+    }
+
+    /// Restores a snapshot that is complete in this node's store.
+    fn restore(&self, snapshot: SnapshotId, mode: RestoreMode) -> Result<Box<dyn Vm>, PrepareError> {
+        let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled, mode };
+        let Prepared { vm, .. } =
+            restorer.prepare_or_repair(snapshot, None, |what| self.report(VmReport::Warning(what)))?;
+        Ok(vm.resume()?)
+    }
+
+    /// Powers on a VM that was restored without its memory: with the configured hardware, or else with its own.
+    pub(super) fn boot_disk(&self, mut vm: Box<dyn Vm>) -> Result<Box<dyn Vm>, StartError> {
+        let spec = &self.settings.spec;
+        let saved = current_hardware(&*vm)
+            .map(|hardware| with_hardware(spec, hardware))
+            .filter(|saved| has_other_hardware(spec, saved));
+        vm.power_on(spec).or_else(|error| saved.and_then(|saved| vm.power_on(&saved).ok()).ok_or(error))?;
+        Ok(vm)
+    }
+
+    /// Brings the VM in line with the settings that can change while it runs.
+    pub(super) fn apply_settings(&mut self) {
+        let Slot::Running(running) = &mut self.vm else { return };
+        let spec = &self.settings.spec;
+        running.reconfigure(&self.settings);
+        let mut errors = Vec::new();
+        let is_ejected = spec.self_contained && spec.iso.is_none();
+        if is_ejected && running.vm().hardware().is_some_and(|hardware| hardware.has_iso) {
+            errors.extend(running.vm().eject().err());
+            running.refresh();
+        }
+        let vm = running.vm();
+        let ports = |forwards: &[PortForward]| -> BTreeSet<u16> {
+            forwards.iter().map(|forward| forward.guest_port).collect()
+        };
+        if vm.power() == Power::On && ports(vm.forwards()) != ports(&spec.vm.forwards) {
+            errors.extend(vm.set_forwards(&spec.vm.forwards).err());
+            self.ports.iter().for_each(|ports| ports.replace(vm.forwards()));
+        }
+        for error in errors {
+            self.report(VmReport::Warning(format!(
+                "a new setting takes effect only at the next start: {}",
+                text(error)
+            )));
+        }
+    }
+}
