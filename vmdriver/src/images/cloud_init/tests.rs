@@ -86,10 +86,22 @@ fn user_data_is_normalized_or_refused() {
     let parse = |bytes: &[u8]| UserData::parse(bytes, "data").map(|data| data.bytes().to_vec());
     assert_eq!(parse(b"\xef\xbb\xbf#cloud-config\r\na: b").unwrap(), b"#cloud-config\na: b\n");
     assert_eq!(parse(b"\r\n#!/bin/sh\r\ntrue\r\n").unwrap(), b"#!/bin/sh\ntrue\n");
-    for unchanged in [&b"\x1f\x8b\x08\0\r\n"[..], b"Content-Type: multipart/mixed\nMIME-Version: 1.0\n"] {
+    assert_eq!(parse(b"---\n#cloud-config\na: b").unwrap(), b"#cloud-config\n---\na: b\n");
+    for unchanged in [
+        "#cloud-config\na: 5\u{a0}km\n".as_bytes(),
+        &b"\x1f\x8b\x08\0\r\n"[..],
+        b"Content-Type: multipart/mixed\nMIME-Version: 1.0\n",
+    ] {
         assert_eq!(parse(unchanged).unwrap(), unchanged);
     }
-    for ignored in ["", " \n", "password: hunter2\n", "# cloud-config\n", "---\n#cloud-config\n"] {
+    for ignored in [
+        "",
+        " \n",
+        "password: hunter2\n",
+        "# cloud-config\n",
+        "#cloud-config\na:\u{a0}b",
+        "#cloud-config\na:\n\u{a0} - b",
+    ] {
         let error = parse(ignored.as_bytes()).unwrap_err();
         assert!(matches!(error, SeedError::Ignored { .. }) && !error.to_string().contains("hunter2"));
     }

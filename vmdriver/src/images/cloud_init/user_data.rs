@@ -55,6 +55,10 @@ impl UserData {
         };
         // The kernel finds `#!` only at the start of a script.
         let text = text.trim_start();
+        // YAML formatters put a document marker first. It means the same after the comment.
+        let reordered =
+            text.strip_prefix("---\n#cloud-config\n").map(|rest| format!("#cloud-config\n---\n{rest}"));
+        let text = reordered.as_deref().unwrap_or(text);
         if let Some(reason) = reason_to_ignore(text) {
             return Err(SeedError::Ignored { origin, reason });
         }
@@ -72,8 +76,19 @@ fn reason_to_ignore(text: &str) -> Option<String> {
     if text.is_empty() {
         return Some("it is empty".to_owned());
     }
+    if let Some(index) = text.lines().position(has_false_space).filter(|_| start.starts_with("#cloud-config"))
+    {
+        return Some(format!("line {} has a no-break space (U+00A0) where YAML needs a space", index + 1));
+    }
     let is_known = FIRST_LINES.iter().any(|line| start.starts_with(line)) || start.contains("mime-version:");
     (!is_known).then(|| "its first line must be `#cloud-config`, or `#!` and an interpreter".to_owned())
+}
+
+/// Whether a line is indented, or its key or dash is followed, by a no-break space, as in text copied from a web page.
+fn has_false_space(line: &str) -> bool {
+    let Some((before, _)) = line.trim_start_matches([' ', '-']).split_once('\u{a0}') else { return false };
+    let is_key = |key: &str| key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    before.is_empty() || before.strip_suffix(':').is_some_and(is_key)
 }
 
 /// User-data often contains passwords.
