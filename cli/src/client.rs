@@ -55,6 +55,11 @@ impl Client {
         })
     }
 
+    /// Like [`Client::get`], for a query that waits for other nodes. The daemon bounds its time.
+    pub(crate) fn get_slowly<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        block_on(self.get_async(path))
+    }
+
     /// Whether a daemon holds the socket, even if it does not respond.
     pub(crate) fn is_listening(&self) -> bool {
         // A stopped process keeps its socket, and the listen backlog accepts the connection.

@@ -7,12 +7,15 @@ use serde::Deserialize;
 use serde_json::Value;
 use sustain_gossip::membership::Health;
 use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
+use sustain_node::admin::services::ServiceView;
 use sustain_node::admin::{NodeHealth, NodeStatus, PeerView, RemovedView, ShutOutView};
 use sustain_node::operations::Failure;
 use sustain_node::{ConflictKind, Problem, ScrubStatus, ServiceHealth, ServiceStatus, Unmerged};
 use sustain_proto::human::counted;
+use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
 
+use super::service;
 use crate::output::Output;
 use crate::target::Selection;
 use crate::text;
@@ -27,10 +30,13 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let json: Value = selection.client()?.get("/v1/status")?;
+    let client = selection.client()?;
+    let json: Value = client.get("/v1/status")?;
     let (status, health) = parse(&json)?;
-    let notes: String = health.services.iter().map(describe_health).collect();
-    output.result(&json, |_| describe(&status) + &notes)?;
+    output.result(&json, |_| {
+        let notes: String = health.services.iter().map(describe_health).collect();
+        describe(&status) + &notes + &describe_services(&health, &service::views(&client))
+    })?;
     if !args.check {
         return Ok(0);
     }
@@ -352,6 +358,43 @@ fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
     ]
 }
 
+/// Says whether each service is safe, and what its definition adds to that.
+fn describe_services(health: &NodeHealth, views: &[ServiceView]) -> String {
+    let verdicts =
+        health.verdicts.iter().map(|it| format!("{}: {}. {}\n", it.service, it.headline, it.summary));
+    let notes = views.iter().flat_map(|view| {
+        service::definition_notes(view).into_iter().map(|note| format!("{}: {note}\n", view.service))
+    });
+    let text: String = verdicts.chain(notes).collect();
+    if text.is_empty() { text } else { format!("\n{text}") }
+}
+
+/// What a service is doing, in a word.
+pub(super) fn state(status: &ServiceStatus, health: Option<&ServiceHealth>) -> &'static str {
+    let power = health.and_then(|health| health.power).map(|power| power.as_str());
+    // An older primary reports no power state.
+    power.unwrap_or(if status.server.is_some() { "running" } else { "no primary" })
+}
+
+/// The hardware that takes effect at the next boot.
+pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
+    let (now, next) =
+        health.hardware.as_ref().zip(health.next_hardware.as_ref()).filter(|_| health.needs_restart())?;
+    let changes = [
+        (next.memory_bytes != now.memory_bytes, format!("{} of memory", text::bytes(next.memory_bytes))),
+        (next.cpus != now.cpus, counted(next.cpus.into(), "CPU", "CPUs")),
+        (
+            next.disk_bytes > now.disk_bytes,
+            format!("a disk of {}", text::bytes(next.disk_bytes.unwrap_or(0))),
+        ),
+    ];
+    let changes: Vec<String> =
+        changes.into_iter().filter_map(|(differs, what)| differs.then_some(what)).collect();
+    let what = if changes.is_empty() { "new hardware".to_owned() } else { changes.join(", ") };
+    let command = if health.power == Some(PowerState::Stopped) { "start" } else { "restart" };
+    Some(format!("pending until `snapctl service {command} {}`: {what}", health.service))
+}
+
 /// Lists the conflicts, standbys and warnings of a service.
 fn describe_health(health: &ServiceHealth) -> String {
     let (name, mut lines) = (&health.service, Vec::new());
@@ -370,6 +413,8 @@ fn describe_health(health: &ServiceHealth) -> String {
     for standby in &health.standbys {
         lines.extend(standby.obstacle.iter().map(|why| format!("{} cannot take over: {why}", standby.node)));
     }
+    let power = health.power.filter(|power| *power != PowerState::Running);
+    lines.extend(power.map(|power| power.as_str().to_owned()).into_iter().chain(pending_restart(health)));
     lines.extend(health.warnings.iter().map(|what| format!("warning: {what}")));
     let text: String = lines.iter().map(|line| format!("{name}: {line}\n")).collect();
     if text.is_empty() { text } else { format!("\n{text}") }

@@ -1,6 +1,7 @@
 //! A node's consent to what a service that is defined in the cluster may do on its host.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -43,5 +44,34 @@ impl Consent {
             (Self::Outbound, service.vm.as_ref().is_some_and(|vm| vm.outbound)),
         ];
         needs.into_iter().filter_map(|(consent, is_needed)| is_needed.then_some(consent)).collect()
+    }
+
+    /// The consents that a service needs beyond `allowed`, if any.
+    pub(crate) fn missing(service: &ServiceConfig, allowed: &BTreeSet<Self>) -> Option<MissingConsent> {
+        let missing = &Self::needed_by(service) - allowed;
+        (!missing.is_empty()).then_some(MissingConsent(missing))
+    }
+}
+
+/// Displayed as the entries that `allow` lacks.
+pub(crate) struct MissingConsent(BTreeSet<Consent>);
+
+impl MissingConsent {
+    pub(crate) fn contains(&self, consent: Consent) -> bool {
+        self.0.contains(&consent)
+    }
+
+    /// What the node's operator can do.
+    pub(crate) fn remedy(&self) -> String {
+        format!(
+            "add `allow = [{self}]` at the top of the node's configuration, then reload or restart the node"
+        )
+    }
+}
+
+impl fmt::Display for MissingConsent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<String> = self.0.iter().map(|consent| format!("\"{}\"", consent.as_str())).collect();
+        f.write_str(&names.join(", "))
     }
 }

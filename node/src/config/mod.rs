@@ -1,6 +1,7 @@
 //! A node's configuration: one TOML file, validated before any socket is bound. Unknown keys are errors.
 
 mod consent;
+mod created;
 mod dns;
 pub(crate) mod drivers;
 mod edit;
@@ -24,6 +25,8 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{Details, NodeId};
 
 pub use consent::Consent;
+pub(crate) use created::overlap;
+pub use created::{BootFile, ServiceSpec};
 pub use dns::DnsConfig;
 pub use edit::{EditError, add_service, give_secret, remove_service, save};
 pub use kind::{ServiceType, TypeError};

@@ -84,7 +84,7 @@ impl Deref for NodeSettings {
 }
 
 /// Everything that a node knows about how to run a service, from its file or from the cluster's definition.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ServiceSettings {
     /// The keys that [`ServiceConfig`] has.

@@ -3,14 +3,9 @@
 use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use sustain_proto::ServiceName;
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
-use crate::events::{EventLog, Happening};
-use crate::limits::{
-    CLIENT_DESCRIPTORS, CLIENTS_MAX, CLIENTS_WATCH, DESCRIPTORS_RESERVED, DESCRIPTORS_WANTED,
-};
+use crate::limits::{CLIENT_DESCRIPTORS, CLIENTS_MAX, DESCRIPTORS_RESERVED, DESCRIPTORS_WANTED};
 
 /// Raises the soft limit to the wanted value, or to the hard limit if that is lower. Returns the resulting limit.
 pub(crate) fn raise() -> u64 {
@@ -37,20 +32,34 @@ pub(crate) fn clients_max(limit: u64, services: usize) -> usize {
     each.clamp(1, CLIENTS_MAX)
 }
 
-/// Logs a problem when a service reaches its client limit. Runs until cancelled.
-pub(crate) async fn watch_client_limit(
-    service: ServiceName,
-    (limit, slots): (usize, Arc<Semaphore>),
-    events: Arc<EventLog>,
-    cancel: CancellationToken,
-) {
-    let mut saturation = Saturation::default();
-    while tokio::time::timeout(CLIENTS_WATCH, cancel.cancelled()).await.is_err() {
-        if saturation.check(slots.available_permits(), limit) {
-            let what =
-                format!("the client limit ({limit} at a time) is reached: new clients wait for a free slot");
-            events.add(Happening::Problem { service: Some(service.clone()), what });
+/// The number of clients that one service may have at a time.
+pub(super) struct ClientLimit {
+    slots: Arc<Semaphore>,
+    limit: usize,
+    saturation: Saturation,
+}
+
+impl ClientLimit {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { slots: Arc::new(Semaphore::new(limit)), limit, saturation: Saturation::default() }
+    }
+
+    pub(super) fn slots(&self) -> Arc<Semaphore> {
+        self.slots.clone()
+    }
+
+    /// Moves the limit to `wanted`, as far as that ends no connection. Returns a problem when the limit is reached.
+    pub(super) fn check(&mut self, wanted: usize) -> Option<String> {
+        if wanted > self.limit {
+            self.slots.add_permits(wanted - self.limit);
+            self.limit = wanted;
+        } else {
+            self.limit -= self.slots.forget_permits(self.limit - wanted);
         }
+        let is_reached = self.saturation.check(self.slots.available_permits(), self.limit);
+        is_reached.then(|| {
+            format!("the client limit ({wanted} at a time) is reached: new clients wait for a free slot")
+        })
     }
 }
 
@@ -85,6 +94,18 @@ mod tests {
         // Serving one is better than serving none.
         assert_eq!(clients_max(100, 1), 1);
         assert_eq!(clients_max(1_024, 0), 384);
+    }
+
+    #[test]
+    fn a_lower_client_limit_takes_effect_as_clients_leave() {
+        let mut limit = ClientLimit::new(4);
+        let clients = limit.slots().try_acquire_many_owned(3).unwrap();
+        assert!(limit.check(2).is_some_and(|what| what.contains("(2 at a time)")));
+        drop(clients);
+        limit.check(2);
+        assert_eq!(limit.slots().available_permits(), 2);
+        limit.check(5);
+        assert_eq!(limit.slots().available_permits(), 5);
     }
 
     #[test]

@@ -47,6 +47,9 @@ pub enum DaemonError {
         /// The node's name.
         name: String,
     },
+    /// The stored service definitions cannot be read.
+    #[error("cannot read the service definitions")]
+    Definitions(#[from] crate::definitions::DefinitionError),
 }
 
 impl DaemonError {

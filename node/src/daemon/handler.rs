@@ -1,6 +1,6 @@
 //! Passes the cluster's callbacks on to the services that they concern.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,9 @@ use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
+use crate::api::table::ServiceTable;
 use crate::config::load_secrets;
+use crate::definitions::Definitions;
 use crate::events::{EventLog, Happening};
 use crate::logic::Event;
 use crate::names::Names;
@@ -25,7 +27,8 @@ use crate::service::{STOPPING, ServiceHandle, serve_forwarded};
 
 /// The node's side of the cluster.
 pub(crate) struct NodeHandler {
-    pub(crate) services: BTreeMap<ServiceName, ServiceHandle>,
+    pub(crate) services: ServiceTable,
+    pub(crate) definitions: Definitions,
     pub(crate) names: Names,
     /// The member that removed this node.
     pub(crate) removed: watch::Sender<Option<String>>,
@@ -35,23 +38,31 @@ pub(crate) struct NodeHandler {
     pub(crate) returned: mpsc::Sender<ServiceName>,
     /// The file with the cluster's secrets.
     pub(crate) secret_file: Option<PathBuf>,
-    /// The service definitions offered to a joining node.
+    /// The configuration's services, which are offered to a joining node. Created ones reach it by themselves.
     pub(crate) offered: Vec<Offered>,
     pub(crate) store: Store,
     pub(crate) events: Arc<EventLog>,
     pub(crate) tasks: TaskTracker,
 }
 
+impl NodeHandler {
+    /// Tells the names of services, deleted ones included, from those of pushed files.
+    pub(super) fn is_service(&self) -> impl Fn(&ServiceName) -> bool + Send + Sync + use<> {
+        let (services, definitions) = (self.services.clone(), self.definitions.clone());
+        move |name| services.get(name).is_some() || definitions.get(name).is_some()
+    }
+}
+
 impl Handler for NodeHandler {
     fn message(&self, from: NodeId, message: Message) {
         match message {
             Message::Heartbeat(heartbeat) => {
-                if let Some(service) = self.services.get(&heartbeat.service) {
+                if let Some(service) = self.services.handle(&heartbeat.service) {
                     service.offer(Event::Heartbeat(heartbeat));
                 }
             }
             Message::Copy { service } => {
-                if let Some(service) = self.services.get(&service) {
+                if let Some(service) = self.services.handle(&service) {
                     service.copies().heard(from, Instant::now());
                 }
             }
@@ -70,7 +81,7 @@ impl Handler for NodeHandler {
             | Request::Copy { service, .. } => service,
             _ => return Box::pin(async { refused("not a control request") }),
         };
-        let Some(service) = self.services.get(name).cloned() else {
+        let Some(service) = self.services.handle(name) else {
             let reason = format!("this node has no service {name}");
             let Request::Poll { service, .. } = request else {
                 return Box::pin(async move { refused(&reason) });
@@ -120,7 +131,7 @@ impl Handler for NodeHandler {
     }
 
     fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
-        match self.services.get(&service).cloned() {
+        match self.services.handle(&service) {
             Some(service) => Box::pin(async move { service.call(call).await }),
             None => Box::pin(async { Reply::NoService }),
         }
@@ -133,7 +144,7 @@ impl Handler for NodeHandler {
         guest_port: NonZeroU16,
         incoming: IncomingForward,
     ) -> BoxFuture<()> {
-        match self.services.get(&service).map(ServiceHandle::target) {
+        match self.services.handle(&service).as_ref().map(ServiceHandle::target) {
             Some(target) => Box::pin(serve_forwarded(target, guest_port, incoming)),
             None => Box::pin(async move { incoming.refuse("there is no such service").await }),
         }
@@ -142,9 +153,16 @@ impl Handler for NodeHandler {
     fn peer_changed(&self, peer: NodeId, reachable: bool) {
         let name = self.names.of(&peer);
         self.events.add(Happening::Peer { node: peer, name, reachable });
-        for service in self.services.values() {
-            service.offer(Event::Peer { node: peer, reachable });
-        }
+        self.services.peer_changed(peer, reachable);
+        self.definitions.peer_changed(peer, reachable);
+    }
+
+    fn definitions(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<Option<Vec<u8>>> {
+        Box::pin(self.definitions.clone().answer(from, request))
+    }
+
+    fn shares(&self, peer: NodeId, service: &ServiceName) -> bool {
+        self.definitions.shares(peer, service)
     }
 
     fn shut_out(&self, peer: NodeId, reason: &str, time: Duration) {
@@ -155,9 +173,7 @@ impl Handler for NodeHandler {
 
     fn members_changed(&self, peers: Vec<Peer>) {
         self.names.learn(peers.iter().map(|peer| (peer.id, peer.name.clone())));
-        for service in self.services.values() {
-            service.offer(Event::Members(peers.iter().map(|peer| peer.id).collect()));
-        }
+        self.services.members_changed(peers.iter().map(|peer| peer.id).collect());
     }
 
     fn removed(&self, removed: RemovedNode) {
@@ -181,30 +197,29 @@ impl Handler for NodeHandler {
 
     fn imported(&self, snapshots: Vec<SnapshotId>) {
         let (store, services) = (self.store.clone(), self.services.clone());
-        let (node, returned) = (self.node, self.returned.clone());
+        let (node, returned, is_service) = (self.node, self.returned.clone(), self.is_service());
         self.tasks.spawn_blocking(move || {
             let manifests = snapshots.iter().filter_map(|snapshot| store.manifest(*snapshot).ok());
             let mut concerned = BTreeSet::new();
             for (manifest, _) in manifests {
-                if manifest.term.node == node && !services.contains_key(&manifest.service) {
+                if manifest.term.node == node && !is_service(&manifest.service) {
                     // If the queue is full, a later snapshot of the service or the next start catches up.
                     let _ = returned.try_send(manifest.service.clone());
                 }
                 concerned.insert(manifest.service);
             }
-            follow_rebases(&store, concerned, &services, &returned);
-            services.values().for_each(ServiceHandle::refresh);
+            follow_rebases(&store, concerned, is_service, &returned);
+            services.handles().iter().for_each(ServiceHandle::refresh);
         });
     }
 
     fn unlisted(&self, services: BTreeSet<ServiceName>) {
-        let (store, configured, returned) =
-            (self.store.clone(), self.services.clone(), self.returned.clone());
-        self.tasks.spawn_blocking(move || follow_rebases(&store, services, &configured, &returned));
+        let (store, is_service, returned) = (self.store.clone(), self.is_service(), self.returned.clone());
+        self.tasks.spawn_blocking(move || follow_rebases(&store, services, is_service, &returned));
     }
 
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {
-        match self.services.get(&service) {
+        match self.services.handle(&service) {
             Some(service) => service.level(snapshot, level),
             None => {
                 tracing::debug!(%service, snapshot = %snapshot.short(), level, "replication level changed")
@@ -218,11 +233,11 @@ impl Handler for NodeHandler {
 fn follow_rebases(
     store: &Store,
     services: BTreeSet<ServiceName>,
-    configured: &BTreeMap<ServiceName, ServiceHandle>,
+    is_service: impl Fn(&ServiceName) -> bool,
     returned: &mpsc::Sender<ServiceName>,
 ) {
     let changed = services.into_iter().filter(|service| follow_rebase(store, service));
-    changed.filter(|service| !configured.contains_key(service)).for_each(|service| {
+    changed.filter(|service| !is_service(service)).for_each(|service| {
         // If the queue is full, a later snapshot of the service or the next start catches up.
         let _ = returned.try_send(service);
     });

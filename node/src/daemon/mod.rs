@@ -1,61 +1,67 @@
 //! The daemon: loads the keys, opens the store, joins the cluster, and starts the services and the APIs. Everything
-//! is bound before anything starts, and stopped in reverse order.
+//! is bound before anything starts, and stopped in reverse order. Created services come and go later: see
+//! `supervisor`.
 
 mod descriptors;
 pub(crate) mod error;
 mod handler;
+mod instance;
+mod ports;
 mod public_ports;
+mod resources;
 mod run_directory;
+mod supervisor;
+mod wanted;
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use sustain_gossip::{Cluster, ClusterConfig, NodeKey, Peer, Tuning};
-use sustain_proto::NodeId;
+use sustain_gossip::{Cluster, ClusterConfig, NodeKey, Peer};
+use sustain_proto::{NodeId, ServiceName};
 use sustain_store::{KeySource, Store, StoreOptions};
 use sustain_vmdriver::VmDriver;
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::error::DaemonError;
 use self::handler::NodeHandler;
+use self::instance::Reserved;
 use self::public_ports::PublicPorts;
+use self::resources::Resources;
 use self::run_directory::RunDirectory;
+use self::supervisor::Supervisor;
+use self::wanted::Wanted;
 use crate::api::admin::{self, AdminState, Gathers};
+use crate::api::boot_files::BootFiles;
 use crate::api::monitor::{self, Monitor};
-use crate::config::drivers::{driver_of, spec_of};
-use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceSettings, lacks_secret};
-use crate::events::{EventLog, Happening};
+use crate::api::table::ServiceTable;
+use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceSpec};
+use crate::definitions::Definitions;
+use crate::events::EventLog;
 use crate::limits;
-use crate::logic::MachineConfig;
 use crate::names::Names;
+use crate::replica::purge;
 use crate::replica::repair::Repairer;
 use crate::replica::retain::{retain_at_start, retain_returned};
 use crate::replica::scrub::{self, ScrubWatch, Scrubber};
 use crate::replica::spread::mark_spread;
-use crate::service::{
-    self, ClientPort, DrillSettings, Endpoints, Helper, Hook, Prober, ReserveDisk, ServiceHandle,
-    ServiceParts, VmSettings,
-};
+use crate::service::{ReserveDisk, ServiceHandle};
 use crate::setup::offer::offered;
-use sustain_store::error_chain;
 
 /// A running node.
 pub struct Daemon {
     cluster: Cluster,
     tasks: TaskTracker,
     cancel: CancellationToken,
-    admin_socket: PathBuf,
+    /// The configuration, with the keys that were reloaded.
+    config: watch::Sender<Arc<NodeSettings>>,
     /// The member that removed this node from the cluster, once that has happened.
     removal: watch::Receiver<Option<String>>,
-    services: Vec<ServiceHandle>,
-    disk: ReserveDisk,
+    services: ServiceTable,
     /// Released last, when no VM is left in it.
     _run: RunDirectory,
 }
@@ -114,6 +120,31 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
     Ok(Bound { key, run, store, disk, clients, admin, open })
 }
 
+async fn open_definitions(
+    config: &Arc<NodeSettings>,
+    own: NodeId,
+    store: &Store,
+    events: &Arc<EventLog>,
+) -> Result<Definitions, DaemonError> {
+    let (settings, store, events) = (config.clone(), store.clone(), events.clone());
+    let opened = tokio::task::spawn_blocking(move || Definitions::open(&settings, own, store, events)).await;
+    Ok(opened.map_err(io::Error::other).map_err(bind_error("open", config.store.display()))??)
+}
+
+/// Enters the configuration's services in the table before the cluster starts, so that peers' requests wait for them.
+fn reserve_file_services(
+    config: &NodeSettings,
+    clients: Vec<Vec<TcpListener>>,
+    table: &ServiceTable,
+) -> Vec<(Wanted, Reserved)> {
+    let reserve = |(wanted, listeners): (Wanted, _)| {
+        let (handle, endpoints) = ServiceHandle::new(wanted.settings.name.clone());
+        table.put(wanted.entry(&handle));
+        (wanted, Reserved { handle, endpoints, listeners, lease: None })
+    };
+    wanted::in_file(config).into_iter().zip(clients).map(reserve).collect()
+}
+
 impl Daemon {
     /// Starts a node. It runs in the background until [`Daemon::stop`].
     ///
@@ -130,82 +161,119 @@ impl Daemon {
     pub async fn start_with(config: NodeSettings, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
-        let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
-        let events = Arc::new(EventLog::default());
-        let (handles, ends): (Vec<ServiceHandle>, Vec<Endpoints>) =
-            config.services.iter().map(|service| ServiceHandle::new(service.name.clone())).unzip();
-        let names = Names::default();
+        let (tasks, cancel, config) = (TaskTracker::new(), CancellationToken::new(), Arc::new(config));
+        let (events, table, names) =
+            (Arc::new(EventLog::default()), ServiceTable::default(), Names::default());
+        let definitions = open_definitions(&config, own.id, &store, &events).await?;
+        let in_file = reserve_file_services(&config, clients, &table);
         names.learn(config.nodes.iter().map(|node| (node.id, node.name.clone())));
         let (removed, removal) = watch::channel(None);
         let (returned, own_files) = mpsc::channel(limits::RETURNED_FILES_MAX);
-        let handler = NodeHandler {
-            services: handles.iter().map(|handle| (handle.name().clone(), handle.clone())).collect(),
+        let handler = Arc::new(NodeHandler {
+            services: table.clone(),
+            definitions: definitions.clone(),
             names: names.clone(),
             removed,
             node: own.id,
-            returned: returned.clone(),
+            returned,
             secret_file: config.secret_file.clone(),
             offered: config.services.iter().map(offered).collect(),
             store: store.clone(),
             events: events.clone(),
             tasks: tasks.clone(),
-        };
-        let settings = cluster_config(&config, key, &own);
-        let cluster = Cluster::start(settings, store.clone(), Arc::new(handler))?;
-        let admin_socket = config.admin_socket.clone();
+        });
+        let cluster = Cluster::start(cluster_config(&config, key, &own), store.clone(), handler.clone())?;
+        definitions.start(&cluster, &tasks, &cancel);
         names.learn(cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name)));
-        let services = handles.clone();
-        let node = Daemon { cluster, tasks, cancel, admin_socket, removal, services, disk, _run: run };
-        let limit = descriptors::clients_max(descriptors::raise(), config.services.len());
-        let file_services = config.file_services();
-        let all = file_services.iter().zip(&handles).zip(ends).zip(clients);
-        for (((service, handle), ends), listeners) in all {
-            let mut parts = node.parts(&config, service, &store, &events, &driver);
-            parts.names = names.clone();
-            parts.problem = match lacks_secret(&config, service) {
-                Some(what) => {
-                    events
-                        .add(Happening::Problem { service: Some(service.name.clone()), what: what.clone() });
-                    Some(what)
-                }
-                None => check_host(&parts.vm, &events).await,
-            };
-            parts.machine.eligible = parts.problem.is_none();
-            let started = service::start(parts, ends);
-            started.map_err(bind_error("start the VM thread of", &service.name))?;
-            let slots = Arc::new(Semaphore::new(limit));
-            let watch = (limit, slots.clone());
-            let (name, cancel) = (service.name.clone(), node.cancel.clone());
-            node.tasks.spawn(descriptors::watch_client_limit(name, watch, events.clone(), cancel));
-            node.serve_clients(service, handle, listeners, &slots);
-            node.start_hook(service, handle, &own, &events);
-        }
-        node.tasks.spawn(node.cancel.clone().run_until_cancelled_owned(retain_at_start(
-            node.cluster.clone(),
-            store.clone(),
-            config.services.iter().map(|service| (service.name.clone(), service.tolerance)).collect(),
-        )));
-        let configured = config.services.iter().map(|service| service.name.clone()).collect();
-        let marking = mark_spread(node.cluster.clone(), store.clone(), configured, returned);
-        node.tasks.spawn(node.cancel.clone().run_until_cancelled_owned(marking));
-        let returned = retain_returned(node.cluster.clone(), store.clone(), own_files);
-        node.tasks.spawn(node.cancel.clone().run_until_cancelled_owned(returned));
-        let watch = node.scrub(&config, &store, &events);
-        let cluster = node.cluster.clone();
-        let (gathers, started) = (Gathers::default(), Instant::now());
-        let state = AdminState {
+        let node = Daemon {
+            cluster: cluster.clone(),
+            tasks: tasks.clone(),
+            cancel: cancel.clone(),
+            config: watch::Sender::new(config.clone()),
+            removal,
+            services: table.clone(),
+            _run: run,
+        };
+        let state = Arc::new(AdminState {
+            reloaded: node.config.subscribe(),
+            boot_files: BootFiles::new(&config.run),
+            scrub: node.scrub(&config, &store, &events),
+            gathers: Gathers::default(),
+            monitor: Monitor::default(),
+            started: Instant::now(),
             config,
             store,
             cluster,
-            services: handles,
+            definitions,
+            table,
+            driver,
             events,
-            scrub: watch,
-            gathers,
-            monitor: Monitor::default(),
-            started,
-        };
-        node.answer(Arc::new(state), admin, open);
+            tasks,
+            cancel,
+        });
+        node.supervise(&state, in_file, names, disk).await?;
+        node.keep_replicas(&state, &handler, own_files);
+        node.answer(state, admin, open);
         Ok(node)
+    }
+
+    /// Runs a task until the node stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Starts the configuration's services, and then the task that follows the definitions.
+    async fn supervise(
+        &self,
+        state: &AdminState,
+        in_file: Vec<(Wanted, Reserved)>,
+        names: Names,
+        disk: ReserveDisk,
+    ) -> Result<(), DaemonError> {
+        let resources = Resources {
+            config: state.config.clone(),
+            store: state.store.clone(),
+            cluster: self.cluster.clone(),
+            events: state.events.clone(),
+            names,
+            disk,
+            vms: state.driver.clone(),
+            table: self.services.clone(),
+            tasks: self.tasks.clone(),
+            cancel: self.cancel.clone(),
+        };
+        let (definitions, boot_files) = (state.definitions.clone(), state.boot_files.clone());
+        let mut supervisor = Supervisor::new(resources, definitions, boot_files, descriptors::raise());
+        for (wanted, reserved) in in_file {
+            let failed = bind_error("start the VM thread of", wanted.settings.name.clone());
+            supervisor.start(wanted, reserved).await.map_err(failed)?;
+        }
+        self.spawn(supervisor.run(self.config.subscribe()));
+        Ok(())
+    }
+
+    /// Starts the tasks that publish and purge what the store holds.
+    fn keep_replicas(
+        &self,
+        state: &AdminState,
+        handler: &NodeHandler,
+        own_files: mpsc::Receiver<ServiceName>,
+    ) {
+        let (cluster, store) = (&self.cluster, &state.store);
+        let in_file = state.config.services.iter().map(|service| (service.name.clone(), service.tolerance));
+        let created = state.definitions.list().into_iter().map(|definition| {
+            let spec = ServiceSpec::parse(&definition.settings);
+            (definition.name, spec.map_or(ServiceConfig::default_tolerance(), |spec| spec.service.tolerance))
+        });
+        self.spawn(retain_at_start(cluster.clone(), store.clone(), in_file.chain(created).collect()));
+        self.spawn(mark_spread(
+            cluster.clone(),
+            store.clone(),
+            handler.is_service(),
+            handler.returned.clone(),
+        ));
+        self.spawn(retain_returned(cluster.clone(), store.clone(), own_files));
+        self.spawn(purge::run(state.definitions.clone(), cluster.clone(), store.clone()));
     }
 
     /// Starts scrubbing and repair.
@@ -220,33 +288,6 @@ impl Daemon {
         watch
     }
 
-    /// Accepts the clients of a service on all of its ports.
-    fn serve_clients(
-        &self,
-        service: &ServiceConfig,
-        handle: &ServiceHandle,
-        listeners: Vec<TcpListener>,
-        slots: &Arc<Semaphore>,
-    ) {
-        for (forward, listener) in service.forwards.iter().zip(listeners) {
-            let port = ClientPort {
-                service: service.name.clone(),
-                guest_port: forward.guest_port,
-                cluster: self.cluster.clone(),
-                target: handle.target(),
-                newest: handle.newest(),
-                copies: handle.copies().clone(),
-                slots: slots.clone(),
-                waiting: handle.waiting(),
-                hold: Duration::from_millis(service.hold.as_millis()),
-                refusal: forward.refusal.as_deref().map(Into::into),
-                is_merged: service.merge.is_some(),
-            };
-            let (tasks, cancel) = (self.tasks.clone(), self.cancel.clone());
-            self.tasks.spawn(service::serve_clients(listener, port, tasks, cancel));
-        }
-    }
-
     /// Serves the admin API and the public ports.
     fn answer(&self, state: Arc<AdminState>, admin: UnixListener, open: PublicPorts) {
         self.tasks.spawn(monitor::run(state.clone(), self.cancel.clone()));
@@ -254,27 +295,15 @@ impl Daemon {
         self.tasks.spawn(admin::serve(admin, state, self.cancel.clone()));
     }
 
-    /// Starts the service's hook, if it has one.
-    fn start_hook(
-        &self,
-        service: &ServiceConfig,
-        handle: &ServiceHandle,
-        own: &NodeConfig,
-        events: &Arc<EventLog>,
-    ) {
-        if service.hook.is_empty() {
-            return;
-        }
-        let hook = Hook {
-            service: service.name.clone(),
-            command: service.hook.clone(),
-            target: handle.target(),
-            cluster: self.cluster.clone(),
-            own: own.clone(),
-            events: events.clone(),
-            cancel: self.cancel.clone(),
-        };
-        self.tasks.spawn(hook.run());
+    /// Applies `allow` and `service-address` from a configuration that was read again. The other keys are read only
+    /// at startup. Returns whether `config` is now fully in effect.
+    pub fn reload(&self, config: &NodeSettings) -> bool {
+        let mut current = NodeSettings::clone(&self.config.borrow());
+        current.options.allow.clone_from(&config.options.allow);
+        current.options.service_address = config.options.service_address;
+        let is_complete = current == *config;
+        self.config.send_replace(Arc::new(current));
+        is_complete
     }
 
     /// Waits until the node is removed from the cluster, and returns the name of the member that removed it. The
@@ -294,75 +323,12 @@ impl Daemon {
         self.cluster.local_address()
     }
 
-    fn parts(
-        &self,
-        config: &Config,
-        service: &ServiceSettings,
-        store: &Store,
-        events: &Arc<EventLog>,
-        driver: &Arc<dyn VmDriver>,
-    ) -> ServiceParts {
-        let node = self.cluster.node_id();
-        let first = config.nodes.iter().any(|entry| entry.id == node && entry.name == service.first_server);
-        let priority = config.own().map_or(0, |own| own.priority);
-        let (quorum, timing) = (service.kind.wants_one_server(), config.timing);
-        ServiceParts {
-            machine: MachineConfig {
-                service: service.name.clone(),
-                node,
-                peers: self.cluster.peers().iter().map(|status| status.peer.id).collect(),
-                priority,
-                eligible: true,
-                first,
-                changes: service.kind.changes(),
-                quorum,
-                timing: if quorum { timing.for_one_server(Tuning::default().noticed_ms()) } else { timing },
-            },
-            rule: service.election.rule(),
-            vm: VmSettings {
-                service: service.name.clone(),
-                spec: spec_of(service).into(),
-                interval: Duration::from_millis(service.interval.as_millis()),
-                is_probed: service.probe.is_some(),
-                policy: service.policy(),
-                retention: service.retention(),
-                // Each service has its own directory, so that their logs stay apart.
-                run: config.run.join(service.name.as_str()),
-                store: store.clone(),
-                cluster: self.cluster.clone(),
-                runtime: tokio::runtime::Handle::current(),
-                driver: driver_of(service, driver),
-            },
-            listen: service.forwards.first().map(|forward| forward.listen),
-            tolerance: service.tolerance,
-            kind: service.kind,
-            disk: self.disk.clone(),
-            definition: service::definition_of(service),
-            standbys: config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),
-            cluster: self.cluster.clone(),
-            events: events.clone(),
-            tasks: self.tasks.clone(),
-            cancel: self.cancel.clone(),
-            helper: service.merge.as_ref().map(|merge| Helper {
-                program: merge.helper.clone(),
-                deadline: Duration::from_millis(merge.timeout.as_millis()),
-            }),
-            policy: service::ServicePolicy::default(),
-            lost_after: service.lost_after,
-            prober: Prober::of(service),
-            drill: DrillSettings::of(service),
-            seed: rand::random(),
-            names: Names::default(),
-            problem: None,
-        }
-    }
-
     /// Hands the services that run here over to other nodes without loss: a final snapshot is taken and replicated,
     /// and a standby resumes from it. Returns when that is done or has timed out; call [`Daemon::stop`] next. This
     /// node no longer stands in elections.
     pub async fn hand_over(&self) {
         let mut leaving = tokio::task::JoinSet::new();
-        for service in self.services.clone() {
+        for service in self.services.handles() {
             leaving.spawn(async move { service.leave().await });
         }
         leaving.join_all().await;
@@ -377,36 +343,8 @@ impl Daemon {
         }
         self.cluster.shutdown().await;
         // A missing socket tells clients that there is no daemon; a leftover one is harmless.
-        let _ = std::fs::remove_file(&self.admin_socket);
+        let _ = std::fs::remove_file(&self.config.borrow().admin_socket);
     }
-}
-
-/// Why this host cannot run the VM, if so. Checked at startup, because testing KVM takes a moment. Such a node still
-/// stores snapshots and proxies clients.
-async fn check_host(vm: &VmSettings, events: &EventLog) -> Option<String> {
-    let (driver, spec, service) = (vm.driver.clone(), vm.spec.clone(), vm.service.clone());
-    let problem = match tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await {
-        Ok(Ok(report)) => {
-            let (by, accel) = (report.qemu_version, report.accel.as_str());
-            tracing::info!(%service, by, accel, "can run the service");
-            if let Some(problem) = report.boot_problem {
-                // Checked again at boot, which never happens once there is a snapshot.
-                let what = format!("this node can restore the service's VM, but cannot boot it: {problem}");
-                events.add(Happening::Problem { service: Some(service), what });
-            }
-            return None;
-        }
-        // Memory may be available by the time of a takeover, which checks again.
-        Ok(Err(error)) if error.kind() == sustain_vmdriver::ErrorKind::NoMemory => {
-            tracing::warn!(%service, error = %error_chain(&error), "not enough memory for the VM now");
-            return None;
-        }
-        Ok(Err(error)) => error_chain(&error),
-        Err(error) => error.to_string(),
-    };
-    let what = format!("this node cannot run the service's VM, and does not stand in elections: {problem}");
-    events.add(Happening::Problem { service: Some(service), what: what.clone() });
-    Some(what)
 }
 
 fn cluster_config(config: &Config, key: NodeKey, own: &NodeConfig) -> ClusterConfig {

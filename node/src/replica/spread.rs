@@ -12,11 +12,11 @@ use tokio::time::MissedTickBehavior;
 use crate::limits;
 use crate::replica::follow::follow_rebase;
 
-/// Checks periodically. Configured services are skipped, because their primaries report durability in heartbeats.
+/// Checks periodically. Services are skipped, because their primaries report durability in heartbeats.
 pub(crate) async fn mark_spread(
     cluster: Cluster,
     store: Store,
-    configured: BTreeSet<ServiceName>,
+    is_service: impl Fn(&ServiceName) -> bool,
     returned: mpsc::Sender<ServiceName>,
 ) {
     let mut ticks = tokio::time::interval(limits::SPREAD_LOOK);
@@ -24,7 +24,7 @@ pub(crate) async fn mark_spread(
     loop {
         ticks.tick().await;
         for service in store.services().unwrap_or_default() {
-            if configured.contains(&service) || !mark_now(&cluster, &store, &service).await {
+            if is_service(&service) || !mark_now(&cluster, &store, &service).await {
                 continue;
             }
             let (store, returned) = (store.clone(), returned.clone());

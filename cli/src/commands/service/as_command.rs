@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use sustain_node::config::ServiceConfig;
+use sustain_proto::human::quoted;
 
 /// Returns the command that adds an equivalent service to `config`. Settings without an option keep their defaults.
 pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: &Path) -> String {
@@ -10,7 +11,7 @@ pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: 
         vec!["snapctl".to_owned(), "service".to_owned(), "add".to_owned(), service.name.to_string()];
     let mut option = |name: &str, value: Option<String>| {
         if let Some(value) = value {
-            words.extend([name.to_owned(), quoted(&value)]);
+            words.extend([name.to_owned(), quoted(&value).to_string()]);
         }
     };
     let path = |path: &Option<std::path::PathBuf>| path.as_ref().map(|path| path.display().to_string());
@@ -38,26 +39,4 @@ pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: 
         words.push("--outbound".to_owned());
     }
     words.join(" ")
-}
-
-/// Quotes `text` as a single shell word.
-fn quoted(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-:=+,@%[]".contains(&byte);
-    if !text.is_empty() && text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shell_metacharacters_are_quoted() {
-        assert_eq!(quoted("192.0.2.1:25:25"), "192.0.2.1:25:25");
-        assert_eq!(quoted("console=ttyS0 quiet"), "'console=ttyS0 quiet'");
-        assert_eq!(quoted("it's $HOME"), r"'it'\''s $HOME'");
-        assert_eq!(quoted(""), "''");
-    }
 }

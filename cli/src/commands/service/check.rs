@@ -1,14 +1,16 @@
 //! `snapctl service check`: reports a service's requirements and cost without starting it.
 
 use clap::Args;
-use sustain_node::config::{Config, ServiceConfig};
+use sustain_node::admin::services::ServiceView;
+use sustain_node::config::{Config, NodeSettings, ServiceSettings};
+use sustain_node::definitions::State;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
 use super::definition::DefinitionArgs;
 use super::explain::{Explanation, explain};
 use super::host::{HostReport, check_host};
-use super::ls::is_registered;
+use super::ls::{created_services, is_registered};
 use super::proposal::propose;
 use crate::output::Output;
 use crate::target::Selection;
@@ -27,28 +29,32 @@ pub(crate) struct CheckArgs {
 }
 
 pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let configs = selection.load_configs()?;
-    let wanted: Vec<(Config, ServiceConfig)> = if args.definition.is_given() {
+    let wanted: Vec<(Config, ServiceSettings)> = if args.definition.is_given() {
         let name = args.name.ok_or_else(|| {
             Failure::new(2, "the service has no name")
                 .with_hint("give one before the options, as for `service add`")
         })?;
-        let proposals = propose(&args.definition, &name, configs)?;
+        let proposals = propose(&args.definition, &name, selection.load_configs()?)?;
         proposals.into_iter().map(|proposal| (proposal.config, proposal.service)).collect()
     } else {
         let mut wanted = Vec::new();
-        for (_, config) in configs {
+        for (_, config) in selection.load_all_settings()? {
             let services = chosen(&config, args.name.as_ref())?;
-            wanted.extend(services.into_iter().map(|service| (config.clone(), service)));
+            wanted.extend(services.into_iter().map(|service| (config.config.clone(), service)));
         }
         wanted
     };
     let mut found: Vec<Explanation> = Vec::new();
-    let mut cached: Option<(ServiceConfig, HostReport)> = None;
+    let mut cached: Option<(ServiceSettings, HostReport)> = None;
     for (config, service) in &wanted {
         // The host check takes a second, and nodes on one machine differ only in their ports.
         let host = match cached.take() {
-            Some((before, host)) if before.vm == service.vm && before.command == service.command => host,
+            Some((before, host))
+                if (&before.vm, &before.hardware, &before.command)
+                    == (&service.vm, &service.hardware, &service.command) =>
+            {
+                host
+            }
             _ => check_host(service),
         };
         found.push(explain(config, service, &host, is_registered(config, service, output)));
@@ -56,16 +62,19 @@ pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Re
     }
     output.result(&found, |found| {
         if found.is_empty() {
-            return "no service is configured; `snapctl service add` adds one".to_owned();
+            return "no service is configured; `snapctl service create` creates one".to_owned();
         }
         found.iter().map(Explanation::describe).collect::<Vec<_>>().join("\n")
     })?;
     Ok(u8::from(found.iter().any(|explanation| !explanation.problems.is_empty())))
 }
 
-fn chosen(config: &Config, name: Option<&ServiceName>) -> Result<Vec<ServiceConfig>, Failure> {
-    let wanted = |service: &&ServiceConfig| name.is_none_or(|name| service.name == *name);
-    let services: Vec<ServiceConfig> = config.services.iter().filter(wanted).cloned().collect();
+fn chosen(config: &NodeSettings, name: Option<&ServiceName>) -> Result<Vec<ServiceSettings>, Failure> {
+    let wanted = |service: &ServiceSettings| name.is_none_or(|name| service.name == *name);
+    let is_active = |view: &ServiceView| view.definition.as_ref().is_some_and(|it| it.state == State::Active);
+    let created = created_services(config).into_iter().filter(is_active).filter_map(|view| view.settings);
+    let services: Vec<ServiceSettings> =
+        config.file_services().into_iter().chain(created).filter(wanted).collect();
     match name {
         Some(name) if services.is_empty() => {
             Err(Failure::new(10, format!("no service {name} is configured"))

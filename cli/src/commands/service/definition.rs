@@ -1,6 +1,6 @@
 //! The options that define a service, and their translation into each node's configuration.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -8,16 +8,17 @@ use std::str::FromStr;
 use clap::Args;
 use sustain_node::config::{
     Bytes, CommandConfig, Config, DriverKind, Duration, Election, ForwardConfig, MergeConfig, ProbeConfig,
-    ServiceConfig, ServiceType, VmConfig,
+    ServiceConfig, ServiceSpec, ServiceType, VmConfig,
 };
 use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
+use sustain_proto::human::quoted_path;
 use sustain_vmdriver::Accel;
 
 /// The definition of a service.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DefinitionArgs {
-    /// Initial disk image of the VM, raw or qcow2; never modified
+    /// Initial disk image of the VM; never modified
     #[arg(long, value_name = "FILE")]
     disk: Option<PathBuf>,
 
@@ -47,8 +48,8 @@ pub(crate) struct DefinitionArgs {
 
     /// Forward a TCP port: PORT, HOST:GUEST or ADDRESS:HOST:GUEST (can be repeated)
     ///
-    /// ADDRESS defaults to the node's address. Nodes that share an address use HOST, HOST + 1 and so on, in the order
-    /// of `nodes` in their configurations.
+    /// ADDRESS defaults to the node's address, and for a created service to its `service-address`, normally all
+    /// addresses. Nodes that share an address use HOST, HOST + 1 and so on.
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
 
@@ -62,9 +63,11 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, default_value = "1s")]
     interval: Duration,
 
-    /// Number of node losses that a durable snapshot survives, besides the primary
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    tolerance: u32,
+    /// Number of node losses that a durable snapshot survives, besides the primary [default: 1]
+    ///
+    /// For a created service the default falls to 0 while only two nodes are reachable.
+    #[arg(long, value_name = "N")]
+    tolerance: Option<u32>,
 
     /// Behaviour during a network partition: 0, 1, 2, 3 or `cannot`
     ///
@@ -96,7 +99,7 @@ pub(crate) struct DefinitionArgs {
     /// File with the service's own secret, mode 0600 [default: derive the key from the cluster secret]
     ///
     /// A node without the file stores the service's snapshots but cannot read them. `snapctl key change` and `snapctl
-    /// key export` create such files.
+    /// key export` create such files. A created service needs none: it always has its own key.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 
@@ -107,7 +110,7 @@ pub(crate) struct DefinitionArgs {
 
 /// A parsed `--forward` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ForwardArg {
+pub(super) struct ForwardArg {
     address: Option<IpAddr>,
     host: NonZeroU16,
     guest: NonZeroU16,
@@ -134,7 +137,7 @@ impl FromStr for ForwardArg {
     }
 }
 
-fn accel(text: &str) -> Result<Accel, String> {
+pub(super) fn accel(text: &str) -> Result<Accel, String> {
     let known = [Accel::Auto, Accel::Kvm, Accel::Tcg].into_iter().find(|accel| accel.as_str() == text);
     known.ok_or_else(|| "expected kvm, tcg or auto".to_owned())
 }
@@ -169,9 +172,35 @@ impl DefinitionArgs {
             let others = config.nodes.iter().take_while(|node| node.name != own.name);
             let before = others.filter(|node| node.address.ip() == address).count();
             let forwards = self.forwards.iter().map(|forward| forward.at(address, before));
-            services.push(self.service(name, first_server.clone(), forwards.collect::<Result<_, _>>()?)?);
+            let forwards = forwards.collect::<Result<_, _>>()?;
+            services.push(self.service(name, first_server.clone(), forwards, absolute)?);
         }
         Ok(services)
+    }
+
+    /// Builds the settings of a created service. Its boot files keep the paths that were given.
+    pub(super) fn spec(&self, name: &ServiceName, has_iso: bool) -> Result<ServiceSpec, Failure> {
+        if !self.is_given() && !has_iso {
+            return Err(Failure::new(2, "nothing to run").with_hint(
+                "name a disk image with --disk, an installer with --iso, a kernel with --kernel, or your own programs \
+                 with --command-dir",
+            ));
+        }
+        if self.secret_file.is_some() {
+            return Err(Failure::new(2, "--secret-file does not apply to a created service").with_hint(
+                "it gets a random key of its own, which reaches every node that has the cluster secret; `snapctl \
+                 service add` keeps a service's key off some of those nodes",
+            ));
+        }
+        let forwards = self.forwards.iter().map(ForwardArg::everywhere).collect();
+        let mut spec =
+            ServiceSpec::new(self.service(name, String::new(), forwards, |path| Ok(path.to_owned()))?);
+        spec.adapts_tolerance = self.tolerance.is_none();
+        Ok(spec)
+    }
+
+    pub(super) fn first_server(&self) -> Option<&str> {
+        self.first_server.as_deref()
     }
 
     fn service(
@@ -179,6 +208,7 @@ impl DefinitionArgs {
         name: &ServiceName,
         first_server: String,
         forwards: Vec<ForwardConfig>,
+        boot_file: fn(&Path) -> Result<PathBuf, Failure>,
     ) -> Result<ServiceConfig, Failure> {
         let command = self.command_dir.as_deref().map(absolute).transpose()?.map(|directory| CommandConfig {
             folder: directory,
@@ -190,28 +220,23 @@ impl DefinitionArgs {
             None => Some(VmConfig {
                 memory: self.memory,
                 cpus: self.cpus,
-                kernel: self.kernel.as_deref().map(absolute).transpose()?,
-                initramfs: self.initramfs.as_deref().map(absolute).transpose()?,
+                kernel: self.kernel.as_deref().map(boot_file).transpose()?,
+                initramfs: self.initramfs.as_deref().map(boot_file).transpose()?,
                 kernel_args: self.kernel_args.clone(),
-                disk: self.disk.as_deref().map(absolute).transpose()?,
+                disk: self.disk.as_deref().map(boot_file).transpose()?,
                 accel: self.accel,
                 outbound: self.outbound,
             }),
         };
-        let merge = self.merge_helper.clone().map(|helper| {
-            let is_on_host = command.is_some() && helper.contains('/');
-            let helper =
-                if is_on_host { absolute(Path::new(&helper))?.display().to_string() } else { helper };
-            Ok::<_, Failure>(MergeConfig { helper, timeout: MergeConfig::default_timeout() })
-        });
-        let merge = merge.transpose()?;
+        let merge =
+            self.merge_helper.as_deref().map(|helper| merge_config(helper, command.is_some())).transpose()?;
         Ok(ServiceConfig {
             name: name.clone(),
             first_server,
             kind: self.kind,
             secret_file: self.secret_file.as_deref().map(absolute).transpose()?,
             interval: self.interval,
-            tolerance: self.tolerance,
+            tolerance: self.tolerance.unwrap_or(ServiceConfig::default_tolerance()),
             rebase_after: ServiceConfig::default_rebase_after(),
             rebase_delta_percent: ServiceConfig::default_rebase_delta_percent(),
             rebase_dead_percent: ServiceConfig::default_rebase_dead_percent(),
@@ -233,7 +258,20 @@ impl DefinitionArgs {
     }
 }
 
+/// A merge helper. One that runs on the host is found by its absolute path.
+pub(super) fn merge_config(helper: &str, is_on_host: bool) -> Result<MergeConfig, Failure> {
+    let is_path = is_on_host && helper.contains('/');
+    let helper = if is_path { absolute(Path::new(helper))?.display().to_string() } else { helper.to_owned() };
+    Ok(MergeConfig { helper, timeout: MergeConfig::default_timeout() })
+}
+
 impl ForwardArg {
+    /// The forward of a created service, which each node adapts.
+    pub(super) fn everywhere(&self) -> ForwardConfig {
+        let listen = SocketAddr::new(self.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), self.host.get());
+        ForwardConfig { listen, guest_port: self.guest, refusal: None }
+    }
+
     fn at(&self, own: IpAddr, before: usize) -> Result<ForwardConfig, Failure> {
         let step = u16::try_from(before).ok().and_then(|before| self.host.checked_add(before));
         let port = step.ok_or_else(|| Failure::new(2, "not enough ports for all nodes"))?;
@@ -243,7 +281,7 @@ impl ForwardArg {
 }
 
 /// Returns an absolute path without `..`, to keep the configuration readable.
-fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     let full =
         std::path::absolute(path).map_err(|error| Failure::new(2, format!("{}: {error}", path.display())))?;
     if is_process_relative(&full) {
@@ -259,6 +297,11 @@ fn absolute(path: &Path) -> Result<PathBuf, Failure> {
         } else {
             plain.push(part);
         }
+    }
+    if plain.to_str().is_none() {
+        return Err(Failure::new(2, format!("the path {} is not UTF-8", quoted_path(&plain))).with_hint(
+            "a service's settings are text: rename the file, or name it through a symbolic link",
+        ));
     }
     Ok(plain)
 }

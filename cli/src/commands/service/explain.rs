@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::Serialize;
-use sustain_node::config::{Config, DriverKind, ServiceConfig, ServiceType, lacks_secret, load_secrets};
+use sustain_node::config::{
+    Config, DriverKind, ServiceConfig, ServiceSettings, ServiceType, lacks_secret, load_secrets,
+};
 use sustain_node::{driver_of, of_pushed_files};
 use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
@@ -68,7 +70,7 @@ fn secret_problem(service: &ServiceConfig) -> Option<String> {
 /// ports.
 pub(super) fn explain(
     config: &Config,
-    service: &ServiceConfig,
+    service: &ServiceSettings,
     host: &HostReport,
     served: bool,
 ) -> Explanation {
@@ -79,7 +81,7 @@ pub(super) fn explain(
     let memory_bytes = vm.map(|vm| vm.memory.get().saturating_add(limits::QEMU_OVERHEAD_BYTES));
     let first_snapshot_bytes_max =
         vm.map(|vm| vm.memory.get().saturating_add(disk.as_ref().map_or(0, |disk| disk.allocated_bytes)));
-    let (nodes, nodes_needed) = (config.nodes.len(), service.nodes_needed());
+    let (nodes, nodes_needed) = (config.nodes.len(), peers_needed(service) + 1);
     problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
     problems.extend(merge_problem(service));
     let here = config.own().is_none_or(|own| is_local(own.address.ip()));
@@ -119,7 +121,11 @@ pub(super) fn explain(
         kind: service.kind,
         type_words: service.kind.words(),
         interval_ms: service.interval.as_millis(),
-        tolerance: service.tolerance,
+        tolerance: if service.adapts_tolerance {
+            service.tolerance.min(nodes.saturating_sub(2) as u32)
+        } else {
+            service.tolerance
+        },
         nodes,
         nodes_needed,
         first_server: service.first_server.clone(),
@@ -135,13 +141,18 @@ pub(super) fn explain(
     }
 }
 
+/// The other nodes that must be reachable for a snapshot to become durable.
+pub(super) fn peers_needed(service: &ServiceSettings) -> u32 {
+    if service.adapts_tolerance { 1 } else { service.nodes_needed() - 1 }
+}
+
 /// Warnings that depend only on the service and the number of nodes.
-fn risks(service: &ServiceConfig, nodes: usize) -> Vec<String> {
+fn risks(service: &ServiceSettings, nodes: usize) -> Vec<String> {
     let unmerged = service.kind.unmerged().filter(|_| service.merge.is_none());
     let mut warnings: Vec<String> = unmerged.map(str::to_owned).into_iter().collect();
-    let nodes_needed = service.nodes_needed();
+    let nodes_needed = peers_needed(service) + 1;
     if (nodes as u64) < u64::from(nodes_needed) {
-        let losses = text::losses(service.tolerance);
+        let losses = text::losses(nodes_needed - 2);
         warnings.push(format!(
             "snapshots that survive {losses} need {nodes_needed} nodes, there are {nodes}: none will be durable"
         ));
@@ -162,7 +173,7 @@ fn risks(service: &ServiceConfig, nodes: usize) -> Vec<String> {
 }
 
 /// The reason that the service's merge helper cannot run, if any.
-fn merge_problem(service: &ServiceConfig) -> Option<String> {
+pub(super) fn merge_problem(service: &ServiceConfig) -> Option<String> {
     let merge = service.merge.as_ref()?;
     let Some(command) = &service.command else {
         let what = format!("the helper {} must be an absolute path in the guest", merge.helper);

@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use sustain_node::config::ServiceConfig;
-use sustain_node::{driver_of, spec_of};
+use sustain_node::config::ServiceSettings;
+use sustain_node::{driver_of, machine_of};
 use sustain_proto::human::counted;
 use sustain_store::error_chain;
 use sustain_vmdriver::{Accel, CheckError, CheckReport, QemuDriver, TrackingReport, VmDriver, inspect_image};
@@ -25,15 +25,18 @@ pub(super) struct HostReport {
 }
 
 /// Checks whether this machine can run `service`.
-pub(super) fn check_host(service: &ServiceConfig) -> HostReport {
+pub(super) fn check_host(service: &ServiceSettings) -> HostReport {
     let mut view = HostReport::default();
     let vm = service.vm.as_ref();
-    view.problems.extend(vm.and_then(|vm| check_kernel(vm.kernel.as_deref()?)));
-    let disk = vm.and_then(|vm| inspect_image(vm.disk.as_deref()?).err());
+    // The boot files of a created service are in its snapshots.
+    let files = vm.filter(|_| !service.is_created);
+    view.problems.extend(files.and_then(|vm| check_kernel(vm.kernel.as_deref()?)));
+    let disk = files.and_then(|vm| inspect_image(vm.disk.as_deref()?).err());
     view.problems.extend(disk.as_ref().map(|error| error_chain(error)));
     let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
-    match driver_of(service, &vms).check(&spec_of(service)) {
-        Ok(report) => {
+    match driver_of(service, &vms).check_machine(&machine_of(service)) {
+        Ok(mut report) => {
+            report.boot_problem.take_if(|_| service.is_created);
             // A bad image was already reported above.
             view.problems.extend(report.boot_problem.clone().filter(|_| disk.is_none()));
             view.report = Some(report);
@@ -109,7 +112,7 @@ const MAGIC: &[u8; 4] = b"HdrS";
 const ELF_MAGIC: &[u8; 4] = b"\x7fELF";
 
 /// Returns a problem if the file is not a kernel. Other checks report unreadable files.
-fn check_kernel(path: &Path) -> Option<String> {
+pub(super) fn check_kernel(path: &Path) -> Option<String> {
     let file = File::open(path).ok().filter(|file| file.metadata().is_ok_and(|found| found.is_file()))?;
     let has = |magic: &[u8; 4], at: u64| {
         let mut found = [0; 4];

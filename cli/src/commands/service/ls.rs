@@ -1,21 +1,25 @@
-//! `snapctl service ls`: lists the configured services.
+//! `snapctl service ls`: lists the services.
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::admin::NodeStatus;
-use sustain_node::config::{Config, DriverKind, ForwardConfig, ServiceConfig, ServiceType};
+use sustain_node::admin::services::ServiceView;
+use sustain_node::admin::{NodeHealth, NodeStatus};
+use sustain_node::config::{Config, DriverKind, ForwardConfig, ServiceConfig, ServiceSettings, ServiceType};
+use sustain_node::definitions::{Conflict, State};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
 use crate::client::Client;
+use crate::commands::status;
 use crate::output::Output;
 use crate::target::Selection;
 use crate::text;
 
-/// List the services in a node's configuration
+/// List the services
 ///
-/// If the node is running, also shows its role for each service.
+/// Lists the services in the node's configuration. If the node is running, also lists the created and deleted ones,
+/// with each service's state, pending changes and edit conflicts. --json includes all settings.
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {}
 
@@ -32,21 +36,36 @@ struct Row {
     first_server: String,
     /// `None` if no daemon responds or it does not know the service yet.
     role: Option<Role>,
+    /// `running`, `stopped`, `deleted` and so on; `None` as for the role.
+    state: Option<&'static str>,
+    /// Whether the cluster defines it, and not the configuration.
+    created: bool,
+    /// The version of its definition.
+    version: Option<u64>,
+    conflicts: Vec<Conflict>,
+    cpus: Option<u32>,
+    disk_bytes: Option<u64>,
+    notes: Vec<String>,
+    settings: ServiceSettings,
 }
 
 /// Returns the daemon's status, or `None` if it is not running. Fails if it runs but does not respond.
 pub(super) fn daemon_status(config: &Config) -> Result<Option<NodeStatus>, Failure> {
+    Ok(daemon_health(config)?.map(|(status, _)| status))
+}
+
+fn daemon_health(config: &Config) -> Result<Option<(NodeStatus, NodeHealth)>, Failure> {
     let client = Client::new(config.admin_socket.clone());
     match client.get("/v1/status") {
-        Ok(status) => Ok(Some(status)),
+        Ok(json) => status::parse(&json).map(Some),
         Err(failure) if client.is_listening() => Err(failure),
         Err(_) => Ok(None),
     }
 }
 
-/// Like [`daemon_status`], but turns a failure into a warning.
-fn daemon_status_or_warn(config: &Config, output: &Output) -> Option<NodeStatus> {
-    daemon_status(config).unwrap_or_else(|failure| {
+/// Turns a failure into a warning.
+fn or_warn<T>(outcome: Result<Option<T>, Failure>, output: &Output) -> Option<T> {
+    outcome.unwrap_or_else(|failure| {
         output.message(&format!("warning: {}", failure.error));
         None
     })
@@ -54,42 +73,122 @@ fn daemon_status_or_warn(config: &Config, output: &Output) -> Option<NodeStatus>
 
 /// Whether the node's daemon already runs with this service, and therefore holds its ports.
 pub(super) fn is_registered(config: &Config, service: &ServiceConfig, output: &Output) -> bool {
-    let status = daemon_status_or_warn(config, output);
+    let status = or_warn(daemon_status(config), output);
     status.is_some_and(|status| status.services.iter().any(|known| known.service == service.name))
 }
 
+/// The services that a daemon knows. Empty if none responds, or it is too old to create services.
+pub(crate) fn views(client: &Client) -> Vec<ServiceView> {
+    client.get("/v1/services").unwrap_or_default()
+}
+
+/// The services that the cluster defines, deleted ones included, if the node is running.
+pub(super) fn created_services(config: &Config) -> Vec<ServiceView> {
+    let mut views = views(&Client::new(config.admin_socket.clone()));
+    views.retain(|view| view.definition.is_some());
+    views
+}
+
+/// When a deleted service is purged, such as `in 6 d 23 h`.
+pub(super) fn purge_time(purge_ms: u64) -> String {
+    format!("in {}", text::millis(purge_ms.saturating_sub(sustain_node::clock::wall_ms())))
+}
+
+/// What `status` and `service ls` say about a service besides its row.
+pub(crate) fn definition_notes(view: &ServiceView) -> Vec<String> {
+    let name = &view.service;
+    let state = view.definition.as_ref().and_then(|definition| match definition.state {
+        State::Deleted { purge_ms } => Some(format!(
+            "deleted; `snapctl service undelete {name}` resumes it until it is purged {}",
+            purge_time(purge_ms)
+        )),
+        _ if !definition.has_key => Some("this node lacks its key, and only stores its snapshots".to_owned()),
+        _ => None,
+    });
+    state.into_iter().chain(view.problems.iter().map(|what| format!("problem: {what}"))).collect()
+}
+
+impl Row {
+    fn new(
+        service: &ServiceSettings,
+        view: Option<&ServiceView>,
+        node: Option<&(NodeStatus, NodeHealth)>,
+    ) -> Self {
+        let status = node.and_then(|(node, _)| node.services.iter().find(|it| it.service == service.name));
+        let health = node.and_then(|(_, node)| node.services.iter().find(|it| it.service == service.name));
+        let definition = view.and_then(|view| view.definition.clone());
+        let state = match &definition {
+            Some(definition) if definition.state != State::Active => Some("deleted"),
+            _ => status.map(|status| status::state(status, health)),
+        };
+        let mut notes = view.map(definition_notes).unwrap_or_default();
+        notes.extend(health.and_then(status::pending_restart));
+        Self {
+            service: service.name.clone(),
+            kind: service.kind,
+            driver: service.driver,
+            memory_bytes: service.vm.as_ref().map(|vm| vm.memory.get()),
+            cpus: service.vm.as_ref().map(|vm| vm.cpus),
+            disk: service.vm.as_ref().filter(|_| !service.is_created).and_then(|vm| vm.disk.clone()),
+            disk_bytes: service.hardware.disk_size.map(|size| size.get()),
+            command_folder: service.command.as_ref().map(|command| command.folder.clone()),
+            forwards: service.forwards.clone(),
+            first_server: service.first_server.clone(),
+            role: status.map(|status| status.role),
+            state,
+            created: service.is_created,
+            version: definition.as_ref().map(|definition| definition.version),
+            conflicts: definition.map(|definition| definition.conflicts).unwrap_or_default(),
+            notes,
+            settings: service.clone(),
+        }
+    }
+}
+
 pub(super) fn run(_args: LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let (_, config) = selection.load_config()?;
-    let status = daemon_status_or_warn(&config, output);
-    let role = |service: &ServiceConfig| {
-        let services = status.iter().flat_map(|status| &status.services);
-        services.filter(|known| known.service == service.name).map(|known| known.role).next()
-    };
-    let row = |service: &ServiceConfig| Row {
-        service: service.name.clone(),
-        kind: service.kind,
-        driver: service.driver,
-        memory_bytes: service.vm.as_ref().map(|vm| vm.memory.get()),
-        disk: service.vm.as_ref().and_then(|vm| vm.disk.clone()),
-        command_folder: service.command.as_ref().map(|command| command.folder.clone()),
-        forwards: service.forwards.clone(),
-        first_server: service.first_server.clone(),
-        role: role(service),
-    };
-    let rows: Vec<Row> = config.services.iter().map(row).collect();
-    output.result(&rows, |rows| describe(rows))?;
+    let (_, config) = selection.load_settings()?;
+    let node = or_warn(daemon_health(&config), output);
+    let views = if node.is_some() { views(&Client::new(config.admin_socket.clone())) } else { Vec::new() };
+    let view_of =
+        |name: &ServiceName| views.iter().find(|view| view.service == *name && view.definition.is_none());
+    let in_file =
+        config.file_services().into_iter().map(|it| Row::new(&it, view_of(&it.name), node.as_ref()));
+    let mut rows: Vec<Row> = in_file.collect();
+    for view in views.iter().filter(|view| view.definition.is_some()) {
+        match &view.settings {
+            Some(settings) => rows.push(Row::new(settings, Some(view), node.as_ref())),
+            None => {
+                output.message(&format!("warning: this node cannot read the definition of {}", view.service))
+            }
+        }
+    }
+    output.result(&rows, |rows| describe(rows, node.is_some()))?;
     Ok(0)
 }
 
-fn describe(rows: &[Row]) -> String {
+fn describe(rows: &[Row], is_running: bool) -> String {
+    let caveat =
+        if is_running { "" } else { "the node is not running, so created services are not listed\n" };
     if rows.is_empty() {
-        return "no service is configured; `snapctl service add` adds one".to_owned();
+        return format!("no service is configured; `snapctl service create` creates one\n{caveat}");
     }
-    let header = ["service", "type", "driver", "memory", "runs", "forwards", "first primary", "role here"];
+    let header = [
+        "service",
+        "type",
+        "driver",
+        "memory",
+        "runs",
+        "forwards",
+        "first primary",
+        "role here",
+        "state",
+        "defined in",
+    ];
     let mut table = vec![header.map(str::to_owned).to_vec()];
     let none = || "-".to_owned();
     for row in rows {
-        let runs = row.disk.as_ref().or(row.command_folder.as_ref());
+        let runs = row.disk.as_ref().or(row.command_folder.as_ref()).map(|path| path.display().to_string());
+        let runs = runs.or_else(|| Some(format!("a disk of {}", text::bytes(row.disk_bytes?))));
         let forwards: Vec<String> = row
             .forwards
             .iter()
@@ -100,11 +199,14 @@ fn describe(rows: &[Row]) -> String {
             row.kind.to_string(),
             row.driver.as_str().to_owned(),
             row.memory_bytes.map_or_else(none, text::bytes),
-            runs.map_or_else(|| "a kernel".to_owned(), |path| path.display().to_string()),
+            runs.unwrap_or_else(|| "a kernel".to_owned()),
             if forwards.is_empty() { none() } else { forwards.join(", ") },
             row.first_server.clone(),
             row.role.map_or_else(none, |role| text::role(role).to_owned()),
+            row.state.map_or_else(none, str::to_owned),
+            if row.created { "cluster" } else { "file" }.to_owned(),
         ]);
     }
-    text::table(&table)
+    let notes = rows.iter().flat_map(|row| row.notes.iter().map(|note| format!("{}: {note}\n", row.service)));
+    text::table(&table) + &notes.collect::<String>() + caveat
 }

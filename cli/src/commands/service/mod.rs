@@ -1,18 +1,25 @@
-//! `snapctl service`: manages the services in node configurations.
+//! `snapctl service`: manages services, in the cluster or in node configurations.
 
 mod add;
 mod as_command;
+mod boot_files;
+mod changed;
 mod check;
+mod create;
 mod definition;
+mod delete;
 mod explain;
 mod host;
 mod ls;
+mod options;
 mod power;
 mod proposal;
 mod rm;
+mod set;
 
 pub(crate) use as_command::as_command;
 pub(crate) use explain::CLIENT_ADDRESS_WARNING;
+pub(crate) use ls::{definition_notes, views};
 pub(crate) use proposal::edit_failure;
 
 use clap::{Args, Subcommand};
@@ -21,11 +28,13 @@ use sustain_node::operations::Failure;
 use crate::output::Output;
 use crate::target::Selection;
 
-/// Add, remove, list and check services
+/// Create, change, control and delete services
 ///
 /// A service is a disk image or kernel that runs as a virtual machine, or a directory of your own programs that run
-/// anything else. Every node needs the same service in its configuration. Repeat --config to update the nodes on this
-/// machine, and run the same command on the others.
+/// anything else. `create`, `set` and `delete` are given to any one running node, and take effect on all.
+///
+/// `add` and `rm` instead edit the `[[services]]` of configuration files. Every node then needs the same service in its
+/// file: repeat --config to update the nodes on this machine, and run the same command on the others.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceArgs {
     #[command(subcommand)]
@@ -34,6 +43,10 @@ pub(crate) struct ServiceArgs {
 
 #[derive(Debug, Subcommand)]
 enum ServiceCommand {
+    Create(Box<create::CreateArgs>),
+    Set(Box<set::SetArgs>),
+    Delete(delete::DeleteArgs),
+    Undelete(delete::UndeleteArgs),
     Add(add::AddArgs),
     Rm(rm::RmArgs),
     Ls(ls::LsArgs),
@@ -44,6 +57,10 @@ enum ServiceCommand {
 
 pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     match args.command {
+        ServiceCommand::Create(args) => create::run(*args, selection, output),
+        ServiceCommand::Set(args) => set::run(*args, selection, output),
+        ServiceCommand::Delete(args) => delete::delete(args, selection, output),
+        ServiceCommand::Undelete(args) => delete::undelete(args, selection, output),
         ServiceCommand::Add(args) => add::run(args, selection, output),
         ServiceCommand::Rm(args) => rm::run(args, selection, output),
         ServiceCommand::Ls(args) => ls::run(args, selection, output),

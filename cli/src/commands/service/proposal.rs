@@ -4,13 +4,14 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use sustain_node::config::{Config, EditError, ServiceConfig, add_service};
+use sustain_node::config::{Config, EditError, ServiceSettings, add_service};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
-use sustain_vmdriver::inspect_image;
+use sustain_vmdriver::{images, inspect_image};
 
 use super::definition::DefinitionArgs;
+use super::ls::created_services;
 use crate::target::read_config;
 
 /// The proposed change to one node.
@@ -21,7 +22,7 @@ pub(super) struct Proposal {
     /// The current configuration, without the service.
     pub(super) config: Config,
     /// The new service.
-    pub(super) service: ServiceConfig,
+    pub(super) service: ServiceSettings,
     /// The new contents of the file.
     pub(super) text: String,
 }
@@ -37,15 +38,22 @@ pub(super) fn propose(
     reject_mixed_clusters(&configs)?;
     let services = definition.services(name, &configs)?;
     let image = services.first().and_then(|service| service.vm.as_ref()?.disk.as_deref());
+    if let Some(Err(error)) = image.map(images::check_unconverted) {
+        return Err(Failure { hint: error.hint(), ..Failure::new(1, error_chain(&error)) });
+    }
     if let Some(Err(error)) = image.map(inspect_image) {
         let hint = "`qemu-img convert -O qcow2 OLD NEW` converts any image to a standalone one";
         return Err(Failure::new(1, error_chain(&error)).with_hint(hint));
     }
     let mut proposals = Vec::new();
     for ((path, config), service) in configs.into_iter().zip(services) {
+        if created_services(&config).iter().any(|view| view.service == *name) {
+            return Err(Failure::new(1, format!("the cluster already defines a service {name}"))
+                .with_hint(format!("`snapctl service set {name}` changes it; or choose another name")));
+        }
         let text = read_config(&path)?;
         let text = add_service(&text, &path, &service).map_err(|error| edit_failure(&error))?;
-        proposals.push(Proposal { path, config, service, text });
+        proposals.push(Proposal { path, config, service: service.into(), text });
     }
     reject_collisions(&proposals)?;
     Ok(proposals)
@@ -84,7 +92,7 @@ fn reject_collisions(proposals: &[Proposal]) -> Result<(), Failure> {
     let mut listeners = Vec::new();
     for proposal in proposals {
         let Some(own) = proposal.config.own() else { continue };
-        for service in proposal.config.services.iter().chain([&proposal.service]) {
+        for service in proposal.config.services.iter().chain([&proposal.service.config]) {
             listeners.extend(service.forwards.iter().map(|forward| Listener {
                 node: &own.name,
                 machine: own.address.ip(),

@@ -8,7 +8,7 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 
-use super::ls::daemon_status;
+use super::ls::{created_services, daemon_status};
 use super::proposal::edit_failure;
 use crate::output::Output;
 use crate::target::{Selection, read_config};
@@ -31,6 +31,14 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
     let configs = selection.load_configs()?;
     let mut texts = Vec::new();
     for (path, config) in &configs {
+        let is_in_file = config.services.iter().any(|service| service.name == args.name);
+        if !is_in_file && created_services(config).iter().any(|view| view.service == args.name) {
+            return Err(Failure::new(
+                2,
+                format!("{} is defined in the cluster, not in a configuration", args.name),
+            )
+            .with_hint(format!("`snapctl service delete {}` deletes it on all nodes", args.name)));
+        }
         let text = read_config(path)?;
         texts.push(remove_service(&text, path, &args.name).map_err(|error| edit_failure(&error))?);
         if !args.force && runs_here(config, &args.name)? {

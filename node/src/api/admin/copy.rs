@@ -14,7 +14,7 @@ use crate::service::ServiceHandle;
 /// Starts or stops the copy on a node. Without a node, stops all copies.
 pub(super) async fn copy(State(state): Shared, Body(call): Body<CopyCall>) -> ApiResult<Copying> {
     let CopyCall { service, node, is_to_end } = call;
-    let handle = handle_of(&state, &service)?;
+    let handle = &handle_of(&state, &service)?;
     let nodes = match node {
         Some(node) => vec![find(&state, &node)?],
         None if is_to_end => nodes_with_copies(&state, handle).await,

@@ -17,7 +17,7 @@ use crate::service::Loss;
 const ID_CHARS_MIN: usize = 4;
 
 pub(super) async fn declare(State(state): Shared, Body(call): Body<DeclareLostCall>) -> ApiResult<Loss> {
-    let handle = handle_of(&state, &call.service)?;
+    let handle = &handle_of(&state, &call.service)?;
     let (server, name) = primary_of(&state, handle).await?;
     if server != state.cluster.node_id() {
         let what = format!("{} runs on {name}", call.service);

@@ -79,7 +79,7 @@ async fn check_removable(state: &AdminState, peer: &Peer) -> Result<(), Failure>
         return Err(Failure::new(2, format!("{} is the last other node", peer.name))
             .with_hint("`--force` removes it anyway; nothing is durable on a single node"));
     }
-    for service in &state.services {
+    for service in state.services() {
         let server = service.status().await.and_then(|status| status.server);
         if server == Some(peer.id) {
             return Err(Failure::new(2, format!("{} is the primary of {}", peer.name, service.name()))

@@ -23,7 +23,7 @@
 //! | `POST /v1/declare-lost` [`DeclareLostCall`] | the recorded [`Loss`](crate::Loss) |
 //! | `POST /v1/verify` [`VerifyCall`](crate::ops::verify::VerifyCall) | the amount verified, and any damage |
 //!
-//! Push and gather take an optional `?identities=`, built by
+//! [`services`] lists the routes for created services. Push and gather take an optional `?identities=`, built by
 //! [`identity_query`](crate::ops::operations::identity_query).
 //!
 //! An error is a [`Failure`](crate::ops::operations::Failure) with status 400, 404, 409 or 500.
@@ -42,7 +42,9 @@ mod resolve;
 mod routes;
 pub mod secrets;
 mod server;
+pub mod services;
 mod socket;
+mod state;
 mod types;
 mod upkeep;
 
@@ -50,9 +52,9 @@ pub(crate) use gather::Gathers;
 pub use health::NodeHealth;
 pub(crate) use health::{node_health, node_vitals};
 pub use resolve::{PinnedBranch, ResolveCall, Resolved};
-pub(crate) use routes::AdminState;
 pub(crate) use server::{bind, serve};
 pub use socket::SocketAddress;
+pub(crate) use state::AdminState;
 pub use types::{
     CopyCall, CopyNode, Copying, DeclareLostCall, EventsQuery, GatherCall, GatherProgress, InviteCall,
     Invited, MoveCall, Moving, NodeStatus, PeerView, PushCall, RemoveCall, Removed, RemovedView, ServiceCall,

@@ -16,14 +16,8 @@ use crate::limits;
 use crate::service::ServiceHandle;
 
 /// Finds a service in this node's configuration.
-pub(super) fn handle_of<'a>(
-    state: &'a AdminState,
-    service: &ServiceName,
-) -> Result<&'a ServiceHandle, Failure> {
-    state.services.iter().find(|handle| handle.name() == service).ok_or_else(|| {
-        let what = format!("this node's configuration has no service {service}");
-        Failure::new(10, what).with_hint("`snapctl service ls` lists its services")
-    })
+pub(super) fn handle_of(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {
+    state.handle_of(service)
 }
 
 /// The ID and name of the service's current primary, as known to this node.
@@ -44,7 +38,7 @@ pub(super) async fn primary_of(
 pub(super) async fn move_service(State(state): Shared, Body(call): Body<MoveCall>) -> ApiResult<Moving> {
     let MoveCall { service, to } = call;
     let (id, to) = find(&state, &to)?;
-    let handle = handle_of(&state, &service)?;
+    let handle = &handle_of(&state, &service)?;
     let (server, from) = primary_of(&state, handle).await?;
     let mut peers = state.cluster.peers().into_iter();
     if peers.any(|status| status.peer.id == id && !status.reachable) {

@@ -70,7 +70,7 @@ pub struct PinnedBranch {
 
 pub(super) async fn resolve(State(state): Shared, Body(call): Body<ResolveCall>) -> ApiResult<Resolved> {
     let ResolveCall { service, keep, force } = call;
-    let handle = handle_of(&state, &service)?;
+    let handle = &handle_of(&state, &service)?;
     let (named, keep) = find(&state, &service, keep).await?;
     let Resolution { term, restored, pinned } =
         ask_primary(&state, handle, Call::Resolve { keep, force }).await?;

@@ -11,67 +11,25 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::de::DeserializeOwned;
-use sustain_gossip::{Cluster, LineView};
+use sustain_gossip::LineView;
 use sustain_proto::human::counted;
 use sustain_proto::{Forks, NodeId, ServiceName};
-use sustain_store::{NoProgress, Pace, ServiceKeys, Store, VerifyReport};
-use tokio::time::Instant;
+use sustain_store::{NoProgress, Pace, ServiceKeys, VerifyReport};
 
 use super::catch_up::before_push;
-use super::gather::{self, Gathers};
+use super::gather;
+pub(crate) use super::state::AdminState;
 use super::types::{
     EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
 };
 use super::{copy, health, losses, membership, move_service, resolve, upkeep};
-use crate::api::monitor::Monitor;
-use crate::config::{NodeSettings, ServiceSettings};
-use crate::events::{EventLog, NodeEvent};
+use crate::events::NodeEvent;
 use crate::limits;
 use crate::ops::log::{self, Listed};
 use crate::ops::operations::{self, CallerView, Failure, PushFiles, PushOutput, RegionFile};
 use crate::ops::verify::{self, VerifyCall};
 use crate::replica::retain::retain_files;
-use crate::replica::scrub::ScrubWatch;
-use crate::service::{DrillReport, ServiceHandle, ServiceStatus};
-
-/// The state shared by all routes.
-pub(crate) struct AdminState {
-    pub(crate) config: NodeSettings,
-    pub(crate) store: Store,
-    pub(crate) cluster: Cluster,
-    pub(crate) services: Vec<ServiceHandle>,
-    pub(crate) events: Arc<EventLog>,
-    pub(crate) scrub: Arc<ScrubWatch>,
-    pub(crate) gathers: Gathers,
-    pub(crate) monitor: Monitor,
-    /// When the node started.
-    pub(crate) started: Instant,
-}
-
-impl AdminState {
-    /// The services that this node knows now.
-    pub(crate) fn services(&self) -> Vec<ServiceHandle> {
-        self.services.clone()
-    }
-
-    /// The handle of a service that this node knows.
-    pub(crate) fn handle_of(&self, service: &ServiceName) -> Result<ServiceHandle, Failure> {
-        self.services().into_iter().find(|handle| handle.name() == service).ok_or_else(|| {
-            let what = format!("this node's configuration has no service {service}");
-            Failure::new(10, what).with_hint("`snapctl service ls` lists its services")
-        })
-    }
-
-    /// What keeps this node from doing its part for a service, beyond the problems in that service's status.
-    pub(crate) fn node_problems(&self) -> Vec<(ServiceName, String)> {
-        Vec::new()
-    }
-
-    /// The current settings of a service, whether it is in this node's file or defined in the cluster.
-    pub(crate) fn settings_of(&self, service: &ServiceName) -> Option<Arc<ServiceSettings>> {
-        self.config.file_services().into_iter().find(|known| known.name == *service).map(Arc::new)
-    }
-}
+use crate::service::{DrillReport, ServiceStatus};
 
 pub(super) type Shared = State<Arc<AdminState>>;
 pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
@@ -102,6 +60,7 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
         .merge(super::access::routes())
         .merge(super::doctor::routes())
         .merge(super::secrets::routes())
+        .merge(super::services::routes())
         .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES_MAX))
         .with_state(state)
 }
@@ -232,7 +191,7 @@ pub(super) fn reject_configured_service(
     what: &str,
     hint: &str,
 ) -> Result<(), Failure> {
-    if state.settings_of(service).is_some() {
+    if state.is_service(service) {
         return Err(Failure::new(2, format!("{service} is a service of this cluster: its primary {what}"))
             .with_hint(hint));
     }
@@ -290,7 +249,7 @@ async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResu
     let (store, node) = (state.store.clone(), state.cluster.node_id());
     // A primary announces durability to all nodes that configure the service. For pushed files, the node that stored
     // them learns it immediately, and the others some time after all nodes have them.
-    let is_configured = state.settings_of(&call.service).is_some();
+    let is_configured = state.is_service(&call.service);
     let service = call.service.clone();
     let list = match blocking(move || log::log(&store, &call.service)).await {
         Err(failure) if failure.exit_code == 10 => {

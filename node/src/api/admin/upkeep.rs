@@ -37,7 +37,7 @@ pub(super) async fn gc(State(state): Shared, Body(call): Body<GcCall>) -> ApiRes
         reject_configured_service(&state, service, "collects it automatically", hint)?;
     }
     for service in services(&state, &call)? {
-        if state.settings_of(&service).is_none() {
+        if !state.is_service(&service) {
             before_collection(&state, &service).await?;
         }
     }
@@ -62,7 +62,7 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
     for service in services(state, call)? {
         let configured = state.settings_of(&service);
         let rules = match configured {
-            Some(_) if call.service.is_none() => {
+            _ if call.service.is_none() && state.is_service(&service) => {
                 output.left_to_servers.push(service);
                 continue;
             }

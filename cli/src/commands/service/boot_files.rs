@@ -1,0 +1,152 @@
+//! Opens the files of a new service and sends them to the daemon, which may be unable to read them itself.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{Cursor, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use sustain_node::admin::services::{CreateCall, upload};
+use sustain_node::config::{BootFile, ServiceSpec};
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+use sustain_store::error_chain;
+use sustain_vmdriver::images::{self, ImportError, SeedError, SshKeys, UserData};
+use tokio::sync::mpsc;
+
+use super::host::check_kernel;
+
+/// The size of a part of the upload.
+const PART_BYTES: u64 = 256 << 10;
+
+/// The parts that are read ahead.
+const PARTS_QUEUED: usize = 8;
+
+/// An open boot file.
+pub(super) struct Source {
+    path: PathBuf,
+    /// 0 for a pipe.
+    bytes: u64,
+    reader: Box<dyn Read + Send>,
+}
+
+/// Builds the cloud-init seed, if there is anything to put into it.
+pub(super) fn seed(
+    name: &ServiceName,
+    ssh_keys: &[OsString],
+    user_data: Option<&Path>,
+) -> Result<Option<Vec<u8>>, Failure> {
+    if ssh_keys.is_empty() && user_data.is_none() {
+        return Ok(None);
+    }
+    let failed = |error: SeedError| Failure { hint: error.hint(), ..Failure::new(2, error_chain(&error)) };
+    let mut keys = SshKeys::default();
+    ssh_keys.iter().try_for_each(|key| keys.add_argument(key)).map_err(failed)?;
+    let user_data = user_data.map(UserData::read).transpose().map_err(failed)?;
+    // A new ID makes cloud-init configure even an image that has been booted before.
+    let instance = format!("{name}-{:016x}", rand::random::<u64>());
+    images::seed(name.as_str(), &instance, &keys, user_data.as_ref()).map(Some).map_err(failed)
+}
+
+/// Opens and checks the boot files, in the order of the upload. Their paths in `spec` are reduced to file names.
+pub(super) fn open(spec: &mut ServiceSpec, seed: Option<Vec<u8>>) -> Result<Vec<Source>, Failure> {
+    let mut built = BTreeMap::from_iter(seed.map(|seed| (BootFile::Seed, seed)));
+    let mut sources = Vec::new();
+    for (kind, recorded) in spec.boot_files() {
+        let name = recorded.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let path = std::mem::replace(recorded, name.into());
+        sources.push(match built.remove(&kind) {
+            Some(image) => Source { path, bytes: image.len() as u64, reader: Box::new(Cursor::new(image)) },
+            None => open_file(kind, path)?,
+        });
+    }
+    Ok(sources)
+}
+
+fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
+    let unreadable = |why: &dyn std::fmt::Display| {
+        Failure::new(2, format!("cannot read the {} {}: {why}", kind.as_str(), path.display()))
+            .with_hint("check the path; nothing was changed")
+    };
+    let file = File::open(&path).map_err(|error| unreadable(&error))?;
+    let metadata = file.metadata().map_err(|error| unreadable(&error))?;
+    if metadata.is_dir() {
+        return Err(unreadable(&"it is a directory"));
+    }
+    if std::os::unix::fs::FileTypeExt::is_char_device(&metadata.file_type()) {
+        return Err(unreadable(&"it is a character device"));
+    }
+    // The daemon checks what arrives through a pipe.
+    if metadata.is_file() {
+        match kind {
+            BootFile::Disk => drop(images::check_disk(&file, &path).map_err(|error| import_failure(&error))?),
+            BootFile::Iso => images::check_iso(&file, &path).map_err(|error| import_failure(&error))?,
+            BootFile::Kernel => check_kernel(&path).map_or(Ok(()), |what| Err(Failure::new(2, what)))?,
+            _ => {}
+        }
+    }
+    Ok(Source { path, bytes: metadata.len(), reader: Box::new(file) })
+}
+
+fn import_failure(error: &ImportError) -> Failure {
+    Failure { hint: error.hint(), ..Failure::new(if error.is_refusal() { 2 } else { 1 }, error_chain(error)) }
+}
+
+/// An upload that a thread feeds.
+pub(super) struct Upload {
+    pub(super) bytes_total: u64,
+    bytes_sent: AtomicU64,
+    error: Mutex<Option<Failure>>,
+}
+
+impl Upload {
+    /// Starts reading. The thread ends when the receiver is dropped.
+    pub(super) fn start(
+        call: &CreateCall,
+        sources: Vec<Source>,
+    ) -> Result<(Arc<Self>, mpsc::Receiver<Vec<u8>>), Failure> {
+        let failed =
+            |error: &dyn std::fmt::Display| Failure::new(1, format!("cannot start the upload: {error}"));
+        let call = Cursor::new(serde_json::to_vec(call).map_err(|error| failed(&error))?);
+        let bytes_total = sources.iter().map(|source| source.bytes).sum();
+        let upload = Arc::new(Self { bytes_total, bytes_sent: AtomicU64::new(0), error: Mutex::default() });
+        let ((parts, receiver), shared) = (mpsc::channel(PARTS_QUEUED), upload.clone());
+        let all =
+            std::iter::once(Source { path: PathBuf::new(), bytes: 0, reader: Box::new(call) }).chain(sources);
+        let feed = move || all.map(|source| shared.send(source, &parts)).all(|is_sent| is_sent);
+        std::thread::Builder::new().name("upload".to_owned()).spawn(feed).map_err(|error| failed(&error))?;
+        Ok((upload, receiver))
+    }
+
+    /// Returns whether the whole file was sent.
+    fn send(&self, mut source: Source, parts: &mpsc::Sender<Vec<u8>>) -> bool {
+        let mut part = Vec::new();
+        loop {
+            part.clear();
+            if let Err(error) = (&mut source.reader).take(PART_BYTES).read_to_end(&mut part) {
+                *self.error.lock() =
+                    Some(Failure::new(1, format!("cannot read {}: {error}", source.path.display())));
+                return false;
+            }
+            if parts.blocking_send(upload::part(&part)).is_err() {
+                return false;
+            }
+            if part.is_empty() {
+                return true;
+            }
+            self.bytes_sent.fetch_add(part.len() as u64, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn bytes_sent(&self) -> u64 {
+        self.bytes_sent.load(Ordering::Relaxed).min(self.bytes_total)
+    }
+
+    /// The error that cut the upload short, which explains the daemon's.
+    pub(super) fn take_error(&self) -> Option<Failure> {
+        self.error.lock().take()
+    }
+}

@@ -1,0 +1,60 @@
+//! What the commands for created services have in common: finding the definition, and describing the result.
+
+use std::net::{IpAddr, SocketAddr};
+
+use sustain_node::admin::NodeStatus;
+use sustain_node::admin::services::{Changed, Editable};
+use sustain_node::definitions::MemberState;
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+
+use crate::client::Client;
+
+/// The guest port for which an `ssh` command is shown.
+const SSH_PORT: u16 = 22;
+
+/// The definition of a created service that this node may change.
+pub(super) fn editable(client: &Client, name: &ServiceName) -> Result<Editable, Failure> {
+    client.get_slowly(&format!("/v1/services/definition?service={name}"))
+}
+
+/// Describes how clients reach the service through this node.
+pub(super) fn describe_ports(changed: &Changed, node: &NodeStatus) -> String {
+    let Some(settings) = &changed.settings else { return String::new() };
+    let name = &changed.service;
+    if settings.forwards.is_empty() {
+        return format!("no port is forwarded: `snapctl service set {name} --forward HOST:GUEST` adds one\n");
+    }
+    let own: Option<IpAddr> = node.address.parse().ok().map(|address: SocketAddr| address.ip());
+    let mut text = String::new();
+    for forward in &settings.forwards {
+        let host = [Some(forward.listen.ip()), own].into_iter().flatten().find(|ip| !ip.is_unspecified());
+        let (port, guest_port) = (forward.listen.port(), forward.guest_port);
+        let address =
+            host.map_or_else(|| format!("localhost:{port}"), |ip| SocketAddr::new(ip, port).to_string());
+        text.push_str(&format!("{address} leads to its port {guest_port}"));
+        if guest_port.get() == SSH_PORT {
+            let host = host.map_or_else(|| "localhost".to_owned(), |ip| ip.to_string());
+            text.push_str(&format!(": `ssh -p {port} USER@{host}`, once the guest has booted"));
+        }
+        text.push('\n');
+    }
+    if !node.peers.is_empty() {
+        text.push_str("the other nodes forward clients in the same way, wherever the service runs\n");
+    }
+    text
+}
+
+/// Names the members that do not have the change yet.
+pub(super) fn describe_members(changed: &Changed) -> String {
+    let lines = changed.members.iter().filter_map(|member| {
+        let state = match member.state {
+            MemberState::Current => return None,
+            MemberState::Unreachable => "is unreachable, and follows when it returns",
+            MemberState::Unsupported => "runs an older version, and follows when it is upgraded",
+            _ => "has not finished applying this yet",
+        };
+        Some(format!("{} {state}\n", member.name))
+    });
+    lines.collect()
+}

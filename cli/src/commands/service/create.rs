@@ -1,0 +1,267 @@
+//! `snapctl service create`: defines a service in the cluster, and starts it.
+
+use std::ffi::OsString;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde::Serialize;
+use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
+use sustain_node::admin::{MoveCall, Moving, NodeStatus};
+use sustain_node::config::{Bytes, ServiceSpec};
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+use sustain_store::Progress;
+use sustain_vmdriver::Firmware;
+
+use super::boot_files::{self, Source, Upload};
+use super::changed::{describe_members, describe_ports};
+use super::definition::DefinitionArgs;
+use super::explain::{CLIENT_ADDRESS_WARNING, marked, merge_problem, peers_needed};
+use super::options::SpecArgs;
+use crate::client::Client;
+use crate::commands::status;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::Output;
+use crate::progress::Bar;
+use crate::target::Selection;
+use crate::text;
+
+/// The size of the empty disk that an ISO installs to. Unwritten space costs nothing.
+const INSTALL_DISK_BYTES: u64 = 16 << 30;
+
+/// How long the move to --first-server may take.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval between status queries.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Create a service in the cluster, and start it
+///
+/// Run it once, on any running node that has the cluster secret. That node imports the files and boots the service; the
+/// originals are not needed afterwards. Every node learns of the service without a restart, also one that is offline or
+/// joins later. The command returns when the service runs and a snapshot is durable. If the service does not start,
+/// nothing is created.
+///
+/// A disk image may be raw, qcow2, vmdk, vdi or vhdx, and compressed.
+///
+/// Example: snapctl service create web --disk debian.qcow2 --memory 1G --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct CreateArgs {
+    /// Service name
+    name: ServiceName,
+
+    #[command(flatten)]
+    definition: DefinitionArgs,
+
+    /// Public key, or a file of them, for the image's default user, through cloud-init (can be repeated)
+    #[arg(long = "ssh-key", value_name = "FILE", conflicts_with = "command_dir")]
+    ssh_keys: Vec<OsString>,
+
+    /// User data for cloud-init
+    #[arg(long, value_name = "FILE", conflicts_with = "command_dir")]
+    cloud_init: Option<PathBuf>,
+
+    /// Firmware: uefi or bios [default: what the image can boot, preferring bios]
+    #[arg(long, value_parser = firmware, conflicts_with = "command_dir")]
+    firmware: Option<Firmware>,
+
+    /// ISO image to install from; `service set --eject` removes it afterwards
+    #[arg(long, value_name = "FILE", conflicts_with = "command_dir")]
+    iso: Option<PathBuf>,
+
+    #[command(flatten)]
+    spec: SpecArgs,
+
+    /// Return as soon as the service runs, before any snapshot
+    #[arg(long, conflicts_with = "first_server")]
+    no_wait: bool,
+
+    /// Wait this long for the first snapshot to become durable, and exit with 3 after that
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::sizes::timeout)]
+    timeout: Duration,
+}
+
+fn firmware(text: &str) -> Result<Firmware, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "uefi" => Ok(Firmware::Uefi),
+        "bios" => Ok(Firmware::Bios),
+        _ => Err("expected uefi or bios".to_owned()),
+    }
+}
+
+/// The command's result.
+#[derive(Debug, Serialize)]
+struct Created {
+    #[serde(flatten)]
+    changed: Changed,
+    /// The node that runs it.
+    primary: String,
+    /// The node losses, besides the primary, that its state survives; none if no snapshot is durable yet.
+    durable_survives: Option<u32>,
+}
+
+impl CreateArgs {
+    /// The service's settings and its open files.
+    fn prepare(&self) -> Result<(ServiceSpec, Vec<Source>), Failure> {
+        let mut spec = self.definition.spec(&self.name, self.iso.is_some())?;
+        if let Some(what) = merge_problem(&spec.service) {
+            return Err(Failure::new(2, what));
+        }
+        let seed = boot_files::seed(&self.name, &self.ssh_keys, self.cloud_init.as_deref())?;
+        spec.hardware.cloud_init_seed = seed.as_ref().map(|_| "cloud-init seed".into());
+        (spec.hardware.firmware, spec.hardware.iso) = (self.firmware, self.iso.clone());
+        if self.iso.is_some() && spec.service.vm.as_ref().is_some_and(|vm| vm.disk.is_none()) {
+            spec.hardware.disk_size = Some(Bytes::new(INSTALL_DISK_BYTES));
+        }
+        self.spec.apply(&mut spec)?;
+        let sources = boot_files::open(&mut spec, seed)?;
+        Ok((spec, sources))
+    }
+}
+
+pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let client = selection.client()?;
+    let (spec, sources) = args.prepare()?;
+    let node: NodeStatus = client.get("/v1/status")?;
+    let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
+    if let Some(name) = elsewhere.filter(|name| !node.peers.iter().any(|it| it.name == *name && it.reachable))
+    {
+        return Err(Failure::new(2, format!("--first-server: {name} is not a reachable node"))
+            .with_hint("`snapctl status` lists the nodes"));
+    }
+    client.post::<()>("/v1/services/check", &spec)?;
+    let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
+    let changed = steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources);
+    steps.bar.finish();
+    let mut created = Created { changed: changed?, primary: node.name.clone(), durable_survives: None };
+    let mut outcome =
+        if args.no_wait { Ok(()) } else { steps.wait_until_durable(&client, &mut created, args.timeout) };
+    if let Some(to) = elsewhere.filter(|_| outcome.is_ok()) {
+        outcome = move_to(&client, &args.name, to).map(|moving| created.primary = moving.to);
+    }
+    output.result(&created, |created| describe(created, &node))?;
+    Ok(outcome.inspect_err(|failure| output.report(failure)).map_or(3, |()| 0))
+}
+
+fn move_to(client: &Client, service: &ServiceName, to: &str) -> Result<Moving, Failure> {
+    let moving: Moving =
+        client.post("/v1/move", &MoveCall { service: service.clone(), to: to.to_owned() })?;
+    let began = Instant::now();
+    while began.elapsed() < MOVE_TIMEOUT {
+        let node: NodeStatus = client.get("/v1/status")?;
+        if node.services.iter().any(|it| it.service == *service && it.server == Some(moving.id)) {
+            return Ok(moving);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Err(Failure::new(3, format!("{service} was created, but {to} does not run it yet"))
+        .with_hint("`snapctl status` shows the current primary"))
+}
+
+/// Shows the progress of a creation: a line for each step, and a bar on a terminal.
+struct Steps<'a> {
+    bar: Bar,
+    output: &'a Output,
+}
+
+impl Steps<'_> {
+    fn announce(&self, last: &mut String, doing: &str) {
+        if !doing.is_empty() && last != doing && !self.output.is_json() {
+            self.output.message(doing);
+            doing.clone_into(last);
+        }
+    }
+
+    fn upload(&self, client: &Client, call: &CreateCall, sources: Vec<Source>) -> Result<Changed, Failure> {
+        let (upload, parts) = Upload::start(call, sources)?;
+        let (watch, mut last) =
+            (format!("/v1/services/create?service={}", call.spec.service.name), String::new());
+        let on_progress = |progress: Option<CreateProgress>| {
+            if self.bar.cancelled() {
+                return Err(Failure::new(130, "cancelled; the node removes what it has created"));
+            }
+            let CreateProgress { doing, is_importing, bytes, bytes_total, .. } = progress.unwrap_or_default();
+            if is_importing && std::io::stderr().is_terminal() {
+                let is_sent = upload.bytes_sent() == upload.bytes_total;
+                let (bytes, all) =
+                    if is_sent { (bytes, bytes_total) } else { (upload.bytes_sent(), upload.bytes_total) };
+                self.bar.show(&doing, bytes, all);
+            } else if !doing.is_empty() {
+                self.bar.finish();
+                self.announce(&mut last, &doing);
+            }
+            Ok(())
+        };
+        let changed = client.upload("/v1/services/create", parts, &watch, on_progress);
+        changed.map_err(|failure| upload.take_error().unwrap_or(failure))
+    }
+
+    /// Returns at once if too few nodes are reachable for a durable snapshot.
+    fn wait_until_durable(
+        &self,
+        client: &Client,
+        created: &mut Created,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        let (name, began, mut last) = (created.changed.service.clone(), Instant::now(), String::new());
+        let needed = created.changed.settings.as_ref().map_or(1, peers_needed) as usize;
+        loop {
+            let (node, health) = status::parse(&client.get("/v1/status")?)?;
+            let service = node.services.iter().find(|service| service.service == name);
+            created.durable_survives = service.and_then(|service| service.durable_survives);
+            let reachable = node.peers.iter().filter(|peer| peer.reachable).count();
+            if created.durable_survives.is_some() || reachable < needed {
+                let health = health.services.iter().filter(|health| health.service == name);
+                let unready = health.flat_map(|health| &health.standbys).filter_map(|standby| {
+                    Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
+                });
+                created.changed.warnings.extend(unready);
+                return Ok(());
+            }
+            if self.bar.cancelled() || began.elapsed() >= timeout {
+                let problem = service.and_then(|service| service.problem.as_ref());
+                let why = problem.map(|problem| format!(": {}", problem.what)).unwrap_or_default();
+                return Err(Failure::new(
+                    3,
+                    format!("{name} was created, but no snapshot is durable yet{why}"),
+                )
+                .with_hint("replication continues; `snapctl status` shows its progress"));
+            }
+            self.announce(&mut last, "copying the first snapshot to the other nodes");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+fn describe(created: &Created, node: &NodeStatus) -> String {
+    let Created { changed, primary, durable_survives } = created;
+    let (name, reachable) = (&changed.service, node.peers.iter().filter(|peer| peer.reachable).count());
+    let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
+    let protection = match durable_survives {
+        Some(0) => "its state is durable: it survives the loss of that node".to_owned(),
+        Some(more) => {
+            format!("its state is durable: it survives the loss of that node and {}", text::losses(*more))
+        }
+        None if node.peers.is_empty() => {
+            "nothing is protected, because this is the only node: `snapctl invite` adds another".to_owned()
+        }
+        None if reachable < needed => {
+            format!(
+                "nothing is durable yet: that needs {} reachable nodes, and there are {}",
+                needed + 1,
+                reachable + 1
+            )
+        }
+        None => "no snapshot is durable yet: `snapctl status` shows when one is".to_owned(),
+    };
+    let mut text = format!("{name} runs on {primary}\n{protection}\n{}", describe_ports(changed, node));
+    text.push_str(&describe_members(changed));
+    let mut warnings = changed.warnings.clone();
+    if changed.settings.as_ref().is_some_and(|settings| !settings.forwards.is_empty()) {
+        warnings.push(CLIENT_ADDRESS_WARNING.to_owned());
+    }
+    text + &marked("warning", &warnings)
+}

@@ -1,0 +1,86 @@
+//! The options that `service create` and `service set` share.
+
+use clap::Args;
+use sustain_node::config::{Bytes, ServiceSpec};
+use sustain_node::operations::Failure;
+
+use super::definition::absolute;
+
+/// Settings that `service add` has no options for.
+#[derive(Debug, Args)]
+pub(super) struct SpecArgs {
+    /// Size of the disk, which can only grow [at creation: the image's size, or 16GiB with only --iso]
+    #[arg(long, value_name = "SIZE")]
+    disk_size: Option<Bytes>,
+
+    /// CPU model, as QEMU names it [at creation: x86-64-v2, the same on Intel and AMD]
+    #[arg(long, value_name = "MODEL")]
+    cpu: Option<String>,
+
+    /// Machine type, as QEMU names it, with its version [at creation: pc-q35-7.2]
+    #[arg(long, value_name = "TYPE")]
+    machine: Option<String>,
+
+    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    cold_boot: Option<bool>,
+
+    /// Keep this many of the newest snapshots [at creation: 0]
+    #[arg(long, value_name = "N")]
+    keep_last: Option<u32>,
+
+    /// Keep one snapshot for each of this many hours [at creation: 24]
+    #[arg(long, value_name = "N")]
+    keep_hourly: Option<u32>,
+
+    /// Keep one snapshot for each of this many days [at creation: 7]
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u32>,
+
+    /// Program that each node runs when the service moves, or `none`
+    ///
+    /// It must exist at the same path on every node. See docs/guide/clients.md.
+    #[arg(long, value_name = "PROGRAM")]
+    hook: Option<String>,
+
+    /// Leading argument of the hook (can be repeated)
+    #[arg(long = "hook-arg", value_name = "ARG", requires = "hook", allow_hyphen_values = true)]
+    hook_args: Vec<String>,
+
+    /// Let fewer than half of the nodes take over without `service take-over`
+    ///
+    /// By default they may, except for a service of type 1 without a merge helper, whose branches could not be
+    /// reconciled after a partition.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    minority_takeover: Option<bool>,
+}
+
+/// Replaces `value` if an option was given.
+pub(super) fn assign<T: Clone>(value: &mut T, option: &Option<T>) {
+    if let Some(given) = option {
+        value.clone_from(given);
+    }
+}
+
+impl SpecArgs {
+    /// Applies the options that were given.
+    pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
+        let (service, hardware) = (&mut spec.service, &mut spec.hardware);
+        assign(&mut hardware.disk_size, &self.disk_size.map(Some));
+        assign(&mut hardware.cpu, &self.cpu.clone().map(Some));
+        assign(&mut hardware.machine, &self.machine.clone().map(Some));
+        assign(&mut hardware.cold_boot, &self.cold_boot);
+        assign(&mut service.keep_last, &self.keep_last);
+        assign(&mut service.keep_hourly, &self.keep_hourly);
+        assign(&mut service.keep_daily, &self.keep_daily);
+        assign(&mut spec.options.minority_takeover, &self.minority_takeover.map(Some));
+        let program = match self.hook.as_deref() {
+            None => return Ok(()),
+            Some("none") => None,
+            Some(name) if !name.contains('/') => Some(name.to_owned()),
+            Some(path) => Some(absolute(path.as_ref())?.display().to_string()),
+        };
+        service.hook = program.map(|program| [&[program], &self.hook_args[..]].concat()).unwrap_or_default();
+        Ok(())
+    }
+}

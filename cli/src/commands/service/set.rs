@@ -1,0 +1,229 @@
+//! `snapctl service set`: changes a created service on all nodes.
+
+use std::num::NonZeroU16;
+use std::str::FromStr;
+
+use clap::Args;
+use sustain_node::admin::NodeStatus;
+use sustain_node::admin::services::{Changed, Editable, SetCall};
+use sustain_node::config::{
+    Bytes, Duration, ForwardConfig, ProbeConfig, ServiceConfig, ServiceSpec, ServiceType,
+};
+use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
+use sustain_vmdriver::Accel;
+
+use super::changed::{describe_members, describe_ports, editable};
+use super::definition::{ForwardArg, accel, merge_config};
+use super::explain::{marked, merge_problem};
+use super::options::{SpecArgs, assign};
+use super::power::{self, ShutdownArgs};
+use crate::confirm::Confirm;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::Output;
+use crate::target::Selection;
+
+/// Change a created service
+///
+/// Run it on any node that has the cluster secret. Ports, interval, retention, probe, type and tolerance change without
+/// interrupting the guest or its clients. Memory, CPUs, disk size and other hardware need a clean restart of the guest,
+/// which the command performs after confirmation. Type, tolerance and --minority-takeover need a majority of the nodes,
+/// unless --force is given.
+///
+/// Without options, the command confirms the current settings, which settles an edit conflict.
+///
+/// Example: snapctl service set web --memory 2G --disk-size 8G
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct SetArgs {
+    /// Service name
+    name: ServiceName,
+
+    /// Forward a TCP port, replacing any forward with the same host or guest port (can be repeated)
+    #[arg(long = "forward", value_name = "[HOST:]GUEST")]
+    forwards: Vec<ForwardArg>,
+
+    /// Stop forwarding to this guest port (can be repeated)
+    #[arg(long = "remove-forward", value_name = "GUEST")]
+    removed_forwards: Vec<NonZeroU16>,
+
+    /// Time between snapshots
+    #[arg(long, value_name = "TIME")]
+    interval: Option<Duration>,
+
+    /// Number of node losses that a durable snapshot survives, besides the primary, or `auto`
+    #[arg(long, value_name = "N", value_parser = |text: &str| or_keyword::<u32>(text, "auto"))]
+    tolerance: Option<OrKeyword<u32>>,
+
+    /// Behaviour during a network partition: 0, 1, 2 or 3
+    #[arg(long = "type", value_name = "TYPE")]
+    kind: Option<ServiceType>,
+
+    /// Program that merges two branches after a partition, or `none`
+    #[arg(long, value_name = "PROGRAM", value_parser = |text: &str| or_keyword::<String>(text, "none"))]
+    merge_helper: Option<OrKeyword<String>>,
+
+    /// Health check: `tcp`, `http:/PATH`, `banner:TEXT`, `command:/PROGRAM` or `none`
+    #[arg(long, value_name = "PROBE", value_parser = |text: &str| or_keyword::<ProbeConfig>(text, "none"))]
+    probe: Option<OrKeyword<ProbeConfig>>,
+
+    /// Interval between drills on each standby, or `never`
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| or_keyword::<Duration>(text, "never"))]
+    drill_every: Option<OrKeyword<Duration>>,
+
+    /// Remove the ISO image from the drive, and from later snapshots
+    #[arg(long)]
+    eject: bool,
+
+    /// Memory of the VM
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<Bytes>,
+
+    /// Number of virtual CPUs
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    cpus: Option<u32>,
+
+    /// Kernel command line, for a service that was created with --kernel
+    #[arg(long, value_name = "TEXT")]
+    kernel_args: Option<String>,
+
+    /// Accelerator: kvm or tcg (emulation)
+    #[arg(long, value_parser = accel)]
+    accel: Option<Accel>,
+
+    /// Allow the VM to open connections
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    outbound: Option<bool>,
+
+    #[command(flatten)]
+    spec: SpecArgs,
+
+    /// Leave new hardware pending until the next `service restart` or `service start`
+    #[arg(long)]
+    no_restart: bool,
+
+    /// Fail if the guest has not powered off after this time [default: 3m]
+    #[arg(long, value_name = "TIME", value_parser = crate::sizes::timeout)]
+    timeout: Option<std::time::Duration>,
+
+    /// Change the type or the tolerance although no majority of the nodes is reachable
+    #[arg(long)]
+    force: bool,
+
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+/// A value, or none for the keyword that stands for its absence.
+#[derive(Debug, Clone)]
+struct OrKeyword<T>(Option<T>);
+
+fn or_keyword<T: FromStr<Err: std::fmt::Display>>(text: &str, keyword: &str) -> Result<OrKeyword<T>, String> {
+    let value = (text != keyword).then(|| text.parse()).transpose();
+    value.map(OrKeyword).map_err(|error| format!("{error}; `{keyword}` is also accepted"))
+}
+
+impl SetArgs {
+    fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
+        self.spec.apply(spec)?;
+        self.apply_forwards(&mut spec.service)?;
+        let service = &mut spec.service;
+        assign(&mut service.interval, &self.interval);
+        assign(&mut service.kind, &self.kind);
+        assign(&mut service.probe, &self.probe.clone().map(|probe| probe.0));
+        assign(&mut service.drill_every, &self.drill_every.clone().map(|interval| interval.0));
+        if let Some(OrKeyword(tolerance)) = self.tolerance {
+            service.tolerance = tolerance.unwrap_or(ServiceConfig::default_tolerance());
+            spec.adapts_tolerance = tolerance.is_none();
+        }
+        if let Some(OrKeyword(helper)) = &self.merge_helper {
+            let is_on_host = service.command.is_some();
+            service.merge = helper.as_deref().map(|helper| merge_config(helper, is_on_host)).transpose()?;
+            merge_problem(service).map_or(Ok(()), |what| Err(Failure::new(2, what)))?;
+        }
+        if self.eject && spec.hardware.iso.take().is_none() {
+            return Err(Failure::new(2, format!("{} has no ISO image to eject", self.name)));
+        }
+        let given = [self.memory.is_some(), self.cpus.is_some(), self.kernel_args.is_some()];
+        let is_for_vm = given.contains(&true) || self.accel.is_some() || self.outbound.is_some();
+        let Some(vm) = &mut service.vm else {
+            let what = format!("{} runs through the command driver, and has no virtual hardware", self.name);
+            return if is_for_vm { Err(Failure::new(2, what)) } else { Ok(()) };
+        };
+        assign(&mut vm.memory, &self.memory);
+        assign(&mut vm.cpus, &self.cpus);
+        assign(&mut vm.kernel_args, &self.kernel_args.clone().map(Some));
+        assign(&mut vm.accel, &self.accel);
+        assign(&mut vm.outbound, &self.outbound);
+        Ok(())
+    }
+
+    /// A replaced forward keeps its position, because the first one is the service's main port.
+    fn apply_forwards(&self, service: &mut ServiceConfig) -> Result<(), Failure> {
+        let forwards = &mut service.forwards;
+        for port in &self.removed_forwards {
+            let position =
+                forwards.iter().position(|forward| forward.guest_port == *port).ok_or_else(|| {
+                    Failure::new(2, format!("no port is forwarded to port {port} of {}", self.name))
+                        .with_hint("give the guest's port; `snapctl service ls` lists the forwards")
+                })?;
+            forwards.remove(position);
+        }
+        let new: Vec<ForwardConfig> = self.forwards.iter().map(ForwardArg::everywhere).collect();
+        let mut unplaced = new.clone();
+        for old in std::mem::take(forwards) {
+            let replaces = |new: &ForwardConfig| new.guest_port == old.guest_port || new.listen == old.listen;
+            match unplaced.iter().position(replaces) {
+                Some(position) => forwards.push(unplaced.remove(position)),
+                None if new.iter().any(replaces) => {}
+                None => forwards.push(old),
+            }
+        }
+        forwards.extend(unplaced);
+        Ok(())
+    }
+}
+
+pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let (client, name) = (selection.client()?, &args.name);
+    let Editable { definition, spec: old, .. } = editable(&client, name)?;
+    let mut call = SetCall::new(definition.target(), old.clone());
+    args.apply(&mut call.spec)?;
+    let hardware = call.spec.hardware_changes(&old).join(", ");
+    let is_unchanged = call.spec == old && definition.conflicts.is_empty();
+    let restarts = !hardware.is_empty() && !args.no_restart;
+    (call.force, call.dry_run) = (args.force, true);
+    let mut changed: Changed = client.post("/v1/services/set", &call)?;
+    if restarts {
+        args.confirm
+            .ask(&format!("if {name} is running, it restarts to apply its new {hardware}"), output)?;
+    }
+    if !is_unchanged {
+        call.dry_run = false;
+        changed = client.post("/v1/services/set", &call)?;
+    }
+    let mut text = match &changed.definition {
+        Some(definition) if !is_unchanged => {
+            format!("changed {name}; its definition is at version {}\n", definition.version)
+        }
+        _ => format!("{name} already has these settings\n"),
+    };
+    if restarts {
+        let shutdown = ShutdownArgs { timeout: args.timeout, force: false };
+        let outcome = power::reboot(&client, name, shutdown, output).map_err(|failure| Failure {
+            error: format!("the settings of {name} were changed, but are not in effect: {}", failure.error),
+            ..failure
+        })?;
+        let when = if outcome.changed { "has restarted" } else { "is stopped, and will start" };
+        text.push_str(&format!("{name} {when} with its new {hardware}\n"));
+    } else if !hardware.is_empty() {
+        text.push_str(&format!("pending until `snapctl service restart {name}`: {hardware}\n"));
+    }
+    if call.spec.service.forwards != old.service.forwards {
+        text.push_str(&describe_ports(&changed, &client.get::<NodeStatus>("/v1/status")?));
+    }
+    output.result(&changed, |changed| {
+        text + &describe_members(changed) + &marked("warning", &changed.warnings)
+    })?;
+    Ok(0)
+}

@@ -1,0 +1,135 @@
+//! Changes, deletes and undeletes a created service.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use sustain_proto::ServiceName;
+use tokio::time::{Instant, sleep};
+
+use super::preflight;
+use super::types::{Changed, DeleteCall, Editable, SetCall};
+use crate::api::admin::lifecycle::check_hardware;
+use crate::api::admin::routes::{AdminState, ApiResult, Body, Params, Shared};
+use crate::api::admin::types::ServiceCall;
+use crate::config::{ServiceSettings, ServiceSpec};
+use crate::definitions::{self, Definition, Quorum, Written};
+use crate::failure::Failure;
+
+/// The time between two looks at the progress of a change.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a request waits for this node to apply a definition.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Changed {
+    pub(super) fn of(state: &AdminState, service: ServiceName, written: Written) -> Self {
+        let Written { definition, members, .. } = written;
+        let settings = state.settings_of(&service).map(|settings| ServiceSettings::clone(&settings));
+        let problems = state.node_problems().into_iter().filter(|(name, _)| *name == service);
+        let warnings = problems.map(|(_, what)| what).collect();
+        Self { service, definition, settings, members, warnings }
+    }
+}
+
+/// Waits for a limited time until this node runs the service with this definition or a later one.
+pub(super) async fn applied(state: &AdminState, definition: &Definition) {
+    let is_applied = || {
+        let applied = state.table.get(&definition.name).and_then(|entry| entry.applied);
+        applied.is_some_and(|applied| applied.id != definition.id || applied.version >= definition.version)
+    };
+    wait_until(state, is_applied).await;
+}
+
+async fn wait_until(state: &AdminState, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    while !condition() && Instant::now() < deadline && !state.cancel.is_cancelled() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Finds a definition that this node may change, or explains what to do instead.
+fn editable(state: &AdminState, name: &ServiceName) -> Result<Editable, Failure> {
+    let Some(definition) = state.definitions.get(name) else {
+        if state.config.services.iter().any(|service| service.name == *name) {
+            let hint = format!(
+                "edit its [[services]] table on every node, or run `snapctl service rm {name}` there to remove it; \
+                 then restart the nodes"
+            );
+            let what = format!("{name} is defined in the nodes' configuration files, not in the cluster");
+            return Err(Failure::new(2, what).with_hint(hint));
+        }
+        return Err(state.not_running(name));
+    };
+    if !definition.has_key {
+        return Err(state.not_running(name));
+    }
+    let spec = ServiceSpec::parse(&definition.settings).map_err(|why| {
+        Failure::new(1, format!("this version cannot read the definition of {name}: {why}"))
+            .with_hint("upgrade this node, or run the command on one that is upgraded")
+    })?;
+    Ok(Editable { definition, spec })
+}
+
+pub(super) async fn definition(
+    State(state): Shared,
+    Params(call): Params<ServiceCall>,
+) -> ApiResult<Editable> {
+    state.definitions.refresh().await;
+    editable(&state, &call.service).map(Json)
+}
+
+pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiResult<Changed> {
+    let SetCall { target, spec, force, dry_run } = call;
+    let name = target.name.clone();
+    let Editable { definition, spec: old } = editable(&state, &name)?;
+    if definition.state != definitions::State::Active {
+        return Err(state.not_running(&name));
+    }
+    let refused = |what| Failure::new(2, format!("cannot change {name}: {what}"));
+    spec.check_change(&old).map_err(refused)?;
+    let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
+    preflight::consent(&state, &settings, Some(&old))?;
+    preflight::ports(&state, &settings)?;
+    if !spec.hardware_changes(&old).is_empty() {
+        check_hardware(&state, &state.handle_of(&name)?, &settings).await?;
+    }
+    if dry_run {
+        let (members, warnings) = (Vec::new(), Vec::new());
+        let (definition, settings) = (Some(definition), Some(settings));
+        return Ok(Json(Changed { service: name, definition, settings, members, warnings }));
+    }
+    let quorum = match (spec.needs_majority(&old), force) {
+        (false, _) => Quorum::Any,
+        (true, false) => Quorum::Majority,
+        (true, true) => Quorum::Override,
+    };
+    let written = state.definitions.update(&target, text, quorum).await?;
+    if let Some(definition) = &written.definition {
+        applied(&state, definition).await;
+    }
+    Ok(Json(Changed::of(&state, name, written)))
+}
+
+pub(super) async fn delete(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {
+    let written = state.definitions.delete(&call.target, call.force).await?;
+    Ok(Json(stopped(&state, call.target.name, written).await))
+}
+
+pub(super) async fn purge(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {
+    let written = state.definitions.purge(&call.target, call.force).await?;
+    Ok(Json(stopped(&state, call.target.name, written).await))
+}
+
+async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Changed {
+    wait_until(state, || state.table.get(&name).is_none_or(|entry| entry.applied.is_none())).await;
+    Changed::of(state, name, written)
+}
+
+pub(super) async fn undelete(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {
+    let written = state.definitions.undelete(&call.target, call.force).await?;
+    if let Some(definition) = &written.definition {
+        applied(&state, definition).await;
+    }
+    Ok(Json(Changed::of(&state, call.target.name, written)))
+}

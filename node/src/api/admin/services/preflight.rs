@@ -1,0 +1,160 @@
+//! The checks that precede a change to a definition. None of them changes anything.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use sustain_proto::wire::{Request, Response};
+use sustain_proto::{NodeId, ServiceName};
+use sustain_store::error_chain;
+use sustain_vmdriver::{CheckError, CheckReport};
+use tokio::task::JoinSet;
+
+use crate::api::admin::routes::{AdminState, blocking};
+use crate::config::drivers::{driver_of, machine_of};
+use crate::config::{Consent, ServiceSettings, ServiceSpec, overlap};
+use crate::definitions::{MemberState, State};
+use crate::failure::Failure;
+
+/// How long a peer may take to say whether it runs a service.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Checks everything about a new service that does not depend on its files.
+pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Result<(), Failure> {
+    let name = &spec.service.name;
+    if !state.definitions.can_author() {
+        return Err(Failure::new(14, format!("cannot create {name}: this node is storage-only"))
+            .with_hint("run the command on a node that has the cluster secret"));
+    }
+    spec.check().map_err(|what| Failure::new(2, format!("cannot create {name}: {what}")))?;
+    let settings = local(state, spec);
+    name_is_free(state, name).await?;
+    consent(state, &settings, None)?;
+    ports(state, &settings)?;
+    members(state, &settings).await?;
+    host(state, &settings).await?.map(drop).map_err(|error| cannot_run(name, &error_chain(&error)))
+}
+
+/// The settings on this node.
+pub(super) fn local(state: &AdminState, spec: &ServiceSpec) -> ServiceSettings {
+    spec.on(&state.current_config(), &state.boot_files.directory(&spec.service.name))
+}
+
+async fn name_is_free(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
+    let taken = |what: String, hint: String| Err(Failure::new(2, what).with_hint(hint));
+    let another = || "choose another name".to_owned();
+    if state.config.services.iter().any(|service| service.name == *name) {
+        return taken(format!("this node's configuration already has a service {name}"), another());
+    }
+    state.definitions.refresh().await;
+    match state.definitions.get(name).map(|definition| definition.state) {
+        Some(State::Active) => {
+            let hint = format!("`snapctl service set {name}` changes it; or choose another name");
+            return taken(format!("a service {name} already exists"), hint);
+        }
+        Some(_) => {
+            let hint = format!(
+                "`snapctl service undelete {name}` brings it back, and `snapctl service delete {name} --purge` frees \
+                 the name"
+            );
+            return taken(format!("the deleted service {name} still has its snapshots"), hint);
+        }
+        None => {}
+    }
+    let (store, service) = (state.store.clone(), name.clone());
+    let is_stored = blocking(move || Ok(store.snapshots(Some(&service)).is_ok_and(|all| !all.is_empty())));
+    if is_stored.await? || !state.cluster.known_snapshots(name).await.is_empty() {
+        return taken(format!("the cluster already stores snapshots under the name {name}"), another());
+    }
+    match peers_running(state, name).await.first() {
+        Some((_, peer)) => taken(format!("{peer} already has a service {name}"), another()),
+        None => Ok(()),
+    }
+}
+
+/// The reachable peers that run a driver for the service.
+pub(super) async fn peers_running(state: &AdminState, name: &ServiceName) -> Vec<(NodeId, String)> {
+    let mut asked = JoinSet::new();
+    for status in state.cluster.peers().into_iter().filter(|status| status.reachable) {
+        let (cluster, request) = (state.cluster.clone(), Request::Forks { service: name.clone() });
+        asked.spawn(async move {
+            let response = cluster.request(status.peer.id, request, ASK_TIMEOUT).await;
+            matches!(response, Ok(Response::Forks(_))).then_some((status.peer.id, status.peer.name))
+        });
+    }
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+/// Checks that this node allows what the service needs, except what it needed `before`.
+pub(super) fn consent(
+    state: &AdminState,
+    settings: &ServiceSettings,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Failure> {
+    let mut allowed = state.current_config().options.allow.clone();
+    allowed.extend(before.into_iter().flat_map(|before| Consent::needed_by(&before.service)));
+    match Consent::missing(settings, &allowed) {
+        None => Ok(()),
+        Some(missing) => {
+            Err(Failure::new(2, format!("{} needs {missing}, which this node does not allow", settings.name))
+                .with_hint(missing.remedy()))
+        }
+    }
+}
+
+/// Checks that this node can listen on the ports that the service does not have yet.
+pub(super) fn ports(state: &AdminState, settings: &ServiceSettings) -> Result<(), Failure> {
+    let entries = state.table.entries();
+    for listen in settings.forwards.iter().map(|forward| forward.listen) {
+        let mut services = entries.iter().map(|entry| &entry.settings);
+        let holder = services.find(|other| other.forwards.iter().any(|port| overlap(port.listen, listen)));
+        let why = match holder {
+            Some(holder) if holder.name == settings.name => continue,
+            Some(holder) => format!("the service {} uses that port", holder.name),
+            None => match TcpListener::bind(listen) {
+                Ok(_) => continue,
+                Err(error) => error.to_string(),
+            },
+        };
+        return Err(Failure::new(2, format!("cannot listen on {listen}: {why}"))
+            .with_hint("choose another port with --forward HOST:GUEST"));
+    }
+    Ok(())
+}
+
+/// Checks that all members understand definitions, and that enough are reachable for the service to start.
+async fn members(state: &AdminState, settings: &ServiceSettings) -> Result<(), Failure> {
+    let (name, members) = (&settings.name, state.definitions.members(&settings.name).await);
+    let named = |wanted: MemberState| {
+        members
+            .iter()
+            .filter(|member| member.state == wanted)
+            .map(|member| member.name.as_str())
+            .collect::<Vec<_>>()
+    };
+    let (outdated, unreachable) = (named(MemberState::Unsupported), named(MemberState::Unreachable));
+    if !outdated.is_empty() {
+        let what = format!("cannot create {name}: an older version runs on {}", outdated.join(", "));
+        return Err(Failure::new(2, what).with_hint("upgrade all nodes first, or use `snapctl service add`"));
+    }
+    let (all, reachable) = (members.len(), members.len() - unreachable.len());
+    if 2 * reachable < all + usize::from(settings.kind.wants_one_server()) {
+        let what = format!("cannot create {name}: only {reachable} of {all} nodes are reachable");
+        let hint = format!("start {}; `snapctl remove` removes a node that is gone", unreachable.join(", "));
+        return Err(Failure::new(12, what).with_hint(hint));
+    }
+    Ok(())
+}
+
+/// Asks the service's driver whether this host can run it.
+pub(super) async fn host(
+    state: &AdminState,
+    settings: &ServiceSettings,
+) -> Result<Result<CheckReport, CheckError>, Failure> {
+    let (driver, machine) = (driver_of(settings, &state.driver), machine_of(settings));
+    blocking(move || Ok(driver.check_machine(&machine))).await
+}
+
+pub(super) fn cannot_run(name: &ServiceName, why: &str) -> Failure {
+    Failure::new(1, format!("this node cannot run {name}: {why}"))
+        .with_hint("nothing was changed; `snapctl doctor` checks this host")
+}

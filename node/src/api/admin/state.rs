@@ -1,0 +1,96 @@
+//! The state that the node's APIs share.
+
+use std::sync::Arc;
+
+use sustain_gossip::Cluster;
+use sustain_proto::ServiceName;
+use sustain_store::Store;
+use sustain_vmdriver::VmDriver;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::gather::Gathers;
+use crate::api::boot_files::BootFiles;
+use crate::api::monitor::Monitor;
+use crate::api::table::ServiceTable;
+use crate::config::{NodeSettings, ServiceSettings};
+use crate::definitions::{Definitions, State};
+use crate::events::EventLog;
+use crate::failure::Failure;
+use crate::replica::scrub::ScrubWatch;
+use crate::service::ServiceHandle;
+
+/// The state shared by all routes.
+pub(crate) struct AdminState {
+    /// The configuration at startup.
+    pub(crate) config: Arc<NodeSettings>,
+    pub(crate) reloaded: watch::Receiver<Arc<NodeSettings>>,
+    pub(crate) store: Store,
+    pub(crate) cluster: Cluster,
+    pub(crate) definitions: Definitions,
+    pub(crate) table: ServiceTable,
+    pub(crate) boot_files: BootFiles,
+    /// The driver for VMs.
+    pub(crate) driver: Arc<dyn VmDriver>,
+    pub(crate) events: Arc<EventLog>,
+    pub(crate) scrub: Arc<ScrubWatch>,
+    pub(crate) gathers: Gathers,
+    pub(crate) monitor: Monitor,
+    /// When the node started.
+    pub(crate) started: Instant,
+    pub(crate) tasks: TaskTracker,
+    /// Cancelled when the node stops.
+    pub(crate) cancel: CancellationToken,
+}
+
+impl AdminState {
+    /// The configuration, with the keys that were reloaded since startup.
+    pub(crate) fn current_config(&self) -> Arc<NodeSettings> {
+        self.reloaded.borrow().clone()
+    }
+
+    /// The services that this node takes part in now.
+    pub(crate) fn services(&self) -> Vec<ServiceHandle> {
+        self.table.handles()
+    }
+
+    /// The handle of one of them.
+    pub(crate) fn handle_of(&self, service: &ServiceName) -> Result<ServiceHandle, Failure> {
+        self.table.handle(service).ok_or_else(|| self.not_running(service))
+    }
+
+    /// The current settings of one of them, whether it is in this node's file or defined in the cluster.
+    pub(crate) fn settings_of(&self, service: &ServiceName) -> Option<Arc<ServiceSettings>> {
+        self.table.get(service).map(|entry| entry.settings)
+    }
+
+    /// Whether the name belongs to a service, even a deleted one, and not to pushed files.
+    pub(crate) fn is_service(&self, name: &ServiceName) -> bool {
+        self.table.get(name).is_some() || self.definitions.get(name).is_some()
+    }
+
+    /// What keeps this node from doing its part for a service, beyond the problems in that service's status.
+    pub(crate) fn node_problems(&self) -> Vec<(ServiceName, String)> {
+        self.table.problems()
+    }
+
+    /// Explains why this node takes no part in a service.
+    pub(super) fn not_running(&self, service: &ServiceName) -> Failure {
+        match self.definitions.get(service) {
+            None => Failure::new(10, format!("this node has no service {service}"))
+                .with_hint("`snapctl service ls` lists its services"),
+            Some(definition) if !definition.has_key => {
+                Failure::new(14, format!("this node is storage-only: it lacks the key of {service}"))
+                    .with_hint("run the command on a node that has the cluster secret")
+            }
+            Some(definition) if definition.state != State::Active => {
+                Failure::new(10, format!("{service} is deleted"))
+                    .with_hint(format!("`snapctl service undelete {service}` brings it back"))
+            }
+            Some(_) => Failure::new(11, format!("this node has not started {service} yet"))
+                .with_hint("try again in a few seconds; `snapctl status` shows any problem"),
+        }
+    }
+}

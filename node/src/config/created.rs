@@ -1,0 +1,324 @@
+//! The settings in the definition of a created service, which are the same for all nodes, and their adaptation to one
+//! node.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::human::Size;
+use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT};
+
+use super::drivers::machine_of;
+use super::load::check_service;
+use super::{NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
+
+/// The hourly snapshots that a created service keeps by default: one day.
+const KEEP_HOURLY: u32 = 24;
+
+/// The daily snapshots that it keeps by default: one week.
+const KEEP_DAILY: u32 = 7;
+
+/// A file that only the first boot of a created service reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum BootFile {
+    /// The kernel.
+    Kernel,
+    /// The initial RAM file system.
+    Initramfs,
+    /// The cloud-init seed.
+    Seed,
+    /// The ISO image.
+    Iso,
+    /// The disk image.
+    Disk,
+}
+
+impl BootFile {
+    /// Its name in the directory of a service's boot files.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Kernel => "kernel",
+            Self::Initramfs => "initramfs",
+            Self::Seed => "seed",
+            Self::Iso => "iso",
+            Self::Disk => "disk",
+        }
+    }
+}
+
+/// The settings of a created service.
+///
+/// Two kinds of value mean something else than in a configuration file. A listen address that is unspecified stands
+/// for each node's `service-address`. The path of a boot file only records that the service was created with one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ServiceSpec {
+    /// See [`ServiceSettings::adapts_tolerance`].
+    pub adapts_tolerance: bool,
+    /// See [`ServiceSettings::config`].
+    pub service: ServiceConfig,
+    /// See [`ServiceSettings::options`].
+    #[serde(default)]
+    pub options: ServiceOptions,
+    /// See [`ServiceSettings::hardware`].
+    #[serde(default)]
+    pub hardware: VmOptions,
+}
+
+impl ServiceSpec {
+    /// Adds the defaults of created services to `service`. They are stored, so that no upgrade changes them.
+    #[must_use]
+    pub fn new(mut service: ServiceConfig) -> Self {
+        (service.keep_hourly, service.keep_daily) = (KEEP_HOURLY, KEEP_DAILY);
+        let mut hardware = VmOptions::default();
+        if let Some(vm) = &mut service.vm {
+            hardware.cpu = Some(CPU_PORTABLE.to_owned());
+            hardware.machine = Some(MACHINE_DEFAULT.to_owned());
+            if vm.kernel.is_some() {
+                vm.kernel_args.get_or_insert_with(|| KERNEL_ARGS_PORTABLE.to_owned());
+            }
+        }
+        Self { adapts_tolerance: true, service, options: ServiceOptions::default(), hardware }
+    }
+
+    /// Parses and validates the settings of a definition.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let spec: Self = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+        spec.check().map(|()| spec)
+    }
+
+    /// The text for a definition.
+    pub(crate) fn to_text(&self) -> Result<String, String> {
+        toml::to_string(self).map_err(|error| error.to_string())
+    }
+
+    /// Performs the checks that do not depend on a node.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let (settings, service) = (self.settings(), &self.service);
+        check_service(&settings)?;
+        if service.secret_file.is_some() {
+            return Err("a created service has no secret file: its key is part of its definition".to_owned());
+        }
+        if service.vm.is_some() {
+            machine_of(&settings).validate().map_err(|error| error.to_string())?;
+        } else if self.hardware != VmOptions::default() {
+            return Err("a service of the command driver has no virtual hardware".to_owned());
+        }
+        for (position, forward) in service.forwards.iter().enumerate() {
+            if service.forwards[..position].iter().any(|other| overlap(other.listen, forward.listen)) {
+                return Err(format!("port {} is forwarded twice", forward.listen.port()));
+            }
+        }
+        let probe = service.probe.as_ref().and_then(|probe| probe.command.as_deref());
+        let folder = service.command.as_ref().map(|command| command.folder.as_path());
+        let hook = service.hook.first().filter(|program| program.contains('/')).map(Path::new);
+        match [probe, folder, hook].into_iter().flatten().find(|path| path.is_relative()) {
+            Some(path) => Err(format!("{} is not an absolute path", path.display())),
+            None => Ok(()),
+        }
+    }
+
+    fn settings(&self) -> ServiceSettings {
+        let Self { adapts_tolerance, service, options, hardware } = self.clone();
+        ServiceSettings { config: service, options, hardware, is_created: true, adapts_tolerance }
+    }
+
+    /// The boot files that the service has, each with the path that records it.
+    pub fn boot_files(&mut self) -> Vec<(BootFile, &mut PathBuf)> {
+        let Some(vm) = &mut self.service.vm else { return Vec::new() };
+        let all = [
+            (BootFile::Kernel, &mut vm.kernel),
+            (BootFile::Initramfs, &mut vm.initramfs),
+            (BootFile::Seed, &mut self.hardware.cloud_init_seed),
+            (BootFile::Iso, &mut self.hardware.iso),
+            (BootFile::Disk, &mut vm.disk),
+        ];
+        all.into_iter().filter_map(|(file, path)| Some((file, path.as_mut()?))).collect()
+    }
+
+    /// The settings on one node, which has or had the service's boot files in `boot_directory`.
+    pub(crate) fn on(&self, node: &NodeSettings, boot_directory: &Path) -> ServiceSettings {
+        let mut spec = self.clone();
+        for (file, path) in spec.boot_files() {
+            *path = boot_directory.join(file.as_str());
+        }
+        let offset = port_offset(node);
+        for forward in &mut spec.service.forwards {
+            if forward.listen.ip().is_unspecified() {
+                forward.listen.set_ip(node.service_address());
+            }
+            forward.listen.set_port(forward.listen.port().saturating_add(offset));
+        }
+        spec.settings()
+    }
+
+    /// Whether replacing `old` with these settings changes which nodes may serve or what counts as durable. Two sides
+    /// of a partition must not disagree on that.
+    pub(crate) fn needs_majority(&self, old: &Self) -> bool {
+        let rules = |spec: &Self| {
+            let (service, takeover) = (&spec.service, spec.settings().minority_takeover());
+            (service.kind, service.tolerance, spec.adapts_tolerance, service.election, takeover)
+        };
+        rules(self) != rules(old)
+    }
+
+    /// The settings that differ from `old` and that the guest sees only after a restart.
+    #[must_use]
+    pub fn hardware_changes(&self, old: &Self) -> Vec<&'static str> {
+        let (Some(vm), Some(old_vm)) = (&self.service.vm, &old.service.vm) else { return Vec::new() };
+        let (hardware, old) = (&self.hardware, &old.hardware);
+        let all = [
+            ("memory", vm.memory != old_vm.memory),
+            ("CPUs", vm.cpus != old_vm.cpus),
+            ("disk size", hardware.disk_size != old.disk_size),
+            ("CPU model", hardware.cpu != old.cpu),
+            ("machine type", hardware.machine != old.machine),
+            ("kernel arguments", vm.kernel_args != old_vm.kernel_args),
+            ("accelerator", vm.accel != old_vm.accel),
+            ("outbound access", vm.outbound != old_vm.outbound),
+        ];
+        all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
+    }
+
+    /// Checks that a service with the settings `old` can be given these.
+    pub(crate) fn check_change(&self, old: &Self) -> Result<(), String> {
+        self.check()?;
+        let bytes = |spec: &Self| spec.hardware.disk_size.map(|size| size.get());
+        match (bytes(old), bytes(self)) {
+            (Some(now), new) if new < Some(now) => {
+                return Err(format!("a disk cannot shrink, and this one has {}", Size(now)));
+            }
+            (None, Some(_)) => return Err("it has no disk to resize".to_owned()),
+            _ => {}
+        }
+        let files =
+            |spec: &Self| spec.clone().boot_files().into_iter().map(|(file, _)| file).collect::<Vec<_>>();
+        let mut kept = files(old);
+        kept.retain(|file| *file != BootFile::Iso || self.hardware.iso.is_some());
+        let fixed = [
+            ("name", self.service.name != old.service.name),
+            ("driver", self.service.command != old.service.command),
+            ("firmware", self.hardware.firmware != old.hardware.firmware),
+            ("boot files", files(self) != kept),
+        ];
+        match fixed.into_iter().find(|(_, differs)| *differs) {
+            Some((what, _)) => Err(format!("its {what} cannot be changed")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether two listeners on one host would compete for a port.
+pub(crate) fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
+    let is_wildcard = one.ip().is_unspecified() || other.ip().is_unspecified();
+    one.port() == other.port() && (is_wildcard || one.ip() == other.ip())
+}
+
+/// Nodes that share an IP address use consecutive ports, in the order of their cluster ports, unless they set their
+/// own `service-address`. The configuration decides, so that a change of members moves no port.
+fn port_offset(node: &NodeSettings) -> u16 {
+    let Some(own) = node.own().filter(|_| node.options.service_address.is_none()) else { return 0 };
+    let is_before =
+        |address: SocketAddr| address.ip() == own.address.ip() && address.port() < own.address.port();
+    let before = node.nodes.iter().filter(|other| is_before(other.address)).count();
+    u16::try_from(before).unwrap_or(u16::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::config::{Bytes, ServiceType, parse_settings};
+
+    fn spec() -> ServiceSpec {
+        let service = "name = 'web'\nfirst-server = 'a'\n\
+                       forwards = [{ listen = '0.0.0.0:2222', guest-port = 22 }]\n\
+                       vm = { memory = '1GiB', kernel = 'vmlinuz', disk = 'debian.qcow2' }";
+        let mut spec = ServiceSpec::new(toml::from_str(service).unwrap());
+        spec.hardware.disk_size = Some(Bytes::new(2 << 30));
+        spec.hardware.iso = Some("install.iso".into());
+        spec
+    }
+
+    /// The settings of the node `b`, in a cluster with these addresses.
+    fn node([a, b]: [&str; 2], keys: &str) -> NodeSettings {
+        let entry = |name: &str, digit: &str, address: &str| {
+            format!(
+                "[[nodes]]\nname = '{name}'\nid = '{}'\naddress = '{address}'\npriority = 1\n",
+                digit.repeat(64)
+            )
+        };
+        let head = "cluster = 'c'\nname = 'b'\nkey-file = 'k'\nstore = 's'\nadmin-socket = 'a'\nrun = 'r'";
+        let text = format!("{head}\n{keys}\n{}{}", entry("a", "1", a), entry("b", "2", b));
+        parse_settings(&text, Path::new("/etc/config.toml")).unwrap()
+    }
+
+    #[test]
+    fn the_defaults_are_safe_and_survive_the_definition() {
+        let spec = ServiceSpec::parse(&spec().to_text().unwrap()).unwrap();
+        assert_eq!(spec, self::spec());
+        let settings = spec.on(&node(["192.0.2.1:7411", "192.0.2.2:7411"], ""), Path::new("/boot-files"));
+        let machine = machine_of(&settings);
+        assert!(machine.self_contained && machine.vm.cpu == "x86-64-v2");
+        assert!(
+            !machine.vm.kernel_args.contains("mitigations") && !machine.vm.kernel_args.contains("nokaslr")
+        );
+        assert_eq!(machine.vm.kernel.as_deref(), Some(Path::new("/boot-files/kernel")));
+        assert_eq!((settings.keep_hourly, settings.keep_daily), (24, 7));
+        assert!(!settings.minority_takeover());
+    }
+
+    #[test]
+    fn each_node_listens_where_no_other_does() {
+        for (addresses, keys, expected) in [
+            (["192.0.2.1:7411", "192.0.2.2:7411"], "", "0.0.0.0:2222"),
+            (["192.0.2.1:7411", "192.0.2.2:7411"], "service-address = '198.51.100.2'", "198.51.100.2:2222"),
+            (["127.0.0.1:7411", "127.0.0.2:7411"], "", "127.0.0.2:2222"),
+            (["127.0.0.1:7411", "127.0.0.1:7412"], "", "127.0.0.1:2223"),
+            (["127.0.0.1:7412", "127.0.0.1:7411"], "", "127.0.0.1:2222"),
+            (["127.0.0.1:7411", "127.0.0.1:7412"], "service-address = '127.0.0.9'", "127.0.0.9:2222"),
+        ] {
+            let settings = spec().on(&node(addresses, keys), Path::new("/"));
+            assert_eq!(settings.forwards[0].listen.to_string(), expected, "{addresses:?} {keys}");
+        }
+    }
+
+    #[test]
+    fn changes_are_classified() {
+        let changed = |change: fn(&mut ServiceSpec)| {
+            let mut new = spec();
+            change(&mut new);
+            new.check_change(&spec()).map(|()| (new.needs_majority(&spec()), new.hardware_changes(&spec())))
+        };
+        assert_eq!(changed(|spec| spec.service.keep_daily = 1), Ok((false, vec![])));
+        assert_eq!(changed(|spec| spec.hardware.iso = None), Ok((false, vec![])));
+        assert_eq!(changed(|spec| spec.service.kind = ServiceType::Whole), Ok((true, vec![])));
+        assert_eq!(changed(|spec| spec.adapts_tolerance = false), Ok((true, vec![])));
+        assert_eq!(
+            changed(|spec| spec.hardware.disk_size = Some(Bytes::new(3 << 30))),
+            Ok((false, vec!["disk size"]))
+        );
+        let shrunk = changed(|spec| spec.hardware.disk_size = Some(Bytes::new(1 << 30)));
+        assert_eq!(shrunk.unwrap_err(), "a disk cannot shrink, and this one has 2.0 GiB");
+        assert!(changed(|spec| spec.hardware.cloud_init_seed = Some("seed".into())).is_err());
+        assert!(changed(|spec| spec.service.hook = vec!["./hook".into()]).is_err());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(28), ..Default::default() })]
+
+        #[test]
+        fn damaged_text_is_refused_or_round_trips(at in 0_usize..600, length in 0_usize..20, insert in "[ -~\n]{0,8}") {
+            let mut text = spec().to_text().unwrap();
+            text.replace_range(at.min(text.len())..(at + length).min(text.len()), &insert);
+            if let Ok(parsed) = ServiceSpec::parse(&text) {
+                prop_assert_eq!(ServiceSpec::parse(&parsed.to_text().unwrap()), Ok(parsed));
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The parts of a node that all of its services share, and the construction of a service's driver from them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sustain_gossip::{Cluster, Tuning};
+use sustain_proto::ServiceName;
+use sustain_store::{Store, error_chain};
+use sustain_vmdriver::{ErrorKind, VmDriver};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::wanted::Wanted;
+use crate::api::table::ServiceTable;
+use crate::config::NodeSettings;
+use crate::config::drivers::{driver_of, machine_of};
+use crate::events::{EventLog, Happening};
+use crate::logic::MachineConfig;
+use crate::names::Names;
+use crate::service::{
+    self, DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings,
+};
+
+pub(super) struct Resources {
+    pub(super) config: Arc<NodeSettings>,
+    pub(super) store: Store,
+    pub(super) cluster: Cluster,
+    pub(super) events: Arc<EventLog>,
+    pub(super) names: Names,
+    pub(super) disk: ReserveDisk,
+    pub(super) vms: Arc<dyn VmDriver>,
+    pub(super) table: ServiceTable,
+    pub(super) tasks: TaskTracker,
+    pub(super) cancel: CancellationToken,
+}
+
+impl Resources {
+    pub(super) fn report(&self, service: &ServiceName, what: String) {
+        self.events.add(Happening::Problem { service: Some(service.clone()), what });
+    }
+
+    fn driver(&self, wanted: &Wanted) -> Arc<dyn VmDriver> {
+        if wanted.is_driver_withheld { self.vms.clone() } else { driver_of(&wanted.settings, &self.vms) }
+    }
+
+    /// The settings of a driver. `problem` is why this node cannot run the service.
+    pub(super) fn parts(
+        &self,
+        wanted: &Wanted,
+        problem: Option<String>,
+        (tasks, cancel): (&TaskTracker, &CancellationToken),
+    ) -> ServiceParts {
+        let (config, service, node) = (&self.config, &wanted.settings, self.cluster.node_id());
+        let (quorum, timing) = (service.kind.wants_one_server(), config.timing);
+        let peers = self.cluster.peers().into_iter().map(|status| status.peer.id);
+        let standbys = if service.is_created {
+            peers.clone().collect()
+        } else {
+            config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect()
+        };
+        ServiceParts {
+            machine: MachineConfig {
+                service: service.name.clone(),
+                node,
+                peers: peers.collect(),
+                priority: config.own().map_or(0, |own| own.priority),
+                eligible: problem.is_none(),
+                first: wanted.is_first,
+                changes: service.kind.changes(),
+                quorum,
+                timing: if quorum { timing.for_one_server(Tuning::default().noticed_ms()) } else { timing },
+            },
+            rule: service.election.rule(),
+            vm: self.vm_settings(wanted),
+            listen: service.forwards.first().map(|forward| forward.listen),
+            tolerance: service.tolerance,
+            kind: service.kind,
+            disk: self.disk.clone(),
+            definition: service::definition_of(service),
+            standbys,
+            cluster: self.cluster.clone(),
+            events: self.events.clone(),
+            tasks: tasks.clone(),
+            cancel: cancel.clone(),
+            helper: service.merge.as_ref().map(|merge| Helper {
+                program: merge.helper.clone(),
+                deadline: Duration::from_millis(merge.timeout.as_millis()),
+            }),
+            policy: ServicePolicy {
+                follows_members: service.adapts_tolerance,
+                cold_boot: service.hardware.cold_boot,
+                minority_needs_operator: !service.minority_takeover(),
+            },
+            lost_after: service.lost_after,
+            prober: Prober::of(service),
+            drill: DrillSettings::of(service),
+            seed: rand::random(),
+            names: self.names.clone(),
+            problem,
+        }
+    }
+
+    fn vm_settings(&self, wanted: &Wanted) -> VmSettings {
+        let service = &wanted.settings;
+        VmSettings {
+            service: service.name.clone(),
+            spec: machine_of(service),
+            interval: Duration::from_millis(service.interval.as_millis()),
+            is_probed: service.probe.is_some(),
+            policy: service.policy(),
+            retention: service.retention(),
+            // Each service has its own directory, so that their logs stay apart.
+            run: self.config.run.join(service.name.as_str()),
+            store: self.store.clone(),
+            cluster: self.cluster.clone(),
+            runtime: tokio::runtime::Handle::current(),
+            driver: self.driver(wanted),
+        }
+    }
+
+    /// Why this node cannot run the service, if so. Such a node still stores snapshots and proxies clients.
+    pub(super) async fn obstacle(&self, wanted: &Wanted) -> Option<String> {
+        if wanted.refusal.is_some() {
+            return wanted.refusal.clone();
+        }
+        let (settings, service) = (&wanted.settings, &wanted.settings.name);
+        let (driver, spec) = (self.driver(wanted), machine_of(settings));
+        let problem = match tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await {
+            Ok(Ok(report)) => {
+                let (by, accel) = (report.qemu_version, report.accel.as_str());
+                tracing::info!(%service, by, accel, "can run the service");
+                // Only the node that created a service has its boot files, and has checked them.
+                if let Some(problem) = report.boot_problem.filter(|_| !settings.is_created) {
+                    // Checked again at boot, which never happens once there is a snapshot.
+                    let what =
+                        format!("this node can restore the service's VM, but cannot boot it: {problem}");
+                    self.report(service, what);
+                }
+                return None;
+            }
+            // Memory may be available by the time of a takeover, which checks again.
+            Ok(Err(error)) if error.kind() == ErrorKind::NoMemory => {
+                tracing::warn!(%service, error = %error_chain(&error), "not enough memory for the VM now");
+                return None;
+            }
+            Ok(Err(error)) => error_chain(&error),
+            Err(error) => error.to_string(),
+        };
+        Some(format!("this node cannot run the service's VM, and does not stand in elections: {problem}"))
+    }
+}

@@ -1,0 +1,233 @@
+//! The task that starts, reconfigures and stops this node's services.
+//!
+//! ```text
+//! configuration ─┐
+//!                ├─▶ wanted services ──compare──▶ instances ──▶ table ──▶ handler, APIs
+//! definitions ───┘
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sustain_proto::ServiceName;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::descriptors::clients_max;
+use super::instance::{Instance, Reserved};
+use super::resources::Resources;
+use super::wanted::{self, Wanted};
+use crate::api::boot_files::BootFiles;
+use crate::config::NodeSettings;
+use crate::definitions::{Definition, Definitions};
+use crate::limits;
+use crate::logic::Role;
+use crate::service::ServiceHandle;
+
+/// The time between two checks of a host that cannot run a created service. Each starts a process.
+const HOST_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) struct Supervisor {
+    node: Resources,
+    definitions: Definitions,
+    boot_files: BootFiles,
+    /// The limit on open files.
+    descriptors: u64,
+    instances: BTreeMap<ServiceName, Instance>,
+    /// For each service that runs or is stopping, a task that ends after all of its tasks.
+    ends: BTreeMap<ServiceName, JoinHandle<()>>,
+    /// The problems that the last comparison found.
+    problems: Vec<(ServiceName, String)>,
+    /// Whether a wanted service could not be started yet.
+    is_behind: bool,
+    /// The services that may have boot files on this node.
+    with_files: Vec<ServiceName>,
+    hosts_checked: Instant,
+}
+
+impl Supervisor {
+    pub(super) fn new(
+        node: Resources,
+        definitions: Definitions,
+        boot_files: BootFiles,
+        descriptors: u64,
+    ) -> Self {
+        Self {
+            node,
+            definitions,
+            boot_files,
+            descriptors,
+            instances: BTreeMap::new(),
+            ends: BTreeMap::new(),
+            problems: Vec::new(),
+            is_behind: false,
+            with_files: Vec::new(),
+            hosts_checked: Instant::now(),
+        }
+    }
+
+    /// Starts a service.
+    pub(super) async fn start(&mut self, wanted: Wanted, reserved: Reserved) -> std::io::Result<()> {
+        let name = wanted.settings.name.clone();
+        let limit =
+            clients_max(self.descriptors, self.node.config.services.len().max(self.instances.len() + 1));
+        let (instance, ended) = Instance::start(&self.node, wanted, reserved, limit).await?;
+        self.node.table.put(instance.wanted.entry(&instance.handle));
+        self.ends.insert(name.clone(), ended);
+        self.instances.insert(name, instance);
+        Ok(())
+    }
+
+    /// Follows the definitions and the reloaded configuration. Runs until it is dropped.
+    pub(super) async fn run(mut self, mut config: watch::Receiver<Arc<NodeSettings>>) {
+        // A service that was deleted while this node was down must not come back.
+        self.definitions.settled().await;
+        let mut definitions = self.definitions.watch();
+        let mut ticks = tokio::time::interval(limits::CLIENTS_WATCH);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.reconcile().await;
+        loop {
+            self.publish_problems();
+            tokio::select! {
+                Ok(()) = definitions.changed() => self.reconcile().await,
+                Ok(()) = config.changed() => {
+                    self.node.config = config.borrow_and_update().clone();
+                    self.reconcile().await;
+                }
+                _ = ticks.tick() => self.tick().await,
+            }
+        }
+    }
+
+    /// Makes the instances match the wanted services.
+    async fn reconcile(&mut self) {
+        let (config, own) = (self.node.config.clone(), self.node.cluster.node_id());
+        let created = wanted::created(&config, own, self.definitions.list(), &self.boot_files);
+        let active =
+            created.wanted.iter().filter_map(|wanted| wanted.definition.as_ref()).chain(&created.unusable);
+        let active: Vec<_> = active.map(|definition| definition.id).collect();
+        let is_gone = |definition: &Definition| !active.contains(&definition.id);
+        let gone = self.instances.values().filter_map(|instance| instance.wanted.definition.as_ref());
+        let gone: Vec<ServiceName> = gone.filter(|it| is_gone(it)).map(|it| it.name.clone()).collect();
+        for name in gone {
+            self.stop(&name, false).await;
+        }
+        (self.problems, self.is_behind) = (created.problems, false);
+        for wanted in created.wanted {
+            self.apply(wanted).await;
+        }
+        let files = self.boot_files.clone();
+        self.with_files = tokio::task::spawn_blocking(move || files.services()).await.unwrap_or_default();
+        self.remove_boot_files().await;
+    }
+
+    async fn stop(&mut self, name: &ServiceName, hands_over: bool) {
+        let Some(instance) = self.instances.remove(name) else { return };
+        tracing::info!(service = %name, "stopping the service on this node");
+        if hands_over {
+            instance.handle.leave().await;
+        }
+        instance.retire(&self.node).await;
+        self.node.table.remove(name);
+    }
+
+    async fn apply(&mut self, wanted: Wanted) {
+        let name = wanted.settings.name.clone();
+        // A VM cannot change its driver, so a change of that consent restarts the service on this node.
+        let has_other_driver =
+            |instance: &Instance| instance.wanted.is_driver_withheld != wanted.is_driver_withheld;
+        if self.instances.get(&name).is_some_and(has_other_driver) {
+            self.stop(&name, true).await;
+        }
+        if let Some(instance) = self.instances.get_mut(&name) {
+            if instance.wanted != wanted {
+                instance.reconfigure(&self.node, wanted).await;
+                self.node.table.put(instance.wanted.entry(&instance.handle));
+            }
+            return;
+        }
+        // The previous instance uses the same directory.
+        if self.ends.get(&name).is_some_and(|ended| !ended.is_finished()) {
+            self.is_behind = true;
+            return;
+        }
+        // Without a lease a purge is unfinished, and its end is announced like a change.
+        let Some(lease) = wanted.definition.as_ref().and_then(|it| self.definitions.lease(it)) else {
+            return;
+        };
+        let (handle, endpoints) = ServiceHandle::new(name.clone());
+        let reserved = Reserved { handle, endpoints, listeners: Vec::new(), lease: Some(lease) };
+        if let Err(error) = self.start(wanted, reserved).await {
+            self.problems.push((name, format!("this node cannot start its VM thread: {error}")));
+            self.is_behind = true;
+        }
+    }
+
+    /// Repeats what has failed, and shares the descriptors among the current services.
+    async fn tick(&mut self) {
+        self.ends.retain(|_, ended| !ended.is_finished());
+        if self.is_behind {
+            self.reconcile().await;
+        }
+        let is_host_due = self.hosts_checked.elapsed() >= HOST_INTERVAL;
+        if is_host_due {
+            self.hosts_checked = Instant::now();
+        }
+        let limit = clients_max(self.descriptors, self.instances.len());
+        for (name, instance) in &mut self.instances {
+            if instance.ports.problems().next().is_some() {
+                instance.ports.update(&instance.wanted.settings, Vec::new()).await;
+            }
+            if is_host_due && instance.obstacle.is_some() && instance.wanted.settings.is_created {
+                instance.check_again(&self.node).await;
+            }
+            if let Some(what) = instance.clients.check(limit) {
+                self.node.report(name, what);
+            }
+        }
+        self.remove_boot_files().await;
+    }
+
+    fn publish_problems(&self) {
+        let ports = self.instances.iter().flat_map(|(name, instance)| {
+            instance.ports.problems().map(move |what| (name.clone(), what.clone()))
+        });
+        let all = self.problems.iter().cloned().chain(ports).collect();
+        for (name, what) in self.node.table.set_problems(all) {
+            self.node.report(&name, what);
+        }
+    }
+
+    /// Removes the boot files of purged services, and of those that resume from snapshots from now on. The VM that
+    /// booted from a disk image reads it for as long as it exists.
+    async fn remove_boot_files(&mut self) {
+        for name in self.with_files.clone() {
+            let handle = self.instances.get(&name).map(|instance| &instance.handle);
+            let status = match handle {
+                Some(handle) => handle.status().await,
+                None => None,
+            };
+            let is_idle = |role| matches!(role, Role::Candidate | Role::Electing | Role::Gathering);
+            let is_stopping =
+                handle.is_none() && self.ends.get(&name).is_some_and(|ended| !ended.is_finished());
+            if is_stopping || status.is_some_and(|status| !is_idle(status.role)) {
+                continue;
+            }
+            let (files, definitions, store) =
+                (self.boot_files.clone(), self.definitions.clone(), self.node.store.clone());
+            let (own, service) = (self.node.cluster.node_id(), name.clone());
+            let is_removed = tokio::task::spawn_blocking(move || {
+                files.remove(&service, || {
+                    let is_own =
+                        definitions.get(&service).is_some_and(|definition| definition.creator == own);
+                    is_own && store.snapshots(Some(&service)).unwrap_or_default().is_empty()
+                })
+            });
+            if is_removed.await.unwrap_or(false) {
+                self.with_files.retain(|other| *other != name);
+            }
+        }
+    }
+}
