@@ -91,6 +91,11 @@ fn a_long_chain_ends_at_the_limit() {
     assert_eq!(layout(&disk).last().unwrap().0 as usize, PARTITIONS_MAX);
 }
 
+/// An entry that often links to one of the first sectors.
+fn any_entry() -> impl Strategy<Value = (u8, u32, u32)> {
+    (prop_oneof![Just(5), any::<u8>()], prop_oneof![0..9_u32, any::<u32>()], any::<u32>())
+}
+
 proptest! {
     #[test]
     fn one_damaged_gpt_copy_changes_nothing(
@@ -115,7 +120,7 @@ proptest! {
 
     #[test]
     fn any_mbr_stays_in_bounds(
-        records in vec(vec((prop_oneof![Just(5), any::<u8>()], prop_oneof![0..9_u32, any::<u32>()], any::<u32>()), 4), 8),
+        records in vec(vec(any_entry(), 4), 8),
         bytes in 0..=8 * 512_usize,
     ) {
         let mut disk = vec![0; 8 * 512];

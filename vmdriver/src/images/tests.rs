@@ -266,7 +266,8 @@ fn the_firmware_follows_from_the_boot_loaders() {
         ("code", "label: gpt\nattrs=LegacyBIOSBootable".to_owned(), (true, false)),
     ] {
         let script = format!(
-            "cp disk image; echo '{table}' | sfdisk -q --no-tell-kernel image; printf '{code}' | dd of=image conv=notrunc"
+            "cp disk image; echo '{table}' | sfdisk -q --no-tell-kernel image; \
+             printf '{code}' | dd of=image conv=notrunc"
         );
         assert_eq!(support(&script), expected, "{table}");
     }
