@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 pub mod cluster;
+mod created;
 pub mod example;
 pub mod host;
 pub mod http;
