@@ -138,6 +138,10 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     line.0
 }
 
+/// A screen that nobody sees. Under BIOS, GRUB crashes without one if it is configured for graphics, as in Debian's
+/// cloud images. It has no ROM and its content is not saved. Under UEFI it would only take menus off the serial port.
+const SCREEN_DEVICE: &str = "VGA,romfile=,bus=pcie.0,addr=0x13";
+
 /// The machine type and the firmware.
 fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
     // Saved states omit the description and configuration sections; see `device_state`.
@@ -148,6 +152,8 @@ fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
     if let Some(path) = blueprint.carried_path(BootFile::Variables) {
         machine += ",pflash1=variables0";
         line.option("-blockdev", file_backend("variables0", &path, false));
+    } else if blueprint.carried.is_some() {
+        line.option("-device", SCREEN_DEVICE);
     }
     if blueprint.carried.is_some() {
         // SeaBIOS and boot loaders then use the serial port as their screen.
