@@ -152,24 +152,27 @@ fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -
 fn warn(args: &InitArgs, nodes: u16, output: &Output) {
     if args.guest_dir.is_none() {
         output.message(
-            "warning: no service is configured yet; `snapctl service add` adds one to each configuration",
+            "warning: no service is configured yet; `snapctl service add` adds one to each configuration, \
+             and `snapctl service create` to the running cluster",
         );
     } else {
         for warning in ServiceType::default().unmerged().into_iter().chain([CLIENT_ADDRESS_WARNING]) {
             output.message(&format!("warning: service {}: {warning}", args.guest.service));
         }
     }
+    // A created service adapts to the number of nodes, unlike one in the configuration files.
     // The primary does not count, and one copy must remain after the tolerated losses.
+    let scope = if args.guest_dir.is_none() { " for services from `service add`" } else { "" };
     let needed = args.guest.tolerance.saturating_add(2);
     if u32::from(nodes) < needed {
         let losses = text::losses(args.guest.tolerance);
         output.message(&format!(
-            "warning: snapshots that survive {losses} need {needed} nodes or more; nothing will be durable"
+            "warning: snapshots that survive {losses} need {needed} nodes or more; nothing will be durable{scope}"
         ));
     } else if u32::from(nodes) == needed {
-        output.message(
-            "warning: while any node is down, no new snapshot becomes durable; one more node avoids this",
-        );
+        output.message(&format!(
+            "warning: while any node is down, no new snapshot becomes durable{scope}; one more node avoids this"
+        ));
     }
 }
 

@@ -27,8 +27,8 @@ use crate::target::Selection;
 ///
 /// `snapctl init` and `snapctl join` set up sustain.service, which runs this command as the user `sustain`.
 ///
-/// The configuration is read only at startup. SIGHUP logs whether a restart would change it. If standard error is a
-/// terminal, SIGHUP means that the terminal closed, and stops the node.
+/// SIGHUP applies changes of `allow` and `service-address`, and logs whether other changes need a restart. If standard
+/// error is a terminal, SIGHUP means that the terminal closed, and stops the node.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
     /// Stop when standard input closes, so that the node never outlives its parent
@@ -66,7 +66,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
                 is_signalled = true;
             }
             () = stdin_closed(), if args.stop_with_stdin => {}
-            () = hangups.terminal_closed() => {}
+            () = hangups.terminal_closed(&daemon) => {}
             () = announce => {}
         }
         notify(&[NotifyState::Stopping]);
@@ -105,7 +105,7 @@ struct Hangups {
     signals: Signal,
     on_terminal: bool,
     path: PathBuf,
-    /// The configuration at startup.
+    /// The configuration in effect.
     config: NodeSettings,
 }
 
@@ -117,22 +117,25 @@ impl Hangups {
         Ok(Self { signals, on_terminal: std::io::stderr().is_terminal(), path, config })
     }
 
-    /// Resolves when the node's terminal closes. Without a terminal, SIGHUP is a reload request, and this logs what a
-    /// restart would do.
-    async fn terminal_closed(&mut self) {
+    /// Resolves when the node's terminal closes. Without a terminal, SIGHUP is a reload request.
+    async fn terminal_closed(&mut self, daemon: &Daemon) {
         while self.signals.recv().await.is_some() {
             if self.on_terminal {
                 return;
             }
             let path = self.path.display();
             match config::load_settings(&self.path) {
-                Ok(found) if found == self.config => {
-                    tracing::warn!(config = %path, "SIGHUP: the configuration is unchanged");
-                }
-                Ok(_) => tracing::warn!(
+                Ok(found) if !daemon.reload(&found) => tracing::warn!(
                     config = %path,
                     "SIGHUP: the configuration has changed; restart the node to apply it"
                 ),
+                Ok(found) if found == self.config => {
+                    tracing::warn!(config = %path, "SIGHUP: the configuration is unchanged");
+                }
+                Ok(found) => {
+                    tracing::warn!(config = %path, "SIGHUP: the changed configuration is in effect");
+                    self.config = found;
+                }
                 Err(error) => tracing::error!(
                     config = %path, error = %error_chain(&error),
                     "SIGHUP: the configuration is invalid; this node would fail to restart"
