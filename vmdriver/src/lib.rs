@@ -49,6 +49,7 @@ pub use driver::{
     SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState, WakeReport,
     WakeStep,
 };
+pub use driver::{GuestProgram, ProgramOutput};
 pub use error::{
     CheckError, ControlError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError,
     SnapshotError, StartError, StopError,

@@ -26,6 +26,59 @@ pub trait GuestAgent: Send + Sync {
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError>;
+
+    /// Starts a program whose standard streams are connected to the caller. Any number can run at once. The command's
+    /// deadline is ignored: the caller ends the program by dropping the handle.
+    ///
+    /// # Errors
+    /// If the program cannot be started. A missing program is not an error; it exits with code 127.
+    fn spawn(&self, command: &GuestCommand) -> Result<Box<dyn GuestProgram>, GuestError> {
+        let _ = command;
+        Err(GuestError::Unsupported)
+    }
+}
+
+/// The time between SIGTERM and SIGKILL for a [`GuestProgram`] that is dropped.
+pub(crate) const PROGRAM_GRACE: Duration = Duration::from_secs(2);
+
+/// A program that runs in a guest. No method waits for the program, which blocks while its output is not read.
+/// Dropping the handle terminates the program's process group, unless [`ProgramOutput::exit`] was reported.
+pub trait GuestProgram: Send {
+    /// Appends to the program's standard input, and returns how many bytes were accepted.
+    ///
+    /// # Errors
+    /// If the connection to the guest fails.
+    fn write(&mut self, input: &[u8]) -> Result<usize, GuestError>;
+
+    /// Ends the program's standard input after the accepted bytes.
+    ///
+    /// # Errors
+    /// If the connection to the guest fails.
+    fn close_input(&mut self) -> Result<(), GuestError>;
+
+    /// Returns a bounded part of the output that is available now.
+    ///
+    /// # Errors
+    /// If the connection to the guest fails.
+    fn read(&mut self) -> Result<ProgramOutput, GuestError>;
+}
+
+/// The result of [`GuestProgram::read`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct ProgramOutput {
+    /// The next bytes of standard output.
+    pub stdout: Vec<u8>,
+    /// The next bytes of standard error.
+    pub stderr: Vec<u8>,
+    /// Once all output has been returned: the exit code, or as in a shell 128 plus the number of the fatal signal.
+    pub exit: Option<u8>,
+}
+
+/// Converts a wait status to [`ProgramOutput::exit`].
+pub(crate) fn shell_status(code: Option<i64>, signal: Option<i64>) -> u8 {
+    let status = code.or(signal.map(|signal| signal.saturating_add(128)));
+    status.and_then(|status| u8::try_from(status).ok()).unwrap_or(u8::MAX)
 }
 
 /// A program to run inside the guest.

@@ -22,6 +22,8 @@ pub(crate) use blocks::chunk_bytes;
 pub use blocks::{BlockSource, ChunkContent, Unavailable};
 pub use console::{Console, ConsoleOutput};
 pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
+pub use guest::{GuestProgram, ProgramOutput};
+pub(crate) use guest::{PROGRAM_GRACE, shell_status};
 pub use power::{Hardware, Power, RestoreMode};
 
 /// The region that holds the guest's memory.

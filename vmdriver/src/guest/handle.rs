@@ -75,6 +75,7 @@ impl Guest {
         self.maintain_clock_after(move |clock| {
             let report = wake(network, agent.as_ref(), clock);
             *woken.lock() = Some(report);
+            agent.iter().for_each(Agent::end_orphans);
         });
     }
 

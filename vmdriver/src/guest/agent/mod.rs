@@ -5,14 +5,16 @@
 //! | `wire` | encoding and parsing |
 //! | `connection` | commands, deadlines and resynchronization |
 //! | `file`, `shell` | guest files, and short internal scripts |
-//! | `run` | user programs with input and output |
+//! | `run` | user programs whose input is complete before they start |
+//! | `program` | user programs with connected streams |
 //!
 //! The agent can capture a program's input and output itself, but it buffers both in memory and truncates output at
-//! 16 MiB. Both therefore pass through files in the guest, one bounded part at a time. Pipes would not work: the
-//! agent is single-threaded and would block on them.
+//! 16 MiB. Both therefore pass through files in the guest, one bounded part at a time. The agent cannot read or
+//! write a pipe itself: it discards a partial transfer.
 
 mod connection;
 mod file;
+mod program;
 mod run;
 mod shell;
 #[cfg(test)]
@@ -22,6 +24,7 @@ mod wire;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{FairMutex, FairMutexGuard, Mutex};
 
@@ -29,7 +32,7 @@ pub(crate) use connection::{AgentError, Connection};
 pub(crate) use file::GuestFile;
 pub(crate) use shell::shell;
 
-use crate::driver::{GuestAgent, GuestCommand, GuestExit};
+use crate::driver::{GuestAgent, GuestCommand, GuestExit, GuestProgram};
 use crate::error::GuestError;
 
 /// A shared handle to one VM's agent.
@@ -42,13 +45,22 @@ struct Shared {
     connection: FairMutex<Connection>,
     /// Held while a program runs. The connection is locked per command, so the clock can be corrected meanwhile.
     program: Mutex<()>,
+    /// Distinguishes this handle's programs from those that the guest was restored with.
+    owner: String,
 }
 
 impl Agent {
     /// Wraps the host end of the port.
     pub(crate) fn new(stream: UnixStream) -> Self {
         let connection = FairMutex::new(Connection::new(stream));
-        Self(Arc::new(Shared { connection, program: Mutex::default() }))
+        let owner = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string();
+        Self(Arc::new(Shared { connection, program: Mutex::default(), owner }))
+    }
+
+    /// Terminates the programs that [`GuestAgent::spawn`] started before the guest was restored. Nothing reads their
+    /// output any more, so they would block forever, with any locks that they hold.
+    pub(crate) fn end_orphans(&self) {
+        program::end_orphans(self);
     }
 
     /// Locks the connection.
@@ -68,5 +80,10 @@ impl GuestAgent for Agent {
         command.validate()?;
         let _program = self.0.program.lock();
         run::run(self, command, input, output)
+    }
+
+    fn spawn(&self, command: &GuestCommand) -> Result<Box<dyn GuestProgram>, GuestError> {
+        command.validate()?;
+        Ok(Box::new(program::Program::start(self, command)?))
     }
 }

@@ -17,10 +17,10 @@ use crate::limits::{self, AGENT_ANSWER_TIMEOUT};
 const PREPARE: &str = include_str!("prepare.sh");
 const START: &str = include_str!("start.sh");
 const END: &str = r#"kill -KILL "-$1" 2>/dev/null || kill -KILL "$1""#;
-const CLEAN: &str = r#"rm -rf "$1""#;
+pub(super) const CLEAN: &str = r#"rm -rf "$1""#;
 
 /// The agent commands needed to run a program.
-const COMMANDS: [&str; 6] = [
+pub(super) const COMMANDS: [&str; 6] = [
     "guest-exec",
     "guest-exec-status",
     "guest-file-open",
@@ -30,7 +30,7 @@ const COMMANDS: [&str; 6] = [
 ];
 
 /// The program search path in the guest.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Runs the program. Its working directory is removed afterwards if the agent still responds.
 pub(super) fn run(
@@ -267,6 +267,6 @@ fn fill(input: &mut dyn Read, part: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Strips control characters, so that the guest cannot control the user's terminal.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.chars().filter(|c| *c == '\n' || !c.is_control()).collect()
 }

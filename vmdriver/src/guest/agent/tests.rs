@@ -14,7 +14,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::{Agent, AgentError, Connection, GuestFile};
-use crate::driver::{GuestAgent, GuestCommand};
+use crate::driver::{GuestAgent, GuestCommand, GuestProgram};
 use crate::error::GuestError;
 use crate::limits::AGENT_PART_BYTES;
 
@@ -253,4 +253,98 @@ fn disabled_commands_and_silence_are_distinct_errors() {
     let command = GuestCommand { deadline: Duration::from_millis(50), ..shell("true", &[]) };
     let error = run(&Agent::new(ours), &command).unwrap_err();
     assert!(matches!(error, GuestError::Silent { .. }), "{error:?}");
+}
+
+/// Feeds a program and collects its standard output, standard error and status.
+fn communicate(program: &mut dyn GuestProgram, mut input: &[u8]) -> (Vec<u8>, Vec<u8>, u8) {
+    let (mut stdout, mut stderr, started) = (Vec::new(), Vec::new(), Instant::now());
+    loop {
+        input = &input[program.write(input).unwrap()..];
+        if input.is_empty() {
+            program.close_input().unwrap();
+        }
+        let output = program.read().unwrap();
+        stdout.extend(output.stdout);
+        stderr.extend(output.stderr);
+        if let Some(exit) = output.exit {
+            return (stdout, stderr, exit);
+        }
+        assert!(started.elapsed() < 6 * TIMEOUT, "the program does not end");
+        thread::sleep(Duration::from_millis(2));
+    }
+}
+
+fn first_line(program: &mut dyn GuestProgram) -> String {
+    let (mut line, started) = (Vec::new(), Instant::now());
+    while !line.contains(&b'\n') {
+        assert!(started.elapsed() < TIMEOUT, "the program prints no line");
+        line.extend(program.read().unwrap().stdout);
+        thread::sleep(Duration::from_millis(2));
+    }
+    String::from_utf8_lossy(&line).lines().next().unwrap().to_owned()
+}
+
+fn program_directories(real: &RealAgent) -> Vec<PathBuf> {
+    let all = fs::read_dir(real.dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    all.filter(|path| path.to_string_lossy().contains("sustain-exec")).collect()
+}
+
+#[test]
+fn spawned_programs_stream_binary_data_concurrently() {
+    let mut real = RealAgent::start(&[]);
+    let agent = Agent::new(real.connect());
+    let mut dialogue =
+        agent.spawn(&shell(r#"read -r word; echo "$GREETING, $word"; cat; kill $$"#, &[])).unwrap();
+
+    // More than one `dd` copies.
+    let input: Vec<u8> = (0..1_200_007_usize).map(|place| (place * 7 % 256 + place / 9_999) as u8).collect();
+    let mut copy =
+        agent.spawn(&shell(r#"cat; printf '%s\0' "$@" >&2; exit 7"#, &["a 'b'\n", "", "$é*"])).unwrap();
+    let (stdout, stderr, exit) = communicate(&mut *copy, &input);
+    assert_eq!((stdout == input, stderr.as_slice(), exit), (true, "a 'b'\n\0\0$é*\0".as_bytes(), 7));
+
+    // Output arrives while the input is still open.
+    assert_eq!(dialogue.write(b"you\n").unwrap(), 4);
+    assert_eq!(first_line(&mut *dialogue), "good day, you");
+    assert_eq!(communicate(&mut *dialogue, b"rest"), (b"rest".to_vec(), Vec::new(), 128 + 15));
+
+    let missing = GuestCommand { program: "no-such-program".to_owned(), ..shell("", &[]) };
+    assert_eq!(communicate(&mut *agent.spawn(&missing).unwrap(), &input).2, 127);
+    drop((copy, dialogue));
+    assert_eq!(program_directories(&real), Vec::<PathBuf>::new());
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", real.process.id())).unwrap();
+    let open: Vec<_> = descriptors.filter_map(|entry| fs::read_link(entry.unwrap().path()).ok()).collect();
+    assert!(!format!("{open:?}").contains("sustain-exec"), "{open:?}");
+}
+
+#[test]
+fn unread_output_blocks_a_spawned_program_until_it_is_dropped() {
+    let mut real = RealAgent::start(&[]);
+    let agent = Agent::new(real.connect());
+    let mut program = agent.spawn(&shell("sleep 600 & echo $!; yes", &[])).unwrap();
+    let child = first_line(&mut *program);
+    let part = program_directories(&real).remove(0).join("out.part");
+    let (mut total, started) = (0, Instant::now());
+    while total < 3 << 20 {
+        total += program.read().unwrap().stdout.len();
+        assert!(part.metadata().unwrap().len() <= 1 << 20 && started.elapsed() < 6 * TIMEOUT);
+    }
+    drop(program);
+    wait_for_end(&child);
+}
+
+/// A restored guest has programs whose host is gone.
+#[test]
+fn only_the_programs_of_an_earlier_host_are_orphans() {
+    let mut real = RealAgent::start(&[]);
+    let stream = real.connect();
+    let earlier = Agent::new(stream.try_clone().unwrap());
+    let mut orphan = earlier.spawn(&shell("echo $$; exec sleep 600", &[])).unwrap();
+    let pid = first_line(&mut *orphan);
+    let agent = Agent::new(stream);
+    let mut current = agent.spawn(&shell("cat", &[])).unwrap();
+    agent.end_orphans();
+    wait_for_end(&pid);
+    assert_eq!(program_directories(&real).len(), 1);
+    assert_eq!(communicate(&mut *current, b"alive"), (b"alive".to_vec(), Vec::new(), 0));
 }
