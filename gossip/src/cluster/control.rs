@@ -16,6 +16,7 @@ use crate::net::messages::send_message;
 use crate::net::peer_score::Violation;
 use crate::net::responder::{penalize_frame_error, read_any, respond};
 use crate::util::rate_limiter::RateLimiter;
+use crate::util::wall_ms;
 
 const FRAME_MAX: usize = Lane::Control.frame_bytes_max();
 
@@ -113,6 +114,11 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
         Some(AnyRequest::Definitions(request)) => {
             let response = layers.handler.definitions(peer, request).await;
             return respond(Lane::Control, &mut send, &response).await;
+        }
+        Some(AnyRequest::Call(_, Call::Describe)) => {
+            let reply =
+                Reply::Description { wall_ms: wall_ms(), version: env!("CARGO_PKG_VERSION").to_owned() };
+            return respond(Lane::Control, &mut send, &reply).await;
         }
         Some(AnyRequest::Call(service, call)) => {
             let reply = layers.handler.call(service, call).await;

@@ -36,6 +36,8 @@ pub enum Call {
     },
     /// An operator's request, authenticated under the service's key. The node defines its encoding.
     Control(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
+    /// Asks for the node's clock and version. The service is ignored.
+    Describe,
 }
 
 fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
@@ -60,6 +62,13 @@ pub enum Reply {
     Resolved(Box<Resolution>),
     /// To `Control`.
     Control(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
+    /// To `Describe`.
+    Description {
+        /// The node's clock, in milliseconds since 1970.
+        wall_ms: u64,
+        /// The version of its software.
+        version: String,
+    },
 }
 
 /// The first frame of a bidirectional stream.
