@@ -10,7 +10,7 @@
 //! The layers, lowest first: `status` (public reports), `types`, `proxy`, `vm`, `command` (the driver's inbox),
 //! `handle`, `access` (console and programs in the guest), `control` (operators' requests), `jobs` and `driver`.
 
-mod access;
+pub(crate) mod access;
 mod command;
 mod control;
 mod driver;

@@ -8,6 +8,7 @@ use std::time::Instant;
 use axum::Json;
 use axum::extract::State;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use sustain_gossip::{ErrorKind, GatherError, GatherReport};
 use sustain_proto::{Held, ServiceName, SnapshotId};
 use sustain_store::{Progress, SnapshotInfo, SnapshotReader, error_chain};
@@ -46,6 +47,13 @@ impl Meter {
 
     fn advance(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Watch {
+    /// The bytes fetched so far, and the total.
+    pub(super) fn fetched(&self) -> (u64, u64) {
+        (self.fetched.done.load(Ordering::Relaxed), self.fetched.total.load(Ordering::Relaxed))
     }
 }
 
@@ -122,19 +130,34 @@ pub(super) async fn progress(
     })))
 }
 
+/// The query of a caller that writes the files itself, because a confined daemon cannot.
+#[derive(Debug, Deserialize)]
+pub(super) struct Mode {
+    #[serde(default)]
+    fetch_only: bool,
+}
+
 pub(super) async fn gather(
     State(state): Shared,
     view: Result<Params<CallerView>, Failure>,
+    mode: Result<Params<Mode>, Failure>,
     Body(call): Body<GatherCall>,
 ) -> ApiResult<GatherOutput> {
-    let (Params(view), to) = (view?, call.to.clone());
-    blocking(move || view.check([&to])).await?;
+    let (Params(view), Params(mode), to) = (view?, mode?, call.to.clone());
+    if !mode.fetch_only {
+        blocking(move || view.check([&to])).await?;
+    }
     let started = Instant::now();
     let watched = Call::begin(&state.gathers, call.watch);
     let mut waiting = candidates(&state, &call.snapshot).await?.into_iter().peekable();
     let mut passed_over = Vec::new();
     while let Some(candidate) = waiting.next() {
-        let failure = match gather_one(&state, candidate.id, &call, &watched.watch).await {
+        let gathered = if mode.fetch_only {
+            fetch_one(&state, candidate.id, &watched.watch).await
+        } else {
+            gather_one(&state, candidate.id, &call, &watched.watch).await
+        };
+        let failure = match gathered {
             Ok((report, mut output)) => {
                 output.bytes_fetched = report.bytes_fetched;
                 output.bytes_resumed = report.bytes_resumed;
@@ -145,8 +168,7 @@ pub(super) async fn gather(
             }
             Err(failure) => failure,
         };
-        // After other kinds of failure, older snapshots would fail in the same way.
-        if waiting.peek().is_none() || ![10, 12, 13].contains(&failure.exit_code) {
+        if waiting.peek().is_none() || !may_spare_older(&failure) {
             return Err(failure);
         }
         tracing::warn!(snapshot = %candidate.id, reason = failure.error, "falling back to an older snapshot");
@@ -155,6 +177,30 @@ pub(super) async fn gather(
     Err(operations::resolve(&state.store, &call.snapshot)
         .err()
         .unwrap_or_else(|| Failure::new(10, format!("there is no {}", call.snapshot))))
+}
+
+/// Whether an older snapshot may be available after this failure to get a newer one.
+pub(super) fn may_spare_older(failure: &Failure) -> bool {
+    [10, 12, 13].contains(&failure.exit_code)
+}
+
+/// Makes a snapshot complete in the store.
+async fn fetch_one(
+    state: &AdminState,
+    snapshot: SnapshotId,
+    watch: &Arc<Watch>,
+) -> Result<(GatherReport, GatherOutput), Failure> {
+    let report = state.cluster.gather(snapshot, watch.clone()).await.map_err(|error| failed(&error))?;
+    let output = GatherOutput {
+        snapshot,
+        bytes_out: 0,
+        bytes_fetched: 0,
+        bytes_resumed: 0,
+        liars: Vec::new(),
+        passed_over: Vec::new(),
+        seconds: 0.0,
+    };
+    Ok((report, output))
 }
 
 /// Fetches a snapshot and writes it to the directory, overlapping the two where that is faster.
@@ -226,14 +272,14 @@ pub(super) fn failed(error: &GatherError) -> Failure {
 }
 
 /// A snapshot that the gather may use.
-struct Candidate {
-    id: SnapshotId,
-    seq: Option<u64>,
+pub(super) struct Candidate {
+    pub(super) id: SnapshotId,
+    pub(super) seq: Option<u64>,
 }
 
 /// Resolves a selector. `SERVICE@latest` yields all local and replicated snapshots of the service, newest first.
 /// Other selectors yield a local snapshot or an ID that other nodes may know.
-async fn candidates(state: &AdminState, selector: &str) -> Result<Vec<Candidate>, Failure> {
+pub(super) async fn candidates(state: &AdminState, selector: &str) -> Result<Vec<Candidate>, Failure> {
     if let Some(service) = selector.strip_suffix("@latest").and_then(|name| ServiceName::new(name).ok()) {
         return newest_first(state, &service).await;
     }

@@ -1,14 +1,106 @@
 //! The primary's side of `snapctl console` and `snapctl exec`.
+//!
+//! The caller polls, and each request waits briefly for something to report. Streams are addressed by offset, so a
+//! request whose reply was lost can be repeated. Only starting a program and typing cannot.
 
+mod console;
+mod programs;
+pub(crate) mod protocol;
+mod streams;
+
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt;
+
+use self::console::ConsoleReaders;
+use self::programs::Programs;
+use self::protocol::{AccessReply, AccessRequest};
 use super::handle::ServiceHandle;
+use super::types::Target;
+use crate::failure::Failure;
 
-/// The sessions of one service.
+/// How long a request waits for output, or for room for its input.
+const POLL_WAIT: Duration = Duration::from_secs(1);
+
+/// The sessions of one service. Dropping them terminates their programs.
 #[derive(Default)]
-pub(crate) struct Sessions;
+pub(crate) struct Sessions {
+    console: ConsoleReaders,
+    programs: Programs,
+}
 
 impl Sessions {
     /// Answers an authenticated request.
-    pub(crate) async fn serve(&self, _handle: &ServiceHandle, _request: &[u8]) -> Vec<u8> {
-        Vec::new()
+    pub(crate) async fn serve(&self, handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
+        let reply = match serde_json::from_slice(request) {
+            Ok(request) => self.answer(handle, request).await,
+            Err(error) => {
+                Err(Failure::new(2, format!("the primary does not understand the request: {error}")))
+            }
+        };
+        serde_json::to_vec(&reply).unwrap_or_default()
     }
+
+    async fn answer(&self, handle: &ServiceHandle, request: AccessRequest) -> Result<AccessReply, Failure> {
+        match request {
+            AccessRequest::ReadConsole { console, offset } => {
+                self.console.read(handle, console, offset).await
+            }
+            AccessRequest::Type { console, bytes } => self.console.write(handle, console, &bytes.0).await,
+            AccessRequest::Start { session, command, environment, timeout_ms } => {
+                let timeout = timeout_ms.map(Duration::from_millis);
+                self.programs.start(handle, session, command, environment, timeout).await
+            }
+            AccessRequest::Input { session, offset, bytes, is_last } => {
+                self.programs.input(session, offset, &bytes.0, is_last).await
+            }
+            AccessRequest::Output { session, offsets } => {
+                self.programs.output(handle, session, offsets).await
+            }
+            AccessRequest::End { session } => self.programs.end(session).await,
+        }
+    }
+}
+
+/// Waits until the service may deal with clients, and records client traffic, so that a choice between branches does
+/// not take the operator's work for idleness.
+async fn pass_as_client(handle: &ServiceHandle, wait: Duration) -> Result<(), Failure> {
+    let pass = async {
+        let mut target = handle.target();
+        loop {
+            let gate = match &*target.borrow_and_update() {
+                Target::Local(_, ports) => ports.gate().cloned(),
+                _ => None,
+            };
+            let through = async {
+                match gate {
+                    Some(gate) => gate.wrap(&[0_u8][..]).read_u8().await.is_ok(),
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                has_passed = through => return has_passed,
+                changed = target.changed() => if changed.is_err() { return false },
+            }
+        }
+    };
+    if tokio::time::timeout(wait, pass).await == Ok(true) {
+        return Ok(());
+    }
+    Err(unavailable(format!("{} is not serving clients at the moment", handle.name())))
+}
+
+/// A failure that may be temporary.
+fn unavailable(what: String) -> Failure {
+    Failure::new(12, what).with_hint("`snapctl status` shows the reason")
+}
+
+fn no_vm(handle: &ServiceHandle) -> Failure {
+    unavailable(format!("{} is starting or moving", handle.name()))
+}
+
+fn powered_off(handle: &ServiceHandle) -> Failure {
+    let service = handle.name();
+    Failure::new(1, format!("{service} is stopped"))
+        .with_hint(format!("`snapctl service start {service}` starts it"))
 }

@@ -1,0 +1,127 @@
+//! `snapctl doctor` on a machine with real faults.
+
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use serde_json::Value;
+use sustain_testkit::host::{Need, lacks};
+
+use super::{at, text};
+use crate::cluster::Cluster;
+use crate::command_failover::{add_to, example};
+use crate::support::{Bench, PROGRAM, run_of, snapctl};
+
+struct Report(Vec<Value>);
+
+impl Report {
+    /// Runs the command, and checks that its exit code matches its findings.
+    fn of(command: &mut Command) -> Self {
+        let output = command.args(["doctor", "--json"]).output().unwrap();
+        let report: Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)));
+        let findings = report["findings"].as_array().unwrap().clone();
+        let has_failed = findings.iter().any(|finding| finding["level"] == "failure");
+        assert_eq!(output.status.code(), Some(has_failed.into()), "{report}");
+        assert!(
+            findings.iter().all(|finding| (finding["level"] == "ok") == finding["fix"].is_null()),
+            "{report}"
+        );
+        Self(findings)
+    }
+
+    /// Whether a finding has this text in its description or fix.
+    fn has(&self, check: &str, level: &str, text: &str) -> bool {
+        self.0.iter().any(|it| it["check"] == check && it["level"] == level && it.to_string().contains(text))
+    }
+
+    #[track_caller]
+    fn assert(&self, check: &str, level: &str, text: &str) -> &Self {
+        assert!(self.has(check, level, text), "no {level} of {check} with {text:?}: {:#?}", self.0);
+        self
+    }
+}
+
+#[test]
+fn a_machine_without_a_node_is_examined() {
+    let bench = Bench::new();
+    let missing = bench.path("missing.toml");
+    Report::of(snapctl().arg("--config").arg(&missing))
+        .assert("config", "failure", "missing.toml")
+        .assert("qemu", "ok", "QEMU emulator version")
+        .assert("qemu-img", "ok", "qemu-img version");
+    let config = bench.write("config.toml", b"name = \x1b[2J");
+    let output = snapctl().args(["doctor", "--config"]).arg(config).env("PATH", "/nowhere").output().unwrap();
+    let shown = text(&output.stdout);
+    assert!(
+        shown.contains("fix: `sudo apt install qemu-system-x86`") && shown.contains("2 failures"),
+        "{shown}"
+    );
+    assert!(output.status.code() == Some(1) && !shown.contains('\x1b'), "{shown}");
+}
+
+#[test]
+fn a_stopped_node_and_a_running_one_report_their_faults() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned(3, &[]);
+    add_to(&cluster, PROGRAM.as_ref(), &example(&bench), &["--tolerance", "0"]);
+    let doctor = |cluster: &Cluster| Report::of(&mut at(cluster, 0, &[]));
+    let config = sustain_node::config::load(&cluster.config(0)).unwrap();
+    let (udp, tcp) = (config.own().unwrap().address, config.services[0].forwards[0].listen);
+    let set_mode = |mode| fs::set_permissions(&config.key_file, fs::Permissions::from_mode(mode)).unwrap();
+
+    let taken = (UdpSocket::bind(udp).unwrap(), TcpListener::bind(tcp).unwrap());
+    set_mode(0o644);
+    doctor(&cluster)
+        .assert("daemon", "warning", "snapctl node --config")
+        .assert("port", "failure", &format!("ss -ulnp sport = :{}", udp.port()))
+        .assert("port", "failure", "service counter is in use")
+        .assert("keys", "failure", "chmod 600");
+    drop(taken);
+    set_mode(0o600);
+    doctor(&cluster).assert("port", "ok", "service counter is free").assert("service", "ok", "can run here");
+
+    (0..3).for_each(|node| cluster.spawn(node));
+    let has_peers =
+        |report: &Report| report.has("peer", "ok", "node-2") && report.has("peer", "ok", "node-3");
+    cluster
+        .wait("the peers", || Some(doctor(&cluster)).filter(has_peers))
+        .assert("daemon", "ok", "runs version")
+        .assert("port", "ok", "service counter is open")
+        .assert("clock", "ok", "the peers' clocks");
+    // The daemon's view counts, not the caller's.
+    Report::of(at(&cluster, 0, &[]).env("PATH", "/nowhere")).assert("qemu", "ok", "QEMU");
+    cluster.kill(2);
+    cluster.wait("the lost peer", || {
+        doctor(&cluster).has("peer", "failure", "snapctl remove node-3").then_some(())
+    });
+}
+
+#[test]
+fn a_small_disk_is_a_failure_and_stops_an_export_early() {
+    if lacks(Need::Mounts) {
+        return;
+    }
+    let (bench, cluster) = (Bench::new(), Cluster::planned(1, &[]));
+    let small = cluster.config(0).with_file_name("store");
+    fs::create_dir_all(&small).unwrap();
+    let on_small_disk = || {
+        let mut command = run_of("unshare".as_ref());
+        command
+            .args(["-m", "sh", "-c", r#"mount -t tmpfs -o size=1m small "$0" && exec "$@""#])
+            .arg(&small)
+            .arg(PROGRAM);
+        command
+    };
+    Report::of(on_small_disk().arg("--config").arg(cluster.config(0))).assert(
+        "space",
+        "failure",
+        "too little",
+    );
+
+    bench.push("web", &[("disk0", &bench.write("disk", &crate::support::noise(1, 700_000)))]);
+    let mut export = on_small_disk();
+    export.arg("--store").arg(bench.store()).args(["export", "web", "--to"]).arg(small.join("web.qcow2"));
+    super::assert_fails(&mut export, 1, "--format raw needs half as much");
+}

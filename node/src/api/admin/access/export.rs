@@ -1,0 +1,180 @@
+//! Reads regions of a snapshot for `snapctl export`. The data is streamed, because a sandboxed daemon cannot write to
+//! the caller's directories.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at};
+use sustain_store::{SnapshotReader, Store};
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
+use tokio_util::io::ReaderStream;
+
+use super::export_stream::{ExportEvent, ExportSink, Exported, encode};
+use crate::api::admin::gather::{self, Call, may_spare_older};
+use crate::api::admin::routes::{AdminState, Body, Shared};
+use crate::failure::Failure;
+use crate::ops::operations;
+
+/// The interval between progress events during a fetch. Sending one also detects a caller that has gone.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Bytes of the response that wait for the caller.
+const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
+
+/// A request for the contents of regions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ExportCall {
+    /// The service.
+    pub service: ServiceName,
+    /// `latest`, `-N`, the name of a pin on this node, or an ID or ID prefix.
+    pub snapshot: String,
+    /// The regions, which must all exist.
+    pub regions: Vec<RegionName>,
+}
+
+impl ExportCall {
+    /// Creates a request.
+    #[must_use]
+    pub const fn new(service: ServiceName, snapshot: String, regions: Vec<RegionName>) -> Self {
+        Self { service, snapshot, regions }
+    }
+
+    /// The snapshot in the syntax of [`operations::resolve`].
+    fn selector(&self, store: &Store) -> Result<String, Failure> {
+        let Self { service, snapshot, .. } = self;
+        if snapshot == "latest" || snapshot.starts_with('-') {
+            return Ok(format!("{service}@{snapshot}"));
+        }
+        let pins = store.pins().map_err(|error| Failure::of(&error, error.kind()))?;
+        if let Some(pin) = pins.iter().find(|pin| pin.service == *service && pin.name.as_str() == snapshot) {
+            return Ok(pin.snapshot.unwrap_or(pin.pinned_as).to_string());
+        }
+        if !snapshot.is_empty() && snapshot.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+            return Ok(snapshot.to_ascii_lowercase());
+        }
+        Err(Failure::new(10, format!("{service} has no snapshot or pin named \"{snapshot}\" here"))
+            .with_hint(format!(
+                "after @, give latest, -N, an ID from `snapctl log {service}`, or a name from `snapctl pins`"
+            )))
+    }
+}
+
+/// Exports a snapshot that is complete in `store`.
+///
+/// # Errors
+/// If the snapshot or a region is missing, the data is damaged or its key is missing, or `sink` fails.
+pub fn export_from_store(store: &Store, call: &ExportCall, sink: &mut ExportSink<'_>) -> Result<(), Failure> {
+    send(&operations::open(store, &call.selector(store)?)?, call, sink)
+}
+
+fn region_of<'a>(reader: &'a SnapshotReader, name: &RegionName) -> Result<&'a Region, Failure> {
+    reader.regions().iter().find(|region| region.name == *name).ok_or_else(|| {
+        let all: Vec<&str> = reader.regions().iter().map(|region| region.name.as_str()).collect();
+        let (service, all) = (&reader.manifest().service, all.join(", "));
+        Failure::new(10, format!("the snapshot of {service} has no region {name}; it has: {all}"))
+            .with_hint("--region NAME exports another region than the disk; only a UEFI guest has variables")
+    })
+}
+
+fn send(reader: &SnapshotReader, call: &ExportCall, sink: &mut ExportSink<'_>) -> Result<(), Failure> {
+    let (snapshot, manifest) = (reader.snapshot(), reader.manifest());
+    if manifest.service != call.service {
+        let what =
+            format!("snapshot {} belongs to {}, not to {}", snapshot.short(), manifest.service, call.service);
+        return Err(
+            Failure::new(10, what).with_hint(format!("`snapctl log {}` lists its snapshots", call.service))
+        );
+    }
+    let regions = call.regions.iter().map(|name| region_of(reader, name)).collect::<Result<Vec<_>, _>>()?;
+    let chunks = || {
+        regions.iter().enumerate().flat_map(|(index, region)| {
+            let positions = reader.data_positions(&region.name);
+            positions.map(move |position| (index, position, chunk_bytes_at(region.bytes, position)))
+        })
+    };
+    let all = reader.regions().iter().map(|region| region.name.clone());
+    let exported = Exported {
+        snapshot,
+        seq: manifest.seq,
+        time_ms: manifest.time_ms,
+        region_bytes: regions.iter().map(|region| region.bytes).collect(),
+        data_bytes: chunks().map(|(_, _, bytes)| bytes as u64).sum(),
+        other_regions: all.filter(|name| !call.regions.contains(name)).collect(),
+    };
+    sink(ExportEvent::Opened(exported), &[])?;
+    let mut buffer = vec![0; CHUNK_BYTES];
+    for (region, position, bytes) in chunks() {
+        let read = reader.read_chunk(&regions[region].name, position, &mut buffer[..bytes]);
+        read.map_err(|error| Failure::of(&error, error.kind()))?;
+        sink(ExportEvent::Data { region, offset: position * CHUNK_BYTES as u64, bytes }, &buffer[..bytes])?;
+    }
+    sink(ExportEvent::Done, &[])
+}
+
+pub(super) async fn export(State(state): Shared, Body(call): Body<ExportCall>) -> axum::body::Body {
+    let ((mut ours, theirs), runtime) = (tokio::io::duplex(BUFFER_BYTES), Handle::current());
+    // The task ends at its next event after the response is dropped.
+    drop(tokio::task::spawn_blocking(move || {
+        let mut sink = |event: ExportEvent, data: &[u8]| {
+            let written = runtime.block_on(ours.write_all(&encode(&event, data)?));
+            written.map_err(|_| Failure::new(130, "the caller has disconnected"))
+        };
+        let reader = fetch_and_open(&state, &runtime, &call, &mut sink);
+        if let Err(failure) = reader.and_then(|reader| send(&reader, &call, &mut sink)) {
+            // Fails only if nobody is left to tell.
+            let _ = sink(ExportEvent::Failed(failure), &[]);
+        }
+    }));
+    axum::body::Body::from_stream(ReaderStream::with_capacity(theirs, BUFFER_BYTES))
+}
+
+/// Opens the selected snapshot, or for `latest` the newest one that the reachable nodes can supply.
+fn fetch_and_open(
+    state: &Arc<AdminState>,
+    runtime: &Handle,
+    call: &ExportCall,
+    sink: &mut ExportSink<'_>,
+) -> Result<SnapshotReader, Failure> {
+    let selector = call.selector(&state.store)?;
+    let mut waiting = runtime.block_on(gather::candidates(state, &selector))?.into_iter().peekable();
+    if waiting.peek().is_some() && !state.store.keys(&call.service).keys.iter().any(|key| key.here) {
+        return Err(super::lacks_key(&call.service));
+    }
+    while let Some(candidate) = waiting.next() {
+        let fetched = fetch(state, runtime, candidate.id, sink);
+        // A rebase may have changed its ID in the meantime.
+        match fetched.and_then(|()| operations::open(&state.store, &candidate.id.to_string())) {
+            Err(failure) if waiting.peek().is_some() && may_spare_older(&failure) => {
+                sink(ExportEvent::Skipped { snapshot: candidate.id, reason: failure.error }, &[])?;
+            }
+            outcome => return outcome,
+        }
+    }
+    // Reports what the store has instead.
+    operations::open(&state.store, &selector)
+}
+
+fn fetch(
+    state: &AdminState,
+    runtime: &Handle,
+    snapshot: SnapshotId,
+    sink: &mut ExportSink<'_>,
+) -> Result<(), Failure> {
+    let call = Call::begin(&state.gathers, None);
+    let mut fetching = std::pin::pin!(state.cluster.gather(snapshot, call.watch.clone()));
+    loop {
+        if let Ok(fetched) =
+            runtime.block_on(async { tokio::time::timeout(PROGRESS_INTERVAL, &mut fetching).await })
+        {
+            return fetched.map(drop).map_err(|error| gather::failed(&error));
+        }
+        let (bytes, bytes_total) = call.watch.fetched();
+        sink(ExportEvent::Fetching { bytes, bytes_total }, &[])?;
+    }
+}

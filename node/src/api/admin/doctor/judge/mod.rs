@@ -1,0 +1,318 @@
+//! Logic: judges the facts about a machine, and names the fix of each fault.
+
+#[cfg(test)]
+mod tests;
+
+use std::io::ErrorKind;
+
+use sustain_proto::human::{Size, quoted, quoted_path};
+use sustain_vmdriver::{KvmState, TrackingReport};
+
+use super::facts::{Facts, Keys, Peer, PeerState, Port, PortState, Qemu, Service, ServiceState, Volume};
+use super::finding::Finding;
+
+/// With less free space, a busy guest's next few snapshots may not fit. An estimate.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// Space for a small cloud image and its first snapshot. An estimate.
+const FREE_BYTES_LOW: u64 = 2 << 30;
+
+/// A failover moves the guest's clock by the offset between two hosts. NTP keeps it far below this.
+const OFFSET_MS_HIGH: u64 = 1_000;
+
+/// An offset that breaks one-time passwords and short-lived tokens in a guest that fails over.
+const OFFSET_MS_MAX: u64 = 60_000;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    findings.extend(facts.keys.as_ref().map(keys));
+    findings.extend(facts.foreign_file.iter().map(|(file, root)| {
+        let what = format!("{} does not belong to {}, the daemon's user", file.display(), facts.user);
+        Finding::failure(
+            "files",
+            what,
+            format!("`sudo chown -R {}: {}`", quoted(&facts.user), quoted_path(root)),
+        )
+    }));
+    match &facts.qemu {
+        Ok(qemu) => {
+            findings.extend([Finding::ok("qemu", &qemu.version), kvm(facts, qemu)]);
+            findings.extend(qemu.tracking.as_ref().map(|report| tracking(facts, report)));
+        }
+        Err(why) => {
+            let finding = if facts.needs_qemu { Finding::failure } else { Finding::warning };
+            let what = format!("no VM can run here: {why}");
+            findings.push(finding("qemu", what, "`sudo apt install qemu-system-x86`, version 7.2 or later"));
+        }
+    }
+    findings.extend(tools(facts));
+    findings.push(memory(facts));
+    findings.extend(facts.volumes.iter().map(space));
+    findings.extend(facts.ports.iter().map(port));
+    for service in &facts.services {
+        findings.push(ability(service, matches!(facts.keys, Some(Keys::Usable { is_storage_only: true }))));
+        let problem =
+            |what| Finding::warning("service", format!("{}: {what}", service.name), "see `snapctl status`");
+        findings.extend(service.problems.iter().map(problem));
+    }
+    if let Some(peers) = &facts.peers {
+        if peers.is_empty() {
+            let what = "this is the only node, so no service survives its loss";
+            findings.push(Finding::warning(
+                "peer",
+                what,
+                "`snapctl invite` prints the command that adds one",
+            ));
+        }
+        findings.extend(peers.iter().map(peer));
+        findings.extend(clocks(peers));
+    }
+    findings
+}
+
+fn keys(keys: &Keys) -> Finding {
+    match keys {
+        Keys::Usable { is_storage_only: false } => {
+            Finding::ok("keys", "the node's key and secrets are usable")
+        }
+        Keys::Usable { is_storage_only: true } => {
+            Finding::ok("keys", "the node's key is usable; it has no secret and only stores encrypted data")
+        }
+        Keys::Exposed(path) => Finding::failure(
+            "keys",
+            format!("other users may read {}, so the daemon rejects it", path.display()),
+            format!("`sudo chmod 600 {}`", quoted_path(path)),
+        ),
+        Keys::Unusable(why) => Finding::failure(
+            "keys",
+            why,
+            "if permission is denied, use `sudo snapctl doctor`; otherwise restore the file from a backup, or \
+             remove this node with `snapctl remove` and join again",
+        ),
+    }
+}
+
+/// Adds the restart that a daemon needs before it probes again.
+fn then_restart(facts: &Facts, fix: &str) -> String {
+    if facts.is_running {
+        format!("{fix}; then restart the node: `sudo systemctl restart sustain`")
+    } else {
+        fix.to_owned()
+    }
+}
+
+fn kvm(facts: &Facts, qemu: &Qemu) -> Finding {
+    let (mut what, user) = (qemu.kvm.to_string(), &facts.user);
+    let fix = match &qemu.kvm {
+        KvmState::Works => return Finding::ok("kvm", format!("KVM works for user {user}")),
+        KvmState::Undecided => {
+            let fix = "run `snapctl doctor` again when the machine is less busy";
+            return Finding::warning("kvm", format!("{what}; no VM starts here until it does"), fix);
+        }
+        KvmState::NoHardware => {
+            "enable VT-x or AMD-V in the firmware, or nested virtualization if this machine is a VM"
+                .to_owned()
+        }
+        KvmState::NoDevice => "`sudo modprobe kvm_intel || sudo modprobe kvm_amd`".to_owned(),
+        KvmState::Denied => {
+            what = format!("user {user} may not open /dev/kvm");
+            format!("`sudo usermod --append --groups kvm {}`", quoted(user))
+        }
+        _ => "`sudo dmesg | grep -i kvm` may show the cause, such as another hypervisor".to_owned(),
+    };
+    Finding::warning(
+        "kvm",
+        format!("{what}; guests are emulated, many times slower"),
+        then_restart(facts, &fix),
+    )
+}
+
+fn tracking(facts: &Facts, report: &TrackingReport) -> Finding {
+    match report {
+        TrackingReport::Kernel => Finding::ok("write-tracking", "the kernel tracks writes to guest memory"),
+        TrackingReport::Comparison { reason, hint } => Finding::warning(
+            "write-tracking",
+            format!("guest memory is compared instead, which doubles its use and lengthens pauses: {reason}"),
+            then_restart(facts, hint),
+        ),
+    }
+}
+
+fn tools(facts: &Facts) -> [Finding; 2] {
+    let qemu_img = match &facts.qemu_img {
+        Ok(version) => Finding::ok("qemu-img", version),
+        Err(why) => Finding::warning(
+            "qemu-img",
+            format!("only raw images can be imported and exported, because qemu-img does not run: {why}"),
+            "`sudo apt install qemu-utils`",
+        ),
+    };
+    let ovmf = match &facts.ovmf {
+        Ok(path) => Finding::ok("ovmf", format!("UEFI firmware is in {}", path.display())),
+        Err(why) => Finding::warning(
+            "ovmf",
+            format!("no UEFI guest can be created here: {why}"),
+            "`sudo apt install ovmf`",
+        ),
+    };
+    [qemu_img, ovmf]
+}
+
+const MEMORY_FIX: &str =
+    "stop other programs, add memory, or shrink a service with `snapctl service set NAME --memory SIZE`";
+
+fn memory(facts: &Facts) -> Finding {
+    let Some(available) = facts.memory_available_bytes else {
+        return Finding::warning(
+            "memory",
+            "the available memory is unknown",
+            "`sudo mount -t proc proc /proc`",
+        );
+    };
+    let what = format!("{} available", Size(available));
+    if available >= facts.standby_memory_bytes {
+        return Finding::ok("memory", what);
+    }
+    let what = format!("{what}, but taking over all services needs {}", Size(facts.standby_memory_bytes));
+    Finding::warning("memory", what, MEMORY_FIX)
+}
+
+fn space(volume: &Volume) -> Finding {
+    let (path, word) = (volume.path.display(), quoted_path(&volume.path));
+    let space = match &volume.space {
+        Ok(space) => space,
+        Err(why) => {
+            return Finding::failure("space", format!("cannot examine {path}: {why}"), format!("`df {word}`"));
+        }
+    };
+    if space.is_read_only {
+        let fix = format!("`findmnt --target {word}` shows the mount, and `sudo dmesg` any disk errors");
+        return Finding::failure("space", format!("{path} is on a read-only file system"), fix);
+    }
+    let what = format!("{path}: {} of {} free", Size(space.free_bytes), Size(space.total_bytes));
+    let fix =
+        "free space or enlarge the file system; `snapctl pins` lists the snapshots that are kept forever";
+    if let Some(trouble) = &volume.trouble {
+        Finding::failure("space", format!("{what}; this node cannot store replicas: {trouble}"), fix)
+    } else if space.free_bytes < FREE_BYTES_MIN {
+        Finding::failure("space", format!("{what}, too little for snapshots"), fix)
+    } else if space.free_bytes < volume.store_bytes {
+        let what = format!(
+            "{what}; compacting the store can take as much as its size, {}",
+            Size(volume.store_bytes)
+        );
+        Finding::warning("space", what, fix)
+    } else if space.free_bytes < FREE_BYTES_LOW {
+        Finding::warning("space", format!("{what}, less than {}", Size(FREE_BYTES_LOW)), fix)
+    } else {
+        Finding::ok("space", what)
+    }
+}
+
+fn port(port: &Port) -> Finding {
+    let (protocol, flag) = if port.is_udp { ("UDP", 'u') } else { ("TCP", 't') };
+    let what = |state: &str| format!("{protocol} {} for {} {state}", port.address, port.purpose);
+    let (state, fix) = match port.state {
+        PortState::Ours => return Finding::ok("port", what("is open")),
+        PortState::Free => return Finding::ok("port", what("is free")),
+        PortState::Unusable(ErrorKind::AddrInUse) => (
+            "is in use by another program".to_owned(),
+            format!(
+                "stop the program that `sudo ss -{flag}lnp sport = :{}` shows, or choose another port",
+                port.address.port()
+            ),
+        ),
+        PortState::Unusable(ErrorKind::AddrNotAvailable) => (
+            "is not an address of this machine".to_owned(),
+            "configure one that `ip address` shows".to_owned(),
+        ),
+        PortState::Unusable(ErrorKind::PermissionDenied) => (
+            "is privileged".to_owned(),
+            "choose a port from 1024 up, or give the daemon CAP_NET_BIND_SERVICE, as the package does"
+                .to_owned(),
+        ),
+        PortState::Unusable(kind) => (format!("cannot be used: {kind}"), "choose another address".to_owned()),
+    };
+    Finding::failure("port", what(&state), fix)
+}
+
+fn ability(Service { name, state, .. }: &Service, is_storage_only: bool) -> Finding {
+    let cannot = |why| format!("{name} cannot run here: {why}");
+    match state {
+        ServiceState::RunsHere => Finding::ok("service", format!("{name} runs here")),
+        ServiceState::CanRun => Finding::ok("service", format!("{name} can run here")),
+        ServiceState::LacksKey if is_storage_only => {
+            Finding::ok("service", format!("{name} is only stored here"))
+        }
+        ServiceState::LacksKey => Finding::warning(
+            "service",
+            cannot("this node lacks its key"),
+            "`snapctl key list` shows the keys; copy the missing one from a node that has it",
+        ),
+        ServiceState::LacksMemory(why) => Finding::failure("service", cannot(why), MEMORY_FIX),
+        ServiceState::CannotRun(why) => Finding::failure(
+            "service",
+            cannot(why),
+            format!("`snapctl service check {name}` lists its requirements"),
+        ),
+    }
+}
+
+fn peer(Peer { name, address, state }: &Peer) -> Finding {
+    let upgrade = "install the same release on all nodes, one at a time: `sudo apt install ./sustain_*.deb`";
+    match state {
+        PeerState::Unreachable(why) => Finding::failure(
+            "peer",
+            format!("{name} at {address} {}", why.as_deref().unwrap_or("is unreachable")),
+            format!(
+                "run `sudo snapctl doctor` there, and allow UDP port {} in its firewall; if it is gone for good, \
+                 `snapctl remove {}`",
+                address.port(),
+                quoted(name)
+            ),
+        ),
+        PeerState::Older => Finding::warning("peer", format!("{name} runs an older release"), upgrade),
+        PeerState::Silent(why) => Finding::warning(
+            "peer",
+            format!("{name} did not answer: {why}"),
+            "run `sudo snapctl doctor` there",
+        ),
+        PeerState::Described { version, .. } if version != VERSION => Finding::warning(
+            "peer",
+            format!("{name} runs version {version}, and this node {VERSION}"),
+            upgrade,
+        ),
+        PeerState::Described { round_trip_ms, .. } => Finding::ok(
+            "peer",
+            format!("{name} at {address} answers in {round_trip_ms} ms, with version {VERSION}"),
+        ),
+    }
+}
+
+/// One finding for each peer whose clock is certainly off, or one for all if there is none.
+fn clocks(peers: &[Peer]) -> Vec<Finding> {
+    let (mut findings, mut bound_ms) = (Vec::new(), None);
+    for Peer { name, state, .. } in peers {
+        let PeerState::Described { offset_ms, round_trip_ms, .. } = *state else { continue };
+        let (apart_ms, error_ms) = (offset_ms.unsigned_abs(), round_trip_ms.div_ceil(2));
+        bound_ms = bound_ms.max(Some(apart_ms.saturating_add(error_ms)));
+        let finding = match apart_ms.saturating_sub(error_ms) {
+            certain_ms if certain_ms > OFFSET_MS_MAX => Finding::failure,
+            certain_ms if certain_ms > OFFSET_MS_HIGH => Finding::warning,
+            _ => continue,
+        };
+        let (seconds, side) = (apart_ms as f64 / 1_000.0, if offset_ms > 0 { "ahead of" } else { "behind" });
+        let what =
+            format!("the clock of {name} is {seconds:.1} s {side} this one; a guest's jumps in a failover");
+        findings.push(finding("clock", what, "`sudo timedatectl set-ntp true` on both machines"));
+    }
+    if findings.is_empty() {
+        findings.extend(
+            bound_ms
+                .map(|ms| Finding::ok("clock", format!("the peers' clocks are within {ms} ms of this one"))),
+        );
+    }
+    findings
+}

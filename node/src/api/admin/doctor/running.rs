@@ -1,0 +1,102 @@
+//! Collects the facts that only a running daemon has.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sustain_gossip::{Cluster, PeerStatus, RequestError};
+use sustain_proto::ServiceName;
+use sustain_proto::wire::{Call, Reply};
+use sustain_store::error_chain;
+use tokio::task::JoinSet;
+
+use super::facts::{Facts, Peer, PeerState};
+use super::observe::{self, Known};
+use crate::api::admin::catch_up::wait_for_peers;
+use crate::api::admin::routes::{AdminState, blocking};
+use crate::clock;
+use crate::failure::Failure;
+
+/// How long a peer may take to describe itself.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The part of a peer's version that is shown.
+const VERSION_CHARS_MAX: usize = 64;
+
+/// Peers that are asked at once.
+const DESCRIBING_MAX: usize = 16;
+
+pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
+    wait_for_peers(&state).await;
+    let peers = peers(&state.cluster).await;
+    let (node_problems, mut services) = (state.node_problems(), Vec::new());
+    for handle in state.services() {
+        let (Some(settings), Some(status)) = (state.settings_of(handle.name()), handle.status().await) else {
+            continue;
+        };
+        let own = node_problems
+            .iter()
+            .filter(|(service, _)| service == handle.name())
+            .map(|(_, what)| what.clone());
+        let no_primary = status.server.is_none().then(|| "there is no primary".to_owned());
+        let problems =
+            status.problem.map(|problem| problem.what).or(no_primary).into_iter().chain(own).collect();
+        let settings = (*settings).clone();
+        services.push(Known { settings, has_key: true, runs_here: status.vm_pid.is_some(), problems });
+    }
+    let trouble = state.cluster.keeping().await.and_then(|keeping| keeping.trouble);
+    blocking(move || {
+        for known in &mut services {
+            known.has_key = state.store.keys(&known.settings.name).can_seal();
+        }
+        let mut facts = observe::host(Some(&state.config), services, true);
+        if let Some(volume) = facts.volumes.first_mut() {
+            (volume.store_bytes, volume.trouble) = (state.store.packs_bytes(), trouble);
+        }
+        Ok(Facts { peers: Some(peers), ..facts })
+    })
+    .await
+}
+
+async fn peers(cluster: &Cluster) -> Vec<Peer> {
+    let (mut asking, mut peers) = (JoinSet::new(), Vec::new());
+    for status in cluster.peers() {
+        if asking.len() >= DESCRIBING_MAX {
+            peers.extend(asking.join_next().await.and_then(Result::ok));
+        }
+        let cluster = cluster.clone();
+        asking.spawn(async move {
+            let state = state_of(&cluster, &status).await;
+            Peer { name: status.peer.name, address: status.peer.address, state }
+        });
+    }
+    peers.extend(asking.join_all().await);
+    peers.sort_by(|one, other| one.name.cmp(&other.name));
+    peers
+}
+
+async fn state_of(cluster: &Cluster, status: &PeerStatus) -> PeerState {
+    if !status.reachable {
+        let ban = status.shut_out.as_ref().map(|(reason, _)| format!("is banned: {reason}"));
+        return PeerState::Unreachable(status.obstacle.clone().or(ban));
+    }
+    let ignored = match ServiceName::new("doctor") {
+        Ok(name) => name,
+        Err(error) => return PeerState::Silent(error.to_string()),
+    };
+    let (sent, sent_ms) = (Instant::now(), clock::wall_ms());
+    match cluster.call(status.peer.id, ignored, Call::Describe, DESCRIBE_TIMEOUT).await {
+        Ok(Reply::Description { wall_ms, version }) => {
+            let round_trip_ms = clock::since_ms(sent);
+            let own_ms = sent_ms.saturating_add(round_trip_ms / 2);
+            let offset_ms = i64::try_from(i128::from(wall_ms) - i128::from(own_ms)).unwrap_or(i64::MAX);
+            PeerState::Described {
+                version: version.chars().take(VERSION_CHARS_MAX).collect(),
+                offset_ms,
+                round_trip_ms,
+            }
+        }
+        Ok(_) => PeerState::Silent("its reply is invalid".to_owned()),
+        Err(RequestError::Unspoken { .. }) => PeerState::Older,
+        Err(error) => PeerState::Silent(error_chain(&error)),
+    }
+}

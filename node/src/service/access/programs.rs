@@ -1,0 +1,256 @@
+//! The programs that operators run in the guest. Each has a thread that moves data between it and its buffers.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sustain_store::error_chain;
+use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestProgram, Power};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::protocol::{AccessReply, SESSION_LEASE, START_WAIT};
+use super::streams::Streams;
+use super::{POLL_WAIT, no_vm, pass_as_client, powered_off};
+use crate::failure::Failure;
+use crate::service::handle::ServiceHandle;
+
+/// Sessions of one service.
+const SESSIONS_MAX: usize = 16;
+
+/// The bounds of the pause between two polls of a quiet program. Each poll costs the guest a few agent commands.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// How long a request to end a session waits for its program to terminate.
+const END_WAIT: Duration = Duration::from_secs(10);
+
+/// The exit code after a timeout, as of timeout(1).
+const TIMED_OUT: u8 = 124;
+
+#[derive(Default)]
+pub(super) struct Programs(Mutex<BTreeMap<u64, Arc<Session>>>);
+
+struct Session {
+    streams: watch::Sender<Streams>,
+    /// When the caller last named the session.
+    heard: Mutex<Instant>,
+    is_cancelled: AtomicBool,
+    thread: OnceLock<Thread>,
+}
+
+impl Drop for Programs {
+    fn drop(&mut self) {
+        self.0.lock().values().for_each(|session| session.cancel());
+    }
+}
+
+impl Programs {
+    pub(super) async fn start(
+        &self,
+        handle: &ServiceHandle,
+        id: u64,
+        command: Vec<String>,
+        environment: Vec<(String, String)>,
+        time_max: Option<Duration>,
+    ) -> Result<AccessReply, Failure> {
+        let mut words = command.into_iter();
+        let (program, deadline) = (words.next().unwrap_or_default(), time_max.unwrap_or(Duration::MAX));
+        let command = GuestCommand { program, arguments: words.collect(), environment, deadline };
+        let agent =
+            timeout(START_WAIT, agent_of(handle)).await.map_err(|_| no_vm(handle)).and_then(|agent| agent);
+        let agent = agent.map_err(|failure| Failure {
+            error: format!("the command was not run: {}", failure.error),
+            ..failure
+        })?;
+        let mut all = self.0.lock();
+        all.retain(|_, session| !(session.is_over() && session.is_abandoned()));
+        if all.len() >= SESSIONS_MAX || all.contains_key(&id) {
+            let what =
+                format!("the command was not run: {} already runs {} others", handle.name(), all.len());
+            return Err(Failure::new(11, what).with_hint("run it again when one of them has ended"));
+        }
+        let session = Arc::new(Session {
+            streams: watch::Sender::default(),
+            heard: Mutex::new(Instant::now()),
+            is_cancelled: AtomicBool::new(false),
+            thread: OnceLock::new(),
+        });
+        let shared = session.clone();
+        // The thread ends soon after the session is cancelled, because every agent command has a timeout.
+        let spawned = thread::Builder::new().name("exec".to_owned()).spawn(move || {
+            let outcome = shared.run(&*agent, &command);
+            shared.streams.send_modify(|streams| streams.outcome = Some(outcome));
+        });
+        let spawned = spawned.map_err(|error| Failure::new(1, format!("cannot start a thread: {error}")))?;
+        session.thread.get_or_init(|| spawned.thread().clone());
+        all.insert(id, session);
+        // The arguments may contain secrets.
+        tracing::info!(service = %handle.name(), "running an operator's command in the guest");
+        Ok(AccessReply::Done)
+    }
+
+    /// Finds a session and renews its lease.
+    fn find(&self, id: u64) -> Option<Arc<Session>> {
+        self.0.lock().get(&id).cloned().inspect(|session| *session.heard.lock() = Instant::now())
+    }
+
+    pub(super) async fn input(
+        &self,
+        id: u64,
+        offset: u64,
+        bytes: &[u8],
+        is_last: bool,
+    ) -> Result<AccessReply, Failure> {
+        let Some(session) = self.find(id) else { return Ok(AccessReply::Unknown) };
+        session.wait_until(POLL_WAIT, |streams| bytes.is_empty() || streams.has_room_for_input()).await;
+        let end = session.change(|streams| streams.offer_input(offset, bytes, is_last));
+        session.wake();
+        Ok(AccessReply::Accepted(end))
+    }
+
+    pub(super) async fn output(
+        &self,
+        handle: &ServiceHandle,
+        id: u64,
+        offsets: [u64; 2],
+    ) -> Result<AccessReply, Failure> {
+        let Some(session) = self.find(id) else { return Ok(AccessReply::Unknown) };
+        let outdated = || Failure::new(2, "the requested output is not in the buffer");
+        if !session.change(|streams| streams.acknowledge_output(offsets)) {
+            return Err(outdated());
+        }
+        session.wake();
+        session.wait_until(POLL_WAIT, Streams::has_news).await;
+        // A repeated request may have overtaken this one.
+        let output = session.change(|streams| streams.acknowledge_output(offsets).then(|| streams.output()));
+        let output = output.ok_or_else(outdated)?;
+        // After a failure, the VM may never serve again.
+        if !matches!(session.streams.borrow().outcome, Some(Err(_))) {
+            pass_as_client(handle, POLL_WAIT).await?;
+        }
+        Ok(AccessReply::Output(output))
+    }
+
+    pub(super) async fn end(&self, id: u64) -> Result<AccessReply, Failure> {
+        let Some(session) = self.find(id) else { return Ok(AccessReply::Unknown) };
+        session.cancel();
+        session.wait_until(END_WAIT, |streams| streams.outcome.is_some()).await;
+        if !session.is_over() {
+            return Err(Failure::new(1, "the guest has not confirmed the end of the program"));
+        }
+        self.0.lock().remove(&id);
+        Ok(AccessReply::Done)
+    }
+}
+
+async fn agent_of(handle: &ServiceHandle) -> Result<Arc<dyn GuestAgent>, Failure> {
+    let agent = handle.with_vm(|vm| (vm.power() == Power::On).then(|| vm.guest_agent())).await;
+    let agent = agent.ok_or_else(|| no_vm(handle))?.ok_or_else(|| powered_off(handle))?;
+    let agent = agent.map_err(|error| failure_of(&error))?;
+    pass_as_client(handle, START_WAIT / 2).await?;
+    Ok(agent)
+}
+
+fn failure_of(error: &GuestError) -> Failure {
+    let failure = |exit_code| Failure::new(exit_code, error_chain(error));
+    match error {
+        GuestError::Absent => failure(1)
+            .with_hint("wait if the guest is still booting; `snapctl console` works without the agent"),
+        GuestError::Unsupported => {
+            failure(2).with_hint("add a program `run-in-guest` to the service's folder")
+        }
+        GuestError::Invalid { .. } => failure(2),
+        GuestError::Lost { .. } => failure(12).with_hint("check its effects before you run it again"),
+        GuestError::Deadline { .. } => failure(TIMED_OUT),
+        _ => failure(1),
+    }
+}
+
+impl Session {
+    fn change<T: Default>(&self, change: impl FnOnce(&mut Streams) -> T) -> T {
+        let mut result = T::default();
+        self.streams.send_modify(|streams| result = change(streams));
+        result
+    }
+
+    async fn wait_until(&self, wait: Duration, condition: impl FnMut(&Streams) -> bool) {
+        // The caller looks at the streams in either case.
+        let _ = timeout(wait, self.streams.subscribe().wait_for(condition)).await.is_ok();
+    }
+
+    fn wake(&self) {
+        self.thread.get().into_iter().for_each(Thread::unpark);
+    }
+
+    fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    fn is_over(&self) -> bool {
+        self.streams.borrow().outcome.is_some()
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.heard.lock().elapsed() > SESSION_LEASE
+    }
+
+    /// Runs the program. It has ended when this returns.
+    fn run(&self, agent: &dyn GuestAgent, command: &GuestCommand) -> Result<u8, Failure> {
+        let mut program = agent.spawn(command).map_err(|error| failure_of(&error))?;
+        let (started, mut pause) = (Instant::now(), PAUSE_MIN);
+        loop {
+            if self.is_cancelled.load(Ordering::Acquire) {
+                return Err(Failure::new(130, "the command was terminated"));
+            }
+            if self.is_abandoned() {
+                let seconds = SESSION_LEASE.as_secs();
+                return Err(Failure::new(
+                    12,
+                    format!("the command was terminated after {seconds} s without its caller"),
+                ));
+            }
+            match self.step(&mut *program).map_err(|error| failure_of(&error))? {
+                Step::Exited(status) => return Ok(status),
+                _ if started.elapsed() >= command.deadline => {
+                    return Err(failure_of(&GuestError::Deadline { deadline: command.deadline }));
+                }
+                Step::Moved => pause = PAUSE_MIN,
+                Step::Idle => {
+                    thread::park_timeout(pause);
+                    pause = (pause + pause / 2).min(PAUSE_MAX);
+                }
+            }
+        }
+    }
+
+    fn step(&self, program: &mut dyn GuestProgram) -> Result<Step, GuestError> {
+        let input = self.streams.borrow().pending_input();
+        let accepted = match input {
+            Some(input) if input.is_empty() => 0,
+            Some(input) => program.write(&input)?,
+            None => program.close_input().map(|()| 0)?,
+        };
+        let has_room = self.streams.borrow().has_room_for_output();
+        let output = if has_room { program.read()? } else { sustain_vmdriver::ProgramOutput::default() };
+        let has_moved = accepted > 0 || !output.stdout.is_empty() || !output.stderr.is_empty();
+        if has_moved {
+            self.change(|streams| {
+                streams.consume_input(accepted);
+                streams.push_output([&output.stdout, &output.stderr]);
+            });
+        }
+        Ok(output.exit.map_or(if has_moved { Step::Moved } else { Step::Idle }, Step::Exited))
+    }
+}
+
+/// The result of polling a program.
+enum Step {
+    Idle,
+    Moved,
+    Exited(u8),
+}
