@@ -49,8 +49,11 @@ impl Program {
     fn launch(mut call: Call) -> io::Result<Self> {
         let ((input_end, input), (stdout, stdout_end), (stderr, stderr_end)) = (pipe()?, pipe()?, pipe()?);
         rustix::io::ioctl_fionbio(&input, true)?;
-        let program = std::mem::replace(&mut call.program, "/bin/sh".into());
-        let shell = ["-c", REDIRECT, "sh"].map(OsString::from).into_iter();
+        let program = std::mem::replace(&mut call.program, "env".into());
+        // The node's children start with these signals blocked, which an operator's command would not expect.
+        let shell = ["--default-signal=HUP,INT,TERM", "/bin/sh", "-c", REDIRECT, "sh"]
+            .map(OsString::from)
+            .into_iter();
         call.arguments.splice(..0, shell.chain([path_of(&stderr_end).into(), program.into()]));
         (call.input, call.log) = (path_of(&input_end), None);
         let service = call.environment.iter().find(|(name, _)| name == "SUSTAIN_PID");

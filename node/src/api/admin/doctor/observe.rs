@@ -156,7 +156,11 @@ fn keys(config: &Config, is_storage_only: bool) -> Keys {
     match NodeKey::load(&config.key_file) {
         Ok(key) if config.own().is_some_and(|own| own.id == key.node_id()) => {}
         Ok(_) => {
-            return Keys::Unusable(format!("{} is not the key of {}", config.key_file.display(), config.name));
+            return Keys::Unusable(format!(
+                "{} is not the key of {}",
+                config.key_file.display(),
+                config.name
+            ));
         }
         Err(KeyError::Mode { path, .. }) => return Keys::Exposed(path),
         Err(error) => return Keys::Unusable(error_chain(&error)),

@@ -184,7 +184,11 @@ fn space(volume: &Volume) -> Finding {
     let space = match &volume.space {
         Ok(space) => space,
         Err(why) => {
-            return Finding::failure("space", format!("cannot examine {path}: {why}"), format!("`df {word}`"));
+            return Finding::failure(
+                "space",
+                format!("cannot examine {path}: {why}"),
+                format!("`df {word}`"),
+            );
         }
     };
     if space.is_read_only {
