@@ -1,1 +1,211 @@
-//! Tests of the verdict and the board.
+//! Tests of the verdicts, and of what the board derives from them.
+
+use proptest::prelude::*;
+use sustain_proto::{NodeId, Term};
+
+use super::alarm::Alarm;
+use super::*;
+use crate::logic::Obstacle;
+use crate::service::vitals::{ConditionSet, Fitness, Latencies, Primary, Replication, Takeover};
+use crate::service::{Conflict, ConflictKind};
+
+fn id(node: u8) -> NodeId {
+    NodeId::from_bytes([node; 32])
+}
+
+fn primary(node: u8, conditions: &[Condition]) -> Option<Primary> {
+    let term = Term { counter: node.into(), node: id(node), nonce: 0 };
+    let conditions = conditions.iter().copied().collect();
+    Some(Primary { term, name: format!("n{node}"), is_established: true, conditions })
+}
+
+/// A healthy service on the first of `members` nodes, all of which have its durable snapshot.
+fn healthy(members: u8, tolerance: u32) -> Vitals {
+    let durable = (members > 1).then(|| (7, u32::from(members) - 2));
+    Vitals {
+        service: "mail".parse().unwrap(),
+        tolerance,
+        interval_ms: 1_000,
+        needs_majority: false,
+        members: members.into(),
+        reachable: members.into(),
+        primary: primary(1, &[]),
+        established: primary(1, &[]).map(|primary| primary.term),
+        last_primary: Some("n1".to_owned()),
+        unserved_ms: 0,
+        obstacle: None,
+        local: ConditionSet::default(),
+        replication: Replication {
+            running_seq: 7,
+            durable,
+            lag_ms: Some(300),
+            peak_lag_ms: Some(1_200),
+            waiting_ms: 0,
+        },
+        pause_us: Some(4_000),
+        standbys: (2..=members).map(|node| (id(node), format!("n{node}"), Fitness::Ready)).collect(),
+        conflicts: Vec::new(),
+        takeover: None,
+        runs: Vec::new(),
+        latencies: Latencies::default(),
+    }
+}
+
+/// The last standby is lost, and the primary has not lowered the level yet.
+fn lose_standby(mut vitals: Vitals) -> Vitals {
+    vitals.reachable -= 1;
+    vitals.standbys[vitals.reachable - 1].2 = Fitness::Unreachable;
+    vitals
+}
+
+fn with(conditions: &[Condition]) -> Vitals {
+    Vitals { primary: primary(1, conditions), ..healthy(3, 1) }
+}
+
+#[track_caller]
+fn expect(vitals: &Vitals, safety: Safety, survives: u32, words: &str) -> Verdict {
+    let verdict = assess(&vitals.service, Some(vitals));
+    assert_eq!((verdict.safety, verdict.survives), (safety, survives), "{verdict:?}");
+    assert!(format!("{verdict:?}").contains(words), "{verdict:?}");
+    verdict
+}
+
+#[test]
+fn a_safe_service_states_its_losses_and_the_work_at_stake() {
+    let summary =
+        "It runs on n1 and survives the loss of any 2 nodes at once. A failover would lose up to 1.2 s of";
+    assert_eq!(expect(&healthy(3, 1), Safety::Safe, 2, summary).findings, []);
+    expect(&healthy(2, 0), Safety::Safe, 1, "any one node");
+    expect(&lose_standby(healthy(3, 0)), Safety::Safe, 1, "n3 is unreachable.");
+    expect(&Vitals { interval_ms: 3_600_000, ..healthy(3, 1) }, Safety::Safe, 2, "up to 60 min");
+}
+
+#[test]
+fn a_loss_must_leave_a_replica_a_fit_standby_and_any_needed_majority() {
+    let mut vitals = healthy(5, 1);
+    vitals.replication.durable = Some((7, 1));
+    expect(&vitals, Safety::Safe, 2, "");
+    vitals.standbys[1..].iter_mut().for_each(|standby| standby.2 = Fitness::Unfit);
+    expect(&vitals, Safety::Safe, 1, "n3, n4 and n5 cannot take over.");
+    vitals.standbys[0].2 = Fitness::Unfit;
+    expect(&vitals, Safety::AtRisk, 0, "No standby could take over.");
+    let strict = Vitals { needs_majority: true, ..healthy(3, 0) };
+    expect(&strict, Safety::Safe, 1, "");
+    expect(&lose_standby(strict), Safety::AtRisk, 0, "would leave no majority");
+}
+
+#[test]
+fn a_durable_snapshot_is_not_enough_if_newer_work_does_not_follow() {
+    expect(&healthy(1, 0), Safety::AtRisk, 0, "the cluster has only 1 node");
+    expect(&lose_standby(healthy(3, 1)), Safety::AtRisk, 1, "takes 2 other nodes, and only 1 is reachable");
+    expect(&with(&[Condition::NoSnapshots]), Safety::AtRisk, 2, "n1 is not taking snapshots");
+    expect(&with(&[Condition::Loading]), Safety::AtRisk, 2, "still fetching");
+    expect(&with(&[Condition::Rival]), Safety::AtRisk, 2, "Two primaries");
+    let mut vitals = healthy(3, 1);
+    vitals.replication.waiting_ms = 11_000;
+    expect(&vitals, Safety::AtRisk, 2, "has waited 11 s");
+    (vitals.replication.waiting_ms, vitals.replication.durable) = (0, Some((7, 0)));
+    expect(&vitals, Safety::AtRisk, 1, "no longer on 2 other nodes");
+    vitals.replication.durable = None;
+    expect(&vitals, Safety::AtRisk, 0, "not protected yet");
+}
+
+#[test]
+fn a_stopped_service_is_not_down_but_its_data_can_be_at_risk() {
+    let stopped = with(&[Condition::PoweredOff]);
+    assert!(!expect(&stopped, Safety::Stopped, 2, "It is powered off").is_serving);
+    expect(&lose_standby(stopped), Safety::AtRisk, 1, "is stopped, and its data is at risk");
+    expect(&with(&[Condition::PoweredOff, Condition::PowerFailed]), Safety::Down, 0, "could not power");
+    expect(&with(&[Condition::ChangingPower]), Safety::Starting, 0, "operator's command");
+}
+
+#[test]
+fn a_primary_that_answers_no_client_is_down() {
+    for condition in [Condition::Stalled, Condition::Closed, Condition::Unhealthy] {
+        assert!(
+            !expect(&with(&[condition]), Safety::Down, 0, "Its primary n1 serves no clients.").is_serving
+        );
+    }
+    let booting = Vitals { replication: Replication::default(), ..with(&[Condition::Unhealthy]) };
+    expect(&booting, Safety::Starting, 0, "has not passed a probe yet");
+}
+
+#[test]
+fn a_failover_that_does_not_progress_becomes_an_outage() {
+    let lost = Vitals { primary: None, unserved_ms: 1_500, ..healthy(3, 1) };
+    expect(&lost, Safety::FailingOver, 0, "n1 stopped serving 1.5 s ago");
+    let successor = primary(2, &[]).map(|primary| Primary { is_established: false, ..primary });
+    expect(&Vitals { primary: successor, ..lost.clone() }, Safety::FailingOver, 0, "n2 is restoring");
+    expect(&Vitals { unserved_ms: 20_000, ..lost.clone() }, Safety::Down, 0, "no primary for 20 s");
+    expect(
+        &Vitals { obstacle: Some(Obstacle::NobodyStands), ..lost.clone() },
+        Safety::Down,
+        0,
+        "can run the service",
+    );
+    expect(&Vitals { last_primary: None, ..lost.clone() }, Safety::Starting, 0, "looking for");
+    let obstacle = Some(Obstacle::TooFewAnswer { answered: 1, nodes: 3, for_ever: false });
+    expect(&Vitals { obstacle, reachable: 1, ..lost }, Safety::Down, 0, "the service may be running there");
+}
+
+#[test]
+fn a_conflict_needs_a_decision() {
+    let conflicts =
+        vec![Conflict { kind: ConflictKind::Conflict, node: "n2".to_owned(), seq: 9, snapshot: None }];
+    expect(&Vitals { conflicts, ..healthy(3, 1) }, Safety::Conflict, 2, "snapctl resolve mail --keep");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+    /// Peers supply the conditions, numbers and levels.
+    #[test]
+    fn safe_always_means_that_a_loss_is_survived(
+        (members, lost, tolerance, needs_majority) in (1..7_u8, 0..6_usize, 0..3_u32, any::<bool>()),
+        conditions in prop_oneof![Just(0), any::<u32>()],
+        durable in proptest::option::of((any::<u64>(), prop_oneof![0..4_u32, Just(u32::MAX)])),
+    ) {
+        let all = Vitals { needs_majority, ..healthy(members, tolerance) };
+        let mut vitals = (0..lost % all.members).fold(all, |vitals, _| lose_standby(vitals));
+        vitals.replication.durable = durable;
+        vitals.primary.as_mut().unwrap().conditions = ConditionSet(conditions);
+        let verdict = assess(&vitals.service, Some(&vitals));
+        prop_assert!((verdict.survives as usize) < vitals.reachable);
+        prop_assert!(!verdict.safety.is_protected() || verdict.survives > 0, "{verdict:?}");
+        prop_assert!(verdict.safety != Safety::Down || !verdict.findings.is_empty(), "{verdict:?}");
+    }
+}
+
+fn sample(board: &mut Board, ms: u64, vitals: Option<Vitals>) -> Vec<Notification> {
+    board.update(Now { monotonic_ms: ms, wall_ms: ms }, id(2), [("mail".parse().unwrap(), vitals)].into())
+}
+
+#[test]
+fn a_failover_notifies_once_and_a_planned_move_does_not() {
+    for is_planned in [false, true] {
+        let mut board = Board::default();
+        assert!(sample(&mut board, 0, Some(healthy(3, 1))).is_empty());
+        let takeover =
+            Takeover { from: id(1), to: primary(2, &[]).unwrap().term, is_planned, outage_ms: 2_000 };
+        let (last_primary, takeover) = (Some("n2".to_owned()), Some(takeover));
+        let after = Vitals { primary: primary(2, &[]), last_primary, takeover, ..healthy(3, 1) };
+        let due = [500, 1_000].into_iter().flat_map(|ms| sample(&mut board, ms, Some(after.clone())));
+        let due: Vec<_> = due.map(|one| (one.event, one.message, one.is_reporter)).collect();
+        let failover = (Alarm::Failover, "mail failed over from n1 to n2 after 2.0 s.".to_owned(), true);
+        assert_eq!(due, Vec::from_iter((!is_planned).then_some(failover)));
+    }
+}
+
+#[test]
+fn a_hung_service_is_not_shown_as_safe_and_a_deleted_one_is_forgotten() {
+    let mut board = Board::default();
+    let mut safety = |ms, vitals| {
+        sample(&mut board, ms, vitals);
+        board.services.values().next().unwrap().verdict.safety
+    };
+    assert_eq!(safety(0, Some(healthy(3, 1))), Safety::Safe);
+    assert_eq!(safety(2_500, None), Safety::Safe);
+    assert_eq!(safety(STALE_MS, None), Safety::Unknown);
+    board.update(Now { monotonic_ms: 60_000, wall_ms: 0 }, id(2), BTreeMap::new());
+    assert!(board.services.is_empty());
+}

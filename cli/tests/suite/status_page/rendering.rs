@@ -1,0 +1,118 @@
+//! What the status page shows in Chromium. Screenshots of each state are left in `target/tmp/status-page`.
+
+use std::fs;
+
+use rustix::process::Signal;
+
+use super::browser::Browser;
+use super::{edit_config, planned};
+use crate::cluster::Cluster;
+use crate::command_failover::example;
+use crate::marks::{enable_http, http_of};
+use crate::support::Bench;
+
+#[test]
+#[ignore = "needs Chromium; make test-page runs it"]
+fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
+    let (bench, browser) = (Bench::new(), Browser::start());
+    let programs = example(&bench);
+    // A restore waits while this file exists, so that the page is sure to see the failover in progress.
+    let (gate, restore) = (bench.write("gate", b""), programs.join("restore"));
+    let wait = format!("\nwhile [ -e '{}' ]; do sleep 0.1; done\n", gate.display());
+    fs::write(&restore, fs::read_to_string(&restore).unwrap().replacen('\n', &wait, 1)).unwrap();
+    let mut cluster = planned(4, &programs, &[]);
+    (0..4).for_each(|node| cluster.spawn(node));
+    assert_eq!(cluster.server(None), 0);
+    let [primary, standby] = [0, 2].map(|node| browser.open(http_of(&cluster, node)));
+    for tab in [&primary, &standby] {
+        tab.expect(
+            ".verdict",
+            &["counter is safe", "It runs on node-1 and survives the loss of any 3 nodes at once."],
+        );
+        tab.expect(".chart:first-child", &["Replication lag", "highest"]);
+        tab.expect(".chart:last-child", &["Pause", "highest"]);
+        tab.expect(".branches", &["node-1 Snapshots 1 to", "Current"]);
+    }
+    standby.expect(".nodes", &["Primary node-2", "node-3 This node Standby"]);
+    standby.inspect("safe");
+
+    cluster.kill(0);
+    standby.expect(".verdict", &["counter is failing over", "node-2 is restoring the service"]);
+    standby.inspect("failing-over");
+    fs::remove_file(gate).unwrap();
+    primary.expect("h1", &["Status unknown: node-1 does not answer"]);
+    primary.expect("body", &["Not live", "Everything below is out of date"]);
+    assert!(!primary.evaluate("document.title").as_str().unwrap().contains("safe"));
+    primary.inspect("stale");
+    standby.expect(
+        ".verdict",
+        &["counter is safe", "It runs on node-2", "any 2 nodes", "node-1 is unreachable."],
+    );
+    standby.expect(".nodes", &["node-1 Unreachable for"]);
+    standby.expect(".branches", &["node-2 Snapshots", "Current", "node-1 Snapshots 1 to", "Continued"]);
+    standby.expect(".events", &["counter: failed over from node-1 to node-2 after"]);
+    standby.expect(".chart", &["hatched: not serving"]);
+    standby.inspect("failed-over");
+
+    cluster.kill(3);
+    standby.expect(
+        ".verdict",
+        &["counter is at risk", "takes 2 other nodes, and only 1 is reachable", "Bring the"],
+    );
+    standby.inspect("at-risk");
+    cluster.spawn(0);
+    primary.expect("h1", &["counter is safe"]);
+    // A frozen node accepts connections and never answers.
+    cluster.signal(0, Signal::STOP);
+    primary.expect("h1", &["node-1 does not answer"]);
+    standby.evaluate("[...document.querySelectorAll('.choices a')].at(-1).click()");
+    standby.expect(".chart", &["24 hours ago"]);
+    standby.inspect("day");
+}
+
+#[test]
+#[ignore = "needs Chromium; make test-page runs it"]
+fn hostile_names_stay_text_and_a_minority_does_not_claim_safety() {
+    let (bench, browser) = (Bench::new(), Browser::start());
+    let (markup, long) = (r#"<img src=x onerror=alert(1)>"'&lt;</svg><script>b()</script>"#, "W".repeat(63));
+    let mut cluster = planned(3, &example(&bench), &["--type", "2"]);
+    for node in 0..3 {
+        edit_config(&cluster, node.into(), |text| {
+            let renamed =
+                [("node-1", markup), ("node-2", &long), ("node-3", "a\u{202e}b"), ("test", "<b>c</b>")];
+            let quoted = |name: &str| toml::Value::from(name).to_string();
+            renamed.iter().fold(text, |text, (old, new)| text.replace(&quoted(old), &quoted(new)))
+        });
+        cluster.spawn(node);
+    }
+    let tab = browser.open(http_of(&cluster, 1));
+    tab.expect(".verdict", &[&format!("It runs on {markup} and survives the loss of any one node.")]);
+    tab.expect("header", &["Cluster <b>c</b>", &long]);
+    tab.expect(".nodes", &[markup, &long, "a\u{fffd}b"]);
+    tab.expect(".branches", &[markup]);
+    tab.expect(".events", &[markup]);
+    assert_eq!(tab.evaluate("document.querySelectorAll('main img, main script, b').length"), 0);
+    tab.inspect("hostile");
+
+    [0, 2].into_iter().for_each(|node| cluster.kill(node));
+    tab.expect(".verdict", &["counter is down, as seen from this node", "1 of 3 nodes", "needs a majority"]);
+    tab.inspect("down");
+    let parses = "try { document.createElement('p').innerHTML = '<i>'; true } catch { false }";
+    assert_eq!(tab.evaluate(parses), false, "the policy must forbid parsing text as markup");
+}
+
+#[test]
+#[ignore = "needs Chromium; make test-page runs it"]
+fn a_node_without_services_says_so() {
+    let (bench, browser) = (Bench::new(), Browser::start());
+    let mut cluster = Cluster::planned(1, &[]);
+    enable_http(&cluster);
+    cluster.spawn(0);
+    cluster.wait("the node", || cluster.status(0));
+    let tab = browser.open(http_of(&cluster, 0));
+    tab.expect(".verdict", &["No services yet", "snapctl service create"]);
+    tab.inspect("empty");
+    let region = format!("data={}", bench.write("data", b"contents").display());
+    cluster.at(0, &["push", "files", "--region", &region]).unwrap();
+    tab.expect(".verdict", &["This node only stores data", "It has snapshots of files."]);
+}
