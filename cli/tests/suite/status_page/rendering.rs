@@ -42,7 +42,8 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
     fs::remove_file(gate).unwrap();
     primary.expect("h1", &["Status unknown: node-1 does not answer"]);
     primary.expect("body", &["Not live", "Everything below is out of date"]);
-    assert!(!primary.evaluate("document.title").as_str().unwrap().contains("safe"));
+    assert_eq!(primary.text(".verdicts"), "");
+    assert_eq!(primary.evaluate("document.title"), "Status unknown \u{b7} sustain");
     primary.inspect("stale");
     standby.expect(
         ".verdict",
@@ -50,9 +51,17 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
     );
     standby.expect(".nodes", &["node-1 Unreachable for"]);
     standby.expect(".branches", &["node-2 Snapshots", "Current", "node-1 Snapshots 1 to", "Continued"]);
-    standby.expect(".events", &["counter: failed over from node-1 to node-2 after"]);
+    standby.expect(".events", &["counter failed over from node-1 to node-2 after"]);
     standby.expect(".chart", &["hatched: not serving"]);
     standby.inspect("failed-over");
+    cluster.at(2, &["service", "stop", "counter", "--yes"]).unwrap_or_else(|| panic!("{}", cluster.logs()));
+    standby.expect(
+        ".verdict",
+        &["counter is stopped", "It is powered off and survives the loss of any 2 nodes"],
+    );
+    standby.inspect("stopped");
+    cluster.at(2, &["service", "start", "counter"]).unwrap();
+    standby.expect("h1", &["counter is safe"]);
 
     cluster.kill(3);
     standby.expect(

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::alarm::{Alarm, Alarms};
 use super::findings::Finding;
 use super::history::{History, Point};
 use super::timeline::{Entry, Timeline};
-use super::verdict::{Safety, Verdict, assess, duration};
-use crate::service::vitals::{Condition, Fitness, Takeover, Vitals};
+use super::verdict::{Safety, Verdict, assess, duration, losses};
+use crate::service::vitals::{Fitness, Takeover, Vitals};
 
 /// How long a service's last sample stands in for a missing one.
 pub(crate) const STALE_MS: u64 = 5_000;
@@ -96,7 +97,7 @@ impl Board {
 impl Tracked {
     pub(crate) fn is_powered_off(&self) -> bool {
         let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
-        primary.is_some_and(|primary| primary.conditions.has(Condition::PoweredOff))
+        primary.is_some_and(|primary| matches!(primary.power, PowerState::Stopping | PowerState::Stopped))
     }
 
     fn update(
@@ -111,18 +112,15 @@ impl Tracked {
         let before = std::mem::replace(&mut self.verdict, verdict);
         self.vitals = vitals;
         let mut due = Vec::from_iter(self.note_takeover(now, own, timeline));
-        if (before.safety, before.survives) != (self.verdict.safety, self.verdict.survives) {
-            let Verdict { service, safety, summary, findings, .. } = &self.verdict;
-            let cause = findings
-                .first()
-                .filter(|_| matches!(safety, Safety::AtRisk | Safety::Down | Safety::Conflict));
-            let text = cause.map_or(summary, |cause| &cause.what).clone();
-            timeline.add(Entry {
-                time_ms: now.wall_ms,
-                service: Some(service.clone()),
-                safety: Some(*safety),
-                text,
-            });
+        if (&before.headline, before.survives) != (&self.verdict.headline, self.verdict.survives) {
+            let Verdict { safety, headline, summary, survives, findings, .. } = &self.verdict;
+            let text = match (safety, findings.first()) {
+                (Safety::Safe | Safety::Stopped, _) => format!("It survives {}.", losses(*survives)),
+                (Safety::AtRisk, _) if *survives == 0 => summary.clone(),
+                (Safety::AtRisk | Safety::Down | Safety::Conflict, Some(cause)) => cause.what.clone(),
+                _ => summary.clone(),
+            };
+            timeline.add(Entry { time_ms: now.wall_ms, state: Some((*safety, headline.clone())), text });
         }
         let conflicts = self.vitals.as_ref().map_or(0, |vitals| vitals.conflicts.len());
         let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts);
@@ -157,7 +155,7 @@ impl Tracked {
         };
         let service = &vitals.service;
         let message = format!("{service} {text}.");
-        timeline.add(Entry { time_ms: now.wall_ms, service: Some(service.clone()), safety: None, text });
+        timeline.add(Entry { time_ms: now.wall_ms, state: None, text: message.clone() });
         (!takeover.is_planned).then(|| Notification {
             message,
             previous_primary: Some(from),

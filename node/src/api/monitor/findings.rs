@@ -82,7 +82,8 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
     let level = vitals.replication.durable.map(|(_, level)| level);
     if vitals.members as u64 <= needed {
         let has = counted(vitals.members as u64, "node", "nodes");
-        let what = format!("A snapshot is durable on {needs}, but the cluster has only {has} in all.");
+        let what =
+            format!("No snapshot can become durable: that takes {needs}, and the cluster has only {has}.");
         Some(Finding::new(what, "Add a node.").command("snapctl invite"))
     } else if others < needed {
         let reachable =
@@ -129,8 +130,8 @@ pub(super) fn notes(vitals: &Vitals) -> Vec<Finding> {
     let mut all = Vec::new();
     let lost = standbys(vitals, Fitness::Unreachable);
     if let Some(names) = listed(&lost).filter(|_| vitals.last_primary.is_some()) {
-        let (is, it) = if lost.len() == 1 { ("is", "it") } else { ("are", "them") };
-        let next = format!("Check the machine and its network. To give {it} up for good:");
+        let is = if lost.len() == 1 { "is" } else { "are" };
+        let next = "Check power and network. If a node is gone for good:";
         all.push(Finding::new(format!("{names} {is} unreachable."), next).command("snapctl remove NODE"));
     }
     let status = |what: String| Finding::new(what, "See the cause.").command("snapctl status");

@@ -80,7 +80,7 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<V
 }
 
 async fn watch_services(state: &AdminState, queue: notify::Queue) {
-    let (clock, mut last_event) = (Monotonic::start(), 0);
+    let (clock, mut last_event, mut last_notice) = (Monotonic::start(), 0, 0);
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -91,6 +91,10 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
         for event in events {
             last_event = event.number;
             board.timeline.add_event(event.time_ms, &event.what);
+        }
+        for notice in state.events.notices_after(last_notice) {
+            last_notice = notice.number;
+            board.timeline.add_notice(&notice);
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
         *sampled = Some(Instant::now());

@@ -1,6 +1,7 @@
 //! Tests of the verdicts, and of what the board derives from them.
 
 use proptest::prelude::*;
+use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, Term};
 
 use super::alarm::Alarm;
@@ -16,7 +17,13 @@ fn id(node: u8) -> NodeId {
 fn primary(node: u8, conditions: &[Condition]) -> Option<Primary> {
     let term = Term { counter: node.into(), node: id(node), nonce: 0 };
     let conditions = conditions.iter().copied().collect();
-    Some(Primary { term, name: format!("n{node}"), is_established: true, conditions })
+    Some(Primary {
+        term,
+        name: format!("n{node}"),
+        is_established: true,
+        power: PowerState::Running,
+        conditions,
+    })
 }
 
 /// A healthy service on the first of `members` nodes, all of which have its durable snapshot.
@@ -34,6 +41,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         last_primary: Some("n1".to_owned()),
         unserved_ms: 0,
         obstacle: None,
+        awaits_operator: false,
         local: ConditionSet::default(),
         replication: Replication {
             running_seq: 7,
@@ -96,7 +104,7 @@ fn a_loss_must_leave_a_replica_a_fit_standby_and_any_needed_majority() {
 
 #[test]
 fn a_durable_snapshot_is_not_enough_if_newer_work_does_not_follow() {
-    expect(&healthy(1, 0), Safety::AtRisk, 0, "the cluster has only 1 node");
+    expect(&healthy(1, 0), Safety::AtRisk, 0, "the cluster has only 1 node.");
     expect(&lose_standby(healthy(3, 1)), Safety::AtRisk, 1, "takes 2 other nodes, and only 1 is reachable");
     expect(&with(&[Condition::NoSnapshots]), Safety::AtRisk, 2, "n1 is not taking snapshots");
     expect(&with(&[Condition::Loading]), Safety::AtRisk, 2, "still fetching");
@@ -112,11 +120,15 @@ fn a_durable_snapshot_is_not_enough_if_newer_work_does_not_follow() {
 
 #[test]
 fn a_stopped_service_is_not_down_but_its_data_can_be_at_risk() {
-    let stopped = with(&[Condition::PoweredOff]);
+    let powered = |power, conditions: &[Condition]| Vitals {
+        primary: primary(1, conditions).map(|primary| Primary { power, ..primary }),
+        ..healthy(3, 1)
+    };
+    let stopped = powered(PowerState::Stopped, &[]);
     assert!(!expect(&stopped, Safety::Stopped, 2, "It is powered off").is_serving);
     expect(&lose_standby(stopped), Safety::AtRisk, 1, "is stopped, and its data is at risk");
-    expect(&with(&[Condition::PoweredOff, Condition::PowerFailed]), Safety::Down, 0, "could not power");
-    expect(&with(&[Condition::ChangingPower]), Safety::Starting, 0, "operator's command");
+    expect(&powered(PowerState::Stopped, &[Condition::PowerFailed]), Safety::Down, 0, "could not power");
+    expect(&powered(PowerState::Stopping, &[]), Safety::Starting, 0, "mail is stopping");
 }
 
 #[test]
@@ -145,7 +157,14 @@ fn a_failover_that_does_not_progress_becomes_an_outage() {
     );
     expect(&Vitals { last_primary: None, ..lost.clone() }, Safety::Starting, 0, "looking for");
     let obstacle = Some(Obstacle::TooFewAnswer { answered: 1, nodes: 3, for_ever: false });
-    expect(&Vitals { obstacle, reachable: 1, ..lost }, Safety::Down, 0, "the service may be running there");
+    let alone = Vitals { obstacle, reachable: 1, ..lost };
+    expect(
+        &Vitals { awaits_operator: true, ..alone.clone() },
+        Safety::Down,
+        0,
+        "snapctl service take-over mail",
+    );
+    expect(&alone, Safety::Down, 0, "the service may be running there");
 }
 
 #[test]

@@ -4,10 +4,9 @@
 use std::collections::VecDeque;
 
 use serde::Serialize;
-use sustain_proto::ServiceName;
 
 use super::Safety;
-use crate::events::Happening;
+use crate::events::{Happening, Notice, NoticeKind};
 
 const ENTRIES_MAX: usize = 100;
 
@@ -15,9 +14,8 @@ const ENTRIES_MAX: usize = 100;
 pub(crate) struct Entry {
     /// In milliseconds since 1970.
     pub(crate) time_ms: u64,
-    pub(crate) service: Option<ServiceName>,
-    /// The state that the service has entered, if the entry is about that.
-    pub(crate) safety: Option<Safety>,
+    /// The state that a service has entered and its headline, if the entry is about that.
+    pub(crate) state: Option<(Safety, String)>,
     pub(crate) text: String,
 }
 
@@ -45,7 +43,19 @@ impl Timeline {
             Happening::ShutOut { name, .. } => format!("{name} is banned for violating the protocol"),
             _ => return,
         };
-        self.add(Entry { time_ms, service: event.service().cloned(), safety: None, text });
+        let subject = event.service().map(|service| format!("{service}: ")).unwrap_or_default();
+        self.add(Entry { time_ms, state: None, text: format!("{subject}{text}.") });
+    }
+
+    pub(super) fn add_notice(&mut self, Notice { time_ms, service, kind, .. }: &Notice) {
+        let text = match kind {
+            NoticeKind::ColdBoot => "was booted from a snapshot's disk, without its memory",
+            NoticeKind::RolledBack => "was rolled back to an earlier snapshot",
+            NoticeKind::Started => "was started",
+            // The verdicts show these.
+            NoticeKind::Stopped | NoticeKind::AwaitsOperator => return,
+        };
+        self.add(Entry { time_ms: *time_ms, state: None, text: format!("{service} {text}.") });
     }
 }
 

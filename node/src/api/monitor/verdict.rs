@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
-use sustain_proto::human::counted;
+use sustain_proto::wire::PowerState;
 
 use super::findings::{self, Finding};
 use crate::logic::Obstacle;
-use crate::service::vitals::{Condition, ConditionSet, Fitness, Primary, Vitals};
+use crate::service::vitals::{Condition, Fitness, Primary, Vitals};
 
 /// How long a service may be without any primary before it counts as down: many rounds of an election.
 const ELECTION_MS: u64 = 15_000;
@@ -20,7 +20,7 @@ pub enum Safety {
     Stopped,
     /// It serves clients and is protected.
     Safe,
-    /// It is booting or restarting, or this node has just started.
+    /// It is booting, an operator's command is in progress, or this node has just started.
     Starting,
     /// It is protected, but lacks writes that another branch has.
     Conflict,
@@ -107,7 +107,7 @@ impl Verdict {
     }
 }
 
-/// A duration with two significant digits at most, for sentences.
+/// A duration in one unit, for sentences.
 pub(crate) fn duration(ms: u64) -> String {
     match ms {
         0..9_950 => format!("{:.1} s", ms.max(100) as f64 / 1e3),
@@ -146,14 +146,20 @@ fn without_majority(vitals: &Vitals) -> Verdict {
         "This node reaches {reachable} of {members} nodes, itself included. If the others are up, the service may \
          be running there."
     );
+    let verdict = Verdict::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary);
+    if vitals.awaits_operator {
+        let what = "This node does not take over by itself, because that could create a second primary.";
+        let next = "Restore the network or start the other nodes. If you are sure that they are down:";
+        let command = format!("snapctl service take-over {}", vitals.service);
+        return verdict.because(Finding::new(what, next).command(command));
+    }
     let what = match (vitals.needs_majority, &vitals.last_primary) {
         (true, _) => "The service's type needs a majority of the nodes.",
         (false, Some(_)) => "A minority takes over only when a client is waiting, or after a delay.",
         (false, None) => "This node waits for the others, which may have newer data.",
     };
     let next = "Restore the network or start the other nodes. Remove those that are gone for good.";
-    Verdict::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary)
-        .because(Finding::new(what, next).command("snapctl status"))
+    verdict.because(Finding::new(what, next).command("snapctl status"))
 }
 
 const fn is_new_here(vitals: &Vitals) -> bool {
@@ -169,7 +175,9 @@ fn without_primary(vitals: &Vitals) -> Verdict {
     let silence = duration(vitals.unserved_ms);
     let what = match (vitals.obstacle, &vitals.last_primary) {
         _ if is_new_here(vitals) => return waiting_at_start(vitals),
-        (Some(Obstacle::TooFewAnswer { .. }), _) if !has_majority(vitals) => return without_majority(vitals),
+        (Some(Obstacle::TooFewAnswer { .. }), _) if vitals.awaits_operator || !has_majority(vitals) => {
+            return without_majority(vitals);
+        }
         (Some(Obstacle::TooFewAnswer { .. }), _) => "Too few nodes take part in the election.",
         (Some(Obstacle::NothingToRestore), _) => {
             "No reachable node has a snapshot, and the node that should boot the service has not done so."
@@ -204,12 +212,12 @@ fn taking_over(vitals: &Vitals, Primary { name, .. }: &Primary) -> Verdict {
 }
 
 /// The verdict on a service that has a primary but answers no client.
-fn interruption(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> Option<Verdict> {
+fn interruption(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary) -> Option<Verdict> {
     let service = &vitals.service;
-    let starting = |state, summary| Some(Verdict::new(service, Safety::Starting, state, summary));
-    let (what, next, command) = if conditions.has(Condition::ChangingPower) {
+    let starting = |state: &str, summary| Some(Verdict::new(service, Safety::Starting, state, summary));
+    let (what, next, command) = if !matches!(power, PowerState::Running | PowerState::Stopped) {
         return starting(
-            "is restarting or stopping",
+            &format!("is {}", power.as_str()),
             format!("{name} is carrying out an operator's command."),
         );
     } else if conditions.has(Condition::PowerFailed) {
@@ -218,7 +226,7 @@ fn interruption(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> 
             "Remove the cause, and start the service.",
             "snapctl status",
         )
-    } else if conditions.has(Condition::PoweredOff) {
+    } else if *power == PowerState::Stopped {
         return None;
     } else if conditions.has(Condition::Stalled) {
         let what = format!("The guest is paused because its disk cannot be read or written on {name}.");
@@ -255,8 +263,8 @@ fn survives(vitals: &Vitals) -> u32 {
     level.saturating_add(1).min(u32::try_from(spare).unwrap_or(u32::MAX))
 }
 
-fn protection(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> Verdict {
-    let (is_off, survives) = (conditions.has(Condition::PoweredOff), survives(vitals));
+fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary) -> Verdict {
+    let (is_off, survives) = (*power == PowerState::Stopped, survives(vitals));
     let risks = findings::risks(vitals, name, *conditions);
     let is_first = vitals.replication.durable.is_none() && risks.is_empty();
     let (safety, state) = match is_off {
@@ -271,13 +279,10 @@ fn protection(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> Ve
     let summary = match survives {
         _ if is_first => format!("{runs}. No snapshot from {name} is durable yet."),
         0 => format!("{runs}, and is not protected against the loss of {name}."),
-        1 => format!("{runs} and survives the loss of any one node."),
-        _ => format!(
-            "{runs} and survives the loss of any {} at once.",
-            counted(survives.into(), "node", "nodes")
-        ),
+        _ if !risks.is_empty() => format!("{runs}, with less protection than it should have."),
+        _ => format!("{runs} and survives {}.", losses(survives)),
     };
-    let summary = summary + &exposure(vitals, *conditions).filter(|_| survives > 0).unwrap_or_default();
+    let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
     let findings = risks;
     Verdict {
         survives,
@@ -287,9 +292,16 @@ fn protection(vitals: &Vitals, Primary { name, conditions, .. }: &Primary) -> Ve
     }
 }
 
+pub(super) fn losses(count: u32) -> String {
+    if count == 1 {
+        "the loss of any one node".to_owned()
+    } else {
+        format!("the loss of any {count} nodes at once")
+    }
+}
+
 /// The sentence on the work that a failover loses.
-fn exposure(vitals: &Vitals, conditions: ConditionSet) -> Option<String> {
+fn exposure(vitals: &Vitals) -> Option<String> {
     let lag_ms = vitals.replication.lag_ms.max(vitals.replication.peak_lag_ms)?.max(vitals.interval_ms);
-    let text = format!(" A failover would lose up to {} of its work.", duration(lag_ms));
-    (!conditions.has(Condition::PoweredOff)).then_some(text)
+    Some(format!(" A failover would lose up to {} of its work.", duration(lag_ms)))
 }

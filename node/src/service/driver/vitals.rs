@@ -1,16 +1,18 @@
 //! Feeds the service's meter, and assembles its vitals and the pulse that the standbys receive.
 
 use sustain_proto::Term;
-use sustain_proto::wire::{Heartbeat, Pulse, RunRecord};
+use sustain_proto::wire::{Heartbeat, PowerState, Pulse, RunRecord};
 
 use super::Driver;
 use crate::clock::{self, millis};
+use crate::limits;
 use crate::logic::Role;
 use crate::service::types::ProblemKind;
 use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
 
 /// The problems that monitoring reports, without their text.
-const PROBLEMS: [(ProblemKind, Condition); 9] = [
+const PROBLEMS: [(ProblemKind, Condition); 10] = [
+    (ProblemKind::Power, Condition::PowerFailed),
     (ProblemKind::Admission, Condition::Closed),
     (ProblemKind::Unhealthy, Condition::Unhealthy),
     (ProblemKind::Snapshot, Condition::NoSnapshots),
@@ -25,11 +27,13 @@ const PROBLEMS: [(ProblemKind, Condition); 9] = [
 impl Driver {
     /// What this node reports to its peers.
     pub(super) fn pulse(&self) -> Pulse {
+        // The status calls a snapshot late sooner, which a loaded host causes now and then.
+        let is_old = self.local.snapshot_age_ms(self.cx.now_ms()) > Some(millis(limits::DURABLE_LATE_MIN));
         let states = [
             (self.machine.role() == Role::Server, Condition::Established),
             (self.handover.is_some() || self.machine.is_switching(), Condition::HandingOver),
             (self.local.is_stalled, Condition::Stalled),
-            (self.is_snapshot_late(), Condition::NoSnapshots),
+            (is_old && self.is_snapshot_late(), Condition::NoSnapshots),
             (self.local.incomplete.is_some(), Condition::Loading),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
@@ -85,13 +89,15 @@ impl Driver {
             conditions: ConditionSet(pulse.conditions),
             running_seq: heartbeat.running_seq,
             durable_seq: heartbeat.durable.map(|(_, seq)| seq),
+            level: heartbeat.level,
+            is_off: self.power() == Some(PowerState::Stopped),
             snapshot_ms: pulse.snapshot_ms,
         }
     }
 
     fn replication(&self, now_ms: u64) -> Replication {
         let mark = self.machine.watermark();
-        let mut replication = self.meter.replication(now_ms, mark.map_or(0, |mark| mark.level));
+        let mut replication = self.meter.replication(now_ms);
         // The snapshot is from before this node heard its primary, so only that node's wall clock tells its age.
         replication.lag_ms = replication.lag_ms.or_else(|| {
             let (manifest, _) = self.cx.store.manifest(mark?.durable?.0).ok()?;
@@ -115,6 +121,7 @@ impl Driver {
             term,
             name: names.of(&term.node),
             is_established: established.is_some_and(|established| established.run() == term.run()),
+            power: self.power().unwrap_or(PowerState::Running),
             conditions: ConditionSet(self.current_pulse(term).conditions),
         });
         let standbys = self.host.standbys(&self.cx, &self.machine).into_iter().map(|standby| {
@@ -125,6 +132,7 @@ impl Driver {
             };
             (standby.id, standby.node, fitness)
         });
+        let is_served = primary.as_ref().is_some_and(|primary| primary.is_established);
         let run = |record: RunRecord| (record, names.of(&record.term.node), self.last_seq(&record));
         Vitals {
             service: self.cx.service.clone(),
@@ -139,8 +147,9 @@ impl Driver {
             last_primary: established.map(|term| names.of(&term.node)),
             unserved_ms: self.meter.unserved_ms(now_ms),
             obstacle: self.machine.obstacle(),
+            awaits_operator: self.machine.awaits_operator(),
             local: ConditionSet(self.pulse().conditions),
-            replication: self.replication(now_ms),
+            replication: if is_served { self.replication(now_ms) } else { Replication::default() },
             standbys: standbys.collect(),
             conflicts: self.conflicts.list().to_vec(),
             takeover: self.meter.takeover,

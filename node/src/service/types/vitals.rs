@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use prometheus_client::metrics::histogram::Histogram;
-use sustain_proto::wire::RunRecord;
+use sustain_proto::wire::{PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use crate::logic::Obstacle;
@@ -16,6 +16,10 @@ const PENDING_MAX: usize = 1_024;
 
 /// Runs that are remembered, so that returning to one after a partition does not count as a takeover.
 const RUNS_KEPT: usize = 16;
+
+/// How long a level stands while newer snapshots are still spreading. Each reaches the nodes one after another, so
+/// the level of the newest durable snapshot rises and falls all the time.
+const LEVEL_HELD_MS: u64 = 5_000;
 
 /// The upper bounds of the histograms' buckets, in seconds. Each spans the measured values and the worst tolerable.
 const PAUSE_BUCKETS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
@@ -29,16 +33,17 @@ pub(crate) enum Condition {
     Established = 0,
     /// The service is leaving its primary on purpose.
     HandingOver = 1,
-    PoweredOff = 2,
-    /// A stop, start, restart or rollback is in progress.
-    ChangingPower = 3,
+    /// The VM could not be powered on.
+    PowerFailed = 2,
+    /// The node cannot apply all of the service's settings.
+    Misconfigured = 3,
     /// The guest is paused because its disk cannot be read or written.
     Stalled = 4,
     /// Admission control serves no client.
     Closed = 5,
     /// The last probe failed.
     Unhealthy = 6,
-    /// Snapshots fail or are overdue.
+    /// Snapshots fail, or are long overdue.
     NoSnapshots = 7,
     /// Part of the restored disk is still on other nodes.
     Loading = 8,
@@ -50,10 +55,6 @@ pub(crate) enum Condition {
     Duplicate = 12,
     DrillFailed = 13,
     CopyFailed = 14,
-    /// The VM could not be powered on.
-    PowerFailed = 15,
-    /// The node cannot apply all of the service's settings.
-    Misconfigured = 16,
 }
 
 /// A set of conditions.
@@ -91,6 +92,7 @@ pub(crate) struct Primary {
     pub(crate) name: String,
     /// Whether it has finished its boot or restore.
     pub(crate) is_established: bool,
+    pub(crate) power: PowerState,
     /// As it last reported them; empty if it runs an older version.
     pub(crate) conditions: ConditionSet,
 }
@@ -110,7 +112,7 @@ pub(crate) struct Takeover {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Replication {
     pub(crate) running_seq: u64,
-    /// The number of the newest durable snapshot, and the losses that it survives besides the primary.
+    /// The number of the newest durable snapshot, and the losses besides the primary that recent ones survive.
     pub(crate) durable: Option<(u64, u32)>,
     /// The age of that snapshot: the work that a failover would lose now.
     pub(crate) lag_ms: Option<u64>,
@@ -138,6 +140,8 @@ pub(crate) struct Vitals {
     /// The time since the last sign of an established primary, or else since this node started the service.
     pub(crate) unserved_ms: u64,
     pub(crate) obstacle: Option<Obstacle>,
+    /// Whether only an operator's command can give the service a primary.
+    pub(crate) awaits_operator: bool,
     /// The conditions on this node.
     pub(crate) local: ConditionSet,
     pub(crate) replication: Replication,
@@ -181,6 +185,8 @@ pub(crate) struct Sign {
     pub(crate) conditions: ConditionSet,
     pub(crate) running_seq: u64,
     pub(crate) durable_seq: Option<u64>,
+    pub(crate) level: u32,
+    pub(crate) is_off: bool,
     /// How long the newest snapshot took.
     pub(crate) snapshot_ms: u32,
 }
@@ -201,6 +207,9 @@ struct Run {
     is_handed_over: bool,
     running_seq: u64,
     durable_seq: Option<u64>,
+    /// The level of that snapshot, and the highest recent level with the last time that it was reported.
+    level: u32,
+    best_level: (u32, u64),
     /// The snapshots that are not durable yet: number, when it was first seen, and how long it had taken by then. That
     /// is unknown for a snapshot from before this node first heard of the run.
     pending: VecDeque<(u64, u64, Option<u32>)>,
@@ -257,6 +266,11 @@ impl Meter {
             run.pending.push_back((sign.running_seq, now_ms, Some(sign.snapshot_ms)));
         }
         run.running_seq = run.running_seq.max(sign.running_seq);
+        let has_fallen = sign.durable_seq == run.durable_seq && sign.level < run.level;
+        if has_fallen || sign.level >= run.best_level.0 || now_ms > run.best_level.1 + LEVEL_HELD_MS {
+            run.best_level = (sign.level, now_ms);
+        }
+        run.level = sign.level;
         if sign.durable_seq > run.durable_seq {
             (run.durable_seq, run.peak_lag_ms) = (sign.durable_seq, run.lag_ms(now_ms));
         }
@@ -270,7 +284,7 @@ impl Meter {
             }
         }
         // A VM that is off does no work that could be lost.
-        if sign.conditions.has(Condition::PoweredOff) && run.durable_seq >= Some(run.running_seq) {
+        if sign.is_off && run.durable_seq >= Some(run.running_seq) {
             (run.lag, run.peak_lag_ms) = (Some((0, now_ms)), None);
         }
     }
@@ -283,11 +297,15 @@ impl Meter {
             is_handed_over: false,
             running_seq: sign.origin.map_or(0, |origin| origin.seq),
             durable_seq: None,
+            level: 0,
+            best_level: (0, now_ms),
             pending: VecDeque::new(),
-            lag: None,
+            // A restored service did no work between its snapshot and now.
+            lag: (sign.origin.is_some() && (sign.is_own || is_new && self.run.is_some()))
+                .then_some((0, now_ms)),
             peak_lag_ms: None,
         };
-        if !sign.is_own && sign.running_seq > run.running_seq {
+        if !sign.is_own && run.lag.is_none() && sign.running_seq > run.running_seq {
             run.running_seq = sign.running_seq;
             run.pending.push_back((sign.running_seq, now_ms, None));
         }
@@ -308,12 +326,12 @@ impl Meter {
         now_ms.saturating_sub(self.run.as_ref().map_or(0, |run| run.seen_ms))
     }
 
-    /// The progress of the newest established run, whose durable snapshot has this level.
-    pub(crate) fn replication(&self, now_ms: u64, level: u32) -> Replication {
+    /// The progress of the newest established run.
+    pub(crate) fn replication(&self, now_ms: u64) -> Replication {
         self.run.as_ref().map_or_else(Replication::default, |run| Replication {
             running_seq: run.running_seq,
-            durable: run.durable_seq.map(|seq| (seq, level)),
-            lag_ms: run.lag_ms(now_ms),
+            durable: run.durable_seq.map(|seq| (seq, run.best_level.0)),
+            lag_ms: run.durable_seq.and(run.lag_ms(now_ms)),
             peak_lag_ms: run.peak_lag_ms,
             waiting_ms: run.pending.front().map_or(0, |(_, seen_ms, _)| now_ms.saturating_sub(*seen_ms)),
         })
@@ -337,32 +355,52 @@ mod tests {
     fn sign(node: u8, running_seq: u64, durable_seq: Option<u64>) -> Sign {
         let conditions = ConditionSet::default();
         let term = term(node);
-        Sign { term, origin: None, is_own: false, conditions, running_seq, durable_seq, snapshot_ms: 100 }
+        Sign {
+            term,
+            origin: None,
+            is_own: false,
+            conditions,
+            running_seq,
+            durable_seq,
+            level: 1,
+            is_off: false,
+            snapshot_ms: 100,
+        }
     }
 
     #[test]
     fn the_lag_is_the_age_of_the_newest_durable_snapshot() {
         let mut meter = Meter::default();
         meter.observe(0, sign(1, 5, Some(5)));
-        assert_eq!(meter.replication(500, 1).lag_ms, None, "snapshot 5 may be of any age");
+        assert_eq!(meter.replication(500).lag_ms, None, "snapshot 5 may be of any age");
         meter.observe(1_000, sign(1, 6, Some(5)));
         meter.observe(1_200, sign(1, 6, Some(6)));
-        assert_eq!(meter.replication(1_500, 1).lag_ms, Some(600));
+        assert_eq!(meter.replication(1_500).lag_ms, Some(600));
         meter.observe(2_000, sign(1, 7, Some(6)));
         meter.observe(3_000, sign(1, 8, Some(6)));
-        let stuck = meter.replication(9_000, 1);
+        let stuck = meter.replication(9_000);
         assert_eq!((stuck.lag_ms, stuck.waiting_ms), (Some(8_100), 7_000));
         meter.observe(9_000, sign(1, 8, Some(8)));
-        let now = meter.replication(9_000, 1);
+        let now = meter.replication(9_000);
         assert_eq!((now.lag_ms, now.peak_lag_ms, now.waiting_ms), (Some(6_100), Some(8_100), 0));
     }
 
     #[test]
     fn time_spent_powered_off_is_not_lag() {
         let mut meter = Meter::default();
-        let conditions = [Condition::PoweredOff].into_iter().collect();
-        meter.observe(90_000, Sign { conditions, ..sign(1, 5, Some(5)) });
-        assert_eq!(meter.replication(90_000, 1).lag_ms, Some(0));
+        meter.observe(90_000, Sign { is_off: true, ..sign(1, 5, Some(5)) });
+        assert_eq!(meter.replication(90_000).lag_ms, Some(0));
+    }
+
+    #[test]
+    fn the_level_ignores_snapshots_that_are_still_spreading_but_not_a_lost_replica() {
+        let mut meter = Meter::default();
+        let heartbeats = [(0, 1, 2), (1, 2, 1), (2, 2, 2), (3, 3, 1), (8, 4, 1), (9, 4, 2), (10, 4, 0)];
+        let levels = heartbeats.map(|(seconds, seq, level)| {
+            meter.observe(seconds * 1_000, Sign { level, ..sign(1, seq, Some(seq)) });
+            meter.replication(seconds * 1_000).durable.unwrap().1
+        });
+        assert_eq!(levels, [2, 2, 2, 2, 1, 2, 0]);
     }
 
     #[test]
@@ -370,7 +408,7 @@ mod tests {
         let mut meter = Meter::default();
         (1..5_000).for_each(|seq| meter.observe(seq, sign(1, seq, None)));
         assert_eq!(meter.run.as_ref().unwrap().pending.len(), PENDING_MAX);
-        assert_eq!(meter.replication(5_000, 0).waiting_ms, 4_999);
+        assert_eq!(meter.replication(5_000).waiting_ms, 4_999);
     }
 
     #[test]
@@ -384,6 +422,8 @@ mod tests {
         meter.observe(4_000, Sign { origin, ..sign(3, 6, None) });
         let takeover = Takeover { from: term(1).node, to: term(3), is_planned: false, outage_ms: 3_000 };
         assert_eq!(meter.takeover, Some(takeover));
+        meter.observe(4_100, Sign { origin, ..sign(3, 6, Some(5)) });
+        assert_eq!(meter.replication(4_100).lag_ms, Some(100), "the outage is not lost work");
         meter.observe(5_000, sign(1, 9, None));
         assert_eq!(meter.takeover, Some(takeover), "the first primary won after a partition");
     }

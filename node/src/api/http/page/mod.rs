@@ -146,8 +146,7 @@ fn assemble<'a>(
 fn service(tracked: &Tracked) -> Service<'_> {
     let vitals = tracked.vitals.as_ref();
     let primary = vitals.and_then(|vitals| vitals.primary.as_ref()).filter(|primary| primary.is_established);
-    let replication =
-        vitals.filter(|_| primary.is_some()).map(|vitals| vitals.replication).unwrap_or_default();
+    let replication = vitals.map(|vitals| vitals.replication).unwrap_or_default();
     Service {
         verdict: &tracked.verdict,
         primary: primary.map(|primary| primary.name.as_str()),

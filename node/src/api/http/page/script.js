@@ -19,15 +19,16 @@ const ICONS = {
   unknown: `${CIRCLE}M9.4 9.5a2.6 2.6 0 1 1 3.8 2.3c-.8.5-1.2 1-1.2 1.9m0 3v.1`,
   info: `${CIRCLE}M12 11v5.500m0-9v.1`,
 };
+// The tone of each state, and its words after a number.
 const STATES = {
-  "safe": ["good", "Safe"],
-  "stopped": ["idle", "Stopped"],
-  "starting": ["wait", "Starting"],
-  "conflict": ["warn", "Conflict"],
-  "at-risk": ["warn", "At risk"],
-  "failing-over": ["busy", "Failing over"],
-  "unknown": ["unknown", "Unknown"],
-  "down": ["bad", "Down"],
+  "safe": ["good", "safe"],
+  "stopped": ["idle", "stopped"],
+  "starting": ["wait", "starting or stopping"],
+  "conflict": ["warn", "in conflict"],
+  "at-risk": ["warn", "at risk"],
+  "failing-over": ["busy", "failing over"],
+  "unknown": ["unknown", "in an unknown state"],
+  "down": ["bad", "down"],
 };
 const ROLES = {
   "primary": "Primary",
@@ -163,10 +164,7 @@ function headline() {
   }
   const counts = new Map();
   services.forEach(({ safety }) => counts.set(safety, (counts.get(safety) ?? 0) + 1));
-  const part = ([safety, count], index) => {
-    const state = safety === "conflict" ? "in conflict" : STATES[safety][1].toLowerCase();
-    return `${index === 0 ? counted(count, "service") : count} ${state}`;
-  };
+  const part = ([safety, count], index) => `${index === 0 ? counted(count, "service") : count} ${STATES[safety][1]}`;
   return [...counts].map(part).join(", ");
 }
 
@@ -177,7 +175,7 @@ function verdicts() {
     const create = ["Create the first with ", html("code", "", "snapctl service create"), "."];
     return card("info", "h1", headline(), stored.length > 0 ? `It has snapshots of ${others}` : create);
   }
-  if (services.length === 1) return serviceCard(services[0], isStale ? "h2" : "h1");
+  if (services.length === 1) return serviceCard(services[0], "h1");
   return [html("h1", "overall", headline()), html("div", "several", services.map((one) => serviceCard(one, "h2")))];
 }
 
@@ -308,15 +306,15 @@ const list = (name, rows, empty, ...more) =>
   html("div", "card", rows.length > 0 ? html("ol", name, rows) : html("p", "quiet empty", empty), more);
 
 const branches = () =>
-  section(`Branches of ${data.detail.service}`, html("span", "quiet", "Newest first"),
+  section(`Branches of ${data.detail.service}`, null,
     list("branches", data.detail.branches.map(branchRow), "The service has not run yet."));
 
 // Events
 
-function eventRow({ time_ms, service, safety, text }) {
-  const [tone, state] = STATES[safety] ?? ["info"];
-  const subject = state ? `${service}: ${state.toLowerCase()}.` : service && `${service}:`;
-  return html("li", "", icon(tone), html("span", "", subject && [html("strong", "", subject), " "], text),
+function eventRow({ time_ms, state, text }) {
+  const [safety, headline] = state ?? [];
+  return html("li", "", icon(STATES[safety]?.[0] ?? "info"),
+    html("span", "", state && html("strong", "", `${headline}. `), text),
     html("time", { class: "quiet", datetime: new Date(time_ms).toISOString() }, clock(time_ms)));
 }
 
@@ -335,7 +333,7 @@ function staleNotice() {
   return [
     card("unknown", "h1", `Status unknown: ${data.node} does not answer`,
       `Its last answer came ${elapsed(Date.now() - answeredAt)} ago. ${advice}`),
-    html("p", "outdated", `Everything below is out of date. It was true at ${clock(answeredAt)}.`),
+    html("p", "outdated", `Everything below is out of date. It is from ${clock(answeredAt)}.`),
   ];
 }
 
@@ -346,9 +344,9 @@ function render() {
   show("announcement", state);
   show("link", html("span", "dot"), isStale ? "Not live" : "Live");
   show("stale", isStale && staleNotice());
-  if (!data) return;
+  if (!data) return show("content");
   show("place", "Cluster ", html("strong", "", data.cluster), ", seen from ", html("strong", "", data.node));
-  show("content", html("div", "verdicts", verdicts()), nodes(), data.detail && charts(),
+  show("content", html("div", "verdicts", !isStale && verdicts()), nodes(), data.detail && charts(),
     html("div", data.detail ? "pair uneven" : "", data.detail && branches(), events()));
 }
 
