@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::browser::Browser;
 use super::{edit_config, planned};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, get_text};
 use crate::command_failover::example;
 use crate::marks::{enable_http, http_of};
 use crate::support::Bench;
@@ -54,14 +54,6 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
     standby.expect(".events", &["counter failed over from node-1 to node-2 after"]);
     standby.expect(".chart", &["hatched: not serving"]);
     standby.inspect("failed-over");
-    cluster.at(2, &["service", "stop", "counter", "--yes"]).unwrap_or_else(|| panic!("{}", cluster.logs()));
-    standby.expect(
-        ".verdict",
-        &["counter is stopped", "It is powered off and survives the loss of any 2 nodes"],
-    );
-    standby.inspect("stopped");
-    cluster.at(2, &["service", "start", "counter"]).unwrap();
-    standby.expect("h1", &["counter is safe"]);
 
     cluster.kill(3);
     standby.expect(
@@ -112,16 +104,64 @@ fn hostile_names_stay_text_and_a_minority_does_not_claim_safety() {
 
 #[test]
 #[ignore = "needs Chromium; make test-page runs it"]
-fn a_node_without_services_says_so() {
+fn services_appear_and_disappear_while_the_page_is_open() {
     let (bench, browser) = (Bench::new(), Browser::start());
-    let mut cluster = Cluster::planned(1, &[]);
+    let (programs, mut cluster) = (example(&bench), Cluster::planned(2, &[]));
     enable_http(&cluster);
-    cluster.spawn(0);
-    cluster.wait("the node", || cluster.status(0));
-    let tab = browser.open(http_of(&cluster, 0));
+    for node in 0..2 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    cluster.wait_for_peers(1);
+    let tab = browser.open(http_of(&cluster, 1));
     tab.expect(".verdict", &["No services yet", "snapctl service create"]);
     tab.inspect("empty");
+    cluster.create_example(0, "shop", &programs, &[]);
+    cluster.create_service(0, "mail", &["--command-dir", programs.to_str().unwrap(), "--forward", "8081:80"]);
+    tab.expect("h1", &["Both services are safe"]);
+    cluster.try_at(0, &["service", "stop", "mail", "--yes"]).unwrap();
+    tab.expect("h1", &["1 service safe, 1 stopped"]);
+    tab.expect(".several", &["mail is stopped It is powered off and survives the loss of any one node."]);
+    tab.evaluate("document.querySelector('.choices a').click()");
+    tab.expect("#content", &["Replication of mail", "Branches of mail"]);
+    tab.inspect("several");
+    let ready = |path| get_text(http_of(&cluster, 1), path).unwrap();
+    assert_eq!([ready("/readyz"), ready("/readyz?service=mail")], ["ok\n", "mail is stopped\n"]);
+
+    for service in ["mail", "shop"] {
+        cluster.try_at(0, &["service", "delete", service, "--yes"]).unwrap();
+    }
+    tab.expect("h1", &["No services yet"]);
     let region = format!("data={}", bench.write("data", b"contents").display());
-    cluster.at(0, &["push", "files", "--region", &region]).unwrap();
+    cluster.try_at(0, &["push", "files", "--region", &region]).unwrap();
     tab.expect(".verdict", &["This node only stores data", "It has snapshots of files."]);
+    tab.inspect("storage");
+}
+
+#[test]
+#[ignore = "needs Chromium; make test-page runs it"]
+fn a_conflict_is_drawn_as_a_branch() {
+    let (bench, browser) = (Bench::new(), Browser::start());
+    let mut cluster = planned(3, &example(&bench), &[]);
+    (0..3).for_each(|node| cluster.spawn(node));
+    assert_eq!(cluster.server(None), 0);
+    cluster.wait_for_durability(0);
+    let seq = |cluster: &Cluster| cluster.status(0)?["services"][0]["running_seq"].as_u64();
+    // Each side serves a client while the other is down.
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    cluster.wait("a write", || cluster.ask(0, "/count"));
+    let written = cluster.wait("the status", || seq(&cluster));
+    cluster.wait("its snapshot", || seq(&cluster).filter(|seq| *seq > written + 4));
+    cluster.kill(0);
+    [1, 2].into_iter().for_each(|node| cluster.spawn(node));
+    let tab = browser
+        .open(cluster.wait("HTTP", || Some(http_of(&cluster, 2)).filter(|at| get_text(*at, "/").is_some())));
+    assert_eq!(cluster.server(Some(0)), 1);
+    let taken =
+        || cluster.ask(2, "/count").and(cluster.status(1))?["services"][0]["snapshots_taken"].as_u64();
+    cluster.wait("sustained writes", || taken().filter(|taken| *taken > 12));
+    cluster.spawn(0);
+    tab.expect(".verdict", &["counter needs your decision", "snapctl resolve counter --keep SNAPSHOT"]);
+    tab.expect(".branches", &["Current", "Conflict", "Continued"]);
+    tab.inspect("conflict");
 }

@@ -33,6 +33,7 @@ pub use self::verdict::{Safety, Verdict};
 use super::admin::AdminState;
 use super::notify;
 use crate::clock::{self, Monotonic};
+use crate::definitions::State;
 use crate::service::vitals::{Condition, Vitals};
 
 /// The time between samples: well below the duration of a failover.
@@ -123,7 +124,10 @@ async fn watch_node(state: &AdminState) {
         let findings = all.map(|what| Some(Finding::new(what?, "See the cause.").command("snapctl status")));
         let services = state.services();
         let stored = keeping.newest.into_iter().map(|newest| newest.level.service);
-        let stored = stored.filter(|name| services.iter().all(|service| service.name() != name)).collect();
+        let is_deleted = |name: &_| state.definitions.get(name).is_some_and(|it| it.state != State::Active);
+        let stored = stored
+            .filter(|name| !is_deleted(name) && services.iter().all(|service| service.name() != name))
+            .collect();
         {
             let board = &mut state.monitor.0.lock().0;
             (board.findings, board.stored) = (findings.into_iter().flatten().collect(), stored);

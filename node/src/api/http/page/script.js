@@ -175,8 +175,10 @@ function verdicts() {
     const create = ["Create the first with ", html("code", "", "snapctl service create"), "."];
     return card("info", "h1", headline(), stored.length > 0 ? `It has snapshots of ${others}` : create);
   }
-  if (services.length === 1) return serviceCard(services[0], "h1");
-  return [html("h1", "overall", headline()), html("div", "several", services.map((one) => serviceCard(one, "h2")))];
+  const note = stored.length > 0 && html("p", "quiet stored", `This node also stores snapshots of ${others}`);
+  if (services.length === 1) return [serviceCard(services[0], "h1"), note];
+  const cards = services.map((service) => serviceCard(service, "h2"));
+  return [html("h1", "overall", headline()), html("div", "several", cards), note];
 }
 
 // Nodes
