@@ -186,6 +186,12 @@ test-dns: ## Test the DNS hook against BIND
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --exact \
 		dns_hook::a_name_resolves_to_the_next_primary
 
+.PHONY: test-images
+test-images: setup guest-cloud ## Boot a cloud image by UEFI through a failover, and install from an ISO
+	dev/scripts/setup-packages ovmf:/usr/share/OVMF/OVMF_CODE_4M.fd mtools:mformat grub-common:grub-mkrescue \
+		grub-pc-bin:/usr/lib/grub/i386-pc/cdboot.img grub-efi-amd64-bin:/usr/lib/grub/x86_64-efi/linux.mod
+	$(SUITE) --ignored --test-threads 1 stock_images::
+
 .PHONY: test-kvm
 test-kvm: setup ## Test failover, write tracking and the clock under KVM, nested in an emulated VM
 	dev/scripts/setup-packages kmod:depmod

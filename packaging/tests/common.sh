@@ -12,6 +12,9 @@ fail() {
     exit 1
 }
 
+set -o errtrace
+trap '((BASH_SUBSHELL)) || say "FAILED: $BASH_COMMAND, in ${FUNCNAME[*]}"' ERR
+
 [[ $(id -u) -eq 0 ]] || fail "this test needs root"
 
 # build_root PACKAGE DIR: sets `root` to a minimal Debian with a kernel, an administrator `alice`, and only those

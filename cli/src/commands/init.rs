@@ -9,7 +9,7 @@ use sustain_node::config::ServiceType;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode};
 use sustain_proto::Details;
-use sustain_proto::human::{counted, quoted_path};
+use sustain_proto::human::{counted, escaped, quoted_path};
 use sustain_store::error_chain;
 
 use super::service::CLIENT_ADDRESS_WARNING;
@@ -237,7 +237,7 @@ fn describe(written: &[PlannedNode]) -> String {
             "{}  {}  {}\n",
             planned.node.name,
             planned.node.address,
-            planned.config.display()
+            escaped(&planned.config.to_string_lossy())
         ));
     }
     if let Some(first) = written.first() {
