@@ -22,16 +22,6 @@ fn cloud_image() -> PathBuf {
     image
 }
 
-fn start_cluster() -> Cluster {
-    let cluster = Cluster::start(3, &[]);
-    cluster.wait("both peers", || {
-        let status = cluster.status(0)?;
-        (status["peers"].as_array()?.iter().filter(|peer| peer["reachable"] == true).count() == 2)
-            .then_some(())
-    });
-    cluster
-}
-
 fn run(cluster: &Cluster, node: usize, arguments: &[&str]) {
     cluster.try_at(node, arguments).unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
 }
@@ -56,7 +46,7 @@ fn ssh(dir: &Path, node: Ipv4Addr, command: &str) -> Option<String> {
 #[test]
 #[ignore = "boots Debian twice; make test-images runs it"]
 fn guest_cloud_image_keeps_files_and_uefi_variables_through_a_failover_and_a_restart() {
-    let mut cluster = start_cluster();
+    let mut cluster = Cluster::start(3, &[]);
     let dir = cluster.directory().to_owned();
     output(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(dir.join("key")))
         .unwrap();
@@ -66,7 +56,7 @@ fn guest_cloud_image_keeps_files_and_uefi_variables_through_a_failover_and_a_res
     let [image, key, user_data] = [&image, &key, &user_data].map(|path| path.to_str().unwrap());
     let files = ["--disk", image, "--ssh-key", key, "--cloud-init", user_data];
     let options = ["--firmware", "uefi", "--memory", "512M", "--forward", "2222:22", "--interval", "5s"];
-    run(&cluster, 0, &[["service", "create", "web"].as_slice(), &files, &options].concat());
+    cluster.create_service(0, "web", &[files.as_slice(), &options].concat());
     let log_in = |cluster: &Cluster, command: &str| {
         cluster.wait_up_to(BOOT_TIMEOUT, command, || ssh(&dir, cluster.address(2), command))
     };
@@ -89,7 +79,7 @@ fn guest_cloud_image_keeps_files_and_uefi_variables_through_a_failover_and_a_res
     assert_eq!(log_in(&cluster, boot_id), booted, "the guest was rebooted, not resumed");
     assert_eq!(log_in(&cluster, &look).trim(), expected);
 
-    run(&cluster, 1, &["service", "restart", "web", "--timeout", "10m"]);
+    run(&cluster, 1, &["service", "restart", "web", "--yes", "--timeout", "10m"]);
     assert_ne!(log_in(&cluster, boot_id), booted);
     assert!(log_in(&cluster, "sudo cloud-init status --wait; true").contains("status: done"));
     assert_eq!(log_in(&cluster, &look).trim(), expected);
@@ -97,16 +87,12 @@ fn guest_cloud_image_keeps_files_and_uefi_variables_through_a_failover_and_a_res
 
 /// Only the installed system runs the counter.
 fn install_from_an_iso(firmware: &str) {
-    let cluster = start_cluster();
+    let cluster = Cluster::start(3, &[]);
     let iso = cluster.directory().join("installer.iso");
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/guest/build-installer");
     output(Command::new(build).arg(guest()).arg(&iso)).unwrap();
     let options = ["--firmware", firmware, "--memory", "384M", "--forward", "8080", "--interval", "2s"];
-    run(
-        &cluster,
-        0,
-        &[["service", "create", "new", "--iso", iso.to_str().unwrap()].as_slice(), &options].concat(),
-    );
+    cluster.create_service(0, "new", &[["--iso", iso.to_str().unwrap()].as_slice(), &options].concat());
     std::fs::remove_file(iso).unwrap();
     let (_, installed) = cluster.wait_up_to(BOOT_TIMEOUT, "the installed system", || cluster.ask(2, "/peek"));
 
@@ -115,7 +101,7 @@ fn install_from_an_iso(firmware: &str) {
     run(&cluster, 1, &["service", "set", "new", "--eject"]);
     cluster.wait("the ejection", || (!inserted.exists()).then_some(()));
     assert_eq!(cluster.wait("a response", || cluster.ask(2, "/peek")).1, installed);
-    run(&cluster, 1, &["service", "restart", "new"]);
+    run(&cluster, 1, &["service", "restart", "new", "--yes"]);
     let (_, restarted) =
         cluster.wait_up_to(BOOT_TIMEOUT, "a boot without the ISO", || cluster.ask(2, "/peek"));
     assert_ne!(restarted, installed);

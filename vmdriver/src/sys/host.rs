@@ -27,9 +27,33 @@ fn parse_available(text: &str) -> Option<u64> {
     rest.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
+/// The path under which a child can run `program`. If that is this process's executable, and an upgrade has replaced
+/// the file, it is the running version and not the new one.
+pub(crate) fn running_version_of(program: &OsStr) -> OsString {
+    let link = format!("/proc/{}/exe", std::process::id());
+    let is_replaced = std::fs::read_link(&link).is_ok_and(|own| is_deleted_version(own.as_os_str(), program));
+    if is_replaced { link.into() } else { program.to_owned() }
+}
+
+/// Whether the target of a link in `/proc` is a deleted file that had this path. The path may itself have been read
+/// from the link after the deletion.
+fn is_deleted_version(target: &OsStr, path: &OsStr) -> bool {
+    let former = target.as_encoded_bytes().strip_suffix(b" (deleted)");
+    former.is_some_and(|former| former == path.as_encoded_bytes() || target == path)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_replaced_executable_is_run_through_proc() {
+        let own = std::env::current_exe().unwrap();
+        assert_eq!(running_version_of(own.as_os_str()), own);
+        let deleted = OsStr::new("/bin/snapctl (deleted)");
+        assert!(is_deleted_version(deleted, "/bin/snapctl".as_ref()) && is_deleted_version(deleted, deleted));
+        assert!(!is_deleted_version(deleted, "/bin/other".as_ref()));
+    }
 
     #[test]
     fn available_memory_is_parsed_from_meminfo() {
@@ -38,18 +62,5 @@ mod tests {
         for other in ["", "MemAvailable: 12", "MemAvailable: x kB", "MemAvailable: 99999999999999999999 kB"] {
             assert_eq!(parse_available(other), None, "{other:?}");
         }
-    }
-}
-
-/// The path under which a child can run `program`. If that is this process's executable, and an upgrade has replaced
-/// the file, it is the running version and not the new one.
-pub(crate) fn running_version_of(program: &OsStr) -> OsString {
-    let link = format!("/proc/{}/exe", std::process::id());
-    let own = std::fs::read_link(&link).unwrap_or_default();
-    let own = own.as_os_str().as_encoded_bytes();
-    let program_bytes = program.as_encoded_bytes();
-    match own.strip_suffix(b" (deleted)") {
-        Some(former) if program_bytes == former || program_bytes == own => link.into(),
-        _ => program.to_owned(),
     }
 }

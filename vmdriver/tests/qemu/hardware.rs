@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use sustain_store::error_chain;
 use sustain_vmdriver::{
-    Accel, CPU_PORTABLE, CheckError, Firmware, MachineSpec, Power, REGION_UEFI_VARIABLES, RestoreMode,
-    SnapshotScope, StartError, Vm, VmDriver, VmSpec, VmState, find_ovmf,
+    Accel, CPU_PORTABLE, CheckError, DiskSpec, Firmware, MachineSpec, Power, REGION_UEFI_VARIABLES,
+    RestoreMode, SnapshotError, SnapshotScope, StartError, Vm, VmDriver, VmSpec, VmState, find_ovmf,
 };
 
 use crate::disk::driver;
@@ -187,4 +187,46 @@ fn uefi_variables_and_an_ejection_survive_restores() {
     assert_ne!(last, template);
     let mut vm = history.restore(&spec, &dir.path().join("d"), RestoreMode::AsSaved).unwrap();
     assert!(variables(&mut *vm) == Some(last));
+}
+
+#[test]
+fn a_disk_grows_with_its_content_and_a_failure_leaves_it_intact() {
+    let dir = tempfile::tempdir().unwrap();
+    // Neither a whole block nor a whole chunk, and not bootable.
+    let mut content = vec![7; 100_352];
+    let image = dir.path().join("image");
+    std::fs::write(&image, &content).unwrap();
+    let mut spec = installer(dir.path());
+    (spec.firmware, spec.iso, spec.vm.disk) = (Firmware::Bios, None, Some(DiskSpec { image }));
+    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    vm.power_off().unwrap();
+    let mut history = History::new(dir.path());
+    history.save(&mut *vm);
+    let disk = |vm: &mut dyn Vm| {
+        let mut regions = Regions::default();
+        while let Err(error) = vm.snapshot(SnapshotScope::Whole, &mut regions) {
+            assert!(matches!(error, SnapshotError::Busy), "{error:?}");
+        }
+        regions.0.remove("disk0").unwrap()
+    };
+
+    // The layers are extended, but the new size cannot be recorded.
+    let obstacle = dir.path().join("a/disk/disk.json.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    spec.disk_bytes = Some(200_192);
+    assert!(matches!(vm.power_on(&spec), Err(StartError::Disk { .. })));
+    assert!(vm.power() == Power::Off && disk(&mut *vm) == content);
+    std::fs::remove_dir(obstacle).unwrap();
+
+    // First over the image, then over a snapshot's blocks.
+    for (bytes, host) in [(200_192, "b"), (1 << 20, "c")] {
+        spec.disk_bytes = Some(bytes as u64);
+        content.resize(bytes, 0);
+        vm.power_on(&spec).unwrap();
+        vm.power_off().unwrap();
+        assert!(disk(&mut *vm) == content);
+        assert_eq!(history.save(&mut *vm)["disk0"], 0);
+        vm = history.restore(&spec, &dir.path().join(host), RestoreMode::AsSaved).unwrap();
+        assert!(disk(&mut *vm) == content);
+    }
 }
