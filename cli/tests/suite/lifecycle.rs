@@ -1,1 +1,0 @@
-//! Stopping, starting, restarting and rolling back a service.
