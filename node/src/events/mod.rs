@@ -360,26 +360,12 @@ impl EventLog {
             notices.pop_front();
         }
         notices.push_back(Notice { number, time_ms: clock::wall_ms(), service, kind, what });
-        drop(notices);
-        self.added.notify_waiters();
     }
 
     /// The notices after this number, oldest first.
     #[must_use]
     pub fn notices_after(&self, number: u64) -> Vec<Notice> {
         self.notices.lock().iter().filter(|notice| notice.number > number).cloned().collect()
-    }
-
-    /// Like [`EventLog::notices_after`], but waits until there is a notice.
-    pub async fn wait_notices(&self, number: u64) -> Vec<Notice> {
-        loop {
-            let added = self.added.notified();
-            let notices = self.notices_after(number);
-            if !notices.is_empty() {
-                return notices;
-            }
-            added.await;
-        }
     }
 
     /// The events after this number, oldest first.

@@ -1,4 +1,4 @@
-//! Notices: changes in a service's lifecycle, for the status page and the notification hook.
+//! Notices: changes in a service's lifecycle, for the status page.
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;

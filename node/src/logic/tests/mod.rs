@@ -4,5 +4,6 @@ mod channel;
 mod cluster;
 mod handover;
 mod merging;
+mod orders;
 pub(super) mod sim;
 pub(super) mod stores;

@@ -86,8 +86,8 @@ impl Call {
         let mut line: Vec<OsString> = ["/bin/sh", "-c", STARTER, "sh"].map(OsString::from).to_vec();
         line.extend([self.dir.clone().into(), self.input.clone().into()]);
         line.push(if answers { "answer" } else { "log" }.into());
-        // Do not leak the node's environment.
-        line.extend(["env".into(), "-i".into()]);
+        // Pass on neither the node's environment nor the signals that `sys::process` blocks for QEMU.
+        line.extend(["env", "-i", "--default-signal=HUP,INT,TERM"].map(OsString::from));
         for (name, value) in &self.environment {
             let mut pair = OsString::from(name);
             pair.push("=");

@@ -74,6 +74,8 @@ pub(crate) struct Cluster {
     pub(crate) passed_over: Vec<(SnapshotId, u64)>,
     /// The service must never have two primaries, which is checked at every event.
     quorum: bool,
+    /// The setting of nodes that start from now on.
+    pub(crate) minority_needs_operator: bool,
     /// The service's contents, if it has a merge helper.
     pub(crate) world: Option<World>,
     /// The number of members; the other nodes never start.
@@ -127,6 +129,7 @@ impl Cluster {
             is_corrupt: false,
             passed_over: Vec::new(),
             quorum,
+            minority_needs_operator: false,
             world,
             size,
             history: History::default(),
@@ -158,7 +161,7 @@ impl Cluster {
         let settings = BranchSettings {
             has_helper: self.world.is_some(),
             sees_all_output: true,
-            minority_needs_operator: false,
+            minority_needs_operator: self.minority_needs_operator,
             incarnation: self.nodes[node].incarnation,
         };
         if !self.nodes[node].is_outdated {

@@ -76,6 +76,13 @@ impl Directories {
     }
 }
 
+impl Drop for Directories {
+    /// The node's disk would otherwise keep the reserve of a deleted service.
+    fn drop(&mut self) {
+        self.disk.allow(&self.store, false);
+    }
+}
+
 /// Runs until the orders' sender is dropped.
 pub(super) async fn monitor_host(
     mut latest: watch::Receiver<VmSettings>,
