@@ -7,6 +7,7 @@ use serde::Serialize;
 use sustain_node::admin::lifecycle::{Outcome, PowerAction, PowerCall, TakeOverCall};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
+use sustain_proto::wire::PowerState;
 
 use crate::client::Client;
 use crate::commands::rollback::exit_code;
@@ -112,8 +113,8 @@ pub(super) fn run(command: PowerCommand, selection: &Selection, output: &Output)
         PowerCommand::Start { service } => {
             (service, PowerAction::Start, ShutdownArgs { timeout: None, force: false })
         }
-        PowerCommand::Stop(command) => command.confirmed(PowerAction::Stop, output)?,
-        PowerCommand::Restart(command) => command.confirmed(PowerAction::Restart, output)?,
+        PowerCommand::Stop(command) => command.confirmed(&client, PowerAction::Stop, output)?,
+        PowerCommand::Restart(command) => command.confirmed(&client, PowerAction::Restart, output)?,
         PowerCommand::TakeOver(command) => return take_over(&client, command, false, output),
         PowerCommand::ColdBoot(command) => return take_over(&client, command, true, output),
     };
@@ -132,10 +133,14 @@ pub(super) fn run(command: PowerCommand, selection: &Selection, output: &Output)
 impl ShutdownCommand {
     fn confirmed(
         self,
+        client: &Client,
         action: PowerAction,
         output: &Output,
     ) -> Result<(ServiceName, PowerAction, ShutdownArgs), Failure> {
         let Self { service, shutdown, confirm } = self;
+        if power(client, &service)? == Some(PowerState::Stopped) {
+            return Ok((service, action, shutdown));
+        }
         let how = if shutdown.force {
             "loses power, and what it has not written to its disk"
         } else {
@@ -145,6 +150,11 @@ impl ShutdownCommand {
         confirm.ask(&format!("{service} {how}; it serves no clients until {then}"), output)?;
         Ok((service, action, shutdown))
     }
+}
+
+/// The service's state. Fails unless the node may command it, so that nobody confirms in vain.
+fn power(client: &Client, service: &ServiceName) -> Result<Option<PowerState>, Failure> {
+    client.get(&format!("/v1/power?service={service}"))
 }
 
 fn change(
@@ -178,12 +188,16 @@ fn take_over(
     output: &Output,
 ) -> Result<u8, Failure> {
     let TakeOverCommand { service, confirm } = command;
-    let memory =
-        if cold_boot { format!("{service} loses its memory, as in a power cut; ") } else { String::new() };
-    confirm.ask(
-        &format!("{memory}if unreachable nodes still run {service}, one side's writes will be lost"),
-        output,
-    )?;
+    let has_primary = power(client, &service)?.is_some();
+    let memory = cold_boot.then(|| format!("{service} loses its memory, as in a power cut"));
+    let split =
+        (!has_primary).then(|| format!("if unreachable nodes still run {service}, its data diverges"));
+    let consequences: Vec<String> = memory.into_iter().chain(split).collect();
+    if consequences.is_empty() {
+        let message = format!("{service} already has a primary");
+        return Err(Failure::new(11, message).with_hint(format!("`snapctl move {service} NODE` moves it")));
+    }
+    confirm.ask(&consequences.join("; "), output)?;
     let outcome: Outcome = client.post("/v1/take-over", &TakeOverCall::new(service.clone(), cold_boot))?;
     let what = match (outcome.changed, cold_boot, outcome.running) {
         (false, ..) => "already has a primary",

@@ -72,15 +72,9 @@ fn a_rollback_and_the_state_that_it_left_survive_the_primary() {
 #[ignore = "long; make test-long runs it"]
 fn long_a_rollback_is_completed_after_a_failover_and_needs_a_majority() {
     let mut counter = Counter::planned().rebasing().started();
-    let pin_everywhere = |counter: &Counter, name: &str| {
-        let counted = counter.get("/count");
-        counter.run(0, &["service", "stop", "counter", "--yes"]);
-        counter.run(0, &["service", "start", "counter"]);
-        let left = counter.run(0, &to("counter@latest"))["pinned"].take();
-        assert!(left.as_str().unwrap().starts_with(name));
-        (counted, left.as_str().unwrap().to_owned())
-    };
-    let (old, pin) = pin_everywhere(&counter, "before-rollback-");
+    // A rollback to the present pins it on every node.
+    let old = counter.count_durably();
+    let pin = counter.run(0, &to("counter@latest"))["pinned"].as_str().unwrap().to_owned();
     for program in ["snapshot", "restore"] {
         let left = counter.count_durably();
         let undo = counter.fail_over_during(program, &to(&pin))["pinned"].take();
@@ -114,8 +108,8 @@ fn long_a_rollback_is_completed_after_a_failover_and_needs_a_majority() {
 #[ignore = "long; make test-long runs it"]
 fn long_retained_snapshots_of_earlier_primaries_can_be_restored_by_time() {
     let counter = Counter::planned().rebasing();
-    counter.configure("keep-last = 0", "keep-last = 200");
-    counter.configure("\"250ms\"", "\"1s\"");
+    counter.configure("keep-last = 0", "keep-last = 100");
+    counter.configure("\"250ms\"", "\"2s\"");
     let mut counter = counter.started();
     let mut history = Vec::new();
     for _ in 0..4 {

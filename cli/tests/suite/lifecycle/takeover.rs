@@ -22,7 +22,7 @@ fn a_node_without_the_key_commands_nothing_and_a_minority_waits_for_the_operator
     }
     counter.refused(2, &["service", "start", "counter"], 14, "lacks the key");
     counter.refused(2, &["rollback", "counter", "--yes", "--to", "counter@latest"], 14, "lacks the key");
-    assert_eq!(counter.run(1, &["service", "take-over", "counter", "--yes"])["changed"], false);
+    counter.refused(1, &["service", "take-over", "counter", "--yes"], 11, "already has a primary");
     assert_eq!(counter.service(0).unwrap()["vm_pid"], pid);
 
     let durable = counter.service(0).unwrap()["durable_seq"].as_u64();

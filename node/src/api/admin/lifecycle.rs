@@ -2,6 +2,7 @@
 //!
 //! | route | response |
 //! |---|---|
+//! | `GET /v1/power?service=NAME` | the [`PowerState`], or null while there is no primary |
 //! | `POST /v1/power` [`PowerCall`] | the [`Outcome`], once it is durable |
 //! | `POST /v1/rollback/choose` [`ChooseCall`] | the [`Chosen`] snapshot; nothing changes |
 //! | `POST /v1/rollback` [`RollbackCall`] | the [`Outcome`], once it is durable |
@@ -22,7 +23,8 @@ use sustain_proto::{Held, ServiceName};
 use tokio::time::{Instant, sleep};
 
 use super::move_service::ask;
-use super::routes::{AdminState, ApiResult, Body, Shared};
+use super::routes::{AdminState, ApiResult, Body, Params, Shared};
+use super::types::ServiceCall;
 use crate::clock::millis;
 use crate::config::ServiceSettings;
 use crate::config::drivers::machine_of;
@@ -161,7 +163,7 @@ impl TakeOverCall {
 
 pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
-        .route("/v1/power", post(power))
+        .route("/v1/power", post(power).get(power_state))
         .route("/v1/rollback/choose", post(choose))
         .route("/v1/rollback", post(roll_back))
         .route("/v1/take-over", post(take_over))
@@ -174,10 +176,6 @@ pub(super) fn control<'a>(state: &'a AdminState, handle: &'a ServiceHandle) -> C
 
 /// Finds a service whose key this node has.
 fn handle_with_key(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {
-    // A node that only stores a created service may not run its driver.
-    if state.store.lacks_key(service).is_some() && state.store.control_key(service).is_none() {
-        return Err(ControlClient::lacks_key(service));
-    }
     let handle = state.handle_of(service)?;
     control(state, &handle).key()?;
     Ok(handle)
@@ -232,6 +230,14 @@ async fn run(control: ControlClient<'_>, goal: Goal, if_running: bool) -> Result
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn power_state(
+    State(state): Shared,
+    Params(call): Params<ServiceCall>,
+) -> ApiResult<Option<PowerState>> {
+    let handle = handle_with_key(&state, &call.service)?;
+    Ok(Json(handle.report().await.and_then(|(_, health)| health.power)))
 }
 
 async fn power(State(state): Shared, Body(call): Body<PowerCall>) -> ApiResult<Outcome> {

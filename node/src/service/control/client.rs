@@ -53,12 +53,13 @@ impl ControlClient<'_> {
     /// The service's control key.
     pub(crate) fn key(&self) -> Result<[u8; 32], Failure> {
         let service = self.handle.name();
-        self.store.control_key(service).ok_or_else(|| Self::lacks_key(service))
-    }
-
-    pub(crate) fn lacks_key(service: &ServiceName) -> Failure {
-        Failure::new(14, format!("this node lacks the key of {service}, so it may only store its snapshots"))
+        self.store.control_key(service).ok_or_else(|| {
+            Failure::new(
+                14,
+                format!("this node lacks the key of {service}, so it may only store its snapshots"),
+            )
             .with_hint("run the command on a node that can run the service")
+        })
     }
 
     /// Sends a request, and returns the primary's authenticated reply. The request takes effect at most once.

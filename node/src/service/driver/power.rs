@@ -15,9 +15,9 @@ pub(super) fn next_hardware(spec: &MachineSpec) -> Option<Hardware> {
 }
 
 impl Driver {
-    /// The service's state; none while there is no primary.
+    /// The service's state; none until a primary has completed its takeover.
     pub(super) fn power(&self) -> Option<PowerState> {
-        self.machine.live_primary(self.cx.now_ms()).and(self.known_power)
+        self.known_power.filter(|_| self.has_primary())
     }
 
     /// Whether the service is meant to serve, and no command is changing that.
