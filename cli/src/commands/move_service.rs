@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::admin::{MoveCall, Moving, NodeStatus};
+use sustain_node::admin::{MoveCall, Moving};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
+use sustain_proto::wire::PowerState;
 
 use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
@@ -65,11 +66,16 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
 fn wait_until_running(client: &Client, moving: &Moving, timeout: Duration) -> Result<(), Failure> {
     let (started, mut initial_seq) = (Instant::now(), None);
     loop {
-        let status: NodeStatus = client.get("/v1/status")?;
+        let (status, health) = super::status::parse(&client.get("/v1/status")?)?;
+        // A stopped service takes no further snapshots. Its state is known once the takeover is complete.
+        let is_stopped = health
+            .services
+            .iter()
+            .any(|it| it.service == moving.service && it.power == Some(PowerState::Stopped));
         let service = status.services.iter().find(|service| service.service == moving.service);
         let seq = service.filter(|it| it.server == Some(moving.id)).and_then(|it| it.running_seq);
         // During a takeover the reported number stays constant until the new primary takes its first snapshot.
-        if seq.is_some_and(|seq| seq > *initial_seq.get_or_insert(seq)) {
+        if seq.is_some_and(|seq| is_stopped || seq > *initial_seq.get_or_insert(seq)) {
             return Ok(());
         }
         if started.elapsed() >= timeout {
