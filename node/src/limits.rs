@@ -12,6 +12,9 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
 /// The longest wait before the failed snapshot of a VM that is powered off is tried again.
 pub(crate) const OFF_SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
+/// The longest that a created service runs on a new primary before its first snapshot. `service create` waits for it.
+pub(crate) const FIRST_SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Notices that a node keeps. They are rare, so this covers weeks.
 pub(crate) const NOTICES_KEPT: usize = 256;
 

@@ -383,7 +383,11 @@ impl Worker {
             interrupted,
             next,
         };
-        self.vm = Slot::Running(Box::new(Running::new(vm, position, settings, backfill)));
+        let mut running = Running::new(vm, position, settings, backfill);
+        if self.settings.spec.self_contained {
+            running.hasten(limits::FIRST_SNAPSHOT_WAIT_MAX);
+        }
+        self.vm = Slot::Running(Box::new(running));
     }
 
     fn open_channel(&self, term: Term, restored: Option<u64>, end: ChannelEnd) -> Option<OpenChannel> {

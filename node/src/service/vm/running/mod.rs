@@ -190,12 +190,17 @@ impl Running {
     }
 
     pub(super) fn reconfigure(&mut self, settings: &VmSettings) {
-        self.due = self.due.min(Instant::now() + settings.interval);
+        self.hasten(settings.interval);
         let own = &mut self.settings;
         (own.interval, own.policy, own.retention) = (settings.interval, settings.policy, settings.retention);
         own.awaits_probe &= settings.is_probed;
         self.generation.set_policy(settings.policy);
         self.publish_next(self.next_seq());
+    }
+
+    /// Makes the next snapshot due within `wait`, however long the interval.
+    pub(super) fn hasten(&mut self, wait: Duration) {
+        self.due = self.due.min(Instant::now() + wait);
     }
 
     /// Whether the VM has powered off since the last call. One more snapshot is then due.
