@@ -1,4 +1,4 @@
-//! Parses the command line so that errors cannot echo control characters from it.
+//! Parses the command line so that errors cannot echo control characters or a private key from it.
 
 use std::ffi::OsString;
 
@@ -13,7 +13,10 @@ pub(crate) fn parse_arguments<P: Parser>() -> Result<P, u8> {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     P::try_parse_from(&arguments).map_err(|error| {
         let code = u8::try_from(error.exit_code()).unwrap_or(2);
-        if error.use_stderr() && arguments.iter().any(needs_escaping) {
+        if error.use_stderr() && arguments.iter().any(is_private_key) {
+            Output::new(false)
+                .message("error: an argument is a private key\nhint: use the matching .pub file");
+        } else if error.use_stderr() && arguments.iter().any(needs_escaping) {
             Output::new(false).message(describe(error, &arguments).trim_end());
         } else {
             // A closed pipe cannot be reported.
@@ -21,6 +24,11 @@ pub(crate) fn parse_arguments<P: Parser>() -> Result<P, u8> {
         }
         code
     })
+}
+
+/// Such a key starts with dashes, so it would be echoed as an unknown option.
+fn is_private_key(argument: &OsString) -> bool {
+    argument.to_string_lossy().contains("PRIVATE KEY--")
 }
 
 fn needs_escaping(argument: &OsString) -> bool {

@@ -129,6 +129,15 @@ fn errors_show_control_characters_as_text_and_json_keeps_them() {
     }
 }
 
+/// Regression: the key was echoed as an unknown option.
+#[test]
+fn a_private_key_in_place_of_a_public_one_is_not_echoed() {
+    let key = "-----BEGIN OPENSSH PRIVATE KEY-----\nc2VjcmV0\n-----END OPENSSH PRIVATE KEY-----";
+    let (output, text) =
+        run(&Bench::new(), &["service", "create", "web", "--disk", "disk", "--ssh-key", key]);
+    assert!(!output.status.success() && text.contains("private key") && !text.contains("c2VjcmV0"), "{text}");
+}
+
 #[test]
 fn diff_escapes_the_names_of_a_guest() {
     if lacks(Need::E2fsprogs) {

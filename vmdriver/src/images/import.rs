@@ -275,7 +275,9 @@ fn converted(
         let line = limited_qemu_img(CONVERT_SILENCE_MAX, &["check", "-q", "--force-share"], driver);
         let exit = run_watched(line, image, &mut watch).map_err(|error| budget.failed(error))?;
         if !matches!(exit.code, Some(0 | CHECK_FOUND_LEAKS)) {
-            let reason = format!("qemu-img check: {exit}");
+            // A truncated image gives a line for each missing cluster.
+            let report = exit.to_string();
+            let reason = format!("qemu-img check: {}", report.split(" | ").next().unwrap_or_default());
             return Err(ImportError::Damaged { path: budget.name.to_owned(), reason });
         }
     }
