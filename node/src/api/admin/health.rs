@@ -25,12 +25,7 @@ pub struct NodeHealth {
     pub verdicts: Vec<Verdict>,
 }
 
-pub(crate) async fn node_health(state: &AdminState) -> (NodeStatus, NodeHealth) {
-    let (status, health, _) = node_vitals(state).await;
-    (status, health)
-}
-
-/// Also returns the vitals on which the verdicts are based.
+/// The node's status and health, and the vitals on which its verdicts are based.
 pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, Vec<Vitals>) {
     let mut reports = Vec::new();
     for service in state.services() {
@@ -51,7 +46,7 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
 }
 
 pub(super) async fn status(State(state): Shared) -> ApiResult<Value> {
-    let (status, health) = node_health(&state).await;
+    let (status, health, _) = node_vitals(&state).await;
     let failed = |error: serde_json::Error| Failure::new(1, error.to_string());
     let mut all = serde_json::to_value(status).map_err(failed)?;
     overlay(&mut all, serde_json::to_value(health).map_err(failed)?);

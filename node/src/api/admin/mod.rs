@@ -50,7 +50,7 @@ mod upkeep;
 
 pub(crate) use gather::Gathers;
 pub use health::NodeHealth;
-pub(crate) use health::{node_health, node_vitals};
+pub(crate) use health::node_vitals;
 pub use resolve::{PinnedBranch, ResolveCall, Resolved};
 pub(crate) use server::{bind, serve};
 pub use socket::SocketAddress;

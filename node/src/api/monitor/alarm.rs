@@ -60,6 +60,8 @@ impl<T: PartialEq> Steady<T> {
 pub(super) struct Alarms {
     has_been_protected: bool,
     is_protected: Steady<bool>,
+    /// Whether it is neither protected nor starting.
+    is_troubled: Steady<bool>,
     is_at_risk: Steady<bool>,
     /// The loss that was reported and has not ended.
     raised: Option<Alarm>,
@@ -79,16 +81,20 @@ impl Alarms {
 
     fn protection(&mut self, now_ms: u64, safety: Safety) -> Option<Alarm> {
         let for_ms = self.is_protected.update(now_ms, safety.is_protected());
+        let is_starting = safety == Safety::Starting || !self.has_been_protected;
+        let troubled_ms = self.is_troubled.update(now_ms, !safety.is_protected() && !is_starting);
         let same_ms = self.is_at_risk.update(now_ms, safety == Safety::AtRisk);
         if safety.is_protected() {
             self.has_been_protected = true;
             return self.raised.take_if(|_| for_ms >= RESTORED_MS).map(|_| Alarm::ProtectionRestored);
         }
-        let is_starting = safety == Safety::Starting || !self.has_been_protected;
+        if safety == Safety::Starting && self.raised.is_some() {
+            return None;
+        }
         let alarm = if safety == Safety::AtRisk { Alarm::ProtectionLost } else { Alarm::Down };
         // A state that keeps changing is reported too, but later.
         let is_steady = same_ms >= RESTORED_MS || (self.raised.is_none() && for_ms >= 2 * LOST_MS);
-        let is_due = is_steady && for_ms >= if is_starting { STARTING_MS } else { LOST_MS };
+        let is_due = is_steady && (for_ms >= STARTING_MS || !is_starting && troubled_ms >= LOST_MS);
         (is_due && self.raised.replace(alarm) != Some(alarm)).then_some(alarm)
     }
 }
@@ -113,12 +119,16 @@ mod tests {
     fn a_clean_start_a_blip_and_a_planned_stop_are_silent() {
         assert_eq!(alarms(&[(Starting, 15), (Down, 60), (AtRisk, 120), (Safe, 60)]), []);
         assert_eq!(alarms(&[(Safe, 5), (FailingOver, 4), (AtRisk, 5), (Safe, 60)]), []);
-        assert_eq!(alarms(&[(Safe, 5), (Starting, 90), (Stopped, 900), (Starting, 90), (Safe, 60)]), []);
+        assert_eq!(
+            alarms(&[(Safe, 5), (Starting, 90), (Stopped, 900), (Starting, 90), (AtRisk, 5), (Safe, 9)]),
+            []
+        );
     }
 
     #[test]
     fn a_service_that_never_becomes_protected_is_reported() {
         assert_eq!(alarms(&[(AtRisk, 900)]), [(300, Alarm::ProtectionLost)]);
+        assert_eq!(alarms(&[(AtRisk, 900), (Starting, 60), (AtRisk, 60)]).len(), 1, "a restart is no outage");
     }
 
     #[test]

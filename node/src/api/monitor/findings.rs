@@ -120,7 +120,7 @@ pub(super) fn conflicts(vitals: &Vitals) -> impl Iterator<Item = Finding> {
             ConflictKind::Rollback => "had saved before an older snapshot was restored",
         };
         let what = format!("The running service lacks what {node} {what}, up to snapshot {seq}.");
-        Finding::new(what, "Choose the branch that continues. The status lists the choices.")
+        Finding::new(what, "Choose the branch that continues, from those that the status command lists:")
             .command(format!("snapctl resolve {} --keep SNAPSHOT", vitals.service))
     })
 }

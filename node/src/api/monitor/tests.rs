@@ -34,6 +34,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         tolerance,
         interval_ms: 1_000,
         needs_majority: false,
+        minority_needs_operator: false,
         members: members.into(),
         reachable: members.into(),
         primary: primary(1, &[]),
@@ -86,6 +87,14 @@ fn a_safe_service_states_its_losses_and_the_work_at_stake() {
     expect(&healthy(2, 0), Safety::Safe, 1, "any one node");
     expect(&lose_standby(healthy(3, 0)), Safety::Safe, 1, "n3 is unreachable.");
     expect(&Vitals { interval_ms: 3_600_000, ..healthy(3, 1) }, Safety::Safe, 2, "up to 60 min");
+    let manual = |members| Vitals { minority_needs_operator: true, ..healthy(members, 0) };
+    expect(
+        &manual(3),
+        Safety::Safe,
+        2,
+        "any 2 nodes at once, but a minority resumes it only on your command.",
+    );
+    expect(&manual(2), Safety::Safe, 1, "any one node. A failover");
 }
 
 #[test]

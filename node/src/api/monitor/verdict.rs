@@ -280,6 +280,12 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
         _ if is_first => format!("{runs}. No snapshot from {name} is durable yet."),
         0 => format!("{runs}, and is not protected against the loss of {name}."),
         _ if !risks.is_empty() => format!("{runs}, with less protection than it should have."),
+        _ if needs_operator(vitals, survives) => {
+            format!(
+                "{runs} and survives {}, but a minority resumes it only on your command.",
+                losses(survives)
+            )
+        }
         _ => format!("{runs} and survives {}.", losses(survives)),
     };
     let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
@@ -290,6 +296,11 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
         findings,
         ..Verdict::new(&vitals.service, safety, state, summary)
     }
+}
+
+/// Whether the nodes that are left after these losses wait for `snapctl service take-over`.
+const fn needs_operator(vitals: &Vitals, losses: u32) -> bool {
+    vitals.minority_needs_operator && 2 * vitals.reachable.saturating_sub(losses as usize) < vitals.members
 }
 
 pub(super) fn losses(count: u32) -> String {

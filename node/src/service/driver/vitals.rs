@@ -139,6 +139,7 @@ impl Driver {
             tolerance: self.cx.tolerance,
             interval_ms: millis(self.cx.interval),
             needs_majority: self.admission.needs_majority(),
+            minority_needs_operator: self.policy.minority_needs_operator,
             members: self.cx.peers.len() + 1,
             reachable: self.machine.reachable() + 1,
             pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),

@@ -130,6 +130,8 @@ pub(crate) struct Vitals {
     pub(crate) interval_ms: u64,
     /// Whether the service's type serves only with a majority.
     pub(crate) needs_majority: bool,
+    /// Whether fewer than half of the members take over only on an operator's command.
+    pub(crate) minority_needs_operator: bool,
     /// The members, and those that this node reaches. Both include this node.
     pub(crate) members: usize,
     pub(crate) reachable: usize,
@@ -216,11 +218,13 @@ struct Run {
     /// The age of the newest durable snapshot at some time, and that time.
     lag: Option<(u64, u64)>,
     peak_lag_ms: Option<u64>,
+    /// The VM is off and its last snapshot is durable, so there is no work that could be lost.
+    is_idle: bool,
 }
 
 impl Run {
     fn lag_ms(&self, now_ms: u64) -> Option<u64> {
-        self.lag.map(|(lag_ms, at_ms)| lag_ms + now_ms.saturating_sub(at_ms))
+        self.lag.map(|(lag_ms, at_ms)| if self.is_idle { 0 } else { lag_ms + now_ms.saturating_sub(at_ms) })
     }
 }
 
@@ -283,8 +287,8 @@ impl Meter {
                 self.latencies.durability.observe(lag_ms as f64 / 1e3);
             }
         }
-        // A VM that is off does no work that could be lost.
-        if sign.is_off && run.durable_seq >= Some(run.running_seq) {
+        run.is_idle = sign.is_off && run.durable_seq >= Some(run.running_seq);
+        if run.is_idle {
             (run.lag, run.peak_lag_ms) = (Some((0, now_ms)), None);
         }
     }
@@ -304,6 +308,7 @@ impl Meter {
             lag: (sign.origin.is_some() && (sign.is_own || is_new && self.run.is_some()))
                 .then_some((0, now_ms)),
             peak_lag_ms: None,
+            is_idle: false,
         };
         if !sign.is_own && run.lag.is_none() && sign.running_seq > run.running_seq {
             run.running_seq = sign.running_seq;
@@ -389,7 +394,9 @@ mod tests {
     fn time_spent_powered_off_is_not_lag() {
         let mut meter = Meter::default();
         meter.observe(90_000, Sign { is_off: true, ..sign(1, 5, Some(5)) });
-        assert_eq!(meter.replication(90_000).lag_ms, Some(0));
+        assert_eq!(meter.replication(90_150).lag_ms, Some(0));
+        meter.observe(90_200, sign(1, 5, Some(5)));
+        assert_eq!(meter.replication(90_500).lag_ms, Some(500), "it runs again");
     }
 
     #[test]
