@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
-use sustain_node::admin::doctor::{Finding, Level, examine};
+use sustain_node::admin::doctor::{self, Finding, Level};
 use sustain_node::config::NodeSettings;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, escaped, quoted_path};
@@ -58,6 +58,11 @@ pub(crate) fn run(_: DoctorArgs, selection: &Selection, output: &Output) -> Resu
     Ok(u8::from(level == Level::Failure))
 }
 
+/// Makes the checks in this process. What the probes would log is in the findings.
+fn examine(node: Option<&NodeSettings>) -> Vec<Finding> {
+    tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::new(), || doctor::examine(node))
+}
+
 fn without_config(failure: Failure) -> Finding {
     if failure.exit_code == 2 {
         let fix = "`sudo snapctl init` creates a cluster, and `sudo snapctl join TOKEN` joins one";
@@ -70,12 +75,12 @@ fn of_node(path: &Path, node: &NodeSettings) -> Vec<Finding> {
     let client = Client::new(node.admin_socket.clone());
     let is_installed = path == Path::new(INSTALLED_CONFIG);
     let manual = format!("`snapctl node --config {}`", quoted_path(path));
+    let restart = if is_installed {
+        "`sudo systemctl restart sustain`".to_owned()
+    } else {
+        format!("stop it, and run {manual}")
+    };
     if client.is_listening() {
-        let restart = if is_installed {
-            "`sudo systemctl restart sustain`".to_owned()
-        } else {
-            format!("stop it, and run {manual}")
-        };
         return of_daemon(&client, &restart);
     }
     let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
@@ -85,9 +90,14 @@ fn of_node(path: &Path, node: &NodeSettings) -> Vec<Finding> {
             format!("this user may not use {}, so the node was not examined", node.admin_socket.display());
         return [vec![Finding::failure("daemon", what, "`sudo snapctl doctor`")], examine(None)].concat();
     }
+    let found = examine(Some(node));
+    // A daemon that was starting meanwhile would be taken for another program on its ports.
+    if client.is_listening() {
+        return of_daemon(&client, &restart);
+    }
     let start = if is_installed { "`sudo systemctl start sustain`".to_owned() } else { manual };
     let what = "the node is not running, so its peers and created services were not examined";
-    [vec![Finding::warning("daemon", what, start)], examine(Some(node))].concat()
+    [vec![Finding::warning("daemon", what, start)], found].concat()
 }
 
 fn of_daemon(client: &Client, restart: &str) -> Vec<Finding> {

@@ -125,3 +125,25 @@ fn a_small_disk_is_a_failure_and_stops_an_export_early() {
     export.arg("--store").arg(bench.store()).args(["export", "web", "--to"]).arg(small.join("web.qcow2"));
     super::assert_fails(&mut export, 1, "--format raw needs half as much");
 }
+
+/// The check of a command-driver service is a program from the cluster's definition.
+#[test]
+fn no_program_runs_on_a_node_that_does_not_allow_it() {
+    let bench = Bench::new();
+    let (programs, calls) = (example(&bench), bench.path("calls"));
+    fs::write(programs.join("check"), format!("#!/bin/sh\necho \"$HOME\" >>{}\n", calls.display())).unwrap();
+    let mut cluster = Cluster::planned(3, &[]);
+    for node in 0..2 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    // The programs inherit HOME, which identifies this node.
+    let mut command = run_of("env".as_ref());
+    command.args(["HOME=/refusing", PROGRAM]);
+    cluster.try_spawn_with(2, command, fs::File::create(bench.path("log")).unwrap()).unwrap();
+    cluster.create_example(0, "counter", &programs, &[]);
+    let is_reported = || Report::of(&mut at(&cluster, 2, &[])).has("service", "warning", "does not allow it");
+    cluster.wait("the missing consent", || is_reported().then_some(()));
+    let calls = fs::read_to_string(calls).unwrap();
+    assert!(!calls.is_empty() && !calls.contains("/refusing"), "{calls}");
+}

@@ -1,23 +1,24 @@
 //! The console, the agent and the disk of a real VM, through a failover.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use sustain_proto::human::command_line;
 
 use super::{Watched, assert_fails, at, succeeds, text, with_input};
 use crate::cluster::Cluster;
-use crate::guest_disk_failover::{add_service, image};
-use crate::support::{Bench, PROGRAM, noise, run_of};
+use crate::guest_disk_failover::image;
+use crate::support::{Bench, PROGRAM, guest, noise, run_of};
 
 fn shell(cluster: &Cluster, node: usize, script: &str) -> Command {
-    at(cluster, node, &["exec", "instant", "--", "sh", "-c", script])
+    at(cluster, node, &["exec", "web", "--timeout", "5m", "--", "sh", "-c", script])
 }
 
 /// Attaches to the console in a pseudo-terminal, and reports whether its settings are the same afterwards.
 fn attach(cluster: &Cluster, node: usize) -> Watched {
     let config = cluster.config(node);
-    let console = command_line([PROGRAM, "console", "instant", "--config", config.to_str().unwrap()]);
+    let console = command_line([PROGRAM, "console", "web", "--config", config.to_str().unwrap()]);
     let script =
         format!(r#"before=$(stty -g); {console} && [ "$(stty -g)" = "$before" ] && echo terminal restored"#);
     let mut command = run_of("script".as_ref());
@@ -27,19 +28,32 @@ fn attach(cluster: &Cluster, node: usize) -> Watched {
     attached
 }
 
+/// Creates a service of the test guest with this disk, and waits until it has booted.
+fn create(cluster: &Cluster, name: &str, disk: &Path) {
+    let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
+    let [disk, kernel, initramfs] = [disk, &kernel, &initramfs].map(|path| path.to_str().unwrap());
+    cluster.create_service(
+        0,
+        name,
+        &["--memory", "128M", "--disk", disk, "--kernel", kernel, "--initramfs", initramfs],
+    );
+    wait_for_agent(cluster, 0, name);
+}
+
+fn wait_for_agent(cluster: &Cluster, node: usize, name: &str) {
+    let answers = || at(cluster, node, &["exec", name, "--", "true"]).output().unwrap().status.success();
+    cluster.wait("the agent", || answers().then_some(()));
+}
+
 #[test]
 fn guest_console_exec_and_export_follow_a_failover() {
     let bench = Bench::new();
-    let mut cluster = Cluster::planned(3, &[]);
-    add_service(&cluster, 3, &image(&bench));
-    (0..3).for_each(|node| cluster.spawn(node));
+    let mut cluster = Cluster::start(3, &[]);
+    create(&cluster, "web", &image(&bench));
     let primary = cluster.server(None);
     let node = (primary + 1) % 3;
-    let answers =
-        |cluster: &Cluster| shell(cluster, node, ":").output().unwrap().status.success().then_some(());
-    cluster.wait("the agent", || answers(&cluster));
 
-    let data = noise(1, 150_000);
+    let data = noise(1, 60_000);
     let output = with_input(&mut shell(&cluster, node, "tee /data/file; sync; echo oops >&2; exit 3"), &data);
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(3), "oops\n".to_owned()));
     assert!(output.stdout == data);
@@ -50,7 +64,7 @@ fn guest_console_exec_and_export_follow_a_failover() {
     console.wait_for("^C");
     console.send("kept=memory; printf '\\033]0;title\\007sum %s\\n' $((6 * 7))\r");
     console.wait_for("sum 42");
-    let log = succeeds(&mut at(&cluster, primary, &["console", "instant", "--log"]));
+    let log = succeeds(&mut at(&cluster, primary, &["console", "web", "--log"]));
     assert!(log.contains("\nsum 42\n") && !log.contains(['\x1b', '\r']), "{log}");
 
     let mut lost =
@@ -59,19 +73,18 @@ fn guest_console_exec_and_export_follow_a_failover() {
     cluster.wait_for_durability(primary);
     cluster.kill_with_vm(primary);
     assert_eq!(lost.exit_code(), Some(12));
-    console.wait_for("reconnected to instant");
-    cluster.wait("the successor", || answers(&cluster));
+    console.wait_for("reconnected to web");
     console.send("echo \"still in $kept\"\r");
     console.wait_for("still in memory");
+    assert_eq!(console.text().matches("sum 42").count(), 1, "the history was repeated");
     console.send("\x1d");
     console.wait_for("terminal restored");
-    let has_orphan =
-        || succeeds(&mut at(&cluster, node, &["exec", "instant", "--", "ps"])).contains("sleep 600");
+    let has_orphan = || succeeds(&mut at(&cluster, node, &["exec", "web", "--", "ps"])).contains("sleep 600");
     cluster.wait("the orphan's end", || (!has_orphan()).then_some(()));
     assert_eq!(succeeds(&mut shell(&cluster, node, "cat /runs")), "ran\n");
 
     let (qcow2, raw, file) = (bench.path("export.qcow2"), bench.path("export.raw"), bench.path("file"));
-    succeeds(at(&cluster, node, &["export", "instant", "--to"]).arg(&qcow2));
+    succeeds(at(&cluster, node, &["export", "web", "--to"]).arg(&qcow2));
     succeeds(Command::new("qemu-img").arg("check").arg(&qcow2));
     succeeds(Command::new("qemu-img").args(["convert", "-f", "qcow2"]).arg(&qcow2).arg(&raw));
     // The file system was mounted, so its journal must be replayed.
@@ -82,10 +95,42 @@ fn guest_console_exec_and_export_follow_a_failover() {
     assert!(fs::read(file).unwrap() == data);
 
     // Piped input is typed. This removes the agent.
-    let mut piped = Watched::start(at(&cluster, node, &["console", "instant"]).stdin(Stdio::piped()));
+    let mut piped = Watched::start(at(&cluster, node, &["console", "web"]).stdin(Stdio::piped()));
     piped.send("killall qemu-ga; while pidof qemu-ga; do sleep 0.1; done; echo agent $((1 - 1))\n");
     piped.wait_for("agent 0");
     drop(piped.child.stdin.take());
     assert_fails(&mut shell(&cluster, node, ":"), 1, "install and start qemu-guest-agent");
     assert_eq!(piped.exit_code(), Some(0));
+}
+
+#[test]
+#[ignore = "boots three times; make test-long runs it"]
+fn long_guest_console_survives_a_stop_and_a_move_and_an_export_boots() {
+    let bench = Bench::new();
+    let cluster = Cluster::start(3, &[]);
+    create(&cluster, "web", &image(&bench));
+    let target = (cluster.server(None) + 1) % 3;
+    succeeds(&mut shell(&cluster, target, "echo written >/data/file"));
+    let mut console = attach(&cluster, target);
+
+    succeeds(&mut at(&cluster, target, &["service", "stop", "web", "--yes"]));
+    console.wait_for("web is powered off");
+    assert_fails(&mut shell(&cluster, target, ":"), 1, "snapctl service start web");
+    let exported = bench.path("web.qcow2");
+    succeeds(at(&cluster, target, &["export", "web", "--to"]).arg(&exported));
+    succeeds(&mut at(&cluster, target, &["service", "start", "web"]));
+    console.wait_for("web is powered on");
+    wait_for_agent(&cluster, target, "web");
+
+    let name = format!("node-{}", target + 1);
+    cluster.wait("a move", || cluster.at(target, &["move", "web", "--to", &name]));
+    console.wait_for(&format!("reconnected to web on {name}"));
+    console.send("echo moved $((6 * 7))\r");
+    console.wait_for("moved 42");
+
+    create(&cluster, "copy", &exported);
+    assert_eq!(
+        succeeds(&mut at(&cluster, target, &["exec", "copy", "--", "cat", "/data/file"])),
+        "written\n"
+    );
 }

@@ -343,7 +343,10 @@ async fn newest_first(state: &AdminState, service: &ServiceName) -> Result<Vec<C
 }
 
 /// All known snapshots of a service, oldest first.
-async fn sorted(state: &AdminState, service: &ServiceName) -> Result<Vec<(SnapshotId, Held)>, Failure> {
+pub(super) async fn sorted(
+    state: &AdminState,
+    service: &ServiceName,
+) -> Result<Vec<(SnapshotId, Held)>, Failure> {
     let (store, named) = (state.store.clone(), service.clone());
     let own = blocking(move || Ok(store.snapshots_known(&named))).await?;
     let held = |info: &SnapshotInfo| Held { term: info.term, seq: info.seq };

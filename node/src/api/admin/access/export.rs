@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::wire::{Request, Response};
 use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at};
 use sustain_store::{SnapshotReader, Store};
 use tokio::io::AsyncWriteExt;
@@ -21,6 +22,9 @@ use crate::ops::operations;
 
 /// The interval between progress events during a fetch. Sending one also detects a caller that has gone.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long an export waits for a snapshot that includes the service's latest writes.
+const CURRENT_WAIT: Duration = Duration::from_secs(10);
 
 /// Bytes of the response that wait for the caller.
 const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
@@ -119,11 +123,12 @@ fn send(reader: &SnapshotReader, call: &ExportCall, sink: &mut ExportSink<'_>) -
 
 pub(super) async fn export(State(state): Shared, Body(call): Body<ExportCall>) -> axum::body::Body {
     let ((mut ours, theirs), runtime) = (tokio::io::duplex(BUFFER_BYTES), Handle::current());
-    // The task ends at its next event after the response is dropped.
-    drop(tokio::task::spawn_blocking(move || {
+    // The task ends at its next event after the response is dropped or the node begins to stop.
+    drop(state.tasks.clone().spawn_blocking(move || {
         let mut sink = |event: ExportEvent, data: &[u8]| {
-            let written = runtime.block_on(ours.write_all(&encode(&event, data)?));
-            written.map_err(|_| Failure::new(130, "the caller has disconnected"))
+            let written =
+                runtime.block_on(state.cancel.run_until_cancelled(ours.write_all(&encode(&event, data)?)));
+            written.and_then(Result::ok).ok_or_else(|| Failure::new(130, "the export was cancelled"))
         };
         let reader = fetch_and_open(&state, &runtime, &call, &mut sink);
         if let Err(failure) = reader.and_then(|reader| send(&reader, &call, &mut sink)) {
@@ -142,9 +147,16 @@ fn fetch_and_open(
     sink: &mut ExportSink<'_>,
 ) -> Result<SnapshotReader, Failure> {
     let selector = call.selector(&state.store)?;
+    if call.snapshot == "latest" {
+        // Without a primary, or with a slow one, the newest existing snapshot is the best there is.
+        let _ = runtime.block_on(async {
+            tokio::time::timeout(CURRENT_WAIT, current_snapshot(state, &call.service)).await
+        });
+    }
     let mut waiting = runtime.block_on(gather::candidates(state, &selector))?.into_iter().peekable();
     if waiting.peek().is_some() && !state.store.keys(&call.service).keys.iter().any(|key| key.here) {
-        return Err(super::lacks_key(&call.service));
+        let what = format!("this node lacks the key of {}, so it may only store its snapshots", call.service);
+        return Err(Failure::new(14, what).with_hint("run the command on a node that can run the service"));
     }
     while let Some(candidate) = waiting.next() {
         let fetched = fetch(state, runtime, candidate.id, sink);
@@ -177,4 +189,27 @@ fn fetch(
         let (bytes, bytes_total) = call.watch.fetched();
         sink(ExportEvent::Fetching { bytes, bytes_total }, &[])?;
     }
+}
+
+/// Waits until this node knows of a snapshot with everything that the service has done so far. Returns `None` if none
+/// is due soon.
+async fn current_snapshot(state: &AdminState, service: &ServiceName) -> Option<()> {
+    let settings = state.settings_of(service)?;
+    let handle = state
+        .handle_of(service)
+        .ok()
+        .filter(|_| Duration::from_millis(settings.interval.as_millis()) < CURRENT_WAIT)?;
+    let primary = (*handle.leader().borrow())?.node;
+    let mark = if primary == state.cluster.node_id() {
+        handle.mark().await.ok()?
+    } else {
+        match state.cluster.request(primary, Request::Mark { service: service.clone() }, CURRENT_WAIT).await {
+            Ok(Response::Mark(mark)) => mark,
+            _ => return None,
+        }
+    };
+    while gather::sorted(state, service).await.ok()?.last().is_none_or(|(_, newest)| *newest < mark) {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+    }
+    Some(())
 }

@@ -13,11 +13,8 @@ use std::sync::Arc;
 
 use axum::routing::post;
 use axum::{Extension, Router};
-use sustain_proto::ServiceName;
-use sustain_store::ErrorKind;
 
 use super::routes::AdminState;
-use crate::failure::{Failure, exit_code};
 
 pub use export::{ExportCall, export_from_store};
 pub use export_stream::{ExportDecoder, ExportEvent, ExportSink, Exported};
@@ -30,10 +27,4 @@ pub use crate::service::access::protocol::{
 pub(super) fn routes() -> Router<Arc<AdminState>> {
     let access = post(relay::relay).layer(Extension(Arc::new(relay::Throttle::default())));
     Router::new().route("/v1/access", access).route("/v1/export", post(export::export))
-}
-
-fn lacks_key(service: &ServiceName) -> Failure {
-    let what = format!("this node lacks the key of {service}, so it may only store its snapshots");
-    Failure::new(exit_code(ErrorKind::Key), what)
-        .with_hint("run the command on a node that can run the service")
 }

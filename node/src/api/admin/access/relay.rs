@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::admin::lifecycle::control;
-use crate::api::admin::routes::{AdminState, ApiResult, Body, Shared};
+use crate::api::admin::routes::{ApiResult, Body, Shared};
 use crate::failure::Failure;
 use crate::service::access::protocol::{AccessReply, AccessRequest, START_WAIT};
 use crate::service::{PAYLOAD_BYTES_MAX, Topic};
@@ -81,8 +81,7 @@ pub(super) async fn relay(
     Extension(throttle): Extension<Arc<Throttle>>,
     Body(AccessCall { service, request }): Body<AccessCall>,
 ) -> ApiResult<AccessReply> {
-    let handle =
-        state.handle_of(&service).map_err(|failure| without_key(&state, &service).unwrap_or(failure))?;
+    let handle = state.handle_of(&service)?;
     let encoded = serde_json::to_vec(&request).map_err(|error| Failure::new(1, error.to_string()))?;
     if encoded.len() > PAYLOAD_BYTES_MAX {
         return Err(Failure::new(2, format!("the request is longer than {} KiB", PAYLOAD_BYTES_MAX >> 10))
@@ -101,11 +100,6 @@ pub(super) async fn relay(
         part.node = peer.map_or_else(|| state.config.name.clone(), |peer| peer.peer.name);
     }
     Ok(Json(reply))
-}
-
-/// The error on a storage-only node, which need not know the services whose snapshots it stores.
-fn without_key(state: &AdminState, service: &ServiceName) -> Option<Failure> {
-    state.config.secret_file.is_none().then(|| super::lacks_key(service))
 }
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ pub(super) struct Facts {
     /// A file that the daemon's user should own and does not, and the directory that contains it.
     pub(super) foreign_file: Option<(PathBuf, PathBuf)>,
     pub(super) services: Vec<Service>,
+    /// What the daemon reports about services.
+    pub(super) problems: Vec<(ServiceName, String)>,
     /// None unless the daemon is running.
     pub(super) peers: Option<Vec<Peer>>,
 }
@@ -84,14 +86,14 @@ pub(super) enum Keys {
 pub(super) struct Service {
     pub(super) name: ServiceName,
     pub(super) state: ServiceState,
-    /// What the daemon reports about it.
-    pub(super) problems: Vec<String>,
 }
 
 pub(super) enum ServiceState {
     RunsHere,
     CanRun,
     LacksKey,
+    /// With the remedy.
+    LacksConsent(String),
     LacksMemory(String),
     CannotRun(String),
 }

@@ -32,14 +32,15 @@ pub(super) struct Known {
     pub(super) settings: ServiceSettings,
     pub(super) has_key: bool,
     pub(super) runs_here: bool,
-    pub(super) problems: Vec<String>,
+    /// How to give the consent that it needs on this node, if that is missing.
+    pub(super) consent_remedy: Option<String>,
 }
 
 /// The facts about a node that is not running, or about a machine without one.
 pub(super) fn stopped(node: Option<&NodeSettings>) -> Facts {
     let known = |settings: ServiceSettings| {
         let has_key = node.is_some_and(|node| lacks_secret(node, &settings).is_none());
-        Known { settings, has_key, runs_here: false, problems: Vec::new() }
+        Known { settings, has_key, runs_here: false, consent_remedy: None }
     };
     let services = node.iter().flat_map(|node| node.file_services()).map(known).collect();
     let mut facts = host(node.map(|node| &node.config), services, false);
@@ -93,6 +94,7 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
         keys: config.map(|config| keys(config, is_storage_only)),
         foreign_file: config.filter(|_| is_running).and_then(|config| foreign_file(config, uid)),
         services: services.into_iter().map(service).collect(),
+        problems: Vec::new(),
         peers: None,
     }
 }
@@ -189,9 +191,12 @@ fn foreign_file(config: &Config, uid: u32) -> Option<(PathBuf, PathBuf)> {
     })
 }
 
-fn service(Known { settings, has_key, runs_here, problems }: Known) -> Service {
+fn service(Known { settings, has_key, runs_here, consent_remedy }: Known) -> Service {
     let state = if runs_here {
         ServiceState::RunsHere
+    } else if let Some(remedy) = consent_remedy {
+        // The check below may run one of the service's programs.
+        ServiceState::LacksConsent(remedy)
     } else if has_key {
         let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
         match driver_of(&settings, &vms).check_machine(&machine_of(&settings)) {
@@ -202,5 +207,5 @@ fn service(Known { settings, has_key, runs_here, problems }: Known) -> Service {
     } else {
         ServiceState::LacksKey
     };
-    Service { name: settings.name.clone(), state, problems }
+    Service { name: settings.name.clone(), state }
 }

@@ -14,6 +14,7 @@ use super::observe::{self, Known};
 use crate::api::admin::catch_up::wait_for_peers;
 use crate::api::admin::routes::{AdminState, blocking};
 use crate::clock;
+use crate::config::Consent;
 use crate::failure::Failure;
 
 /// How long a peer may take to describe itself.
@@ -28,31 +29,33 @@ const DESCRIBING_MAX: usize = 16;
 pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
     wait_for_peers(&state).await;
     let peers = peers(&state.cluster).await;
-    let (node_problems, mut services) = (state.node_problems(), Vec::new());
+    let (config, mut problems, mut services) = (state.current_config(), state.node_problems(), Vec::new());
     for handle in state.services() {
         let (Some(settings), Some(status)) = (state.settings_of(handle.name()), handle.status().await) else {
             continue;
         };
-        let own = node_problems
-            .iter()
-            .filter(|(service, _)| service == handle.name())
-            .map(|(_, what)| what.clone());
         let no_primary = status.server.is_none().then(|| "there is no primary".to_owned());
-        let problems =
-            status.problem.map(|problem| problem.what).or(no_primary).into_iter().chain(own).collect();
-        let settings = (*settings).clone();
-        services.push(Known { settings, has_key: true, runs_here: status.vm_pid.is_some(), problems });
+        let problem = status.problem.map(|problem| problem.what).or(no_primary);
+        problems.extend(problem.map(|what| (status.service, what)));
+        let missing = Consent::missing(&settings, &config.options.allow).filter(|_| settings.is_created);
+        let consent_remedy = missing.map(|missing| missing.remedy());
+        // The finding about the consent says the same.
+        problems.retain(|(name, what)| {
+            name != handle.name() || consent_remedy.as_ref().is_none_or(|remedy| !what.contains(remedy))
+        });
+        let (settings, runs_here) = ((*settings).clone(), status.vm_pid.is_some());
+        services.push(Known { settings, has_key: true, runs_here, consent_remedy });
     }
     let trouble = state.cluster.keeping().await.and_then(|keeping| keeping.trouble);
     blocking(move || {
         for known in &mut services {
             known.has_key = state.store.keys(&known.settings.name).can_seal();
         }
-        let mut facts = observe::host(Some(&state.config), services, true);
+        let mut facts = observe::host(Some(&config), services, true);
         if let Some(volume) = facts.volumes.first_mut() {
             (volume.store_bytes, volume.trouble) = (state.store.packs_bytes(), trouble);
         }
-        Ok(Facts { peers: Some(peers), ..facts })
+        Ok(Facts { peers: Some(peers), problems, ..facts })
     })
     .await
 }

@@ -51,11 +51,10 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings.push(memory(facts));
     findings.extend(facts.volumes.iter().map(space));
     findings.extend(facts.ports.iter().map(port));
-    for service in &facts.services {
-        findings.push(ability(service, matches!(facts.keys, Some(Keys::Usable { is_storage_only: true }))));
-        let problem =
-            |what| Finding::warning("service", format!("{}: {what}", service.name), "see `snapctl status`");
-        findings.extend(service.problems.iter().map(problem));
+    let is_storage_only = matches!(facts.keys, Some(Keys::Usable { is_storage_only: true }));
+    findings.extend(facts.services.iter().map(|service| ability(service, is_storage_only)));
+    for (service, what) in &facts.problems {
+        findings.push(Finding::warning("service", format!("{service}: {what}"), "see `snapctl status`"));
     }
     if let Some(peers) = &facts.peers {
         if peers.is_empty() {
@@ -242,8 +241,8 @@ fn port(port: &Port) -> Finding {
     Finding::failure("port", what(&state), fix)
 }
 
-fn ability(Service { name, state, .. }: &Service, is_storage_only: bool) -> Finding {
-    let cannot = |why| format!("{name} cannot run here: {why}");
+fn ability(Service { name, state }: &Service, is_storage_only: bool) -> Finding {
+    let cannot = |why: &str| format!("{name} cannot run here: {why}");
     match state {
         ServiceState::RunsHere => Finding::ok("service", format!("{name} runs here")),
         ServiceState::CanRun => Finding::ok("service", format!("{name} can run here")),
@@ -255,6 +254,9 @@ fn ability(Service { name, state, .. }: &Service, is_storage_only: bool) -> Find
             cannot("this node lacks its key"),
             "`snapctl key list` shows the keys; copy the missing one from a node that has it",
         ),
+        ServiceState::LacksConsent(remedy) => {
+            Finding::warning("service", cannot("this node does not allow it"), remedy)
+        }
         ServiceState::LacksMemory(why) => Finding::failure("service", cannot(why), MEMORY_FIX),
         ServiceState::CannotRun(why) => Finding::failure(
             "service",
@@ -308,8 +310,9 @@ fn clocks(peers: &[Peer]) -> Vec<Finding> {
             _ => continue,
         };
         let (seconds, side) = (apart_ms as f64 / 1_000.0, if offset_ms > 0 { "ahead of" } else { "behind" });
-        let what =
-            format!("the clock of {name} is {seconds:.1} s {side} this one; a guest's jumps in a failover");
+        let what = format!(
+            "the clock of {name} is {seconds:.1} s {side} this one; a guest's clock jumps in a failover"
+        );
         findings.push(finding("clock", what, "`sudo timedatectl set-ntp true` on both machines"));
     }
     if findings.is_empty() {

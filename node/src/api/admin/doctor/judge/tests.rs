@@ -33,11 +33,8 @@ fn healthy() -> Facts {
         }],
         keys: Some(Keys::Usable { is_storage_only: false }),
         foreign_file: None,
-        services: vec![Service {
-            name: "web".parse().unwrap(),
-            state: ServiceState::CanRun,
-            problems: Vec::new(),
-        }],
+        services: vec![Service { name: "web".parse().unwrap(), state: ServiceState::CanRun }],
+        problems: Vec::new(),
         peers: Some(vec![Peer { name: "b".to_owned(), address, state: described(3, 2) }]),
     }
 }
@@ -103,6 +100,9 @@ fn missing_qemu_and_keys_matter_only_where_a_vm_may_run() {
     }
     assert_fault("service", Level::Warning, "key list", |facts| {
         facts.services[0].state = ServiceState::LacksKey
+    });
+    assert_fault("service", Level::Warning, "allow", |facts| {
+        facts.services[0].state = ServiceState::LacksConsent("allow".to_owned());
     });
     let storage_only = faults(|facts| {
         (facts.services[0].state, facts.keys) =
