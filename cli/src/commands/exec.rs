@@ -65,6 +65,10 @@ pub(crate) fn run(args: ExecArgs, selection: &Selection, output: &Output) -> Res
         return Err(Failure::new(2, "`exec` prints the command's own output and does not support JSON")
             .with_hint("omit --json, or put it after -- if it is meant for the command"));
     }
+    if serde_json::json!([args.command, args.env]).to_string().len() > ACCESS_PART_BYTES {
+        return Err(Failure::new(2, format!("the command is longer than {} KiB", ACCESS_PART_BYTES >> 10))
+            .with_hint("pass long data on its standard input"));
+    }
     let session = Arc::new(Session {
         client: selection.client()?,
         service: args.service,

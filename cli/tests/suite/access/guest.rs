@@ -123,7 +123,7 @@ fn long_guest_console_survives_a_stop_and_a_move_and_an_export_boots() {
     wait_for_agent(&cluster, target, "web");
 
     let name = format!("node-{}", target + 1);
-    cluster.wait("a move", || cluster.at(target, &["move", "web", "--to", &name]));
+    cluster.wait("a move", || cluster.at(target, &["move", "web", &name]));
     console.wait_for(&format!("reconnected to web on {name}"));
     console.send("echo moved $((6 * 7))\r");
     console.wait_for("moved 42");
