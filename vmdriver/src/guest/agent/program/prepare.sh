@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Creates the directory for one program, with its pipes, and prints its name. $1 names the owner and $2 the program.
 # /run is preferred because it is in memory, so a guest with a full disk can still be repaired.
 umask 077

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Executes the program: $1 is its directory, followed by the program and its arguments. The pid file tells the host
 # that the pipes are open. A new session allows terminating the program together with its children.
 exec <"$1/in" >"$1/out" 2>"$1/err"
