@@ -69,7 +69,7 @@ pub(crate) struct Ports(Arc<RwLock<Vec<PortForward>>>, Option<OutputGate>);
 
 impl PartialEq for Ports {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) && self.1 == other.1
+        self.1 == other.1 && (Arc::ptr_eq(&self.0, &other.0) || *self.0.read() == *other.0.read())
     }
 }
 
