@@ -40,6 +40,7 @@ mod inspect;
 mod install;
 mod keys;
 mod kills;
+mod kvm;
 mod lifecycle;
 mod lost_branches;
 mod mail_clients;
