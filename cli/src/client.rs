@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::CONTENT_TYPE;
-use hyper::{Method, Request};
+use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -178,7 +178,10 @@ impl Client {
             if response.status().is_success() {
                 return read(response.into_body()).await;
             }
-            let body = self.collect(response.into_body()).await?;
+            let (status, body) = (response.status(), self.collect(response.into_body()).await?);
+            if status == StatusCode::NOT_FOUND && body.is_empty() {
+                return Err(unknown_route());
+            }
             Err(serde_json::from_slice(&body).unwrap_or_else(|_| {
                 Failure::new(1, format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)))
             }))
@@ -228,6 +231,12 @@ impl Body for Parts {
 
 fn json(call: &impl Serialize) -> Result<Full<Bytes>, Failure> {
     serde_json::to_vec(call).map(Full::from).map_err(|error| Failure::new(1, error.to_string()))
+}
+
+/// The failure for a route that the daemon does not have.
+pub(crate) fn unknown_route() -> Failure {
+    Failure::new(1, "the daemon runs an older version, which lacks this command")
+        .with_hint("restart the node with this version")
 }
 
 fn cannot_connect(socket: &Path, error: &io::Error) -> Failure {

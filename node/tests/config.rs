@@ -4,7 +4,9 @@
 
 use std::path::Path;
 
-use sustain_node::config::{EditError, add_service, give_secret, parse, remove_service, save};
+use sustain_node::config::{
+    Consent, EditError, add_service, give_secret, parse, parse_settings, remove_service, save,
+};
 
 const EXAMPLE: &str = include_str!("../../docs/config.toml");
 const PATH: &str = "/etc/sustain/config.toml";
@@ -51,6 +53,30 @@ fn the_example_shows_the_defaults() {
     let shorter: String = EXAMPLE.lines().filter(keep).map(|line| format!("{line}\n")).collect();
     assert!(shorter.len() < EXAMPLE.len());
     assert_eq!(parse(&shorter, Path::new(PATH)).unwrap(), config);
+}
+
+#[test]
+fn the_newer_keys_are_read_and_their_errors_show_the_line() {
+    let text = EXAMPLE
+        .replace("# notify = [\"/usr/local/bin/", "notify = [\"./")
+        .replace("# iso = ", "disk-size = \"1.5G\"\niso = ");
+    let settings =
+        parse_settings(&text.replace("allow = []", "allow = [\"hooks\"]"), Path::new(PATH)).unwrap();
+    assert_eq!(Path::new(&settings.options.notify[0]), Path::new("/etc/sustain/tell-the-operator"));
+    assert_eq!(settings.options.allow, [Consent::Hooks].into());
+    let machine = sustain_node::machine_of(&settings.file_services()[0]);
+    assert_eq!(machine.iso.as_deref(), Some(Path::new("/etc/sustain/guest/installer.iso")));
+    assert_eq!((machine.disk_bytes, machine.self_contained), (Some(3 << 29), true));
+    let plain = parse_settings(EXAMPLE, Path::new(PATH)).unwrap().file_services().remove(0);
+    assert_eq!(
+        sustain_node::machine_of(&plain),
+        sustain_node::spec_of(&plain).into(),
+        "the defaults are unchanged"
+    );
+    for (from, to) in [("allow = []", "allow = [\"all\"]"), ("firmware = \"bios\"", "firmware = \"efi\"")] {
+        let message = error_of(&EXAMPLE.replacen(from, to, 1));
+        assert!(message.contains("unknown variant") && message.contains(to), "{message}");
+    }
 }
 
 #[test]

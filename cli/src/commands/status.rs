@@ -33,9 +33,10 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
     let client = selection.client()?;
     let json: Value = client.get("/v1/status")?;
     let (status, health) = parse(&json)?;
+    let views = if output.is_json() { Vec::new() } else { service::views(&client)? };
     output.result(&json, |_| {
         let notes: String = health.services.iter().map(describe_health).collect();
-        describe(&status) + &notes + &describe_services(&health, &service::views(&client))
+        describe(&status) + &notes + &describe_services(&health, &views)
     })?;
     if !args.check {
         return Ok(0);
@@ -360,8 +361,7 @@ fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
 
 /// Says whether each service is safe, and what its definition adds to that.
 fn describe_services(health: &NodeHealth, views: &[ServiceView]) -> String {
-    let verdicts =
-        health.verdicts.iter().map(|it| format!("{}: {}. {}\n", it.service, it.headline, it.summary));
+    let verdicts = health.verdicts.iter().map(|it| format!("{}. {}\n", it.headline, it.summary));
     let notes = views.iter().flat_map(|view| {
         service::definition_notes(view).into_iter().map(|note| format!("{}: {note}\n", view.service))
     });

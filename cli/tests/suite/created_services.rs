@@ -213,6 +213,9 @@ fn a_single_node_says_that_nothing_is_protected_and_explains_file_services() {
     let (mut cluster, programs) = (cluster(1, 0), example(&bench));
     let options = format!("--command-dir {}", programs.display());
     expect(&cluster, 0, &format!("service add old {options}"), 0, "added to");
+    let http = format!("http = \"{}:7480\"\n", cluster.address(0));
+    fs::write(cluster.config(0), http + &fs::read_to_string(cluster.config(0)).unwrap()).unwrap();
+    expect(&cluster, 0, &format!("service check new {options} --forward 7480:80"), 1, "also listens on");
     // As an editor on Windows would save it, with a socket path that does not fit into a socket's address.
     let socket = format!("\"{}.sock\"", "s".repeat(200));
     let text = fs::read_to_string(cluster.config(0)).unwrap().replace("\"admin.sock\"", &socket);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use sustain_proto::{NodeId, ServiceName};
+use tokio::sync::watch;
 
 use crate::config::ServiceSettings;
 use crate::definitions::Target;
@@ -24,6 +25,7 @@ struct Table {
     /// The members and the reachable peers as last announced, for services that start later.
     members: Option<BTreeSet<NodeId>>,
     reachable: BTreeSet<NodeId>,
+    members_changed: watch::Sender<()>,
 }
 
 /// A service in the table.
@@ -88,6 +90,12 @@ impl ServiceTable {
         let mut table = self.0.write();
         table.entries.iter().for_each(|entry| entry.handle.offer(Event::Members(members.clone())));
         table.members = Some(members);
+        table.members_changed.send_replace(());
+    }
+
+    /// Signals each change of the members.
+    pub(crate) fn members(&self) -> watch::Receiver<()> {
+        self.0.read().members_changed.subscribe()
     }
 
     /// The problems that the supervisor has found, such as a port that cannot be bound.

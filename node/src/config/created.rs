@@ -99,6 +99,15 @@ impl ServiceSpec {
     /// Performs the checks that do not depend on a node.
     pub(crate) fn check(&self) -> Result<(), String> {
         let (settings, service) = (self.settings(), &self.service);
+        for (position, forward) in service.forwards.iter().enumerate() {
+            let earlier = &service.forwards[..position];
+            if earlier.iter().any(|other| other.guest_port == forward.guest_port) {
+                return Err(format!("guest port {} is forwarded twice", forward.guest_port));
+            }
+            if earlier.iter().any(|other| overlap(other.listen, forward.listen)) {
+                return Err(format!("host port {} is used twice", forward.listen.port()));
+            }
+        }
         check_service(&settings)?;
         if service.secret_file.is_some() {
             return Err("a created service has no secret file: its key is part of its definition".to_owned());
@@ -107,11 +116,6 @@ impl ServiceSpec {
             machine_of(&settings).validate().map_err(|error| error.to_string())?;
         } else if self.hardware != VmOptions::default() {
             return Err("a service of the command driver has no virtual hardware".to_owned());
-        }
-        for (position, forward) in service.forwards.iter().enumerate() {
-            if service.forwards[..position].iter().any(|other| overlap(other.listen, forward.listen)) {
-                return Err(format!("port {} is forwarded twice", forward.listen.port()));
-            }
         }
         let probe = service.probe.as_ref().and_then(|probe| probe.command.as_deref());
         let folder = service.command.as_ref().map(|command| command.folder.as_path());
@@ -146,7 +150,12 @@ impl ServiceSpec {
         for (file, path) in spec.boot_files() {
             *path = boot_directory.join(file.as_str());
         }
-        let offset = port_offset(node);
+        spec.shown_on(node)
+    }
+
+    /// The same with the recorded names of the boot files, which are text, unlike a node's paths.
+    pub(crate) fn shown_on(&self, node: &NodeSettings) -> ServiceSettings {
+        let (mut spec, offset) = (self.clone(), port_offset(node));
         for forward in &mut spec.service.forwards {
             if forward.listen.ip().is_unspecified() {
                 forward.listen.set_ip(node.service_address());
@@ -213,9 +222,10 @@ impl ServiceSpec {
 }
 
 /// Whether two listeners on one host would compete for a port.
-pub(crate) fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
+#[must_use]
+pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
     let is_wildcard = one.ip().is_unspecified() || other.ip().is_unspecified();
-    one.port() == other.port() && (is_wildcard || one.ip() == other.ip())
+    one.port() != 0 && one.port() == other.port() && (is_wildcard || one.ip() == other.ip())
 }
 
 /// Nodes that share an IP address use consecutive ports, in the order of their cluster ports, unless they set their

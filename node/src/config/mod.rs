@@ -25,8 +25,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{Details, NodeId};
 
 pub use consent::Consent;
-pub(crate) use created::overlap;
-pub use created::{BootFile, ServiceSpec};
+pub use created::{BootFile, ServiceSpec, overlap};
 pub use dns::DnsConfig;
 pub use edit::{EditError, add_service, give_secret, remove_service, save};
 pub use kind::{ServiceType, TypeError};

@@ -108,7 +108,7 @@ impl Instance {
         }
     }
 
-    async fn send_settings(&self, node: &Resources) {
+    pub(super) async fn send_settings(&self, node: &Resources) {
         let parts = node.parts(&self.wanted, self.obstacle.clone(), (&self.tasks, &self.cancel));
         self.task.reconfigure(parts).await;
     }

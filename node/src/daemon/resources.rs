@@ -12,8 +12,8 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::api::table::ServiceTable;
-use crate::config::NodeSettings;
 use crate::config::drivers::{driver_of, machine_of};
+use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
 use crate::names::Names;
@@ -39,10 +39,6 @@ impl Resources {
         self.events.add(Happening::Problem { service: Some(service.clone()), what });
     }
 
-    fn driver(&self, wanted: &Wanted) -> Arc<dyn VmDriver> {
-        if wanted.is_driver_withheld { self.vms.clone() } else { driver_of(&wanted.settings, &self.vms) }
-    }
-
     /// The settings of a driver. `problem` is why this node cannot run the service.
     pub(super) fn parts(
         &self,
@@ -53,16 +49,11 @@ impl Resources {
         let (config, service, node) = (&self.config, &wanted.settings, self.cluster.node_id());
         let (quorum, timing) = (service.kind.wants_one_server(), config.timing);
         let peers = self.cluster.peers().into_iter().map(|status| status.peer.id);
-        let standbys = if service.is_created {
-            peers.clone().collect()
-        } else {
-            config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect()
-        };
         ServiceParts {
             machine: MachineConfig {
                 service: service.name.clone(),
                 node,
-                peers: peers.collect(),
+                peers: peers.clone().collect(),
                 priority: config.own().map_or(0, |own| own.priority),
                 eligible: problem.is_none(),
                 first: wanted.is_first,
@@ -71,13 +62,13 @@ impl Resources {
                 timing: if quorum { timing.for_one_server(Tuning::default().noticed_ms()) } else { timing },
             },
             rule: service.election.rule(),
-            vm: self.vm_settings(wanted),
+            vm: self.vm_settings(service),
             listen: service.forwards.first().map(|forward| forward.listen),
             tolerance: service.tolerance,
             kind: service.kind,
             disk: self.disk.clone(),
             definition: service::definition_of(service),
-            standbys,
+            standbys: peers.collect(),
             cluster: self.cluster.clone(),
             events: self.events.clone(),
             tasks: tasks.clone(),
@@ -100,8 +91,7 @@ impl Resources {
         }
     }
 
-    fn vm_settings(&self, wanted: &Wanted) -> VmSettings {
-        let service = &wanted.settings;
+    fn vm_settings(&self, service: &ServiceSettings) -> VmSettings {
         VmSettings {
             service: service.name.clone(),
             spec: machine_of(service),
@@ -114,7 +104,7 @@ impl Resources {
             store: self.store.clone(),
             cluster: self.cluster.clone(),
             runtime: tokio::runtime::Handle::current(),
-            driver: self.driver(wanted),
+            driver: driver_of(service, &self.vms),
         }
     }
 
@@ -124,7 +114,7 @@ impl Resources {
             return wanted.refusal.clone();
         }
         let (settings, service) = (&wanted.settings, &wanted.settings.name);
-        let (driver, spec) = (self.driver(wanted), machine_of(settings));
+        let (driver, spec) = (driver_of(settings, &self.vms), machine_of(settings));
         let problem = match tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await {
             Ok(Ok(report)) => {
                 let (by, accel) = (report.qemu_version, report.accel.as_str());

@@ -85,6 +85,7 @@ impl Supervisor {
         // A service that was deleted while this node was down must not come back.
         self.definitions.settled().await;
         let mut definitions = self.definitions.watch();
+        let mut members = self.node.table.members();
         let mut ticks = tokio::time::interval(limits::CLIENTS_WATCH);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.reconcile().await;
@@ -95,6 +96,12 @@ impl Supervisor {
                 Ok(()) = config.changed() => {
                     self.node.config = config.borrow_and_update().clone();
                     self.reconcile().await;
+                }
+                Ok(()) = members.changed() => {
+                    // The standbys are part of a driver's settings.
+                    for instance in self.instances.values() {
+                        instance.send_settings(&self.node).await;
+                    }
                 }
                 _ = ticks.tick() => self.tick().await,
             }
@@ -137,7 +144,7 @@ impl Supervisor {
         let name = wanted.settings.name.clone();
         // A VM cannot change its driver, so a change of that consent restarts the service on this node.
         let has_other_driver =
-            |instance: &Instance| instance.wanted.is_driver_withheld != wanted.is_driver_withheld;
+            |instance: &Instance| instance.wanted.settings.command != wanted.settings.command;
         if self.instances.get(&name).is_some_and(has_other_driver) {
             self.stop(&name, true).await;
         }

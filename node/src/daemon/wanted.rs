@@ -6,6 +6,9 @@ use crate::api::boot_files::BootFiles;
 use crate::config::{Consent, NodeSettings, ServiceSettings, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
 
+/// Replaces a directory of programs that the node does not allow, so that not even a drill can run them.
+const NO_PROGRAMS: &str = "/dev/null";
+
 /// A service as this node should run it.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Wanted {
@@ -16,8 +19,6 @@ pub(super) struct Wanted {
     pub(super) is_first: bool,
     /// Why this node must not be its primary.
     pub(super) refusal: Option<String>,
-    /// Whether it has programs for the command driver that this node must not run, even in a drill.
-    pub(super) is_driver_withheld: bool,
 }
 
 /// What follows from the definitions.
@@ -35,7 +36,6 @@ pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
         is_first: settings.first_server == node.name,
         refusal: lacks_secret(node, &settings),
         definition: None,
-        is_driver_withheld: false,
         settings,
     };
     node.file_services().into_iter().map(wanted).collect()
@@ -68,10 +68,8 @@ pub(super) fn created(
                 let mut settings = spec.on(node, &files.directory(&name));
                 let refusal = withhold(&mut settings, node);
                 let is_first = definition.creator == own;
-                let is_driver_withheld =
-                    settings.command.is_some() && !node.options.allow.contains(&Consent::CommandDriver);
                 let definition = Some(definition);
-                created.wanted.push(Wanted { settings, definition, is_first, refusal, is_driver_withheld });
+                created.wanted.push(Wanted { settings, definition, is_first, refusal });
             }
             parsed => {
                 let why = parsed.err().unwrap_or_else(|| "it names another service".to_owned());
@@ -90,6 +88,9 @@ pub(super) fn created(
 fn withhold(settings: &mut ServiceSettings, node: &NodeSettings) -> Option<String> {
     let missing = Consent::missing(settings, &node.options.allow)?;
     let service = &mut settings.config;
+    if let Some(command) = service.command.as_mut().filter(|_| missing.contains(Consent::CommandDriver)) {
+        command.folder = NO_PROGRAMS.into();
+    }
     if missing.contains(Consent::Hooks) {
         service.hook.clear();
     }

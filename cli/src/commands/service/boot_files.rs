@@ -51,12 +51,12 @@ pub(super) fn seed(
     images::seed(name.as_str(), &instance, &keys, user_data.as_ref()).map(Some).map_err(failed)
 }
 
-/// Opens and checks the boot files, in the order of the upload. Their paths in `spec` are reduced to file names.
+/// Opens and checks the boot files, in the order of the upload. Their paths in `spec` are made text.
 pub(super) fn open(spec: &mut ServiceSpec, seed: Option<Vec<u8>>) -> Result<Vec<Source>, Failure> {
     let mut built = BTreeMap::from_iter(seed.map(|seed| (BootFile::Seed, seed)));
     let mut sources = Vec::new();
     for (kind, recorded) in spec.boot_files() {
-        let name = recorded.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = recorded.to_string_lossy().into_owned();
         let path = std::mem::replace(recorded, name.into());
         sources.push(match built.remove(&kind) {
             Some(image) => Source { path, bytes: image.len() as u64, reader: Box::new(Cursor::new(image)) },

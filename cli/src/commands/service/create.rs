@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::Serialize;
+use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
 use sustain_node::admin::{MoveCall, Moving, NodeStatus};
 use sustain_node::config::{Bytes, ServiceSpec};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
+use sustain_proto::human::escaped;
 use sustain_store::Progress;
 use sustain_vmdriver::Firmware;
 
@@ -44,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// joins later. The command returns when the service runs and a snapshot is durable. If the service does not start,
 /// nothing is created.
 ///
-/// A disk image may be raw, qcow2, vmdk, vdi or vhdx, and compressed.
+/// A disk image may be raw, qcow2, vmdk, vdi, vhd or vhdx, and compressed.
 ///
 /// Example: snapctl service create web --disk debian.qcow2 --memory 1G --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
 #[derive(Debug, Args)]
@@ -170,7 +172,7 @@ struct Steps<'a> {
 impl Steps<'_> {
     fn announce(&self, last: &mut String, doing: &str) {
         if !doing.is_empty() && last != doing && !self.output.is_json() {
-            self.output.message(doing);
+            self.output.message(&escaped(doing));
             doing.clone_into(last);
         }
     }
@@ -215,9 +217,12 @@ impl Steps<'_> {
             let reachable = node.peers.iter().filter(|peer| peer.reachable).count();
             if created.durable_survives.is_some() || reachable < needed {
                 let health = health.services.iter().filter(|health| health.service == name);
-                let unready = health.flat_map(|health| &health.standbys).filter_map(|standby| {
-                    Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
-                });
+                let is_reachable =
+                    |standby: &&Standby| node.peers.iter().any(|it| it.id == standby.id && it.reachable);
+                let unready =
+                    health.flat_map(|health| &health.standbys).filter(is_reachable).filter_map(|standby| {
+                        Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
+                    });
                 created.changed.warnings.extend(unready);
                 return Ok(());
             }

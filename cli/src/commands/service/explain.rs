@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_node::config::{
-    Config, DriverKind, ServiceConfig, ServiceSettings, ServiceType, lacks_secret, load_secrets,
+    Config, DriverKind, ServiceConfig, ServiceSettings, ServiceType, lacks_secret, load_secrets, overlap,
 };
 use sustain_node::{driver_of, of_pushed_files};
 use sustain_proto::ServiceName;
@@ -84,6 +84,7 @@ pub(super) fn explain(
     let (nodes, nodes_needed) = (config.nodes.len(), peers_needed(service) + 1);
     problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
     problems.extend(merge_problem(service));
+    problems.extend(port_collision(config, service));
     let here = config.own().is_none_or(|own| is_local(own.address.ip()));
     let mut store_free_bytes = None;
     if here {
@@ -186,6 +187,20 @@ pub(super) fn merge_problem(service: &ServiceConfig) -> Option<String> {
     let program = command.folder.join(Verb::RunInGuest.as_str());
     let what = format!("the helper {} cannot run: there is no {}", merge.helper, program.display());
     (!program.exists()).then_some(what)
+}
+
+/// A port of the service that the node would bind twice. Each of the two can be bound on its own.
+fn port_collision(config: &Config, service: &ServiceConfig) -> Option<String> {
+    let others = config.services.iter().filter(|other| other.name != service.name);
+    let mut taken: Vec<SocketAddr> =
+        others.flat_map(|other| &other.forwards).map(|it| it.listen).chain(config.http).collect();
+    for listen in service.forwards.iter().map(|forward| forward.listen) {
+        if let Some(other) = taken.iter().find(|other| overlap(**other, listen)) {
+            return Some(format!("port {listen}: the node's configuration also listens on {other}"));
+        }
+        taken.push(listen);
+    }
+    None
 }
 
 /// Warns if the store cannot hold a base, its deltas and the next base at the same time.

@@ -10,7 +10,7 @@ use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
-use crate::client::Client;
+use crate::client::{Client, unknown_route};
 use crate::commands::status;
 use crate::output::Output;
 use crate::target::Selection;
@@ -77,14 +77,17 @@ pub(super) fn is_registered(config: &Config, service: &ServiceConfig, output: &O
     status.is_some_and(|status| status.services.iter().any(|known| known.service == service.name))
 }
 
-/// The services that a daemon knows. Empty if none responds, or it is too old to create services.
-pub(crate) fn views(client: &Client) -> Vec<ServiceView> {
-    client.get("/v1/services").unwrap_or_default()
+/// The services that a daemon knows. Empty if it is too old to create services.
+pub(crate) fn views(client: &Client) -> Result<Vec<ServiceView>, Failure> {
+    match client.get("/v1/services") {
+        Err(failure) if failure == unknown_route() => Ok(Vec::new()),
+        outcome => outcome,
+    }
 }
 
 /// The services that the cluster defines, deleted ones included, if the node is running.
 pub(super) fn created_services(config: &Config) -> Vec<ServiceView> {
-    let mut views = views(&Client::new(config.admin_socket.clone()));
+    let mut views = views(&Client::new(config.admin_socket.clone())).unwrap_or_default();
     views.retain(|view| view.definition.is_some());
     views
 }
@@ -148,7 +151,7 @@ impl Row {
 pub(super) fn run(_args: LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (_, config) = selection.load_settings()?;
     let node = or_warn(daemon_health(&config), output);
-    let views = if node.is_some() { views(&Client::new(config.admin_socket.clone())) } else { Vec::new() };
+    let views = if node.is_some() { views(&Client::new(config.admin_socket.clone()))? } else { Vec::new() };
     let view_of =
         |name: &ServiceName| views.iter().find(|view| view.service == *name && view.definition.is_none());
     let in_file =

@@ -37,6 +37,10 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
 
+    /// Rebase after this many snapshots; each rebase rewrites the retained ones [at creation: 60]
+    #[arg(long, value_name = "N")]
+    rebase_after: Option<u32>,
+
     /// Program that each node runs when the service moves, or `none`
     ///
     /// It must exist at the same path on every node. See docs/guide/clients.md.
@@ -73,6 +77,7 @@ impl SpecArgs {
         assign(&mut service.keep_last, &self.keep_last);
         assign(&mut service.keep_hourly, &self.keep_hourly);
         assign(&mut service.keep_daily, &self.keep_daily);
+        assign(&mut service.rebase_after, &self.rebase_after);
         assign(&mut spec.options.minority_takeover, &self.minority_takeover.map(Some));
         let program = match self.hook.as_deref() {
             None => return Ok(()),

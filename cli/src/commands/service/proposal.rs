@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use sustain_node::config::{Config, EditError, ServiceSettings, add_service};
+use sustain_node::config::{Config, EditError, ServiceSettings, add_service, overlap};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -140,9 +140,7 @@ fn collision<'a>(listeners: &[Listener<'a>]) -> Option<(Listener<'a>, Listener<'
 fn collide(one: &Listener<'_>, two: &Listener<'_>) -> bool {
     let both_loopback = one.machine.is_loopback() && two.machine.is_loopback();
     let same_machine = one.machine == two.machine || both_loopback;
-    let (first, second) = (one.listen.ip(), two.listen.ip());
-    let overlap = first == second || first.is_unspecified() || second.is_unspecified();
-    same_machine && overlap && one.listen.port() == two.listen.port()
+    same_machine && overlap(one.listen, two.listen)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::types::{Changed, DeleteCall, Editable, SetCall};
 use crate::api::admin::lifecycle::check_hardware;
 use crate::api::admin::routes::{AdminState, ApiResult, Body, Params, Shared};
 use crate::api::admin::types::ServiceCall;
-use crate::config::{ServiceSettings, ServiceSpec};
+use crate::config::ServiceSpec;
 use crate::definitions::{self, Definition, Quorum, Written};
 use crate::failure::Failure;
 
@@ -25,7 +25,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 impl Changed {
     pub(super) fn of(state: &AdminState, service: ServiceName, written: Written) -> Self {
         let Written { definition, members, .. } = written;
-        let settings = state.settings_of(&service).map(|settings| ServiceSettings::clone(&settings));
+        let spec = definition.as_ref().and_then(|definition| ServiceSpec::parse(&definition.settings).ok());
+        let settings = spec.map(|spec| spec.shown_on(&state.current_config()));
         let problems = state.node_problems().into_iter().filter(|(name, _)| *name == service);
         let warnings = problems.map(|(_, what)| what).collect();
         Self { service, definition, settings, members, warnings }
@@ -96,7 +97,7 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     }
     if dry_run {
         let (members, warnings) = (Vec::new(), Vec::new());
-        let (definition, settings) = (Some(definition), Some(settings));
+        let (definition, settings) = (Some(definition), Some(spec.shown_on(&state.current_config())));
         return Ok(Json(Changed { service: name, definition, settings, members, warnings }));
     }
     let quorum = match (spec.needs_majority(&old), force) {

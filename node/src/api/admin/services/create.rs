@@ -80,6 +80,10 @@ async fn run(
     spec.service.first_server.clone_from(&state.config.name);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
     let warnings = check_boot(state, &mut spec).await?;
+    // The caller's directories are of no use to other nodes.
+    for (_, path) in spec.boot_files() {
+        *path = path.file_name().unwrap_or_default().into();
+    }
     let text = spec.to_text().map_err(|what| Failure::new(2, format!("cannot create {name}: {what}")))?;
     if creation.watch.cancelled() {
         return Err(cancelled());

@@ -48,10 +48,10 @@ async fn list(State(state): Shared) -> ApiResult<Vec<ServiceView>> {
         definition,
         problems: problems.iter().filter(|(name, _)| name == service).map(|(_, what)| what.clone()).collect(),
     };
-    let in_file = node.file_services().into_iter().map(|file| view(&file.name.clone(), Some(file), None));
+    let in_file = node.services.iter().map(|file| view(&file.name, None, None));
     let created = state.definitions.list().into_iter().map(|definition| {
         let (name, spec) = (definition.name.clone(), ServiceSpec::parse(&definition.settings).ok());
-        view(&name, spec.map(|spec| spec.on(&node, &state.boot_files.directory(&name))), Some(definition))
+        view(&name, spec.map(|spec| spec.shown_on(&node)), Some(definition))
     });
     Ok(Json(in_file.chain(created).collect()))
 }

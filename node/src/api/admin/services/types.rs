@@ -12,7 +12,7 @@ use crate::definitions::{Definition, Member, Target};
 pub struct ServiceView {
     /// Its name.
     pub service: ServiceName,
-    /// Its settings on this node; none if this version cannot read its definition.
+    /// The settings of its definition, on this node; none also if this version cannot read them.
     pub settings: Option<ServiceSettings>,
     /// Its definition; none for a service in the node's configuration.
     pub definition: Option<Definition>,
@@ -99,7 +99,7 @@ pub struct Changed {
     pub service: ServiceName,
     /// Its definition now; none after a purge.
     pub definition: Option<Definition>,
-    /// Its settings on this node; none if it does not run here.
+    /// Its settings on this node; none after a purge.
     pub settings: Option<ServiceSettings>,
     /// The members, and whether each has the change.
     pub members: Vec<Member>,
