@@ -279,7 +279,7 @@ function charts() {
       choices("Time range", "range", selection().get("range"), Object.entries(RANGES))),
     html("div", "pair",
       chart("Replication lag", "The work that a failover would lose", (point) => point.lag_ms, area),
-      chart("Pause", "How long the guest stands still for a snapshot", pause, bars)));
+      chart("Pause", "How long the guest is paused for a snapshot", pause, bars)));
 }
 
 // Branches: the running line is a trunk on the left, and the other branches leave it to the right.
