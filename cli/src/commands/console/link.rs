@@ -18,7 +18,7 @@ use crate::client::Client;
 /// The pause before a request is repeated.
 pub(super) const RETRY: Duration = Duration::from_millis(200);
 
-/// How long the command waits for a primary at its start, and for a guest to read its input.
+/// How long a script waits for a primary at its start, and for a guest to read its input.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) struct Link {
@@ -89,14 +89,15 @@ impl Link {
         }
     }
 
-    /// Reads the history, waiting for a service that is starting or failing over.
-    pub(super) fn first_history(&self) -> Result<ConsolePart, Failure> {
+    /// Reads the history, waiting for a service that is starting or failing over. For a person at a terminal, it
+    /// waits without a limit.
+    pub(super) fn first_history(&self, is_interactive: bool) -> Result<ConsolePart, Failure> {
         let started = Instant::now();
         loop {
             match self.read(None, 0) {
                 Err(failure)
                     if failure.exit_code == 12
-                        && started.elapsed() < PATIENCE
+                        && (is_interactive || started.elapsed() < PATIENCE)
                         && self.client.is_listening() =>
                 {
                     self.notice(&format!("waiting: {}", failure.error));

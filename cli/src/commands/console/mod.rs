@@ -63,7 +63,8 @@ pub(crate) fn run(args: ConsoleArgs, selection: &Selection, output: &Output) -> 
             .with_hint("omit --json, or add --log"));
     }
     let link = Arc::new(Link::new(selection.client()?, args.service));
-    let first = link.first_history()?;
+    let is_interactive = !args.log && io::stdin().is_terminal();
+    let first = link.first_history(is_interactive)?;
     if args.log {
         let text = history::plain(&first.bytes.0);
         if output.is_json() || !text.is_empty() {
@@ -73,7 +74,6 @@ pub(crate) fn run(args: ConsoleArgs, selection: &Selection, output: &Output) -> 
         }
         return Ok(0);
     }
-    let is_interactive = io::stdin().is_terminal();
     let screen = Screen::new(link.clone(), output.data()?, is_interactive);
     let failed = |error: io::Error| Failure::new(1, format!("cannot attach to the console: {error}"));
     let outcome = runtime(&mut Builder::new_current_thread())?.block_on(async {
