@@ -247,12 +247,11 @@ impl Cluster {
     }
 
     /// Removes a service's catalogs, snapshots, pins and fragments under these keys from this node, and refuses them
-    /// from now on. Returns the number of bytes that this call freed. After a restart, pass the keys to
-    /// [`Store::ban_keys`] before the cluster starts.
+    /// from now on. After a restart, pass the keys to [`Store::ban_keys`] before the cluster starts.
     ///
     /// # Errors
     /// If the purge is not complete. Call it again.
-    pub async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<u64, PurgeError> {
+    pub async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<(), PurgeError> {
         self.layers.replication.purge(service, keys).await
     }
 

@@ -34,7 +34,7 @@ pub(crate) async fn run(definitions: Definitions, cluster: Cluster, _store: Stor
         for purge in definitions.purges() {
             let service = purge.name.clone();
             match carry_out(&definitions, &cluster, purge).await {
-                Ok(bytes) => tracing::info!(%service, bytes, "purged"),
+                Ok(()) => tracing::info!(%service, "purged"),
                 Err(Unfinished::Data(PurgeError::Busy)) => pause = BUSY_PAUSE,
                 Err(error) => {
                     tracing::warn!(%service, error = error_chain(&error), "cannot finish a purge; will retry");
@@ -47,8 +47,8 @@ pub(crate) async fn run(definitions: Definitions, cluster: Cluster, _store: Stor
     }
 }
 
-async fn carry_out(definitions: &Definitions, cluster: &Cluster, purge: Purge) -> Result<u64, Unfinished> {
-    let bytes = cluster.purge(purge.name.clone(), purge.keys.clone()).await?;
+async fn carry_out(definitions: &Definitions, cluster: &Cluster, purge: Purge) -> Result<(), Unfinished> {
+    cluster.purge(purge.name.clone(), purge.keys.clone()).await?;
     let definitions = definitions.clone();
     let finished = tokio::task::spawn_blocking(move || {
         if let Some(run) = &purge.run {
@@ -57,8 +57,7 @@ async fn carry_out(definitions: &Definitions, cluster: &Cluster, purge: Purge) -
                 removed => removed.map_err(|error| Unfinished::Directory(run.clone(), error))?,
             }
         }
-        definitions.finish_purge(purge)?;
-        Ok(bytes)
+        Ok(definitions.finish_purge(purge)?)
     });
     finished.await.map_err(|_| PurgeError::Busy)?
 }

@@ -248,7 +248,7 @@ impl Replication {
     }
 
     /// Implements [`Cluster::purge`](crate::Cluster::purge).
-    pub(crate) async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<u64, PurgeError> {
+    pub(crate) async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<(), PurgeError> {
         self.transfers.store.ban_keys(keys.iter().copied());
         let banned = self.transfers.store.banned_keys();
         let replicas = self.query(|answer| Input::Purged(banned, answer)).await.ok_or(PurgeError::Busy)?;

@@ -5,6 +5,7 @@ mod complete_packs;
 mod cost;
 mod crashes;
 mod fragments;
+mod purge;
 mod restart;
 mod world;
 
