@@ -17,6 +17,9 @@ use crate::limits;
 const FORMAT: Format =
     Format { name: "node key", magic: *b"SUSk", version: 1, bytes_max: limits::KEY_FILE_BYTES_MAX };
 
+/// The size of a key file: the envelope and two keys.
+const FILE_BYTES: usize = 6 + 2 * 32;
+
 /// The bytes that precede the 32-byte secret in the PKCS#8 document of an Ed25519 key (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
@@ -167,7 +170,13 @@ impl NodeKey {
         }
         let mut bytes = Vec::new();
         file.take(limits::KEY_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(disk)?;
-        let body: KeyBody = sustain_proto::decode(FORMAT, &bytes)
+        Self::decode(&bytes, path).or_else(|error| {
+            as_written(&bytes).iter().find_map(|bytes| Self::decode(bytes, path).ok()).ok_or(error)
+        })
+    }
+
+    fn decode(bytes: &[u8], path: &Path) -> Result<Self, KeyError> {
+        let body: KeyBody = sustain_proto::decode(FORMAT, bytes)
             .map_err(|source| KeyError::Format { path: path.to_owned(), source })?;
         if public_half(&body.secret) != Some(body.public) {
             return Err(KeyError::Damaged { path: path.to_owned() });
@@ -203,6 +212,19 @@ impl NodeKey {
     pub(crate) fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.secret)
     }
+}
+
+/// What a key file may have been before it was copied as text: without a byte order mark and surrounding white space,
+/// and with or without its CRLF pairs turned back into LF. The public key tells whether a guess is right.
+fn as_written(bytes: &[u8]) -> Vec<Vec<u8>> {
+    let copied = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii_start();
+    let is_kept = |at: &usize| !copied[*at..].starts_with(b"\r\n");
+    let unix: Vec<u8> = (0..copied.len()).filter(is_kept).map(|at| copied[at]).collect();
+    let trimmed = |bytes: &[u8]| {
+        let (key, rest) = bytes.split_at_checked(FILE_BYTES)?;
+        rest.trim_ascii().is_empty().then(|| key.to_vec())
+    };
+    [copied, &unix].into_iter().filter_map(trimmed).collect()
 }
 
 /// A random number from the system's generator.
@@ -279,6 +301,20 @@ mod tests {
         }
         fs::remove_file(&path).unwrap();
         assert_eq!(NodeKey::load(&path).unwrap_err().kind(), ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn a_key_that_was_copied_as_text_loads() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, secret) = (directory.path().join("node.key"), [b'\n'; 32]);
+        let key = NodeKey { secret, public: public_half(&secret).unwrap() };
+        key.save(&path).unwrap();
+        let whole = fs::read(&path).unwrap();
+        let crlf = whole.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
+        for body in [whole, crlf] {
+            fs::write(&path, [b"\xef\xbb\xbf ", &body[..], b" \r\n"].concat()).unwrap();
+            assert_eq!(NodeKey::load(&path).unwrap().node_id(), key.node_id());
+        }
     }
 
     #[test]

@@ -67,7 +67,9 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let digits = text.trim().strip_prefix(PREFIX).ok_or(TokenError::Text)?;
+        // Mail and editors wrap long lines and add byte order marks.
+        let text: String = text.chars().filter(|it| !it.is_whitespace() && *it != '\u{feff}').collect();
+        let digits = text.strip_prefix(PREFIX).ok_or(TokenError::Text)?;
         let bytes = hex::decode_all(digits, FORMAT.bytes_max).ok_or(TokenError::Text)?;
         Ok(codec::decode(FORMAT, &bytes)?)
     }

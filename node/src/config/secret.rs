@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use sustain_proto::ServiceName;
+use sustain_proto::human::decode_text;
 use sustain_store::{ClusterKeys, Secrets, TooManySecrets};
 
 use super::{Config, ServiceConfig};
@@ -107,10 +108,17 @@ pub fn load_secrets(path: &Path) -> Result<Secrets, SecretError> {
         return Err(SecretError::Mode { path: path.to_owned(), mode });
     }
     let format = |reason| SecretError::Format { path: path.to_owned(), reason };
-    if metadata.len() > FILE_BYTES_MAX {
+    if !metadata.is_file() {
+        return Err(format("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(failed)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format("it is too large"));
     }
-    Secrets::parse(&fs::read_to_string(path).map_err(failed)?).map_err(format)
+    Secrets::parse(&decode_text(&bytes).map_err(|_| format("it is not text"))?).map_err(format)
 }
 
 /// Like [`load_secrets`], but returns `None` if the file does not exist.
