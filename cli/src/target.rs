@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use sustain_node::config::{self, Config, NodeSettings};
+use sustain_node::definitions::StoredDefinitions;
 use sustain_node::operations::Failure;
 use sustain_proto::human::decode_text;
 use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
@@ -127,16 +128,18 @@ impl Selection {
 pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
     let keys = config.cluster_keys();
     let keys = keys.map_err(|error| Failure::new(1, error_chain(&error)))?;
-    let key = KeySource::Cluster(keys);
-    Store::open(&config.store, StoreOptions { key, ..StoreOptions::default() }).map_err(|error| {
-        let failure = Failure::of(&error, error.kind());
-        match error {
-            OpenError::NotFound { .. } => {
-                failure.with_hint("the node creates it when it first starts: `snapctl node --config FILE`")
+    let (secrets, key) = (keys.secrets.clone(), KeySource::Cluster(keys));
+    let store =
+        Store::open(&config.store, StoreOptions { key, ..StoreOptions::default() }).map_err(|error| {
+            let failure = Failure::of(&error, error.kind());
+            match error {
+                OpenError::NotFound { .. } => failure
+                    .with_hint("the node creates it when it first starts: `snapctl node --config FILE`"),
+                _ => failure,
             }
-            _ => failure,
-        }
-    })
+        })?;
+    StoredDefinitions::read(&config.store, secrets.as_ref())?.unlock(&store);
+    Ok(store)
 }
 
 /// Reads a configuration.

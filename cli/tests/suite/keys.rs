@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::command_failover::{count_durably, example, planned};
-use crate::support::{Bench, noise, patch, snapctl};
+use crate::cluster::Cluster;
+use crate::command_failover::{add_to, count_durably, example, planned};
+use crate::definitions::{self, STORAGE_ONLY, count_up_to, create, keys, wait_for_peers};
+use crate::support::{Bench, PROGRAM, noise, patch, snapctl};
 
 fn code_and_stderr(output: &std::process::Output) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -59,7 +61,9 @@ fn a_rebase_reencrypts_with_a_changed_key_and_an_exported_key_restores_access() 
     assert!(stderr.contains("docs/operations/encryption.md"), "{stderr}");
     assert_eq!(bench.run(&["key", "list"]).status.code(), Some(14));
     assert_eq!(bench.run(&["verify"]).status.code(), Some(13), "verify must report the missing key");
-    fs::copy(&copy, &file).unwrap();
+    // The key comes back from a password manager.
+    let text = fs::read_to_string(&copy).unwrap();
+    fs::write(&file, format!("\u{feff} {}", text.trim_end().replace('\n', "\r\n"))).unwrap();
     assert!(fs::read(bench.gather("mail@latest", "out").join("ram")).unwrap() == fs::read(path).unwrap());
 }
 
@@ -157,4 +161,69 @@ fn a_node_without_the_key_stores_and_serves_and_is_not_elected() {
     assert_eq!(same, id);
     assert!(restored >= counted, "{counted} was durable, but {restored} was restored");
     assert_eq!(cluster.at(3, &["key", "list", "counter"]).unwrap()[0]["keys"][0]["here"], true);
+}
+
+/// Changes the key of `counter` on a node, and waits until `holder` has snapshots under that key only.
+pub(crate) fn change_key(cluster: &Cluster, node: usize, options: &[&str], holder: usize) -> Value {
+    let key = cluster.try_at(node, &[&["key", "change", "counter"], options].concat()).unwrap()["key"].take();
+    cluster.wait("the re-encryption", || {
+        let mut used = keys(cluster, holder)?;
+        used.retain(|used| used["snapshots"] != 0);
+        (used.len() == 1 && used[0]["id"] == key).then_some(())
+    });
+    key
+}
+
+#[test]
+fn a_created_service_changes_its_key_on_a_standby_and_then_fails_over() {
+    let bench = Bench::new();
+    let mut cluster = definitions::planned();
+    (0..3).for_each(|node| cluster.spawn(node));
+    let id = create(&cluster, 0, &example(&bench));
+    count_up_to(&cluster, 0, 1);
+    let old = keys(&cluster, 1).unwrap()[0]["id"].clone();
+    let (code, stderr, _) = for_all(&[cluster.config(STORAGE_ONLY)], &["key", "change", "counter"]);
+    assert!(code == Some(14) && stderr.contains("only stores data"), "{stderr}");
+    let new = change_key(&cluster, 1, &[], 1);
+    let forget = || cluster.at(1, &["key", "forget", "counter"])?["forgotten"].get(0).cloned();
+    assert_eq!(cluster.wait("the old key to be unused", forget), old);
+    cluster.wait("the primary to forget it", || (keys(&cluster, 0)?.len() == 1).then_some(()));
+    assert!(keys(&cluster, STORAGE_ONLY).unwrap().iter().all(|key| key["here"] == false));
+
+    let counted = count_up_to(&cluster, 0, 1);
+    cluster.kill(0);
+    let (count, same) = cluster.wait("a response after the failover", || cluster.ask(1, "/peek"));
+    assert!(same == id && count >= counted, "{same} counts {count}, but {id} had {counted}");
+    // A stopped node's store can still be read, and its key exported.
+    let copy = bench.path("copy");
+    let exported = cluster.try_at(0, &["key", "export", "counter", "--to", copy.to_str().unwrap()]).unwrap();
+    assert_eq!(exported["keys"], serde_json::json!([new]));
+    cluster.try_at(0, &["diff", "counter@latest", "counter@latest"]).unwrap();
+}
+
+#[test]
+fn a_configured_service_gets_a_distributed_key_and_keeps_it_under_a_new_cluster_secret() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned(2, &[]);
+    add_to(&cluster, PROGRAM.as_ref(), &example(&bench), &["--tolerance", "0"]);
+    (0..2).for_each(|node| cluster.spawn(node));
+    wait_for_peers(&cluster, 0, 1);
+    let (_, id) = cluster.wait("the first response", || cluster.ask(0, "/count"));
+    change_key(&cluster, 0, &["--distribute"], 1);
+    let counted = count_up_to(&cluster, 0, 1);
+
+    let configs = [cluster.config(0), cluster.config(1)];
+    assert_eq!(for_all(&configs, &["key", "change"]).0, Some(0));
+    let (code, stderr, _) = for_all(&configs[1..], &["key", "forget"]);
+    assert!(code == Some(2) && stderr.contains("restart this node"), "{stderr}");
+    for is_last in [false, true] {
+        (0..2).for_each(|node| cluster.kill(node));
+        (0..2).for_each(|node| cluster.spawn(node));
+        for node in (0..2).filter(|_| !is_last) {
+            let forget = || cluster.at(node, &["key", "forget"])?["forgotten"].get(0).cloned();
+            cluster.wait("the old cluster secret to be unused", forget);
+        }
+    }
+    let (count, same) = cluster.wait("a response under the new secret", || cluster.ask(1, "/peek"));
+    assert!(same == id && count >= counted, "{same} counts {count}, but {id} had {counted}");
 }

@@ -252,6 +252,15 @@ impl Definitions {
             if !matches!(definition.state, State::Deleted { purge_ms } if purge_ms <= now_ms) {
                 continue;
             }
+            let (name, id) = (service.clone(), definition.id);
+            let seen_ms = self.blocking(move |shared| Ok(shared.files.changed_ms(&name, id))).await;
+            if seen_ms
+                .ok()
+                .flatten()
+                .is_none_or(|seen_ms| now_ms.saturating_sub(seen_ms) < limits::GRACE_SEEN_MS)
+            {
+                continue;
+            }
             match self.edit(&definition.target(), Edit::Purge, Quorum::Majority).await {
                 Ok(_) => tracing::info!(%service, "purging a service that was deleted seven days ago"),
                 Err(error) => tracing::debug!(%service, error = error_chain(&error), "cannot purge yet"),

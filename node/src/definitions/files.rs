@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -73,6 +74,12 @@ impl Files {
     pub(super) fn write(&self, record: &Record) -> Result<(), DefinitionError> {
         let facts = record.heads.iter().map(|head| head.fact.clone()).collect();
         self.replace(&format!("{}.{}", record.name, record.id), &Body { facts, freed: record.freed.clone() })
+    }
+
+    /// When a service's file last changed, by this machine's clock.
+    pub(super) fn changed_ms(&self, name: &ServiceName, id: ServiceId) -> Option<u64> {
+        let modified = self.0.join(format!("{name}.{id}")).metadata().ok()?.modified().ok()?;
+        Some(crate::clock::millis(modified.duration_since(UNIX_EPOCH).ok()?))
     }
 
     /// The trusted authorities. If the file is damaged, the node learns them again.

@@ -44,6 +44,10 @@ pub(super) const FILE_BYTES_MAX: usize = 2 * HEADS_MAX * MESSAGE_BYTES_MAX;
 /// How long a deleted service can be restored.
 pub(super) const GRACE_MS: u64 = 7 * 24 * 3_600_000;
 
+/// How long a node must have known of a deletion before it purges the service. The time in the fact is not enough,
+/// because the clock of the node that deleted it may have been far behind.
+pub(super) const GRACE_SEEN_MS: u64 = GRACE_MS - 3_600_000;
+
 /// The timeout of one request. A request to pull includes the peer's own requests and a sync of its disk.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

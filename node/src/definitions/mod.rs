@@ -12,11 +12,18 @@
 mod edits;
 mod error;
 mod files;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod keys;
 mod limits;
 mod logic;
+mod recovery_file;
 mod registry;
+mod stored;
 mod sync;
+#[cfg(test)]
+mod tests;
 
 pub use edits::{Member, MemberState, Quorum, Written};
 pub use error::DefinitionError;
@@ -24,4 +31,6 @@ pub use keys::{KeyChange, KeysForgotten};
 pub use limits::SETTINGS_BYTES_MAX;
 pub use logic::fact::ServiceId;
 pub use logic::view::{Conflict, Definition, State, Target};
+pub use recovery_file::RecoveryFile;
 pub(crate) use registry::{Definitions, Lease, Purge};
+pub use stored::StoredDefinitions;

@@ -1,6 +1,7 @@
 //! The registry of a running node. A fact is on disk before anything acts on it or any peer hears of it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::error::DefinitionError;
 use super::files::{Files, Record};
 use super::logic::authority::{Credentials, Signer, Vouchers};
 use super::logic::fact::{Authority, Hash, ServiceId};
-use super::logic::ledger::{Ledger, merge};
+use super::logic::ledger::{Ledger, is_purge, merge};
 use super::logic::message::Cursor;
 use super::logic::revise::{Author, Facts, countersign};
 use super::logic::view::{Definition, State, View, hash_of_ids};
@@ -327,7 +328,14 @@ impl Shared {
             let heads = merge(&heads, &countersign(&self.signers, &heads));
             if heads != before && !is_refused {
                 let record = Record { name, id, heads, freed };
-                self.files.write(&record)?;
+                match self.files.write(&record) {
+                    // A purge is how a full disk gets space. Finishing it writes the file.
+                    Err(DefinitionError::Disk { source, .. })
+                        if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+                            && record.freed.is_none()
+                            && record.heads.iter().any(|head| is_purge(head)) => {}
+                    written => written?,
+                }
                 stored.push(record);
             }
         }

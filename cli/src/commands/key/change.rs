@@ -1,15 +1,19 @@
 //! `snapctl key change`: rotates a key at the next rebase.
 
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
+use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, give_secret, load_secrets, replace_secrets, save, save_secrets};
+use sustain_node::definitions::{KeyChange, MemberState};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{ChangeKeyError, Secret, Secrets, error_chain};
 
-use super::{secret_failure, secret_file};
+use super::{is_distributed, secret_failure, secret_file};
+use crate::client::Client;
 use crate::commands::service::edit_failure;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -19,10 +23,16 @@ use crate::target::{Selection, read_config};
 ///
 /// The old key is needed until that rebase. A standalone store (--store) then removes it automatically.
 ///
-/// In a cluster (--config), the command adds a secret to the service's secret file, creating the file if necessary,
+/// For a service made by `snapctl service create`, run the command on any running node that has the cluster's secret.
+/// The key reaches the other nodes by itself, and encrypts once a majority and all reachable members have it. With
+/// --distribute, a service in the configuration files changes its key in the same way, then and afterwards.
+///
+/// Otherwise, the command adds a secret to the service's secret file, creating the file if necessary,
 /// or to the cluster's if no service is named. Copy the file to every node that may run the service before restarting
 /// any of them: a node without the new secret stores the snapshots but cannot run them. Repeat --config to update
 /// several nodes on this machine.
+///
+/// Example (a cluster): sudo snapctl key change mail
 ///
 /// Example (a store): snapctl --store ./states key change mail
 ///
@@ -32,14 +42,58 @@ use crate::target::{Selection, read_config};
 pub(crate) struct ChangeArgs {
     /// Service name [default: the cluster secret, used by all services without their own secret file]
     service: Option<ServiceName>,
+
+    /// Let the cluster distribute the key of a configured service that has no `secret-file` of its own
+    #[arg(long, requires = "service")]
+    distribute: bool,
 }
 
 pub(super) fn run(args: ChangeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    if selection.store.is_some() {
-        in_store(args, selection, output)
-    } else {
-        in_cluster(&args, selection, output)
+    if selection.store.is_some() && !args.distribute {
+        return in_store(args, selection, output);
     }
+    let configs = selection.load_configs()?;
+    match (&args.service, configs.first()) {
+        (Some(service), Some((_, config))) if args.distribute || is_distributed(config, service)? => {
+            distribute(service, config, output)
+        }
+        _ => in_files(&args, &configs, output),
+    }
+}
+
+fn distribute(service: &ServiceName, config: &Config, output: &Output) -> Result<u8, Failure> {
+    if config.services.iter().any(|known| known.name == *service && known.secret_file.is_some()) {
+        return Err(Failure::new(
+            2,
+            format!("{service} has its own secret file, so not every node may have its key"),
+        )
+        .with_hint("omit --distribute, and copy the file to the nodes that may run the service"));
+    }
+    let call = ServiceCall { service: service.clone() };
+    let change: KeyChange = Client::new(config.admin_socket.clone()).post("/v1/keys/change", &call)?;
+    output.result(&change, describe_change)?;
+    Ok(0)
+}
+
+fn describe_change(KeyChange { service, key, encrypts, members, .. }: &KeyChange) -> String {
+    let mut text = if *encrypts {
+        format!("{service} has the new key {key}; its primary now re-encrypts the data\n")
+    } else {
+        format!(
+            "{service} has the new key {key}, which encrypts nothing yet; it starts to by itself when a majority and \
+             all reachable members have it\n"
+        )
+    };
+    for member in members {
+        let reason = match member.state {
+            MemberState::Current => continue,
+            MemberState::Unreachable => "is unreachable, and gets the key when it returns",
+            MemberState::Unsupported => "runs an older version, and must be upgraded",
+            _ => "has not stored the key; see its log",
+        };
+        text.push_str(&format!("{} {reason}\n", member.name));
+    }
+    text + &format!("when `snapctl key list` shows that the old key is unused: snapctl key forget {service}")
 }
 
 fn in_store(args: ChangeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -72,8 +126,7 @@ struct SecretFile {
     before: Option<Secrets>,
 }
 
-fn in_cluster(args: &ChangeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let configs = selection.load_configs()?;
+fn in_files(args: &ChangeArgs, configs: &[(PathBuf, Config)], output: &Output) -> Result<u8, Failure> {
     let service = args.service.as_ref();
     let files = configs.iter().map(|(path, config)| file_of(path, config, service));
     let files: Vec<SecretFile> = files.collect::<Result<_, _>>()?;
@@ -91,9 +144,9 @@ fn in_cluster(args: &ChangeArgs, selection: &Selection, output: &Output) -> Resu
             secrets
         }
     };
-    for (file, (path, _)) in files.iter().zip(&configs) {
+    for (file, (path, config)) in files.iter().zip(configs) {
         match (&file.before, service) {
-            (None, Some(service)) => create_service_secret(path, service, &file.path, &secrets)?,
+            (None, Some(service)) => create_service_secret((path, config), service, &file.path, &secrets)?,
             _ => replace_secrets(&file.path, &secrets).map_err(|error| secret_failure(&error))?,
         }
     }
@@ -124,12 +177,19 @@ fn secret_file_name(service: &ServiceName) -> String {
 /// Writes the secret file first: a node whose configuration names a missing file stores the service but cannot run
 /// it.
 fn create_service_secret(
-    config: &Path,
+    (config, node): (&Path, &Config),
     service: &ServiceName,
     file: &Path,
     secrets: &Secrets,
 ) -> Result<(), Failure> {
     save_secrets(file, secrets).map_err(|error| secret_failure(&error))?;
+    // The daemon may run as another user than this command. It can read its own key.
+    if let (Ok(key), true) = (node.key_file.metadata(), rustix::process::geteuid().is_root()) {
+        let given = chown(file, Some(key.uid()), Some(key.gid()));
+        given.map_err(|error| {
+            Failure::new(1, format!("cannot change the owner of {}: {error}", file.display()))
+        })?;
+    }
     let text = read_config(config)?;
     let text = give_secret(&text, config, service, &secret_file_name(service));
     let text = text.map_err(|error| edit_failure(&error))?;
@@ -149,7 +209,8 @@ fn describe(service: Option<&ServiceName>, secrets: &Secrets, files: &[SecretFil
         "1. copy the file, mode 0600, to every node that may run the service, before restarting any\n\
          2. restart the nodes one at a time; the next rebase encrypts all data with the new key\n\
          3. wait until `snapctl key list` on each node shows that the old key is unused\n\
-         4. remove the old key with `snapctl key forget`, and back up the new one with `snapctl key export`",
+         4. remove the old key with `snapctl key forget`, and back up the new one with `snapctl key export`\n\
+         earlier recovery files lack this secret: export a new one with `snapctl key export --recovery`",
     );
     text
 }

@@ -1,30 +1,47 @@
-//! `snapctl key export`: backs up a service's secrets.
+//! `snapctl key export`: backs up a service's secrets, or writes the cluster's recovery file.
 
-use std::path::PathBuf;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
-use sustain_node::config::save_secrets;
+use sustain_node::config::{Config, SecretError, save_secrets};
+use sustain_node::definitions::RecoveryFile;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
+use sustain_store::Secrets;
 
-use super::secret_failure;
+use super::{secret_failure, stored};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::target::Selection;
 
-/// Back up the secrets of a service to a new file
+/// Back up the secrets of a cluster or of one service to a new file
 ///
-/// Run this after the first push and after each key change, and keep the file away from the nodes: if a key is lost,
-/// so is all data encrypted with it. The file has mode 0600 and never replaces an existing one. It decrypts this
-/// service only. To use it, restore it as DIR/keys/SERVICE, or name it as the service's `secret-file`.
+/// If a key is lost, so is all data encrypted with it. The file has mode 0600 and never replaces an existing one. It
+/// is plain text: keep it away from the nodes, for example in a password manager.
 ///
-/// Example: snapctl --store ./states key export mail --to /media/stick/mail.secret
+/// With --recovery, the file and any one node's store are enough for `snapctl recover`. It also covers services that
+/// are created later and their key changes. Export it again after changing a secret file or `[[services]]`.
+///
+/// With a service's name, the file decrypts that service only, until its next key change. To use it, restore it as
+/// DIR/keys/SERVICE, or name it as the service's `secret-file`.
+///
+/// Example (a cluster): sudo snapctl key export --recovery --to /media/stick/home.recovery
+///
+/// Example (a store): snapctl --store ./states key export mail --to /media/stick/mail.secret
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct ExportArgs {
     /// Service name
-    service: ServiceName,
+    #[arg(required_unless_present = "recovery")]
+    service: Option<ServiceName>,
+
+    /// Write the cluster's recovery file
+    #[arg(long, conflicts_with = "service")]
+    recovery: bool,
 
     /// File to create
     #[arg(long, value_name = "FILE")]
@@ -32,12 +49,12 @@ pub(crate) struct ExportArgs {
 }
 
 pub(super) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let ExportArgs { service, to } = args;
+    let ExportArgs { service, to, recovery } = args;
+    let Some(service) = service.filter(|_| !recovery) else { return export_recovery(&to, selection, output) };
     let secrets = if selection.store.is_some() {
         selection.readable_store()?.secrets(&service).map_err(|fault| Failure::of(&fault, fault.kind()))?
     } else {
-        let (_, config) = selection.load_config()?;
-        config.secrets_of(&service).map_err(|error| secret_failure(&error))?
+        secrets_of(&selection.load_config()?.1, &service)?
     };
     let secrets = secrets.ok_or_else(|| {
         Failure::new(14, format!("no key for {service} here"))
@@ -52,4 +69,61 @@ pub(super) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
         )
     })?;
     Ok(0)
+}
+
+/// All secrets of a service on a node: those from its files and those that the cluster distributes.
+fn secrets_of(config: &Config, service: &ServiceName) -> Result<Option<Secrets>, Failure> {
+    let (stored, configured) = (stored(config)?, config.services.iter().find(|known| known.name == *service));
+    let mut in_files = config.secrets_of(service).map_err(|error| secret_failure(&error))?;
+    in_files.take_if(|_| configured.is_none() && stored.has(service));
+    let mut all = [in_files.iter().flat_map(Secrets::iter).cloned().collect(), stored.secrets(service)];
+    // The secret that encrypts comes last.
+    if configured.is_some_and(|known| known.secret_file.is_some()) {
+        all.reverse();
+    }
+    let mut all = all.into_iter().flatten();
+    let Some(mut secrets) = all.next().map(Secrets::one) else { return Ok(None) };
+    all.try_for_each(|secret| secrets.add(secret)).map_err(|error| {
+        Failure::new(2, error.to_string())
+            .with_hint(format!("remove unused ones with `snapctl key forget {service}`"))
+    })?;
+    Ok(Some(secrets))
+}
+
+fn export_recovery(to: &Path, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let (_, settings) = selection.load_settings()?;
+    let keys = settings.cluster_keys().map_err(|error| secret_failure(&error))?;
+    if keys.secrets.is_none() {
+        return Err(Failure::new(14, format!("{} does not have the cluster's secret", settings.name))
+            .with_hint("run the command on a node that can run services"));
+    }
+    let missing: Vec<_> =
+        keys.services.iter().filter(|(_, own)| own.is_none()).map(|(name, _)| name.clone()).collect();
+    let text =
+        RecoveryFile::of(&settings, keys).format().map_err(|error| Failure::new(1, error.to_string()))?;
+    write_new(to, &text)
+        .map_err(|source| secret_failure(&SecretError::File { path: to.to_owned(), source }))?;
+    for service in &missing {
+        output.message(&format!(
+            "warning: this node lacks the secret file of {service}, so the file cannot recover it"
+        ));
+    }
+    let value = json!({ "cluster": settings.cluster, "file": to.to_string_lossy(), "missing": missing });
+    output.result(&value, |_| {
+        format!(
+            "{} and any one node's store restore cluster {} with `snapctl recover`\n\
+             it decrypts every service: keep it secret, and away from the nodes",
+            to.display(),
+            settings.cluster
+        )
+    })?;
+    Ok(0)
+}
+
+/// Durably writes a new private file. An incomplete one is removed, so that it is not taken for a backup.
+fn write_new(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    written.inspect_err(|_| drop(fs::remove_file(path)))?;
+    File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
 }

@@ -4,21 +4,25 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use serde_json::json;
+use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, load_secrets, replace_secrets};
+use sustain_node::definitions::{KeysForgotten, StoredDefinitions};
 use sustain_node::operations::Failure;
 use sustain_proto::{KeyId, ServiceName};
-use sustain_store::{Secret, ServiceKeys};
+use sustain_store::{Secret, Secrets, ServiceKeys};
 
-use super::{secret_failure, secret_file};
+use super::{is_distributed, secret_failure, secret_file, stored};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::target::Selection;
 
-/// Remove unused old secrets from a node's secret file
+/// Remove old secrets that are no longer used
 ///
 /// This is the last step of a key change; it keeps a compromised node from revealing old secrets. The newest secret
-/// is always kept, as is any secret that a snapshot on this node needs. Run the command on every node. A standalone
-/// store (--store) does this automatically.
+/// is always kept. A standalone store (--store) does this automatically.
+///
+/// If the cluster distributes the service's keys, run the command once, while all members are up. It keeps any secret
+/// that a snapshot on any of them needs. For a secret file, run it on every node; it considers only that node.
 ///
 /// Example: snapctl key forget mail --config node-1/config.toml
 #[derive(Debug, Args)]
@@ -37,6 +41,10 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
     }
     let (_, config) = selection.load_config()?;
     let service = args.service.as_ref();
+    match service {
+        Some(service) if is_distributed(&config, service)? => return in_cluster(service, selection, output),
+        _ => {}
+    }
     let path = secret_file(&config, service)?.ok_or_else(|| {
         Failure::new(2, "no secret file is configured for this")
             .with_hint("omit the service name to use the cluster's secret file")
@@ -60,6 +68,9 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
         is_unused
     });
     if !removed.is_empty() {
+        if service.is_none() {
+            check_definitions(&config, &secrets)?;
+        }
         replace_secrets(&path, &secrets).map_err(|error| secret_failure(&error))?;
     }
     output.result(
@@ -74,6 +85,32 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
         },
     )?;
     Ok(0)
+}
+
+fn in_cluster(service: &ServiceName, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let done: KeysForgotten =
+        selection.client()?.post("/v1/keys/forget", &ServiceCall { service: service.clone() })?;
+    output.result(&done, |done| {
+        let removed: Vec<String> = done.forgotten.iter().map(KeyId::to_string).collect();
+        match (removed.is_empty(), done.still_needed) {
+            (true, 0) => format!("{service} has no older key"),
+            (true, _) => "nothing was removed: snapshots on some member still need every key".to_owned(),
+            (false, _) => format!("removed {} from every member", removed.join(", ")),
+        }
+    })?;
+    Ok(0)
+}
+
+/// Refuses to keep only the cluster secrets `kept` if a definition, and with it a service's key, needs another one.
+fn check_definitions(config: &Config, kept: &Secrets) -> Result<(), Failure> {
+    let (before, after) = (stored(config)?, StoredDefinitions::read(&config.store, Some(kept))?);
+    match after.unreadable().difference(before.unreadable()).next() {
+        None => Ok(()),
+        Some(service) => {
+            Err(Failure::new(2, format!("the key of {service} still needs the old cluster secret"))
+                .with_hint("restart this node, so that it uses the new secret, and run the command again"))
+        }
+    }
 }
 
 fn used(all: &[ServiceKeys]) -> BTreeSet<KeyId> {

@@ -8,7 +8,8 @@ mod list;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use sustain_node::config::{Config, SecretError};
+use sustain_node::config::{Config, SecretError, load_secrets};
+use sustain_node::definitions::StoredDefinitions;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -19,7 +20,7 @@ use crate::target::Selection;
 /// Manage the encryption keys of services
 ///
 /// Each service has its own key. A node without the key can store, verify and replicate the service's snapshots, but
-/// cannot read them. If the key is lost, so is the data: keep a backup (`snapctl key export`) away from the nodes.
+/// cannot read them. If the key is lost, so is the data: keep a backup (`snapctl key export --recovery`) away from the nodes.
 /// See docs/operations/encryption.md.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
@@ -63,8 +64,23 @@ fn secret_file(config: &Config, service: Option<&ServiceName>) -> Result<Option<
     let Some(name) = service else { return Ok(config.secret_file.clone()) };
     let known = config.services.iter().find(|known| known.name == *name);
     let known = known.ok_or_else(|| {
-        Failure::new(10, format!("{} has no service {name} in its configuration", config.name))
+        Failure::new(10, format!("{} has no service {name}", config.name))
             .with_hint("`snapctl service ls` lists the services; omit the name to use the cluster secret")
     })?;
     Ok(known.secret_file.clone())
+}
+
+/// The definitions and keys in a node's store.
+fn stored(config: &Config) -> Result<StoredDefinitions, Failure> {
+    let secrets = config.secret_file.as_deref().map(load_secrets).transpose();
+    Ok(StoredDefinitions::read(&config.store, secrets.map_err(|error| secret_failure(&error))?.as_ref())?)
+}
+
+/// Whether the cluster distributes a service's keys, so that a running node must change them.
+fn is_distributed(config: &Config, name: &ServiceName) -> Result<bool, Failure> {
+    match config.services.iter().find(|known| known.name == *name) {
+        Some(known) if known.secret_file.is_some() => Ok(false),
+        Some(_) => Ok(!stored(config)?.secrets(name).is_empty()),
+        None => Ok(stored(config)?.has(name)),
+    }
 }

@@ -23,7 +23,7 @@ fn rank(checked: &Checked) -> impl Ord + use<> {
     (settings, revision.time_ms, checked.revision_hash, checked.hash)
 }
 
-fn is_purge(checked: &Checked) -> bool {
+pub(crate) fn is_purge(checked: &Checked) -> bool {
     checked.revision().settings().is_some_and(|settings| matches!(settings.stage, Stage::Purged { .. }))
 }
 

@@ -5,4 +5,6 @@ pub(super) mod fact;
 pub(super) mod ledger;
 pub(super) mod message;
 pub(super) mod revise;
+#[cfg(test)]
+mod tests;
 pub(super) mod view;

@@ -1,0 +1,256 @@
+//! `snapctl recover`: makes a new cluster of one node from a surviving store and a recovery file.
+//!
+//! The configuration is written last, so an interrupted run leaves no node and can be repeated.
+
+mod copy;
+mod survey;
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::{SocketAddr, UdpSocket};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::json;
+use sustain_gossip::{NodeKey, replace_file};
+use sustain_node::config::{NodeConfig, save_secrets};
+use sustain_node::definitions::RecoveryFile;
+use sustain_node::operations::Failure;
+use sustain_proto::Details;
+use sustain_proto::human::{decode_text, quoted_path};
+use sustain_store::error_chain;
+
+use crate::confirm::Confirm;
+use crate::exit_codes::EXIT_CODES;
+use crate::install::{
+    Installation, NodeOptions, PORT, STATE, Started, default_address, machine_name, parse_address,
+};
+use crate::output::Output;
+use crate::target::Selection;
+use copy::failed;
+use survey::{Found, Outcome};
+
+/// The election priority of the new node, which is that of a cluster's first one.
+const PRIORITY: u32 = 1_000;
+
+/// The directory into which the store is copied, before it gets its name.
+const STAGING: &str = "store.recovering";
+
+/// The files of an earlier node that would tie the new one to the old members.
+const IDENTITY: [&str; 3] = ["node.key", "node.roster", "node.invitations"];
+
+/// Rebuild a cluster from one surviving store and a recovery file
+///
+/// Use this when all nodes are lost. The store may be that of any node, including a storage-only one; its
+/// configuration and key are not needed. The recovery file comes from `snapctl key export --recovery`.
+///
+/// This machine becomes the only node of a new cluster, and resumes each service from its newest snapshot. Add further
+/// machines with `snapctl invite` and `snapctl join`. The former nodes cannot take part: if any of them comes back,
+/// the services run twice.
+///
+/// The store is copied to /var/lib/sustain/store, unless it is there already, and the node is installed and started
+/// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered.
+///
+/// Example: sudo snapctl recover home.recovery --from /mnt/old/var/lib/sustain/store
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct RecoverArgs {
+    /// Recovery file, or `-` for standard input
+    file: PathBuf,
+
+    /// The surviving store, or its node's directory
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+
+    /// Write the node's files to this directory, instead of installing it
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+
+    /// Node name [default: this machine's host name]
+    #[arg(long)]
+    name: Option<String>,
+
+    /// UDP address at which other nodes reach this one [default: the address of the default route, port 7411]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
+    address: Option<SocketAddr>,
+
+    /// UDP address to listen on [default: the node's address]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
+    listen: Option<SocketAddr>,
+
+    /// Failure domain, such as `upstairs`: use one label for nodes that can fail together
+    #[arg(long, value_name = "LABEL", default_value = "")]
+    domain: String,
+
+    #[command(flatten)]
+    node: NodeOptions,
+
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    selection.reject_options("recover")?;
+    let file = read_file(&args.file)?;
+    let source = copy::find_store(&args.from)?;
+    copy::refuse_running(&source)?;
+    let stored = survey::definitions(&source, &file)?;
+    let details = details(&args)?;
+    let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
+    if installation.is_some() {
+        check_address(args.listen.unwrap_or(details.address))?;
+    }
+    let directory = args.dir.as_deref().unwrap_or(Path::new(STATE));
+    let is_in_place = check_directory(directory, &source)?;
+    let consequence =
+        "the former nodes cannot join the recovered cluster, and its services run twice if they return";
+    args.confirm.ask(consequence, output)?;
+    let look = |store: &Path| survey::services(store, &source, &file, &stored);
+    let found = if is_in_place { look(&source)? } else { stage(&source, directory, output, look)? };
+    stored
+        .damaged()
+        .iter()
+        .for_each(|path| output.message(&format!("warning: {} is damaged", path.display())));
+    let is_kept = |name: &_| {
+        !stored.list().any(|it| it.name == *name)
+            && found.iter().any(|it| it.service == *name && it.outcome == Outcome::Resumes)
+    };
+    let own = write_secrets(directory, &file, details)?;
+    let text =
+        file.configuration(&own, args.listen, is_kept).map_err(|error| Failure::new(1, error.to_string()))?;
+    let mut config = directory.join("config.toml");
+    replace_file(&config, text.as_bytes()).map_err(failed("write", &config))?;
+    let started = installation.map(Installation::finish).transpose()?;
+    config = started.as_ref().map_or(config, |started| started.config.clone());
+    let value = json!({
+        "cluster": file.cluster(),
+        "name": own.name,
+        "id": own.id,
+        "address": own.address,
+        "config": config.to_string_lossy(),
+        "services": found,
+    });
+    output.result(&value, |_| {
+        let by_hand = || format!("start it with: snapctl node --config {}\n", quoted_path(&config));
+        let (table, next) = (survey::describe(&found), started.as_ref().map_or_else(by_hand, Started::describe));
+        format!(
+            "{table}\n{} at {} is the only node of cluster {}\n{next}nothing is replicated until you add a machine \
+             with `snapctl invite`",
+            own.name,
+            own.address,
+            file.cluster()
+        )
+    })?;
+    Ok(if found.iter().any(Found::is_lost) { 3 } else { 0 })
+}
+
+fn read_file(path: &Path) -> Result<RecoveryFile, Failure> {
+    let source: Box<dyn Read> = match path.to_str() {
+        Some("-") => Box::new(io::stdin()),
+        _ => Box::new(File::open(path).map_err(failed("read", path))?),
+    };
+    let mut bytes = Vec::new();
+    source.take(RecoveryFile::BYTES_MAX).read_to_end(&mut bytes).map_err(failed("read", path))?;
+    let parsed =
+        decode_text(&bytes).map_err(|_| "it is not text").and_then(|text| RecoveryFile::parse(&text));
+    parsed.map_err(|reason| {
+        Failure::new(2, format!("{} is not a recovery file: {reason}", path.display())).with_hint(
+            "use the whole file that `snapctl key export --recovery` wrote, up to the line `check`",
+        )
+    })
+}
+
+fn details(args: &RecoverArgs) -> Result<Details, Failure> {
+    let port = args.listen.map_or(PORT, |listen| listen.port());
+    let details = Details {
+        name: args.name.clone().map_or_else(machine_name, Ok)?,
+        address: args.address.map_or_else(|| default_address().map(|ip| SocketAddr::new(ip, port)), Ok)?,
+        domain: args.domain.clone(),
+        priority: PRIORITY,
+    };
+    details.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    Ok(details)
+}
+
+fn check_address(listen: SocketAddr) -> Result<(), Failure> {
+    UdpSocket::bind(listen).map(drop).map_err(|error| {
+        Failure::new(1, format!("cannot listen on UDP {listen}: {error}"))
+            .with_hint("give an address of this machine and a free port with --address, or with --listen")
+    })
+}
+
+/// Refuses a directory with a node or another store. Returns whether it contains the surviving store.
+fn check_directory(directory: &Path, source: &Path) -> Result<bool, Failure> {
+    let (config, store) = (directory.join("config.toml"), directory.join("store"));
+    if config.symlink_metadata().is_ok() {
+        return Err(Failure::new(1, format!("{} already exists", config.display()))
+            .with_hint("move that configuration away, or choose another --dir"));
+    }
+    match store.canonicalize() {
+        Ok(store) if store == source => Ok(true),
+        Ok(_) => Err(Failure::new(1, format!("{} already exists", store.display())).with_hint(format!(
+            "move it away, or continue an interrupted recovery with --from {}",
+            quoted_path(&store)
+        ))),
+        Err(_) => Ok(false),
+    }
+}
+
+/// Copies the store into the directory, and keeps the copy if `look` accepts it.
+fn stage<T>(
+    source: &Path,
+    directory: &Path,
+    output: &Output,
+    look: impl FnOnce(&Path) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let (staging, store, is_new) = (directory.join(STAGING), directory.join("store"), !directory.exists());
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(failed("create", directory))?;
+    let overlaps = |path: &Path| path.canonicalize().is_ok_and(|path| path.starts_with(source));
+    let outcome = if overlaps(directory) || overlaps(&staging) {
+        Err(Failure::new(2, format!("cannot copy {} into itself", source.display()))
+            .with_hint("choose another --dir"))
+    } else {
+        // An interrupted run may have left it, and a successful one renames it.
+        let _ = fs::remove_dir_all(&staging);
+        let found = copy::copy_store(source, &staging, output).and_then(|()| look(&staging));
+        let kept = found
+            .and_then(|found| fs::rename(&staging, &store).map(|()| found).map_err(failed("create", &store)));
+        let _ = fs::remove_dir_all(&staging);
+        kept
+    };
+    if outcome.is_err() && is_new {
+        let _ = fs::remove_dir(directory);
+    }
+    outcome
+}
+
+/// Writes a new identity and the recovered secrets. Files that are in the way get a numbered suffix.
+fn write_secrets(directory: &Path, file: &RecoveryFile, details: Details) -> Result<NodeConfig, Failure> {
+    let set_aside = |name: &str| {
+        let (path, exists) = (directory.join(name), |path: &Path| path.symlink_metadata().is_ok());
+        let free = (1..=u16::MAX)
+            .map(|number| directory.join(format!("{name}.old-{number}")))
+            .find(|it| !exists(it));
+        if let Some(free) = free.filter(|_| exists(&path)) {
+            fs::rename(&path, free).map_err(failed("rename", &path))?;
+        }
+        Ok::<_, Failure>(path)
+    };
+    IDENTITY.into_iter().try_for_each(|name| set_aside(name).map(drop))?;
+    let key = NodeKey::generate().and_then(|key| key.save(&directory.join(IDENTITY[0])).map(|()| key));
+    let key = key.map_err(|error| Failure::new(1, error_chain(&error)))?;
+    let own = file.keys().services.iter().map(|(service, secrets)| (Some(service), secrets));
+    for (service, secrets) in own.chain([(None, &file.keys().secrets)]) {
+        if let Some(secrets) = secrets {
+            let path = set_aside(&RecoveryFile::secret_file(service))?;
+            save_secrets(&path, secrets).map_err(|error| Failure::new(1, error_chain(&error)))?;
+        }
+    }
+    let Details { name, address, domain, priority } = details;
+    Ok(NodeConfig { name, id: key.node_id(), address, priority, domain })
+}

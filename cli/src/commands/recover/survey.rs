@@ -1,0 +1,124 @@
+//! Finds out which services a surviving store can bring back.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::Serialize;
+use sustain_node::definitions::{RecoveryFile, State, StoredDefinitions};
+use sustain_node::operations::Failure;
+use sustain_proto::{ServiceName, SnapshotId};
+use sustain_store::{ErrorKind, KeySource, Store, StoreOptions};
+
+use crate::text;
+
+/// What becomes of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Outcome {
+    /// The new node resumes it.
+    Resumes,
+    /// It stays deleted, and can be restored.
+    Deleted,
+    /// Its snapshots can be read, but nothing says how to run it.
+    DataOnly,
+    /// The recovery file lacks its key.
+    NoKey,
+    /// The store has no complete snapshot of it.
+    NoSnapshot,
+}
+
+/// A service that the store or the recovery file knows.
+#[derive(Debug, Serialize)]
+pub(super) struct Found {
+    pub(super) service: ServiceName,
+    pub(super) outcome: Outcome,
+    /// The newest complete snapshot.
+    snapshot: Option<SnapshotId>,
+    time_ms: Option<u64>,
+}
+
+fn mismatch(store: &Path) -> Failure {
+    Failure::new(14, format!("the recovery file does not unlock {}", store.display())).with_hint(
+        "use a file of this store's cluster that was exported after the last change of the cluster's secret",
+    )
+}
+
+/// Reads a store's definitions without changing it, and fails if they belong to another cluster.
+pub(super) fn definitions(store: &Path, file: &RecoveryFile) -> Result<StoredDefinitions, Failure> {
+    let stored = StoredDefinitions::read(store, file.keys().secrets.as_ref())?;
+    if stored.list().next().is_none() && !stored.unreadable().is_empty() {
+        return Err(mismatch(store));
+    }
+    Ok(stored)
+}
+
+/// Opens `path`, which is the store `original` or its copy, and lists its services. Fails if none can be read.
+pub(super) fn services(
+    path: &Path,
+    original: &Path,
+    file: &RecoveryFile,
+    stored: &StoredDefinitions,
+) -> Result<Vec<Found>, Failure> {
+    let options = StoreOptions { key: KeySource::Cluster(file.keys().clone()), ..StoreOptions::default() };
+    let store = Store::open(path, options).map_err(|error| match error.kind() {
+        ErrorKind::Key => mismatch(original),
+        kind => Failure::of(&error, kind),
+    })?;
+    stored.unlock(&store);
+    let failed = |error: sustain_store::ReadError| Failure::of(&error, error.kind());
+    let mut names: BTreeSet<ServiceName> = store.services().map_err(failed)?.into_iter().collect();
+    names.extend(stored.list().map(|definition| definition.name.clone()));
+    names.extend(file.services().map(|service| service.name.clone()));
+    let mut all = Vec::new();
+    for service in names {
+        let newest = store.snapshots(Some(&service)).map_err(failed)?.pop();
+        let outcome = match stored.list().find(|it| it.name == service).map(|it| it.state) {
+            _ if newest.is_none() => Outcome::NoSnapshot,
+            _ if store.lacks_key(&service).is_some() => Outcome::NoKey,
+            Some(State::Active) => Outcome::Resumes,
+            Some(_) => Outcome::Deleted,
+            None if file.services().any(|known| known.name == service) => Outcome::Resumes,
+            None => Outcome::DataOnly,
+        };
+        let (snapshot, time_ms) = newest.map(|newest| (newest.id, newest.time_ms)).unzip();
+        all.push(Found { service, outcome, snapshot, time_ms });
+    }
+    if all.iter().any(|found| !found.is_lost()) {
+        return Ok(all);
+    }
+    if all.iter().any(|found| found.outcome == Outcome::NoKey) {
+        return Err(mismatch(original));
+    }
+    Err(Failure::new(10, format!("{} has no complete snapshot", original.display()))
+        .with_hint("use another node's store; in a cluster of more than nine nodes, that of a primary"))
+}
+
+impl Found {
+    pub(super) fn is_lost(&self) -> bool {
+        matches!(self.outcome, Outcome::NoKey | Outcome::NoSnapshot)
+    }
+}
+
+pub(super) fn describe(all: &[Found]) -> String {
+    let mut rows = vec![["service", "newest snapshot", "result"].map(str::to_owned).to_vec()];
+    for Found { service, outcome, time_ms, .. } in all {
+        let time = time_ms
+            .and_then(|ms| jiff::Timestamp::try_from(UNIX_EPOCH + Duration::from_secs(ms / 1_000)).ok());
+        let result = match outcome {
+            Outcome::Resumes => "resumes".to_owned(),
+            Outcome::Deleted => format!("is deleted; `snapctl service undelete {service}` restores it"),
+            Outcome::DataOnly => {
+                "data only: use `snapctl gather`, or `snapctl service add` to run it".to_owned()
+            }
+            Outcome::NoKey => "NOT RECOVERED: the recovery file lacks its key".to_owned(),
+            Outcome::NoSnapshot => "NOT RECOVERED: this store has no complete snapshot".to_owned(),
+        };
+        rows.push(vec![
+            service.to_string(),
+            time.map_or_else(|| "-".to_owned(), |it| it.to_string()),
+            result,
+        ]);
+    }
+    text::table(&rows)
+}

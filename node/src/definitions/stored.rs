@@ -1,0 +1,80 @@
+//! Reads the registry from a store's directory, for commands that work without a running node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use sustain_proto::ServiceName;
+use sustain_store::{Secret, Secrets, Store};
+
+use super::error::DefinitionError;
+use super::files::{Files, Record};
+use super::logic::authority::Signer;
+use super::logic::ledger::{Namesakes, merge};
+use super::logic::view::{Definition, View};
+
+/// The definitions and keys that a store holds at one moment. Reading them changes nothing.
+#[derive(Debug)]
+pub struct StoredDefinitions {
+    views: BTreeMap<ServiceName, View>,
+    unreadable: BTreeSet<ServiceName>,
+    damaged: Vec<PathBuf>,
+}
+
+impl StoredDefinitions {
+    /// Reads what the cluster's `secrets` have signed. A store without definitions has none.
+    ///
+    /// # Errors
+    /// If the directory cannot be listed.
+    pub fn read(store: &Path, secrets: Option<&Secrets>) -> Result<Self, DefinitionError> {
+        let signers = Signer::all(secrets);
+        let (records, damaged) = Files::in_store(store).read_all()?;
+        let (mut names, mut unreadable) = (BTreeMap::<ServiceName, Namesakes>::new(), BTreeSet::new());
+        for Record { name, id, heads, .. } in records {
+            let mut trusted = heads.clone();
+            trusted.retain(|head| signers.iter().any(|signer| signer.authority == head.fact.authority));
+            if heads.iter().any(|head| trusted.iter().all(|it| it.revision_hash != head.revision_hash)) {
+                unreadable.insert(name.clone());
+            }
+            names.entry(name).or_default().insert(id, merge(&trusted, &[]));
+        }
+        let views =
+            names.into_iter().map(|(name, namesakes)| (name, View::of(&namesakes, &signers))).collect();
+        Ok(Self { views, unreadable, damaged })
+    }
+
+    /// The definitions of all active and deleted services, by name.
+    pub fn list(&self) -> impl Iterator<Item = &Definition> {
+        self.views.values().filter_map(|view| view.definition.as_ref())
+    }
+
+    /// The services of which some facts are signed only by other cluster secrets.
+    #[must_use]
+    pub const fn unreadable(&self) -> &BTreeSet<ServiceName> {
+        &self.unreadable
+    }
+
+    /// The files that are damaged.
+    #[must_use]
+    pub fn damaged(&self) -> &[PathBuf] {
+        &self.damaged
+    }
+
+    /// Whether the service was created in the cluster, or has facts that the secrets cannot read.
+    #[must_use]
+    pub fn has(&self, name: &ServiceName) -> bool {
+        self.unreadable.contains(name) || self.views.get(name).is_some_and(|view| view.definition.is_some())
+    }
+
+    /// The secrets that the cluster distributes for a service, oldest first.
+    #[must_use]
+    pub fn secrets(&self, name: &ServiceName) -> Vec<Secret> {
+        self.views.get(name).map(View::secrets).unwrap_or_default()
+    }
+
+    /// Gives all keys to the open store.
+    pub fn unlock(&self, store: &Store) {
+        self.views
+            .iter()
+            .for_each(|(name, view)| store.share_keys(name, &view.secrets(), view.ring.sealing()));
+    }
+}
