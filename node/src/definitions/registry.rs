@@ -147,6 +147,11 @@ impl Definitions {
         let names: BTreeSet<ServiceName> = records.iter().map(|record| record.name.clone()).collect();
         for Record { name, id, mut heads, freed } in records {
             heads.retain(|head| signers.is_empty() || known.trusted.contains(&head.fact.authority));
+            if heads.is_empty() {
+                let what =
+                    "its definition is signed by another cluster secret than this node's, and is ignored";
+                events.add(Happening::Problem { service: Some(name.clone()), what: what.to_owned() });
+            }
             known.ledger.set(&name, id, merge(&heads, &[]));
             known.freed.extend(freed.map(|freed| (id, freed)));
         }

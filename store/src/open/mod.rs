@@ -3,9 +3,12 @@
 pub(crate) mod join;
 pub(crate) mod recovery;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+use sustain_proto::ServiceName;
 
 use crate::error::{BadFile, DiskContext, Fault, OpenError};
 use crate::fragments::open::FragmentOpener;
@@ -19,7 +22,7 @@ use crate::state::journal::{Condition, Journal};
 use crate::state::keys::source::{KeySource, read_keys};
 use crate::state::keys::{KeyRing, Keys};
 use crate::state::packs::PackStore;
-use crate::sys::disk::{Disk, DiskLock, RealDisk};
+use crate::sys::disk::{Disk, DiskLock, RealDisk, list_if_exists};
 use crate::sys::layout::Layout;
 use crate::sys::lock::lock_dir;
 use crate::sys::owner::preserve_owner;
@@ -100,8 +103,9 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
     let (journal, state) = load_state(&disk, &layout, others, lock, &mut report)?;
     state.services().iter().for_each(|service| ring.learn(service));
     state.snapshots.values().for_each(|s| ring.note_owner(&s.manifest.service, s.manifest.key));
+    let defined = if note.on_disk { BTreeSet::new() } else { defined_services(disk.as_ref(), &layout)? };
     if !note.on_disk {
-        compare_keys(&layout, &state, &ring)?;
+        compare_keys(&layout, &state, &ring, &defined)?;
     }
     if let Some(reason) = &report.rebuilt {
         tracing::warn!(store = %dir.display(), reason, "rebuilt the journal from packs and manifests");
@@ -111,6 +115,12 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
     }
     overlay.freeze();
     let keys = Arc::new(Keys::new(ring, note.own.then(|| (disk.clone(), layout.clone())), note.on_disk));
+    // No snapshot of such services keeps an older cluster secret in use, so it may be forgotten before the next write.
+    if node && note.is_older && !defined.is_empty() {
+        if let Err(error) = keys.note_given_key(&disk, &layout) {
+            tracing::warn!(%error, "cannot update the key note yet");
+        }
+    }
     let pack_store = PackStore::new(disk, layout, keys, zstd_level);
     let catalog = Arc::new(Catalog::new(pack_store, journal, state, registration, report.bad.clone()));
     forget_all_unused_keys(&catalog);
@@ -211,12 +221,24 @@ fn prepare(disk: &Arc<dyn Disk>, layout: &Layout, create: bool) -> Result<Box<dy
     Ok(lock)
 }
 
+/// The services with a definition. Their keys are given to the store only once it is open.
+fn defined_services(disk: &dyn Disk, layout: &Layout) -> Result<BTreeSet<ServiceName>, Fault> {
+    let files = list_if_exists(disk, &layout.definitions())?.unwrap_or_default();
+    Ok(files.iter().filter_map(|file| file.name.split_once('.')?.0.parse().ok()).collect())
+}
+
 /// Checks the keys against the manifests, for a store whose key note does not identify its secret.
-fn compare_keys(layout: &Layout, state: &State, ring: &KeyRing) -> Result<(), OpenError> {
+fn compare_keys(
+    layout: &Layout,
+    state: &State,
+    ring: &KeyRing,
+    defined: &BTreeSet<ServiceName>,
+) -> Result<(), OpenError> {
     if ring.newest_root().is_none() {
         return Ok(());
     }
-    let derived = state.snapshots.values().filter(|s| !ring.has_own(&s.manifest.service));
+    let is_derived = |service| !ring.has_own(service) && !defined.contains(service);
+    let derived = state.snapshots.values().filter(|snapshot| is_derived(&snapshot.manifest.service));
     let mut ids = derived.map(|snapshot| snapshot.manifest.key).peekable();
     if ids.peek().is_none() || ids.any(|id| ring.find(id).is_some()) {
         Ok(())

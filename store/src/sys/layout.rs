@@ -45,6 +45,11 @@ impl Layout {
         self.keys().join(service.as_str())
     }
 
+    /// The node's service definitions, in files named `SERVICE.ID`.
+    pub(crate) fn definitions(&self) -> PathBuf {
+        self.root.join("definitions")
+    }
+
     pub(crate) fn journal(&self) -> PathBuf {
         self.root.join("journal")
     }

@@ -75,14 +75,19 @@ pub(crate) fn read_keys(
         noted => noted?,
     };
     let given = match source {
-        KeySource::None => return Ok((KeyRing::default(), KeyNote { own: false, on_disk: noted.is_some() })),
+        KeySource::None => {
+            return Ok((
+                KeyRing::default(),
+                KeyNote { own: false, on_disk: noted.is_some(), is_older: false },
+            ));
+        }
         KeySource::Own if noted.is_some() => return Err(OpenError::ClusterKey { path: path() }),
         KeySource::Own => {
             let mut ring = KeyRing::default();
             for (service, secrets) in key_files::read_all(disk, layout)? {
                 ring.set_read(&service, secrets);
             }
-            return Ok((ring, KeyNote { own: true, on_disk: true }));
+            return Ok((ring, KeyNote { own: true, on_disk: true, is_older: false }));
         }
         KeySource::Given(secret) => {
             let secrets = Secrets::one(Secret::from_bytes(secret));
@@ -98,7 +103,7 @@ pub(crate) fn read_keys(
         }
         on_disk = noted == Some(secrets.newest().id());
     }
-    Ok((KeyRing::given(given), KeyNote { own: false, on_disk }))
+    Ok((KeyRing::given(given), KeyNote { own: false, on_disk, is_older: noted.is_some() && !on_disk }))
 }
 
 /// Reads the id of the cluster secret from the key note, if there is one.
@@ -169,6 +174,8 @@ pub(crate) struct KeyNote {
     pub(crate) own: bool,
     /// Whether the note on disk is up to date.
     pub(crate) on_disk: bool,
+    /// Whether it names one of the given secrets other than the newest.
+    pub(crate) is_older: bool,
 }
 
 #[cfg(test)]
