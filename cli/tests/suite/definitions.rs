@@ -8,21 +8,16 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::command_failover::example;
+use crate::resource_limits::add_table;
 use crate::support::{Bench, files_below, snapctl};
 
 /// The node of [`planned`] that has no secret.
 pub(crate) const STORAGE_ONLY: usize = 2;
 
-/// Lets a node run services of the command driver.
-pub(crate) fn allow_commands(config: &Path) {
-    let text = fs::read_to_string(config).unwrap();
-    fs::write(config, format!("allow = [\"command-driver\"]\n{text}")).unwrap();
-}
-
 /// Configures three nodes, of which the last only stores data.
 pub(crate) fn planned() -> Cluster {
     let cluster = Cluster::planned(3, &[]);
-    (0..3).for_each(|node| allow_commands(&cluster.config(node)));
+    (0..3).for_each(|node| cluster.allow(node, &["command-driver"]));
     let config = cluster.config(STORAGE_ONLY);
     let text = fs::read_to_string(&config).unwrap();
     let kept: Vec<&str> = text.lines().filter(|line| !line.starts_with("secret-file")).collect();
@@ -31,23 +26,9 @@ pub(crate) fn planned() -> Cluster {
     cluster
 }
 
-/// Waits until a node reaches this many peers.
-pub(crate) fn wait_for_peers(cluster: &Cluster, node: usize, count: usize) {
-    cluster.wait("the peers", || {
-        let status = cluster.admin(node, "/v1/status").ok()?;
-        (status["peers"].as_array()?.iter().filter(|peer| peer["reachable"] == true).count() == count)
-            .then_some(())
-    });
-}
-
 /// Creates the example service `counter`, and returns its boot ID.
 pub(crate) fn create(cluster: &Cluster, node: u8, programs: &Path) -> String {
-    let options =
-        ["--interval", "250ms", "--forward", "8080:80", "--command-dir", programs.to_str().unwrap()];
-    cluster.wait("the node", || cluster.admin(node.into(), "/v1/status").ok());
-    cluster
-        .try_at(node.into(), &[&["service", "create", "counter", "--no-wait"], &options[..]].concat())
-        .unwrap();
+    cluster.create_example(node.into(), "counter", programs, &["--no-wait"]);
     cluster.wait("the first response", || cluster.ask(node, "/count")).1
 }
 
@@ -90,7 +71,7 @@ fn a_purge_frees_every_node_and_one_that_missed_it_joins_the_next_service_of_the
     for node in [0, STORAGE_ONLY] {
         count_up_to(&cluster, 1, node);
     }
-    cluster.wait("a pin", || cluster.at(STORAGE_ONLY, &["pin", "counter@latest", "kept"]));
+    cluster.wait("a pin", || cluster.at(STORAGE_ONLY, &["pin", "counter@latest"]));
     let purge = ["service", "delete", "counter", "--purge", "--yes"];
     let refused = snapctl()
         .args(purge)
@@ -106,7 +87,7 @@ fn a_purge_frees_every_node_and_one_that_missed_it_joins_the_next_service_of_the
     assert!(missed.len() >= 3, "{missed:?}");
     cluster.wait("a majority", || cluster.at(0, &purge));
     for node in [0, STORAGE_ONLY] {
-        let finished = || cluster.log(node).contains("purged").then_some(());
+        let finished = || cluster.log(node).contains("INFO purged").then_some(());
         cluster.wait("the purge", finished);
         assert_eq!(data(&cluster, node), BTreeSet::new(), "node {node}");
     }
@@ -130,7 +111,8 @@ fn two_creations_of_one_name_are_reported_and_both_keep_their_data() {
     let (programs, mut cluster) = (example(&bench), Cluster::planned(2, &[]));
     let mut ids = Vec::new();
     for node in 0..2 {
-        allow_commands(&cluster.config(node.into()));
+        cluster.allow(node.into(), &["command-driver"]);
+        add_table(&cluster, node.into(), "[timing]\nlonely-ms = 1000");
         cluster.spawn(node);
         ids.push(create(&cluster, node, &programs));
         count_up_to(&cluster, node, node.into());

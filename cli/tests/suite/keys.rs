@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{add_to, count_durably, example, planned};
-use crate::definitions::{self, STORAGE_ONLY, count_up_to, create, keys, wait_for_peers};
+use crate::definitions::{self, STORAGE_ONLY, count_up_to, create, keys};
 use crate::support::{Bench, PROGRAM, noise, patch, snapctl};
 
 fn code_and_stderr(output: &std::process::Output) -> (Option<i32>, String) {
@@ -207,7 +207,7 @@ fn a_configured_service_gets_a_distributed_key_and_keeps_it_under_a_new_cluster_
     let mut cluster = Cluster::planned(2, &[]);
     add_to(&cluster, PROGRAM.as_ref(), &example(&bench), &["--tolerance", "0"]);
     (0..2).for_each(|node| cluster.spawn(node));
-    wait_for_peers(&cluster, 0, 1);
+    cluster.wait_for_peers(0);
     let (_, id) = cluster.wait("the first response", || cluster.ask(0, "/count"));
     change_key(&cluster, 0, &["--distribute"], 1);
     let counted = count_up_to(&cluster, 0, 1);

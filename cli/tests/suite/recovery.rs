@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{add_to, count_durably, example, start};
-use crate::definitions::{self, STORAGE_ONLY, allow_commands, count_up_to, create};
+use crate::definitions::{self, STORAGE_ONLY, count_up_to, create};
 use crate::keys::change_key;
 use crate::support::{Bench, PROGRAM, files_below, noise, snapctl};
 
@@ -153,7 +153,7 @@ fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_
     let (code, output) = recover(&cluster, 1, &file, &disk);
     assert!(code == Some(0) && output.contains("resumes"), "{output}");
     assert!(contents() == before, "the surviving disk was changed");
-    allow_commands(&cluster.config(1));
+    cluster.allow(1, &["command-driver"]);
     cluster.spawn(1);
     let (count, same) = cluster.wait("a response after the recovery", || cluster.ask(1, "/peek"));
     assert!(same == id && count >= counted, "{same} counts {count}, but {id} had {counted}");
@@ -166,7 +166,7 @@ fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_
         .output()
         .unwrap();
     assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
-    allow_commands(&cluster.config(0));
+    cluster.allow(0, &["command-driver"]);
     cluster.spawn(0);
     let counted = count_up_to(&cluster, 1, 0);
     cluster.wait("a handover", || cluster.at(1, &["move", "counter", "--to", "new"]));
