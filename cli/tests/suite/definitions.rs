@@ -52,7 +52,7 @@ pub(crate) fn keys(cluster: &Cluster, node: usize) -> Option<Vec<Value>> {
     Some(own.and_then(|own| own["keys"].as_array().cloned()).unwrap_or_default())
 }
 
-/// The files of a stopped or idle node that hold data of services.
+/// The files of a node that hold data of services.
 fn data(cluster: &Cluster, node: usize) -> BTreeSet<PathBuf> {
     let is_data = |file: &PathBuf| {
         let within = |name: &str| file.iter().any(|part| part == name);
@@ -87,9 +87,7 @@ fn a_purge_frees_every_node_and_one_that_missed_it_joins_the_next_service_of_the
     assert!(missed.len() >= 3, "{missed:?}");
     cluster.wait("a majority", || cluster.at(0, &purge));
     for node in [0, STORAGE_ONLY] {
-        let finished = || cluster.log(node).contains("INFO purged").then_some(());
-        cluster.wait("the purge", finished);
-        assert_eq!(data(&cluster, node), BTreeSet::new(), "node {node}");
+        cluster.wait("the purge", || data(&cluster, node).is_empty().then_some(()));
     }
     let new = create(&cluster, 0, &programs);
     assert_ne!(new, old);

@@ -169,7 +169,7 @@ fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_
     cluster.allow(0, &["command-driver"]);
     cluster.spawn(0);
     let counted = count_up_to(&cluster, 1, 0);
-    cluster.wait("a handover", || cluster.at(1, &["move", "counter", "--to", "new"]));
+    cluster.wait("a handover", || cluster.at(1, &["move", "counter", "new"]));
     cluster.kill(1);
     let (count, same) = cluster.wait("a response from the new node", || cluster.ask(0, "/peek"));
     assert!(same == id && count >= counted, "{same} counts {count}, but {id} had {counted}");

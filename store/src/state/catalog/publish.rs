@@ -73,6 +73,8 @@ pub(crate) fn write_manifests<'a>(
     undo: &mut Unpublished,
 ) -> Result<(), Fault> {
     for (id, encoded) in manifests {
+        // A purge that starts after this check waits for the commit lock, and then finds the snapshot.
+        catalog.keys.refuse_banned(encoded)?;
         let temporary = TemporaryFile::write(&catalog.disk, &catalog.layout, "manifest", encoded)?;
         let path = catalog.layout.manifest(&id);
         temporary.rename(&path)?;

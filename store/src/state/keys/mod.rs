@@ -198,17 +198,12 @@ impl Keys {
     }
 
     /// Rejects new bases whose key was rotated and removed while they were being written, because they could never be
-    /// read, and all snapshots of purged services. The caller holds the commit lock.
+    /// read. The caller holds the commit lock.
     pub(crate) fn require_keys<'a>(
         &self,
         manifests: impl Iterator<Item = &'a Manifest>,
     ) -> Result<(), Fault> {
-        let Some((disk, layout)) = &self.files else {
-            let mut keys = manifests.map(|manifest| manifest.key);
-            return self
-                .with(|ring| keys.find(|id| ring.banned.contains(id)))
-                .map_or(Ok(()), |key| Err(Fault::KeyMissing { key }));
-        };
+        let Some((disk, layout)) = &self.files else { return Ok(()) };
         for manifest in manifests.filter(|m| m.base().is_none()) {
             let secrets = key_files::read(disk.as_ref(), layout, &manifest.service)?;
             if !secrets.is_some_and(|secrets| secrets.iter().any(|secret| secret.key().id() == manifest.key))
@@ -217,6 +212,16 @@ impl Keys {
             }
         }
         Ok(())
+    }
+
+    /// Rejects an encoded manifest of a purged service.
+    pub(crate) fn refuse_banned(&self, encoded: &[u8]) -> Result<(), Fault> {
+        if self.with(|ring| ring.banned.is_empty()) {
+            return Ok(());
+        }
+        let key = Manifest::decode(encoded).ok().map(|(_, manifest)| manifest.key);
+        let banned = key.filter(|key| self.with(|ring| ring.banned.contains(key)));
+        banned.map_or(Ok(()), |key| Err(Fault::KeyMissing { key }))
     }
 
     /// Looks up a key by id.

@@ -123,6 +123,7 @@ fn a_purge_spares_a_later_service_of_the_name_and_refuses_the_old_snapshots() {
     }
     let refused = primary.store.import(&[catalog.entries[0].manifest.to_vec()]).unwrap_err();
     assert_eq!(refused.kind(), sustain_store::ErrorKind::Key, "{refused}");
+    assert_eq!(std::fs::read_dir(primary.store.path().join("manifests")).unwrap().count(), 1);
     replica.purge(&mail, &keys).unwrap();
     assert!(primary.restored(later) == bytes);
     assert_eq!(primary.store.pins().unwrap().len(), 1);
