@@ -23,7 +23,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 18] = [
+pub const TARGETS: [Target; 22] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -42,6 +42,10 @@ pub const TARGETS: [Target; 18] = [
     target("join", join),
     target("swim", swim),
     target("keeper", sustain_gossip::keeper::fuzzing::messages),
+    target("partitions", sustain_inspect::fuzzing::partitions),
+    target("boot-files", sustain_vmdriver::images::fuzzing::boot_files),
+    target("definitions", sustain_node::definitions::fuzzing::messages),
+    target("recovery-file", sustain_node::definitions::fuzzing::recovery_file),
 ];
 
 /// A manifest must have exactly one encoding, or nodes would disagree on its id.
@@ -123,7 +127,9 @@ fn frame(bytes: &[u8]) {
                 assert!(encode_frame(&request, bytes_max).is_ok());
             }
         }
-        if let Ok(call @ AnyRequest::Call(..)) = AnyRequest::decode(body, bytes_max) {
+        if let Ok(call @ (AnyRequest::Call(..) | AnyRequest::Definitions(_))) =
+            AnyRequest::decode(body, bytes_max)
+        {
             assert!(call.lane() != lane || call.encode().is_ok());
         }
         if let Ok(reply) = decode_frame::<Reply>(body, bytes_max) {

@@ -134,4 +134,8 @@ targets! {
     join "join"
     swim "swim"
     keeper "keeper"
+    partitions "partitions"
+    boot_files "boot-files"
+    definitions "definitions"
+    recovery_file "recovery-file"
 }

@@ -316,6 +316,17 @@ fn add_replication_seeds(seeds: &mut Seeds) {
     seeds.insert("keeper", all);
 }
 
+/// The registry's messages, and the document inside a recovery file.
+fn add_definition_seeds(seeds: &mut Seeds) {
+    seeds.insert("definitions", sustain_node::definitions::fuzzing::message_seeds());
+    let secrets = sustain_store::Secrets::one(sustain_store::Secret::from_bytes([1; 32])).format();
+    let document = format!(
+        "cluster = 'home'\nsecrets = {secrets:?}\nown_secrets = [['mail', {secrets:?}]]\n[[services]]\noptions = {{}}\n\
+         hardware = {{}}\nconfig = {{ name = 'mail', first-server = 'attic', secret-file = 'mail.secret' }}\n"
+    );
+    seeds.insert("recovery-file", vec![document.into_bytes()]);
+}
+
 /// A minimal file system with a directory and files, without its trailing zeros.
 fn add_ext4_seeds(seeds: &mut Seeds) -> io::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -346,6 +357,7 @@ fn every_target_accepts_real_inputs() {
     add_join_seeds(&mut seeds);
     add_swim_seeds(&mut seeds);
     add_replication_seeds(&mut seeds);
+    add_definition_seeds(&mut seeds);
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
     if let Err(error) = add_ext4_seeds(&mut seeds) {
         // Without mke2fs, the corpus test still covers the committed image.
