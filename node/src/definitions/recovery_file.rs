@@ -114,7 +114,7 @@ impl RecoveryFile {
             URL_SAFE_NO_PAD.decode_vec(line, &mut bytes).map_err(|_| UNREADABLE)?;
         }
         let body: Body =
-            str::from_utf8(&bytes).ok().and_then(|it| toml::from_str(it).ok()).ok_or(UNREADABLE)?;
+            std::str::from_utf8(&bytes).ok().and_then(|it| toml::from_str(it).ok()).ok_or(UNREADABLE)?;
         let with_file = body.services.iter().filter(|service| service.config.secret_file.is_some());
         let mut keys = ClusterKeys {
             secrets: body.secrets.as_deref().map(Secrets::parse).transpose()?,

@@ -138,12 +138,12 @@ impl Definitions {
                 format!("{} is damaged; the definition is fetched from the other nodes", path.display());
             events.add(Happening::Problem { service: None, what });
         }
-        let mut known = Known::default();
-        known.trusted = if signers.is_empty() {
+        let trusted = if signers.is_empty() {
             files.read_authorities()
         } else {
             credentials.authorities.iter().copied().collect()
         };
+        let mut known = Known { trusted, ..Known::default() };
         let names: BTreeSet<ServiceName> = records.iter().map(|record| record.name.clone()).collect();
         for Record { name, id, mut heads, freed } in records {
             heads.retain(|head| signers.is_empty() || known.trusted.contains(&head.fact.authority));

@@ -11,7 +11,7 @@ pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: 
         vec!["snapctl".to_owned(), "service".to_owned(), "add".to_owned(), service.name.to_string()];
     let mut option = |name: &str, value: Option<String>| {
         if let Some(value) = value {
-            words.extend([name.to_owned(), quoted(&value).to_string()]);
+            words.extend([name.to_owned(), quoted(&value)]);
         }
     };
     let path = |path: &Option<std::path::PathBuf>| path.as_ref().map(|path| path.display().to_string());

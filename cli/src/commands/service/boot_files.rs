@@ -114,9 +114,9 @@ impl Upload {
         let bytes_total = sources.iter().map(|source| source.bytes).sum();
         let upload = Arc::new(Self { bytes_total, bytes_sent: AtomicU64::new(0), error: Mutex::default() });
         let ((parts, receiver), shared) = (mpsc::channel(PARTS_QUEUED), upload.clone());
-        let all =
+        let mut sources =
             std::iter::once(Source { path: PathBuf::new(), bytes: 0, reader: Box::new(call) }).chain(sources);
-        let feed = move || all.map(|source| shared.send(source, &parts)).all(|is_sent| is_sent);
+        let feed = move || sources.all(|source| shared.send(source, &parts));
         std::thread::Builder::new().name("upload".to_owned()).spawn(feed).map_err(|error| failed(&error))?;
         Ok((upload, receiver))
     }

@@ -81,7 +81,7 @@ fn long_power_commands_survive_the_loss_of_the_primary_during_and_after_them() {
     }
 
     counter.fail_over_during("restore", START);
-    assert_eq!(counter.count_durably(), (counted.0 + 1, counted.1.clone()));
+    assert_eq!(counter.count_durably(), (counted.0 + 1, counted.1));
     counter.fail_over_during("restore", RESTART);
     for command in [RESTART, START] {
         let counted = counter.get("/count");

@@ -240,7 +240,8 @@ impl Driver {
         self.route_by_power();
         match (next, &self.operations.current) {
             (Some(Next::Do(step)), Some(Current { id, .. })) => {
-                if !self.vm.send(VmCommand::Step { id: *id, step }) {
+                let is_queued = self.vm.send(VmCommand::Step { id: *id, step });
+                if !is_queued {
                     self.stepped(*id, step, Err("the VM is too busy".to_owned()));
                 }
             }
