@@ -253,7 +253,7 @@ fn create_guest(bench: &Bench) -> Cluster {
     let files = [copy("vmlinuz"), copy("initramfs.cpio.gz"), disk.with_extension("raw.gz")];
     let [kernel, initramfs, disk] = [0, 1, 2].map(|file| files[file].to_str().unwrap());
     let boot = ["--kernel", kernel, "--initramfs", initramfs, "--disk", disk, "--disk-size", "4M"];
-    let rest = ["--memory", "128M", "--accel", "tcg", "--forward", "8080:80", "--probe", "http:/peek"];
+    let rest = ["--memory", "128M", "--accel", "tcg", "--forward", "8080", "--probe", "http:/peek"];
     cluster.create_service(0, "guest", &[&boot[..], &rest].concat());
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
     cluster

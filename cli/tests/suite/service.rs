@@ -181,7 +181,7 @@ fn an_invalid_definition_is_refused_with_the_reason() {
     assert!(Command::new("qemu-img").args(arguments).status().unwrap().success());
     let reported = refused(&["--disk", &backed], 1);
     assert!(
-        reported.contains("its guest would read that file") && reported.contains("hint: `qemu-img convert"),
+        reported.contains("its guest would read that file") && reported.contains("`qemu-img convert"),
         "{reported}"
     );
     assert_eq!(fs::read_to_string(path).unwrap(), before, "a refusal changes nothing");

@@ -184,7 +184,9 @@ impl FirstBoot<'_> {
                     Happening::Role { to: Role::Server, .. } if !self.waits_for_snapshot => return Ok(()),
                     Happening::Role { to: Role::Server, .. } => {
                         is_running = true;
-                        self.watch.begin_step(format!("waiting for the first snapshot of {name}"));
+                        let is_probed = state.settings_of(name).is_some_and(|it| it.probe.is_some());
+                        let awaited = if is_probed { "pass its probe" } else { "take its first snapshot" };
+                        self.watch.begin_step(format!("waiting for {name} to {awaited}"));
                     }
                     Happening::Role { to: Role::Candidate | Role::Electing, why, .. } if has_begun => {
                         return Err(failed(&last_problem.unwrap_or(why)));
