@@ -110,19 +110,19 @@ fn long_guest_restarts_with_new_hardware_and_rolls_back_to_the_old() {
     let new_disk = counter.write_disk();
     counter.count_durably();
 
-    let counter = counter.reconfigured("memory = \"128 MiB\"", "memory = \"160 MiB\"");
+    let counter = counter.reconfigured("memory = \"128MiB\"", "memory = \"160MiB\"");
     assert_eq!((counter.get("/peek").1, counter.memory_mib()), (old.1.clone(), 128));
     counter.run(counter.standby(), RESTART);
     assert_ne!(counter.get("/peek").1, old.1);
     assert_eq!((counter.on_disk(), counter.memory_mib()), (new_disk, 160));
     counter.count_durably();
 
-    let mut counter = counter.reconfigured("memory = \"160 MiB\"", "memory = \"900 GiB\"");
+    let mut counter = counter.reconfigured("memory = \"160MiB\"", "memory = \"900GiB\"");
     counter.refused(counter.standby(), RESTART, 1, "previous hardware");
     assert_eq!((counter.on_disk(), counter.memory_mib()), (new_disk, 160));
 
     counter.run(counter.standby(), &["rollback", "counter", "--yes", "--to", pin.as_str().unwrap()]);
-    counter.configure("memory = \"900 GiB\"", "memory = \"160 MiB\"");
+    counter.configure("memory = \"900GiB\"", "memory = \"160MiB\"");
     counter.fail_over();
     assert_eq!((counter.get("/peek"), counter.on_disk(), counter.memory_mib()), (old, old_disk, 128));
 }
