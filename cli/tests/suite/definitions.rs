@@ -101,6 +101,15 @@ fn a_purge_frees_every_node_and_one_that_missed_it_joins_the_next_service_of_the
     cluster.kill(0);
     let (count, id) = cluster.wait("a response after the failover", || cluster.ask(1, "/peek"));
     assert!(id == new && count >= counted, "{id} counts {count}, but {new} had {counted}");
+
+    // This primary takes snapshots until the purge stops it. None of them may come back after a restart.
+    cluster.wait("a majority", || cluster.at(1, &purge));
+    cluster.wait("the purge", || data(&cluster, 1).is_empty().then_some(()));
+    cluster.kill(1);
+    cluster.spawn(1);
+    assert_eq!(cluster.wait("the node", || keys(&cluster, 1)).iter().find(|key| key["snapshots"] != 0), None);
+    cluster.try_at(1, &["verify"]).unwrap();
+    assert_eq!(data(&cluster, 1), BTreeSet::new());
 }
 
 #[test]

@@ -145,7 +145,8 @@ impl EventLoop {
             Input::Acknowledgements(answer) => {
                 _ = answer.send((self.replicator.said(), self.replicas.clone()))
             }
-            Input::Purged(keys, answer) => {
+            Input::Purged(service, keys, answer) => {
+                self.replicator.remove_empty_catalogs(&service);
                 self.replicator.set_purged_keys(keys);
                 self.handle(Event::Wake);
                 let _ = answer.send(self.replicas.clone());

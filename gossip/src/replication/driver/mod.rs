@@ -92,8 +92,8 @@ enum Input {
     Acknowledgements(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
     /// A query for the branches of a service.
     Branches(ServiceName, oneshot::Sender<Vec<BranchView>>),
-    /// The keys of all purged services, and a query for the replica store.
-    Purged(BTreeSet<KeyId>, oneshot::Sender<Arc<ReplicaStore>>),
+    /// A service that is being purged, the keys of all purged services, and a query for the replica store.
+    Purged(ServiceName, BTreeSet<KeyId>, oneshot::Sender<Arc<ReplicaStore>>),
     /// A query for the catalogs of a service.
     Catalogs(ServiceName, oneshot::Sender<Vec<Arc<Catalog>>>),
 }
@@ -251,7 +251,10 @@ impl Replication {
     pub(crate) async fn purge(&self, service: ServiceName, keys: BTreeSet<KeyId>) -> Result<(), PurgeError> {
         self.transfers.store.ban_keys(keys.iter().copied());
         let banned = self.transfers.store.banned_keys();
-        let replicas = self.query(|answer| Input::Purged(banned, answer)).await.ok_or(PurgeError::Busy)?;
+        let replicas = self
+            .query(|answer| Input::Purged(service.clone(), banned, answer))
+            .await
+            .ok_or(PurgeError::Busy)?;
         let purged = self.net.tasks.blocking(move || replicas.purge(&service, &keys));
         purged.await.map_err(|_| PurgeError::Busy)?
     }

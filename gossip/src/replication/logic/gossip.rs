@@ -295,6 +295,13 @@ impl Replicator {
         self.purged_keys = keys;
     }
 
+    /// Removes the catalogs of a purged service that list no snapshot, and so name no key. Should one belong to a later
+    /// service of the name, its next version is accepted again.
+    pub(crate) fn remove_empty_catalogs(&mut self, service: &ServiceName) {
+        let empty: Vec<_> = self.branches.of(service).filter(|it| it.entries.is_empty()).cloned().collect();
+        empty.iter().for_each(|catalog| self.reject(catalog));
+    }
+
     fn reject(&mut self, catalog: &Catalog) {
         self.branches.reject(catalog);
         self.remove_branch(&catalog.line());
