@@ -85,7 +85,9 @@ fn guest_that_powers_off_stays_off_and_can_be_rolled_back() {
     let counted = counter.count_durably();
     counter.run(0, &["pin", "counter@latest", "--name", "running"]);
     // The guest ends before the agent answers.
-    let _ = counter.at(0, &["exec", "counter", "--", "poweroff", "-f"]);
+    let mut exec = snapctl();
+    exec.arg("--config").arg(counter.config(0)).args(["exec", "counter", "--", "poweroff", "-f"]);
+    exec.output().unwrap();
     counter.assert_stopped();
     counter.wait("durability", || {
         let service = counter.service(0)?;
