@@ -87,7 +87,8 @@ impl Handler for NodeHandler {
                 return Box::pin(async move { refused(&reason) });
             };
             let store = self.store.clone();
-            let read = self.tasks.spawn_blocking(move || ballot::ballot(&store, &service));
+            let is_defined = self.definitions.get(&service).is_some();
+            let read = self.tasks.spawn_blocking(move || ballot::ballot(&store, &service, is_defined));
             return Box::pin(async move {
                 match read.await {
                     Ok(Ok(Some(ballot))) => Response::Ballot(ballot),

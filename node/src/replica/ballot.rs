@@ -5,16 +5,21 @@ use sustain_proto::{ServiceName, limits};
 use sustain_store::{ReadError, SnapshotInfo, Store};
 
 /// Such a node never takes over, but its snapshots count, because it may be the only one with the newest durable
-/// snapshot, and its answer counts towards a majority. Returns none if it holds nothing: the service may then be
-/// missing from its configuration by mistake, which a refusal reveals. Reads the store.
+/// snapshot, and its answer counts towards a majority. Returns none if it holds nothing of a service that the
+/// cluster does not define: that may be missing from its configuration by mistake, which a refusal reveals. Reads the
+/// store.
 ///
 /// # Errors
 /// If the store cannot be read.
-pub(crate) fn ballot(store: &Store, service: &ServiceName) -> Result<Option<Ballot>, ReadError> {
+pub(crate) fn ballot(
+    store: &Store,
+    service: &ServiceName,
+    is_defined: bool,
+) -> Result<Option<Ballot>, ReadError> {
     let known: Vec<SnapshotSummary> =
         store.snapshots(Some(service))?.iter().map(SnapshotInfo::summary).collect();
     let first = known.len().saturating_sub(limits::CONTROL_SNAPSHOTS_MAX);
-    Ok((!known.is_empty()).then(|| Ballot {
+    Ok((is_defined || !known.is_empty()).then(|| Ballot {
         hears: None,
         term_known: known.iter().map(|summary| summary.term).max(),
         priority: 0,
@@ -54,13 +59,14 @@ mod tests {
             StoreOptions { key: KeySource::Given([7; 32]), create: true, ..StoreOptions::default() };
         let store = Store::open(&directory.path().join("store"), options).unwrap();
         let (service, node) = ("mail".parse().unwrap(), NodeId::from_bytes([5; 32]));
-        assert_eq!(ballot(&store, &service).unwrap(), None);
+        assert_eq!(ballot(&store, &service, false).unwrap(), None);
+        assert!(ballot(&store, &service, true).unwrap().is_some_and(|ballot| !ballot.eligible));
         let lineage = PushLineage::ContinueNewest { node, nonce: 1 };
         let mut push =
             store.begin_push(PushRequest { service: service.clone(), lineage, time_ms: 0 }).unwrap();
         push.ingest(&RegionName::new("ram").unwrap(), &Zeros).unwrap();
         let pushed = push.commit().unwrap();
-        let held = ballot(&store, &service).unwrap().unwrap();
+        let held = ballot(&store, &service, false).unwrap().unwrap();
         assert_eq!(held.snapshots.iter().map(|it| it.id).collect::<Vec<_>>(), [pushed.snapshot]);
         assert_eq!(held.term_known.map(|term| term.node), Some(node));
         assert!(!held.able && !held.eligible && held.hears.is_none());

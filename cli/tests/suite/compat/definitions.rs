@@ -24,8 +24,11 @@ pub(super) fn commands(program: &Path) -> Surface {
                 ("Commands:", 2) if item != "help" => pending.push([&words[..], &[item.to_owned()]].concat()),
                 ("Arguments:", 2) => {
                     position += 1;
-                    let kind = if item.starts_with('[') { "optional" } else { "required" };
-                    surface.add(format!("{command} <{kind} argument {position}>"));
+                    // An argument that becomes optional still accepts every call, but not the reverse.
+                    surface.add(format!("{command} <required argument {position}>"));
+                    if item.starts_with('[') {
+                        surface.add(format!("{command} <optional argument {position}>"));
+                    }
                 }
                 (_, 2 | 6) if item.starts_with('-') => {
                     let value = if item.contains('<') { " <value>" } else { "" };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sustain_proto::{Cut, KeyId};
 use sustain_store::disk::Disk;
-use sustain_store::{KeySource, Secret};
+use sustain_store::{KeySource, PushLineage, PushRequest, Secret};
 
 use super::simulated_disk::{Fault, Simulated};
 use super::world::*;
@@ -128,4 +128,21 @@ fn a_purge_spares_a_later_service_of_the_name_and_refuses_the_old_snapshots() {
     assert!(primary.restored(later) == bytes);
     assert_eq!(primary.store.pins().unwrap().len(), 1);
     assert!(catalog.is_purged(&keys) && !published(&primary, None, None, &[]).is_purged(&keys));
+}
+
+/// Regression: the push was refused after its manifest had been written, and the next open adopted that file.
+#[test]
+fn a_push_that_races_a_purge_leaves_nothing_to_come_back() {
+    let (primary, _, keys) = primary(None);
+    let lineage = PushLineage::ContinueNewest { node: primary.me, nonce: 1 };
+    let mut push =
+        primary.store.begin_push(PushRequest { service: service(SERVICE), lineage, time_ms: 0 }).unwrap();
+    push.ingest(&"ram".parse().unwrap(), &Bytes(&noise(9, 3 * GROUP))).unwrap();
+    primary.store.ban_keys(keys.iter().copied());
+    push.commit().unwrap_err();
+    purge(primary.replica(), &keys, true).unwrap();
+    let primary = primary.reopen();
+    assert!(primary.store.opened().bad.is_empty(), "{:?}", primary.store.opened());
+    assert!(primary.store.snapshots_known(&service(SERVICE)).is_empty());
+    assert_eq!(leftovers(primary.store.disk().as_ref(), &primary.store.path().join("packs")), [""; 0]);
 }

@@ -31,7 +31,7 @@ pub(super) fn term(counter: u64, number: u8) -> Term {
     Term { counter, node: node(number), nonce: 1 }
 }
 
-struct Bytes<'a>(&'a [u8]);
+pub(super) struct Bytes<'a>(pub(super) &'a [u8]);
 
 impl RegionSource for Bytes<'_> {
     fn bytes(&self) -> u64 {
