@@ -178,6 +178,8 @@ END
 
     /// Increments the count, and waits until that is durable.
     fn count_durably(&self) -> (u64, String) {
+        // A request that times out while the service starts may still be counted later.
+        self.get("/peek");
         let counted = self.get("/count");
         self.wait_for_durability(self.primary());
         counted
