@@ -35,8 +35,9 @@ pub fn format_checked<K: Display, V: Display>(
 /// # Errors
 /// If any word differs from what was written.
 pub fn checked_words<'a>(text: &'a str, title: &str) -> Result<Vec<(&'a str, &'a str)>, Flaw> {
-    let mut words =
-        text.split(|it: char| it.is_whitespace() || it == '\u{feff}').filter(|word| !word.is_empty());
+    let mut words = text
+        .split(|it: char| it.is_ascii_whitespace() || matches!(it, '\u{a0}' | '\u{feff}'))
+        .filter(|word| !word.is_empty());
     if !title.split(' ').all(|word| words.next() == Some(word)) {
         return Err(Flaw::Title);
     }

@@ -48,7 +48,8 @@ pub(crate) struct PushArgs {
     service: ServiceName,
 
     /// Region name and the file to read (can be repeated)
-    #[arg(long = "region", value_name = "NAME=FILE", required = true, value_parser = OsStringValueParser::new().try_map(parse_region))]
+    #[arg(long = "region", value_name = "NAME=FILE", required = true)]
+    #[arg(value_parser = OsStringValueParser::new().try_map(parse_region))]
     regions: Vec<RegionFile>,
 
     /// Read only the listed ranges of a region (can be repeated)

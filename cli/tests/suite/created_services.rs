@@ -45,6 +45,8 @@ fn wait_for_text(cluster: &Cluster, node: usize, words: &str, text: &str) {
 }
 
 fn count(cluster: &Cluster, node: u8) -> (u64, String) {
+    // A request that times out while the service starts may still be counted later.
+    peek(cluster, node);
     cluster.wait("a count", || cluster.ask(node, "/count"))
 }
 

@@ -17,8 +17,8 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ("vmdriver", &["proto", "store"]),
     ("store/inspect", &["proto", "store"]),
     ("dev/bench", &["proto", "store", "gossip", "vmdriver"]),
-    ("dev/fuzz", &["proto", "store", "gossip", "vmdriver", "inspect"]),
     ("node", &["proto", "store", "gossip", "vmdriver"]),
+    ("dev/fuzz", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
     ("cli", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
 ];
 

@@ -113,7 +113,8 @@ impl From<DefinitionError> for Failure {
             E::NoSecret => (14, "run the command on a node that can run services".to_owned()),
             E::NoMajority { .. } => (
                 12,
-                "start the missing nodes (`snapctl status` names them); if they are lost for good, add `--force`".to_owned(),
+                "start the missing nodes (`snapctl status` names them); if they are lost for good, add `--force`"
+                    .to_owned(),
             ),
             E::Unanswered { .. } => (12, "start or upgrade them, or remove them with `snapctl remove`".to_owned()),
             E::TooManyKeys { name } => (2, format!("remove the unused ones with `snapctl key forget {name}`")),

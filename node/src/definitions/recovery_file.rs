@@ -133,7 +133,7 @@ impl RecoveryFile {
         service.map_or_else(|| "cluster.secret".to_owned(), |service| format!("{service}.service.secret"))
     }
 
-    /// The configuration of `own` as the only member of the recovered cluster, with the services that `is_kept` selects.
+    /// The configuration of `own` as the only member of the new cluster, with the services that `is_kept` selects.
     ///
     /// # Errors
     /// If a setting cannot be written as TOML.
@@ -240,7 +240,10 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn a_changed_or_truncated_file_is_refused(position: prop::sample::Index, other in "[!-~]") {

@@ -253,6 +253,8 @@ pub(crate) fn remove_incoming(incoming: &Incoming) {
     if disk.list(&layout.incoming()).is_ok_and(|files| !files.is_empty()) && used.enter(disk, layout) {
         used.remove_unclaimed(disk, layout);
     }
+    // A power cut could bring back these files, and the old names of completed packs. That would only waste space.
+    let _ = disk.sync_folder(&layout.incoming());
 }
 
 /// Removes files of packs that are already stored, and unrelated files, unless another process uses the directory.

@@ -117,7 +117,9 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn no_control_character_survives(output in prop::collection::vec(prop_oneof![any::<u8>(), 0..32_u8, Just(b'[')], 0..200)) {
+        fn no_control_character_survives(
+            output in prop::collection::vec(prop_oneof![any::<u8>(), 0..32_u8, Just(b'[')], 0..200),
+        ) {
             let text = plain(&output);
             prop_assert!(text.chars().all(|it| it == '\n' || it == '\t' || !is_unprintable(it)), "{:?}", text);
         }

@@ -20,8 +20,8 @@ use crate::target::Selection;
 /// Manage the encryption keys of services
 ///
 /// Each service has its own key. A node without the key can store, verify and replicate the service's snapshots, but
-/// cannot read them. If the key is lost, so is the data: keep a backup (`snapctl key export --recovery`) away from the nodes.
-/// See docs/operations/encryption.md.
+/// cannot read them. If the key is lost, so is the data: keep a backup (`snapctl key export --recovery`)
+/// away from the nodes. See docs/operations/encryption.md.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     #[command(subcommand)]

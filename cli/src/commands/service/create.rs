@@ -48,7 +48,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// A disk image may be raw, qcow2, vmdk, vdi, vhd or vhdx, and compressed.
 ///
-/// Example: snapctl service create web --disk debian.qcow2 --memory 1G --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
+/// Example: snapctl service create web --disk debian.qcow2 --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct CreateArgs {

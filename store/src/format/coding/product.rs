@@ -49,7 +49,10 @@ mod x86 {
 
     /// Defines [`Factor::add_product`] for one vector type. The caller must ensure that the CPU has the feature.
     macro_rules! kernel {
-        ($name:ident, $feature:literal, $vector:ty, $splat:ident, $and:ident, $xor:ident, $shift:ident, $look:ident) => {
+        (
+            $name:ident, $feature:literal, $vector:ty,
+            $splat:ident, $and:ident, $xor:ident, $shift:ident, $look:ident
+        ) => {
             #[target_feature(enable = $feature)]
             pub(super) unsafe fn $name(factor: &Factor, input: &[u8], output: &mut [u8]) {
                 const BYTES: usize = size_of::<$vector>();

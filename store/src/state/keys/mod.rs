@@ -153,8 +153,8 @@ impl KeyRing {
         self.by_id.get(&id)
     }
 
-    /// A service's available keys, oldest first. Derived keys that a shared key has replaced are listed only if they are
-    /// among the `used` ones.
+    /// A service's available keys, oldest first. Derived keys that a shared key has replaced are listed only if they
+    /// are among the `used` ones.
     pub(crate) fn all_of(&self, service: &ServiceName, used: &BTreeSet<KeyId>) -> Vec<KeyId> {
         let (shared, sealing) = self.shared.get(service).map_or((&[][..], None), |(ids, it)| (ids, *it));
         let derived = self.derived.get(service).into_iter().flatten();

@@ -70,6 +70,10 @@ pub(super) enum PortState {
     /// The daemon listens on it.
     Ours,
     Free,
+    InUse,
+    /// The address is not this machine's.
+    Foreign,
+    Privileged,
     Unusable(io::ErrorKind),
 }
 

@@ -36,7 +36,13 @@ fn port(purpose: String, is_udp: bool, address: SocketAddr, is_ours: bool) -> Po
     let state = if is_ours {
         PortState::Ours
     } else {
-        bind().map_or_else(|error| PortState::Unusable(error.kind()), |()| PortState::Free)
+        match bind().map_err(|error| error.kind()) {
+            Ok(()) => PortState::Free,
+            Err(std::io::ErrorKind::AddrInUse) => PortState::InUse,
+            Err(std::io::ErrorKind::AddrNotAvailable) => PortState::Foreign,
+            Err(std::io::ErrorKind::PermissionDenied) => PortState::Privileged,
+            Err(kind) => PortState::Unusable(kind),
+        }
     };
     Port { purpose, is_udp, address, state }
 }

@@ -3,8 +3,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::io::ErrorKind;
-
 use sustain_proto::human::{Size, quoted, quoted_path};
 use sustain_vmdriver::{KvmState, TrackingReport};
 
@@ -220,18 +218,18 @@ fn port(port: &Port) -> Finding {
     let (state, fix) = match port.state {
         PortState::Ours => return Finding::ok("port", what("is open")),
         PortState::Free => return Finding::ok("port", what("is free")),
-        PortState::Unusable(ErrorKind::AddrInUse) => (
+        PortState::InUse => (
             "is in use by another program".to_owned(),
             format!(
                 "stop the program that `sudo ss -{flag}lnp sport = :{}` shows, or choose another port",
                 port.address.port()
             ),
         ),
-        PortState::Unusable(ErrorKind::AddrNotAvailable) => (
+        PortState::Foreign => (
             "is not an address of this machine".to_owned(),
             "configure one that `ip address` shows".to_owned(),
         ),
-        PortState::Unusable(ErrorKind::PermissionDenied) => (
+        PortState::Privileged => (
             "is privileged".to_owned(),
             "choose a port from 1024 up, or give the daemon CAP_NET_BIND_SERVICE, as the package does"
                 .to_owned(),
