@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, get_text};
 use crate::command_failover::example;
 use crate::support::{Bench, files_below, guest, noise, snapctl};
 
@@ -163,6 +163,8 @@ fn refusals_change_nothing_and_obstacles_are_reported() {
     cluster.allow(1, &[]);
     cluster.spawn(1);
     let holder = cluster.join_node(0, &["--holder"]);
+    let (http, config) = (std::net::SocketAddr::from((cluster.address(holder), 7480)), cluster.config(2));
+    fs::write(&config, format!("http = \"{http}\"\n{}", fs::read_to_string(&config).unwrap())).unwrap();
     cluster.spawn(holder);
     (0..3).for_each(|node| cluster.wait_for_peers(node));
     let create =
@@ -198,6 +200,8 @@ fn refusals_change_nothing_and_obstacles_are_reported() {
     {
         expect(&cluster, 2, words, 14, "storage-only");
     }
+    cluster
+        .wait("unreadiness", || get_text(http, "/readyz").filter(|body| body.contains("only stores data")));
     expect(&cluster, 0, "service set counter --memory 1G", 2, "no virtual hardware");
     expect(&cluster, 0, "service rm counter", 2, "service delete counter");
 

@@ -29,13 +29,18 @@ fn guest_under_kvm_survives_a_failover_with_a_correct_clock_and_restarts() {
     let (mut cluster, name) = (Cluster::start(2, &[]), format!("kvm-{}", std::process::id()));
     let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
     let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
-    // The interval leaves the guest some of the single emulated CPU.
-    let options = ["--memory", "128M", "--forward", "8080", "--interval", "5s"];
+    // With a single emulated CPU, periodic snapshots would keep the guest from booting.
+    let options = ["--memory", "128M", "--forward", "8080", "--interval", "1h"];
     cluster.create_service(0, &name, &[files.as_slice(), &options].concat());
     let count = |cluster: &Cluster| cluster.wait_up_to(TIMEOUT, "a count", || cluster.ask(1, "/count"));
-    let (_, boot) = count(&cluster);
+    let (_, boot) = cluster.wait_up_to(TIMEOUT, "the boot", || cluster.ask(1, "/peek"));
     let counted = (0..5).map(|_| count(&cluster).0).max().unwrap();
     assert_uses_kvm(&name);
+    let set = |cluster: &Cluster, options: &[&str]| {
+        let result = cluster.try_at(1, &[&["service", "set", &name, "--yes"], options].concat());
+        result.unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
+    };
+    set(&cluster, &["--interval", "15s"]);
     cluster.try_wait_for_durability(0, TIMEOUT).unwrap();
     cluster.kill_with_vm(0);
 
@@ -52,8 +57,7 @@ fn guest_under_kvm_survives_a_failover_with_a_correct_clock_and_restarts() {
 
     cluster.spawn(0);
     cluster.wait_for_peers(1);
-    let set = cluster.try_at(1, &["service", "set", &name, "--memory", "192M", "--yes"]);
-    set.unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
+    set(&cluster, &["--memory", "192M", "--interval", "1h"]);
     assert_ne!(count(&cluster).1, boot, "the guest was not restarted");
     assert_uses_kvm(&name);
 }

@@ -28,6 +28,8 @@ impl Counter {
     /// Has the guest write to its disk for a moment, and returns the number there.
     fn write_disk(&self) -> u64 {
         let node = self.live().last().unwrap() as u8;
+        // A request that times out during the boot could restart the writer later.
+        self.get("/peek");
         let before = self.wait("the start of writing", || instants(self, node, "?run=1")).0;
         self.wait("a write", || instants(self, node, "").filter(|(memory, _)| *memory > before + 3));
         self.wait("the end of writing", || instants(self, node, "?run=0"));

@@ -29,10 +29,13 @@ impl Counter {
 
     /// Increments the count, and pins that state on one node. Also returns the snapshot's number.
     fn count_and_pin(&self, node: usize, name: &str) -> ((u64, String), u64) {
-        let counted = self.count_durably();
-        let durable = self.service(self.primary()).unwrap()["durable_seq"].as_u64();
-        self.wait("the snapshot", || (self.stored(node).into_iter().max() >= durable).then_some(()));
-        (counted, self.run(node, &["pin", "counter@latest", "--name", name])["seq"].as_u64().unwrap())
+        self.get("/peek");
+        let primary = self.primary();
+        // Regression: a pin missed the writes since the last snapshot.
+        let counted = self.get("/count");
+        let seq = self.run(node, &["pin", "counter@latest", "--name", name])["seq"].as_u64().unwrap();
+        self.wait_for_durability(primary);
+        (counted, seq)
     }
 }
 

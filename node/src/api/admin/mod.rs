@@ -31,6 +31,7 @@
 pub mod access;
 mod catch_up;
 mod copy;
+mod current;
 pub mod doctor;
 mod gather;
 mod health;

@@ -8,6 +8,7 @@ use sustain_proto::ServiceName;
 use sustain_store::{NamedPin, NoProgress, RebasePolicy};
 
 use super::catch_up::before_collection;
+use super::current::{Place, wait_for_current};
 use super::routes::{
     AdminState, ApiResult, Body, Shared, blocking, change_files, reject_configured_service, retry_while_busy,
 };
@@ -79,6 +80,9 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
 }
 
 pub(super) async fn pin(State(state): Shared, Body(call): Body<PinCall>) -> ApiResult<NamedPin> {
+    if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok()) {
+        wait_for_current(&state, &service, Place::ThisNode).await;
+    }
     let store = state.store.clone();
     blocking(move || upkeep::pin(&store, &call)).await.map(Json)
 }

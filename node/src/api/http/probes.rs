@@ -48,6 +48,9 @@ pub(super) async fn readyz(
 ) -> Answer {
     let check = |board: &Board| {
         let Some(service) = service else {
+            if board.services.is_empty() && !state.definitions.can_author() {
+                return (StatusCode::SERVICE_UNAVAILABLE, "this node only stores data\n".to_owned());
+            }
             // A service that was stopped on purpose must not take the others out of a load balancer.
             let wanted = board.services.values().filter(|tracked| !tracked.is_powered_off());
             return ok_unless(wanted.map(|tracked| &tracked.verdict).filter(|verdict| !verdict.is_serving));

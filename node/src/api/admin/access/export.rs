@@ -7,7 +7,6 @@ use std::time::Duration;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::wire::{Request, Response};
 use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at};
 use sustain_store::{SnapshotReader, Store};
 use tokio::io::AsyncWriteExt;
@@ -15,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
 
 use super::export_stream::{ExportEvent, ExportSink, Exported, encode};
+use crate::api::admin::current::{Place, wait_for_current};
 use crate::api::admin::gather::{self, Call, may_spare_older};
 use crate::api::admin::routes::{AdminState, Body, Shared};
 use crate::failure::Failure;
@@ -22,9 +22,6 @@ use crate::ops::operations;
 
 /// The interval between progress events during a fetch. Sending one also detects a caller that has gone.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long an export waits for a snapshot that includes the service's latest writes.
-const CURRENT_WAIT: Duration = Duration::from_secs(10);
 
 /// Bytes of the response that wait for the caller.
 const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
@@ -148,10 +145,7 @@ fn fetch_and_open(
 ) -> Result<SnapshotReader, Failure> {
     let selector = call.selector(&state.store)?;
     if call.snapshot == "latest" {
-        // Without a primary, or with a slow one, the newest existing snapshot is the best there is.
-        let _ = runtime.block_on(async {
-            tokio::time::timeout(CURRENT_WAIT, current_snapshot(state, &call.service)).await
-        });
+        runtime.block_on(wait_for_current(state, &call.service, Place::AnyNode));
     }
     let mut waiting = runtime.block_on(gather::candidates(state, &selector))?.into_iter().peekable();
     if waiting.peek().is_some() && !state.store.keys(&call.service).keys.iter().any(|key| key.here) {
@@ -189,27 +183,4 @@ fn fetch(
         let (bytes, bytes_total) = call.watch.fetched();
         sink(ExportEvent::Fetching { bytes, bytes_total }, &[])?;
     }
-}
-
-/// Waits until this node knows of a snapshot with everything that the service has done so far. Returns `None` if none
-/// is due soon.
-async fn current_snapshot(state: &AdminState, service: &ServiceName) -> Option<()> {
-    let settings = state.settings_of(service)?;
-    let handle = state
-        .handle_of(service)
-        .ok()
-        .filter(|_| Duration::from_millis(settings.interval.as_millis()) < CURRENT_WAIT)?;
-    let primary = (*handle.leader().borrow())?.node;
-    let mark = if primary == state.cluster.node_id() {
-        handle.mark().await.ok()?
-    } else {
-        match state.cluster.request(primary, Request::Mark { service: service.clone() }, CURRENT_WAIT).await {
-            Ok(Response::Mark(mark)) => mark,
-            _ => return None,
-        }
-    };
-    while gather::sorted(state, service).await.ok()?.last().is_none_or(|(_, newest)| *newest < mark) {
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
-    }
-    Some(())
 }
