@@ -299,6 +299,16 @@ mod tests {
     }
 
     #[test]
+    fn the_iso_of_a_service_without_an_image_can_be_ejected() {
+        let mut old = spec();
+        let vm = old.service.vm.as_mut().unwrap();
+        (vm.kernel, vm.kernel_args, vm.disk) = (None, None, None);
+        let mut new = old.clone();
+        new.hardware.iso = None;
+        assert_eq!(new.check_change(&old), Ok(()));
+    }
+
+    #[test]
     fn changes_are_classified() {
         let changed = |change: fn(&mut ServiceSpec)| {
             let mut new = spec();

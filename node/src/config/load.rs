@@ -11,7 +11,7 @@ use sustain_vmdriver::limits::FORWARDS_MAX;
 
 use crate::limits::REBASE_POSTPONED_MAX;
 
-use super::{Config, DnsConfig, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig, VmOptions};
+use super::{Config, DnsConfig, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig};
 
 /// Maximum size of a configuration file. A thousand nodes need a fifth of it.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
@@ -181,7 +181,7 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
         probe.check(&service.forwards)?;
     }
     match (service.driver, &service.vm, &service.command) {
-        (DriverKind::Qemu, Some(vm), None) => check_vm(vm, &service.hardware),
+        (DriverKind::Qemu, Some(vm), None) => check_vm(vm, service),
         (DriverKind::Command, None, Some(_)) => Ok(()),
         (DriverKind::Qemu, None, _) => Err("the driver `qemu` needs a table `vm`".to_owned()),
         (DriverKind::Qemu, ..) => Err("a table `command` is for `driver = \"command\"`".to_owned()),
@@ -190,7 +190,8 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     }
 }
 
-fn check_vm(vm: &VmConfig, hardware: &VmOptions) -> Result<(), String> {
+fn check_vm(vm: &VmConfig, service: &ServiceSettings) -> Result<(), String> {
+    let hardware = &service.hardware;
     if vm.cpus == 0 {
         return Err("cpus must not be 0".to_owned());
     }
@@ -200,7 +201,9 @@ fn check_vm(vm: &VmConfig, hardware: &VmOptions) -> Result<(), String> {
     if vm.kernel.is_some() {
         return Ok(());
     }
-    if vm.disk.is_none() && hardware.iso.is_none() {
+    // Once its ISO is ejected, a created service boots from the disk in its snapshots.
+    let is_installed = service.is_created && hardware.disk_size.is_some();
+    if vm.disk.is_none() && hardware.iso.is_none() && !is_installed {
         return Err("a VM boots from a `kernel` or from a `disk`, and has neither".to_owned());
     }
     if vm.initramfs.is_some() || vm.kernel_args.is_some() {

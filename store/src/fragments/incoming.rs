@@ -101,6 +101,11 @@ impl Fragments {
     /// Removes partly received fragments that have no active receiver.
     pub fn remove_incoming(&self) {
         self.0.remove_parts();
+        let services: Vec<ServiceName> = self.0.tables().keys().cloned().collect();
+        for service in &services {
+            // Otherwise a power cut could bring the files back. That would only waste space.
+            let _ = self.0.catalog.disk.sync_folder(&self.0.catalog.layout.fragment_parts(service));
+        }
     }
 }
 
