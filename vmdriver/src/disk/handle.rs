@@ -86,6 +86,8 @@ pub struct Disk {
     uncommitted: Option<Vec<Range<u64>>>,
     /// A frozen layer that has not been released, possibly because its snapshot failed.
     unreleased: Option<u64>,
+    /// Whether the outcome of the last freeze is unknown.
+    is_freeze_unanswered: bool,
     // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
     _blocks: Option<Server>,
@@ -193,6 +195,7 @@ impl Disk {
             active: 1,
             uncommitted,
             unreleased: None,
+            is_freeze_unanswered: false,
             supervisor,
             _blocks: blocks,
             dir: kept,
@@ -293,8 +296,19 @@ impl Disk {
     /// [`DiskError::Busy`] if two layers are already frozen. An error changes nothing, except that an unresponsive
     /// server may have frozen the layer; the next freeze detects that.
     pub fn freeze(&mut self) -> Result<u64, DiskError> {
+        if self.is_freeze_unanswered {
+            // The server may have frozen that layer at any time since, so it can lack later writes.
+            self.request_freeze()?;
+            self.settle();
+        }
+        self.request_freeze()
+    }
+
+    fn request_freeze(&mut self) -> Result<u64, DiskError> {
         let layer = self.active;
-        match self.supervisor.request(&Request::Freeze { layer }, FREEZE_TIMEOUT) {
+        let reply = self.supervisor.request(&Request::Freeze { layer }, FREEZE_TIMEOUT);
+        self.is_freeze_unanswered = !matches!(reply, Ok(Reply::Frozen { .. } | Reply::Busy));
+        match reply {
             Ok(Reply::Frozen { active }) => {
                 self.active = active;
                 self.frozen_bytes = self.bytes;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use rustix::process::{Pid, Signal, kill_process};
 use sustain_proto::{NodeId, RegionName, ServiceName};
 use sustain_store::{PushLineage, PushRequest, Store, StoreOptions};
 use sustain_vmdriver::disk::{
@@ -300,4 +301,23 @@ fn a_disk_round_trips_through_a_store() {
         reader.read_chunk(chunk, &mut buffer).unwrap();
         assert!(buffer == expected, "chunk {chunk}");
     }
+}
+
+/// Regression: the server answered the second freeze as a repetition, so that memory was saved with an older disk.
+#[test]
+fn a_freeze_after_one_that_timed_out_includes_the_writes_in_between() {
+    let mut fixture = Fixture::new(MIB);
+    let server = Pid::from_raw(fixture.disk().process().0.unwrap() as i32).unwrap();
+    kill_process(server, Signal::STOP).unwrap();
+    let is_stopped = || std::fs::read_to_string(format!("/proc/{}/stat", server.as_raw_nonzero())).unwrap();
+    wait_for("the stop", || is_stopped().contains(") T "));
+    fixture.disk().freeze().unwrap_err();
+    // The supervisor may have replaced the server already.
+    let _ = kill_process(server, Signal::CONT);
+    let disk = fixture.disk();
+    wait_for("a response", || disk.status().is_ok());
+
+    Client::connect(fixture.socket()).unwrap().write(5_000, &[1; 100]).unwrap();
+    let layer = fixture.disk().freeze().unwrap();
+    assert_eq!(all(&fixture.disk().frozen(layer).unwrap())[5_000..5_100], [1; 100]);
 }
