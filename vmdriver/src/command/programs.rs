@@ -1,12 +1,14 @@
 //! Locates a service's programs and builds their environments.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use sustain_proto::ServiceName;
 
 use super::CommandSettings;
@@ -140,16 +142,16 @@ impl Programs {
     /// Picks a free port for each forward with port 0. Another program could take the port before the service binds
     /// it; the start then fails and is retried elsewhere.
     pub(super) fn with_ports(mut self, wanted: &[PortForward]) -> Result<Self, ProgramError> {
-        // Hold the listeners until all ports are picked, so that the ports are distinct.
+        // Hold the sockets until all ports are picked, so that the ports are distinct.
         let mut held = Vec::new();
         self.forwards.clear();
         for forward in wanted {
             let failed = |source| ProgramError::Port { guest_port: forward.guest_port, source };
             let mut found = *forward;
             if found.host.port() == 0 {
-                let listener = TcpListener::bind(found.host).map_err(failed)?;
-                found.host = listener.local_addr().map_err(failed)?;
-                held.push(listener);
+                let socket = reserve_port(found.host).map_err(failed)?;
+                found.host = socket.local_addr().map_err(failed)?;
+                held.push(socket);
             }
             self.forwards.push(found);
         }
@@ -220,5 +222,26 @@ fn remove(dir: &Path) -> std::io::Result<()> {
         Ok(_) => fs::remove_file(dir),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
+    }
+}
+
+/// Binds a socket without listening. A child that another thread is starting may hold a copy of it for a moment after it
+/// is closed, and a listening one would keep the service from binding the port.
+fn reserve_port(address: SocketAddr) -> io::Result<TcpListener> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    Ok(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_can_listen_while_a_copy_of_the_reserving_socket_is_open() {
+        let copy = reserve_port("127.0.0.1:0".parse().unwrap()).unwrap();
+        TcpListener::bind(copy.local_addr().unwrap()).unwrap();
     }
 }
