@@ -52,6 +52,7 @@ impl Installation {
                      /etc/sustain and {STATE} away"
                 )));
         }
+        systemd::check()?;
         if let Some(address) = options.http() {
             TcpListener::bind(address).map_err(|error| {
                 Failure::new(1, format!("cannot listen on {address} for the status page: {error}"))

@@ -51,7 +51,7 @@ impl NodeOptions {
         }
     }
 
-    pub(super) fn allowed(&self) -> BTreeSet<Consent> {
+    pub(crate) fn allowed(&self) -> BTreeSet<Consent> {
         let consent = |allowed: &Allowed| match allowed {
             Allowed::Outbound => Consent::Outbound,
             Allowed::Hooks => Consent::Hooks,

@@ -19,9 +19,18 @@ const USERS_TEXT: &str = include_str!("../../../packaging/sustain.sysusers");
 const PACKAGED_PROGRAM: &str = "/usr/bin/snapctl";
 const LOCAL_PROGRAM: &str = "/usr/local/bin/snapctl";
 
+/// Fails if [`prepare`] would, because another unit has the name.
+pub(super) fn check() -> Result<(), Failure> {
+    if is_installed()? { owner().map(drop) } else { Ok(()) }
+}
+
+fn is_installed() -> Result<bool, Failure> {
+    Ok(run("systemctl", &["show", "--property=LoadState", "--value", UNIT])? != "not-found")
+}
+
 /// Installs the program, the user and the unit unless there is a unit already. Returns the user's ID and group ID.
 pub(super) fn prepare() -> Result<(u32, u32), Failure> {
-    if run("systemctl", &["show", "--property=LoadState", "--value", UNIT])? == "not-found" {
+    if !is_installed()? {
         let own = Path::new("/proc/self/exe");
         write_file(Path::new(LOCAL_PROGRAM), File::open(own).map_err(failed("read", own))?, 0o755)?;
         write_file(Path::new("/etc/sysusers.d/sustain.conf"), USERS_TEXT.as_bytes(), 0o644)?;
@@ -29,6 +38,10 @@ pub(super) fn prepare() -> Result<(u32, u32), Failure> {
         let text = UNIT_TEXT.replace(PACKAGED_PROGRAM, LOCAL_PROGRAM);
         write_file(&Path::new("/etc/systemd/system").join(UNIT), text.as_bytes(), 0o644)?;
     }
+    owner()
+}
+
+fn owner() -> Result<(u32, u32), Failure> {
     user().map_err(|failure| {
         failure.with_hint("`systemctl cat sustain` shows a unit of another origin: remove it, and try again")
     })

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -120,7 +120,8 @@ fn export(cluster: &Cluster, to: &Path) {
     assert_eq!(fs::metadata(to).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
-/// The file is older than the service and its key change, and the disk never had a secret.
+/// The file is older than the service and its key change, and the disk never had a secret. One copy of the
+/// service's definition is damaged.
 #[test]
 fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_join() {
     let bench = Bench::new();
@@ -139,6 +140,13 @@ fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_
     let homes = [0, 1, 2].map(|node| cluster.config(node).parent().unwrap().to_owned());
     homes.iter().for_each(|home| fs::remove_dir_all(home).unwrap());
 
+    let is_first_copy = |file: &PathBuf| {
+        let name = file.file_name().unwrap().to_str().unwrap();
+        name.starts_with("counter.") && !name.ends_with(".copy")
+    };
+    let definition = files_below(&disk.join("definitions")).into_iter().find(is_first_copy).unwrap();
+    fs::write(definition, "a bad sector").unwrap();
+
     let contents =
         || files_below(&disk).into_iter().map(|file| (fs::read(&file).unwrap(), file)).collect::<Vec<_>>();
     let (before, text) = (contents(), fs::read_to_string(&file).unwrap());
@@ -151,7 +159,7 @@ fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_
     }
     fs::write(&file, format!("\u{feff}  {}", text.trim_end().replace('\n', "\r\n"))).unwrap();
     let (code, output) = recover(&cluster, 1, &file, &disk);
-    assert!(code == Some(0) && output.contains("resumes"), "{output}");
+    assert!(code == Some(0) && output.contains(r#"WAITS: add `allow = ["command-driver"]`"#), "{output}");
     assert!(contents() == before, "the surviving disk was changed");
     cluster.allow(1, &["command-driver"]);
     cluster.spawn(1);

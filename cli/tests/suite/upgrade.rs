@@ -183,3 +183,24 @@ fn guest_saved_by_the_release_resumes_with_its_memory_and_disk() {
         }
     }
 }
+
+/// A released node stores the snapshots, but not the definition, which holds their key.
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn a_released_node_does_not_make_a_created_service_durable() {
+    let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
+    cluster.allow(0, &["command-driver"]);
+    [0, 2].into_iter().for_each(|node| cluster.spawn(node));
+    let options = ["--no-wait", "--interval", "0.2s", "--tolerance", "1"];
+    cluster.create_example(0, "counter", &example(&bench), &options);
+    cluster.programs[1] = released_snapctl();
+    cluster.spawn(1);
+    cluster.wait("replicas", || cluster.at(1, &["log", "counter"]).filter(|log| log[20].is_object()));
+    let durable = |cluster: &Cluster| cluster.status(0)?["services"][0]["durable_seq"].as_u64();
+    assert_eq!(durable(&cluster), None);
+
+    cluster.kill(1);
+    cluster.programs[1] = PROGRAM.into();
+    cluster.spawn(1);
+    cluster.wait("durability", || durable(&cluster));
+}

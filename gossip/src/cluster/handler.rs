@@ -50,6 +50,12 @@ pub trait Handler: Send + Sync + 'static {
         true
     }
 
+    /// Whether a peer's copy of a service counts towards durability. If not, its reports are dropped.
+    fn protects(&self, peer: NodeId, service: &ServiceName) -> bool {
+        let _ = (peer, service);
+        true
+    }
+
     /// Handles a client that a peer forwards to a guest port of a service. Call [`IncomingForward::accept`] or
     /// [`IncomingForward::refuse`]. The stream may outlive the future, but the future is cancelled when the cluster
     /// stops.

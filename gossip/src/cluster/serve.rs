@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
-use sustain_proto::NodeId;
 use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
+use sustain_proto::{NodeId, ServiceName};
 
 use crate::cluster::Layers;
 use crate::net::responder::{read_any, respond};
@@ -22,7 +22,9 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
             }
             stream = connection.accept_uni() => {
                 let Ok(stream) = stream else { return };
-                layers.net.tasks.spawn(messages::take(layers.replication.clone(), peer, stream));
+                let handler = layers.handler.clone();
+                let protects = move |service: &ServiceName| handler.protects(peer, service);
+                layers.net.tasks.spawn(messages::take(layers.replication.clone(), peer, stream, protects));
             }
         }
     }

@@ -166,6 +166,10 @@ impl Handler for NodeHandler {
         self.definitions.shares(peer, service)
     }
 
+    fn protects(&self, peer: NodeId, service: &ServiceName) -> bool {
+        self.definitions.protects(peer, service)
+    }
+
     fn shut_out(&self, peer: NodeId, reason: &str, time: Duration) {
         let for_ms = crate::clock::millis(time);
         let (name, reason) = (self.names.of(&peer), reason.to_owned());

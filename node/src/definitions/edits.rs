@@ -245,7 +245,7 @@ impl Definitions {
         }
     }
 
-    /// The majority ensures that no restoration is overlooked.
+    /// Every member must agree, so that neither a forced `undelete` in a minority nor one wrong clock loses a service.
     pub(super) async fn purge_expired(&self, now_ms: u64) {
         for definition in self.list() {
             let service = &definition.name;
@@ -259,6 +259,12 @@ impl Definitions {
                 .flatten()
                 .is_none_or(|seen_ms| now_ms.saturating_sub(seen_ms) < limits::GRACE_SEEN_MS)
             {
+                continue;
+            }
+            let (wall_ms, survey) = (clock::wall_ms(), self.survey(service).await);
+            let fingerprint = self.view(service).fingerprint;
+            let permits = |report: &Report| report.permits_expiry(fingerprint, wall_ms);
+            if !survey.iter().all(|(_, report)| report.as_ref().is_some_and(permits)) {
                 continue;
             }
             match self.edit(&definition.target(), Edit::Purge, Quorum::Majority).await {

@@ -1,11 +1,12 @@
 //! The registry on disk: one file per service, `NAME.ID`, replaced atomically. The files are inside the store, so that
-//! one surviving disk has everything but the cluster secret.
+//! one surviving disk has everything but the cluster secret. Each has a second copy, because one bad sector in it would
+//! make all snapshots of the service unreadable.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,8 @@ use super::logic::ledger::Heads;
 const DIRECTORY: &str = "definitions";
 /// The file with the authorities that a node without the cluster secret trusts.
 const AUTHORITIES: &str = "authorities";
+/// The suffix of a file's second copy.
+const COPY: &str = ".copy";
 const FORMAT: Format =
     Format { name: "definitions file", magic: *b"SUDf", version: 1, bytes_max: limits::FILE_BYTES_MAX };
 
@@ -53,33 +56,59 @@ impl Files {
         Self(store.join(DIRECTORY))
     }
 
-    /// Reads all records, and lists the files that are damaged. The peers replace those.
+    /// Reads all records, and lists the files of which both copies are damaged. The peers replace those.
     pub(super) fn read_all(&self) -> Result<(Vec<Record>, Vec<PathBuf>), DefinitionError> {
         let (mut records, mut damaged) = (Vec::new(), Vec::new());
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((records, damaged)),
             entries => entries.map_err(failed("list", &self.0))?,
         };
+        let mut services = BTreeSet::new();
         for entry in entries {
-            let path = entry.map_err(failed("list", &self.0))?.path();
-            let Some((name, id)) = parse_name(&path) else { continue };
-            match read(&path).and_then(|body| record(name, id, body)) {
+            services.extend(parse_name(&entry.map_err(failed("list", &self.0))?.path()));
+        }
+        for (name, id) in services {
+            match self.copies(&name, id).flatten().next() {
                 Some(record) => records.push(record),
-                None => damaged.push(path),
+                None => damaged.push(self.0.join(format!("{name}.{id}"))),
             }
         }
         Ok((records, damaged))
     }
 
+    /// Whether both copies of a service's file are readable.
+    pub(super) fn is_intact(&self, name: &ServiceName, id: ServiceId) -> bool {
+        self.copies(name, id).all(|copy| copy.is_some())
+    }
+
+    fn copies(&self, name: &ServiceName, id: ServiceId) -> impl Iterator<Item = Option<Record>> {
+        let path = move |suffix| self.0.join(format!("{name}.{id}{suffix}"));
+        ["", COPY].into_iter().map(move |suffix| record(name.clone(), id, read(&path(suffix))?))
+    }
+
     pub(super) fn write(&self, record: &Record) -> Result<(), DefinitionError> {
         let facts = record.heads.iter().map(|head| head.fact.clone()).collect();
-        self.replace(&format!("{}.{}", record.name, record.id), &Body { facts, freed: record.freed.clone() })
+        let (name, body) =
+            (format!("{}.{}", record.name, record.id), Body { facts, freed: record.freed.clone() });
+        // The first copy is read first, so a failure of either write leaves the old state in effect.
+        self.replace(&format!("{name}{COPY}"), &body)?;
+        self.replace(&name, &body)
     }
 
     /// When a service's file last changed, by this machine's clock.
     pub(super) fn changed_ms(&self, name: &ServiceName, id: ServiceId) -> Option<u64> {
         let modified = self.0.join(format!("{name}.{id}")).metadata().ok()?.modified().ok()?;
         Some(crate::clock::millis(modified.duration_since(UNIX_EPOCH).ok()?))
+    }
+
+    /// Marks a service's file as changed now.
+    pub(super) fn touch(&self, name: &ServiceName, id: ServiceId) -> Result<(), DefinitionError> {
+        let path = self.0.join(format!("{name}.{id}"));
+        match File::open(&path).and_then(|file| file.set_modified(SystemTime::now())) {
+            // The node writes it again.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            touched => touched.map_err(failed("touch", &path)),
+        }
     }
 
     /// The trusted authorities. If the file is damaged, the node learns them again.
@@ -106,7 +135,7 @@ impl Files {
 
 fn parse_name(path: &Path) -> Option<(ServiceName, ServiceId)> {
     let (name, id) = path.file_name()?.to_str()?.split_once('.')?;
-    Some((name.parse().ok()?, id.parse().ok()?))
+    Some((name.parse().ok()?, id.strip_suffix(COPY).unwrap_or(id).parse().ok()?))
 }
 
 /// Reads a file that ends in the hash of its contents.

@@ -48,6 +48,12 @@ pub(super) const GRACE_MS: u64 = 7 * 24 * 3_600_000;
 /// because the clock of the node that deleted it may have been far behind.
 pub(super) const GRACE_SEEN_MS: u64 = GRACE_MS - 3_600_000;
 
+/// How far a node's clock may be ahead of another member's when it purges an expired service.
+pub(super) const CLOCK_LEAD_MAX_MS: u64 = 3_600_000;
+
+/// The interval at which the files of the services are checked and, if damaged, written again.
+pub(super) const FILE_CHECK: Duration = Duration::from_secs(3_600);
+
 /// The timeout of one request. A request to pull includes the peer's own requests and a sync of its disk.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

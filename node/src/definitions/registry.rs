@@ -75,6 +75,8 @@ pub(super) struct PeerState {
     pub(super) cursor: Cursor,
     /// Whether this node has pulled from it, or has found that it has nothing to offer.
     pub(super) is_heard: bool,
+    /// Whether it cannot store this cluster's definitions: it runs an older version, or has another cluster secret.
+    pub(super) is_stranger: bool,
     /// For each name that was used again, the purged services that the peer has freed.
     pub(super) freed: BTreeMap<ServiceName, Hash>,
 }
@@ -222,6 +224,14 @@ impl Definitions {
         self.0.known.lock().shares(peer, name)
     }
 
+    /// Whether a peer's copy of a service protects it. If the service's key is part of a definition, a copy without
+    /// that definition cannot be read after this node is lost.
+    pub(crate) fn protects(&self, peer: NodeId, name: &ServiceName) -> bool {
+        let known = self.0.known.lock();
+        !known.living.contains(name)
+            || known.peers.get(&peer).is_some_and(|it| it.is_heard && !it.is_stranger)
+    }
+
     /// The purges that this node can carry out now.
     pub(crate) fn purges(&self) -> Vec<Purge> {
         let known = self.0.known.lock();
@@ -315,6 +325,29 @@ impl Shared {
         outcome
     }
 
+    /// Writes the files of living services again if a copy is damaged or missing.
+    pub(super) fn repair_files(&self) -> Result<(), DefinitionError> {
+        let _writing = self.writing.lock();
+        let mut services = Vec::new();
+        let known = self.known.lock();
+        for name in &known.living {
+            let namesakes = known.ledger.namesakes(name).into_iter().flatten();
+            services.extend(namesakes.map(|(id, heads)| Record {
+                name: name.clone(),
+                id: *id,
+                heads: heads.clone(),
+                freed: known.freed.get(id).cloned(),
+            }));
+        }
+        drop(known);
+        services.retain(|record| !record.heads.is_empty() && !self.files.is_intact(&record.name, record.id));
+        for record in services {
+            tracing::warn!(service = %record.name, "a copy of the definition is damaged, and is written again");
+            self.files.write(&record)?;
+        }
+        Ok(())
+    }
+
     /// Writes the file of each service that the facts change, in the order of their first appearance.
     fn store_facts(&self, facts: Facts, stored: &mut Vec<Record>) -> Result<(), DefinitionError> {
         let mut services: BTreeMap<(ServiceName, ServiceId), (usize, Facts)> = BTreeMap::new();
@@ -351,7 +384,9 @@ impl Shared {
     fn interpret(&self, known: &mut Known, name: &ServiceName) {
         let view = known.ledger.namesakes(name).map(|it| View::of(it, &self.signers)).unwrap_or_default();
         self.store.ban_keys(view.purged.values().flatten().copied());
-        self.store.share_keys(name, &view.secrets(), view.ring.sealing());
+        // A namesake in the configuration must not use a created service's key: a purge would remove its snapshots.
+        let is_namesake = view.definition.is_some() && self.configured.contains_key(name);
+        self.store.share_keys(name, &view.secrets(), view.ring.sealing().filter(|_| !is_namesake));
         let before = known.views.get(name).and_then(|view| view.definition.as_ref());
         for conflict in view.definition.iter().flat_map(|definition| &definition.conflicts) {
             if before.is_none_or(|before| !before.conflicts.contains(conflict)) {

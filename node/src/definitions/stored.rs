@@ -11,6 +11,7 @@ use super::files::{Files, Record};
 use super::logic::authority::Signer;
 use super::logic::ledger::{Namesakes, merge};
 use super::logic::view::{Definition, View};
+use crate::config::{Consent, ServiceSpec};
 
 /// The definitions and keys that a store holds at one moment. Reading them changes nothing.
 #[derive(Debug)]
@@ -69,6 +70,23 @@ impl StoredDefinitions {
     #[must_use]
     pub fn secrets(&self, name: &ServiceName) -> Vec<Secret> {
         self.views.get(name).map(View::secrets).unwrap_or_default()
+    }
+
+    /// Gives the deleted services in a store, which has these definitions, another seven days until their purge.
+    ///
+    /// # Errors
+    /// If a file cannot be changed.
+    pub fn postpone_purges(&self, store: &Path) -> Result<(), DefinitionError> {
+        let files = Files::in_store(store);
+        self.list().try_for_each(|definition| files.touch(&definition.name, definition.id))
+    }
+
+    /// What a node must allow to run a created service.
+    #[must_use]
+    pub fn consents(&self, name: &ServiceName) -> BTreeSet<Consent> {
+        let definition = self.views.get(name).and_then(|view| view.definition.as_ref());
+        let spec = definition.and_then(|definition| ServiceSpec::parse(&definition.settings).ok());
+        spec.map(|spec| Consent::needed_by(&spec.service)).unwrap_or_default()
     }
 
     /// Gives all keys to the open store.

@@ -18,7 +18,7 @@ use super::logic::authority::{Credentials, check};
 use super::logic::fact::{Fact, Hash};
 use super::logic::message::{self, Cursor, FORMAT, Report, Request, Response};
 use super::logic::view::{View, hash_of_ids};
-use super::registry::Definitions;
+use super::registry::{Definitions, Shared};
 
 /// Why an exchange with a peer failed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,8 @@ impl Definitions {
                 tokio::join!(
                     definitions.exchange_forever(&cluster),
                     definitions.settle(&cluster),
-                    definitions.keep_up()
+                    definitions.keep_up(),
+                    definitions.check_files()
                 )
             };
             cancel.run_until_cancelled(Box::pin(work)).await;
@@ -66,6 +67,15 @@ impl Definitions {
         if reachable {
             self.0.known.lock().due.insert(peer);
             self.0.wake.notify_one();
+        }
+    }
+
+    async fn check_files(&self) {
+        loop {
+            if let Err(error) = self.blocking(Shared::repair_files).await {
+                tracing::warn!(error = error_chain(&error), "cannot repair a service definition");
+            }
+            sleep(limits::FILE_CHECK).await;
         }
     }
 
@@ -163,7 +173,9 @@ impl Definitions {
     pub(super) async fn exchange(&self, cluster: &Cluster, peer: NodeId) -> Result<(), SyncError> {
         let pulled = self.pull(cluster, peer).await;
         if pulled.as_ref().is_err_and(SyncError::is_unsupported) {
-            self.0.known.lock().peers.entry(peer).or_default().is_heard = true;
+            let mut known = self.0.known.lock();
+            let state = known.peers.entry(peer).or_default();
+            (state.is_heard, state.is_stranger) = (true, true);
         }
         let theirs = pulled?;
         let mut outcome = Ok(());
@@ -188,6 +200,10 @@ impl Definitions {
             let Response::Changes(mut changes) = ask(cluster, peer, &request).await? else {
                 return Err(SyncError::Answer);
             };
+            let Credentials { authorities, signatures } = &changes.credentials;
+            let is_own = |authority| self.0.credentials.authorities.contains(authority);
+            self.0.known.lock().peers.entry(peer).or_default().is_stranger =
+                self.can_author() && !signatures.is_empty() && !authorities.iter().any(is_own);
             if !self.can_author() && self.learn_authorities(cluster, peer, changes.credentials).await? {
                 continue;
             }
@@ -294,6 +310,7 @@ impl Definitions {
                 fingerprint: view.fingerprint,
                 freed: hash_of_ids(known.freed_of(view)),
                 has_secret: !shared.signers.is_empty(),
+                wall_ms: crate::clock::wall_ms(),
                 keys_used: keys_used.into_iter().take(limits::KEYS_MAX).collect(),
             })
         })
@@ -304,7 +321,13 @@ impl Definitions {
     pub(crate) async fn answer(self, from: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
         let response = match sustain_proto::decode(FORMAT, &request).ok()? {
             Request::Changes { cursor, digest } => {
-                let known = self.0.known.lock();
+                let mut known = self.0.known.lock();
+                // A peer can be upgraded or get another secret without ever seeming unreachable.
+                if cursor == Cursor::default() && known.peers.get(&from).is_some_and(|peer| peer.is_stranger)
+                {
+                    known.due.insert(from);
+                    self.0.wake.notify_one();
+                }
                 let authorities = known.trusted.iter().copied().collect();
                 let credentials = match self.can_author() {
                     true => self.0.credentials.clone(),

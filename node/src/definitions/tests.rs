@@ -15,9 +15,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::logic::authority::Signer;
+use super::logic::message::Report;
 use super::logic::revise::{Author, Edit};
 use super::{DefinitionError, Definitions, MemberState, Quorum, State, StoredDefinitions, limits};
-use crate::config::{Config, NodeConfig, save_secrets};
+use crate::config::{Config, NodeConfig, ServiceConfig, save_secrets};
 
 struct Relay(Definitions);
 
@@ -61,6 +62,8 @@ struct World {
     directory: tempfile::TempDir,
     nodes: Vec<(NodeKey, UdpSocket, Store)>,
     running: [Option<Running>; 3],
+    /// The services in the configuration of the nodes that start from now on.
+    configured: Vec<ServiceConfig>,
 }
 
 fn secrets(byte: u8) -> Secrets {
@@ -90,7 +93,12 @@ impl World {
             let store = Store::open(&directory.path().join(number.to_string()), options).unwrap();
             (NodeKey::generate().unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap(), store)
         };
-        let mut world = Self { nodes: (0..3).map(node).collect(), directory, running: Default::default() };
+        let mut world = Self {
+            nodes: (0..3).map(node).collect(),
+            directory,
+            running: Default::default(),
+            configured: Vec::new(),
+        };
         for node in started {
             world.start(*node).await;
         }
@@ -105,8 +113,9 @@ impl World {
         };
         let mut nodes: Vec<NodeConfig> = self.nodes.iter().enumerate().map(entry).collect();
         let secret_file = (number < 2).then(|| self.directory.path().join("secret"));
-        let config =
+        let mut config =
             Config { secret_file, ..Config::new("test".to_owned(), format!("n{number}"), nodes.clone()) };
+        config.services.clone_from(&self.configured);
         let ((key, socket, store), own) = (&self.nodes[number], nodes.remove(number));
         let definitions = Definitions::open(&config, own.id, store.clone(), Arc::default()).unwrap();
         let settings = ClusterConfig {
@@ -220,6 +229,9 @@ async fn a_minority_neither_deletes_nor_purges_nor_encrypts_with_a_new_key() {
 
     world.start(1).await;
     until("the new key", || seals(&world, 0) && seals(&world, 1)).await;
+    // The third member may have restored the service.
+    alone.purge_expired(purge_ms).await;
+    world.start(2).await;
     alone.purge_expired(purge_ms - 1).await;
     assert!(alone.get(&mail()).is_some() && alone.purges().is_empty());
     while alone.get(&mail()).is_some() {
@@ -231,7 +243,7 @@ async fn a_minority_neither_deletes_nor_purges_nor_encrypts_with_a_new_key() {
 
 #[tokio::test]
 async fn a_name_is_shared_only_with_nodes_that_have_finished_its_purge() {
-    let world = World::with(&[0, 1]).await;
+    let world = World::with(&[0, 1, 2]).await;
     let (one, other) = (world.at(0), world.at(1));
     let old = one.create(mail(), "old".to_owned()).await.unwrap().definition.unwrap();
     until("the definition", || other.get(&mail()).is_some()).await;
@@ -255,4 +267,45 @@ async fn a_name_is_shared_only_with_nodes_that_have_finished_its_purge() {
     other.finish_purge(other.purges().remove(0)).unwrap();
     assert!(other.lease(&new).is_some());
     until("sharing", || one.shares(peer, &mail()) && other.shares(one.0.node, &mail())).await;
+}
+
+#[test]
+fn a_node_whose_clock_has_jumped_ahead_may_not_purge() {
+    let (fingerprint, day_ms) = ([1; 32], 86_400_000);
+    let report =
+        Report { fingerprint, freed: [0; 32], has_secret: true, wall_ms: day_ms, keys_used: Vec::new() };
+    assert!(report.permits_expiry(fingerprint, 0) && report.permits_expiry(fingerprint, day_ms + 60_000));
+    assert!(!report.permits_expiry(fingerprint, 8 * day_ms) && !report.permits_expiry([2; 32], day_ms));
+}
+
+#[tokio::test]
+async fn a_member_with_another_cluster_secret_protects_no_created_service() {
+    let mut world = World::with(&[0, 2]).await;
+    world.at(0).create(mail(), "first".to_owned()).await.unwrap();
+    let path = world.directory.path().join("secret");
+    std::fs::remove_file(&path).unwrap();
+    save_secrets(&path, &secrets(2)).unwrap();
+    world.start(1).await;
+    let protects = |node: usize, name| world.at(0).protects(world.at(node).0.node, &name);
+    let is_heard = |peer| world.at(0).0.known.lock().peers.get(&peer).is_some_and(|peer| peer.is_heard);
+    until("the exchanges", || is_heard(world.at(1).0.node) && protects(2, mail())).await;
+    assert!(!protects(1, mail()) && protects(1, "files".parse().unwrap()));
+}
+
+#[tokio::test]
+async fn a_damaged_file_is_repaired_and_a_configured_namesake_keeps_its_own_key() {
+    let mut world = World::with(&[0]).await;
+    let id = world.at(0).create(mail(), "first".to_owned()).await.unwrap().definition.unwrap().id;
+    let store = world.nodes[0].2.clone();
+    let sealing = || store.keys(&mail()).keys.iter().find(|key| key.seals).unwrap().id;
+    let (created_key, file) = (sealing(), store.path().join(format!("definitions/mail.{id}")));
+    world.stop(0).await;
+    let intact = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &intact[1..]).unwrap();
+
+    world.configured.push(toml::from_str("name = 'mail'\nfirst-server = 'n0'").unwrap());
+    world.start(0).await;
+    assert_eq!(world.at(0).get(&mail()).unwrap().id, id);
+    until("the repair", || std::fs::read(&file).unwrap() == intact).await;
+    assert_ne!(sealing(), created_key, "a purge would remove the snapshots of the configured service");
 }

@@ -196,6 +196,10 @@ fn create_service_secret(
     save(config, &text).map_err(|error| Failure::new(1, error_chain(&error)))
 }
 
+/// What remains to be done after a change of the cluster's secret.
+pub(super) const CREATED_KEYS: &str = "the old secret can still read services made by `service create`: once every \
+    node has forgotten it and restarted, run `snapctl key change SERVICE` for each";
+
 fn describe(service: Option<&ServiceName>, secrets: &Secrets, files: &[SecretFile]) -> String {
     let mut text = String::new();
     for file in files {
@@ -207,10 +211,13 @@ fn describe(service: Option<&ServiceName>, secrets: &Secrets, files: &[SecretFil
     }
     text.push_str(
         "1. copy the file, mode 0600, to every node that may run the service, before restarting any\n\
-         2. restart the nodes one at a time; the next rebase encrypts all data with the new key\n\
+         2. restart the nodes one at a time; the next rebase encrypts the configured services with the new key\n\
          3. wait until `snapctl key list` on each node shows that the old key is unused\n\
          4. remove the old key with `snapctl key forget`, and back up the new one with `snapctl key export`\n\
          earlier recovery files lack this secret: export a new one with `snapctl key export --recovery`",
     );
+    if service.is_none() {
+        text.push_str(&format!("\n{CREATED_KEYS}"));
+    }
     text
 }

@@ -80,6 +80,14 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
             match (removed.is_empty(), kept) {
                 (true, 0) => format!("{} has no older secret", path.display()),
                 (true, _) => "nothing was removed: snapshots on this node need every secret".to_owned(),
+                (false, _) if service.is_none() => {
+                    format!(
+                        "removed {} from {}\n{}",
+                        removed.join(", "),
+                        path.display(),
+                        super::change::CREATED_KEYS
+                    )
+                }
                 (false, _) => format!("removed {} from {}", removed.join(", "), path.display()),
             }
         },

@@ -96,6 +96,9 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
     let source = copy::find_store(&args.from)?;
     copy::refuse_running(&source)?;
     let stored = survey::definitions(&source, &file)?;
+    for path in stored.damaged() {
+        output.message(&format!("warning: {} is damaged, so the key in it is lost", path.display()));
+    }
     let details = details(&args)?;
     let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
     if installation.is_some() {
@@ -107,11 +110,8 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
         "the former nodes cannot join the recovered cluster, and its services run twice if they return";
     args.confirm.ask(consequence, output)?;
     let look = |store: &Path| survey::services(store, &source, &file, &stored);
-    let found = if is_in_place { look(&source)? } else { stage(&source, directory, output, look)? };
-    stored
-        .damaged()
-        .iter()
-        .for_each(|path| output.message(&format!("warning: {} is damaged", path.display())));
+    let mut found = if is_in_place { look(&source)? } else { stage(&source, directory, output, look)? };
+    stored.postpone_purges(&directory.join("store"))?;
     let is_kept = |name: &_| {
         !stored.list().any(|it| it.name == *name)
             && found.iter().any(|it| it.service == *name && it.outcome == Outcome::Resumes)
@@ -119,6 +119,9 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
     let own = write_secrets(directory, &file, details)?;
     let text =
         file.configuration(&own, args.listen, is_kept).map_err(|error| Failure::new(1, error.to_string()))?;
+    for found in &mut found {
+        found.needs_allow = &stored.consents(&found.service) - &args.node.allowed();
+    }
     let mut config = directory.join("config.toml");
     replace_file(&config, text.as_bytes()).map_err(failed("write", &config))?;
     let started = installation.map(Installation::finish).transpose()?;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
+use sustain_node::config::Consent;
 use sustain_node::definitions::{RecoveryFile, State, StoredDefinitions};
 use sustain_node::operations::Failure;
 use sustain_proto::{ServiceName, SnapshotId};
@@ -36,6 +37,8 @@ pub(super) struct Found {
     /// The newest complete snapshot.
     snapshot: Option<SnapshotId>,
     time_ms: Option<u64>,
+    /// What the new node must allow before the service runs.
+    pub(super) needs_allow: BTreeSet<Consent>,
 }
 
 fn mismatch(store: &Path) -> Failure {
@@ -82,7 +85,7 @@ pub(super) fn services(
             None => Outcome::DataOnly,
         };
         let (snapshot, time_ms) = newest.map(|newest| (newest.id, newest.time_ms)).unzip();
-        all.push(Found { service, outcome, snapshot, time_ms });
+        all.push(Found { service, outcome, snapshot, time_ms, needs_allow: BTreeSet::new() });
     }
     if all.iter().any(|found| !found.is_lost()) {
         return Ok(all);
@@ -102,11 +105,15 @@ impl Found {
 
 pub(super) fn describe(all: &[Found]) -> String {
     let mut rows = vec![["service", "newest snapshot", "result"].map(str::to_owned).to_vec()];
-    for Found { service, outcome, time_ms, .. } in all {
+    for Found { service, outcome, time_ms, needs_allow, .. } in all {
         let time = time_ms
             .and_then(|ms| jiff::Timestamp::try_from(UNIX_EPOCH + Duration::from_secs(ms / 1_000)).ok());
         let result = match outcome {
-            Outcome::Resumes => "resumes".to_owned(),
+            Outcome::Resumes if needs_allow.is_empty() => "resumes".to_owned(),
+            Outcome::Resumes => {
+                let names: Vec<&str> = needs_allow.iter().map(|consent| consent.as_str()).collect();
+                format!("WAITS: add `allow = {names:?}` at the top of the configuration, and reload the node")
+            }
             Outcome::Deleted => format!("is deleted; `snapctl service undelete {service}` restores it"),
             Outcome::DataOnly => {
                 "data only: use `snapctl gather`, or `snapctl service add` to run it".to_owned()

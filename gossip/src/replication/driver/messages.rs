@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
-use sustain_proto::NodeId;
 use sustain_proto::wire::Lane;
+use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -70,8 +70,14 @@ async fn write(net: &Net, stream: &mut SendStream, frame: &[u8]) -> bool {
     true
 }
 
-/// Receives a peer's messages from a stream. A peer that sends too fast is slowed by flow control.
-pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream: RecvStream) {
+/// Receives a peer's messages from a stream. A peer that sends too fast is slowed by flow control. `protects` says
+/// whether its copy of a service counts.
+pub(crate) async fn take(
+    replication: Arc<Replication>,
+    peer: NodeId,
+    mut stream: RecvStream,
+    protects: impl Fn(&ServiceName) -> bool,
+) {
     loop {
         let mut length = [0; LENGTH_BYTES];
         if stream.read_exact(&mut length).await.is_err() {
@@ -92,6 +98,7 @@ pub(crate) async fn take(replication: Arc<Replication>, peer: NodeId, mut stream
             Ok(Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. }) => {
                 return replication.net.misbehaved(peer, Violation::Improper);
             }
+            Ok(Message::Report(report)) if !protects(&report.service) => {}
             Ok(message) => {
                 let event = Event::Message { from: peer, message };
                 if replication.messages.send(Input::Message { event, _budget: budget }).await.is_err() {

@@ -61,9 +61,18 @@ pub(crate) struct Report {
     /// Identifies the purged services of which nothing is left on the node.
     pub(crate) freed: Hash,
     pub(crate) has_secret: bool,
+    /// Its time, in milliseconds since 1970.
+    pub(crate) wall_ms: u64,
     /// The keys that its snapshots and their catalogs need.
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::KEYS_MAX }>")]
     pub(crate) keys_used: Vec<KeyId>,
+}
+
+impl Report {
+    /// Whether this member lets a node purge an expired service, if that node has this fingerprint and this time.
+    pub(crate) fn permits_expiry(&self, fingerprint: Hash, wall_ms: u64) -> bool {
+        self.fingerprint == fingerprint && wall_ms.saturating_sub(self.wall_ms) <= limits::CLOCK_LEAD_MAX_MS
+    }
 }
 
 /// Answers [`Request::Changes`].
