@@ -382,6 +382,7 @@ pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
         health.hardware.as_ref().zip(health.next_hardware.as_ref()).filter(|_| health.needs_restart())?;
     let changes = [
         (next.memory_bytes != now.memory_bytes, format!("{} of memory", text::bytes(next.memory_bytes))),
+        (next.uses_kvm == Some(true) && now.uses_kvm != Some(true), "KVM".to_owned()),
         (next.cpus != now.cpus, counted(next.cpus.into(), "CPU", "CPUs")),
         (
             next.disk_bytes > now.disk_bytes,

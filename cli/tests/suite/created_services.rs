@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -54,8 +55,9 @@ fn peek(cluster: &Cluster, node: u8) -> (u64, String) {
     cluster.wait("a response", || cluster.ask(node, "/peek"))
 }
 
-fn wait_for_level(cluster: &Cluster, node: usize, level: u64) {
-    let is_reached = |status: &Value| status["services"][0]["durable_survives"] == level;
+fn wait_for_level(cluster: &Cluster, node: usize, levels: RangeInclusive<u64>) {
+    let level = |status: &Value| status["services"][0]["durable_survives"].as_u64();
+    let is_reached = |status: &Value| level(status).is_some_and(|level| levels.contains(&level));
     cluster.wait("the level", || cluster.admin(node, "/v1/status").ok().filter(is_reached));
 }
 
@@ -76,7 +78,7 @@ fn nodes_that_were_offline_or_joined_later_take_over() {
     cluster.allow(joined.into(), &["command-driver"]);
     cluster.spawn(joined);
     cluster.spawn(2);
-    wait_for_level(&cluster, 1, 1);
+    wait_for_level(&cluster, 1, 1..=2);
     let state = count(&cluster, joined);
     assert_eq!(peek(&cluster, 2), state);
     cluster.wait_for_durability(1);
@@ -88,7 +90,7 @@ fn nodes_that_were_offline_or_joined_later_take_over() {
     assert_eq!(peek(&cluster, joined), state);
     let state = count(&cluster, joined);
     cluster.wait_for_durability(2);
-    wait_for_level(&cluster, 2, 0);
+    wait_for_level(&cluster, 2, 0..=0);
 
     expect(&cluster, 3, "service set counter --type 3", 12, "--force");
     expect(&cluster, 3, "service delete counter --yes", 12, "--force");
@@ -137,6 +139,12 @@ fn two_nodes_change_delete_and_recreate_a_service() {
     expect(&cluster, 0, &again, 2, "still has its snapshots");
     expect(&cluster, 0, "service undelete counter", 0, "resumes");
     assert_eq!(peek(&cluster, 1), state);
+
+    expect(&cluster, 1, "service set counter --probe banner:mistyped", 0, "changed counter");
+    let primary = cluster.server(None);
+    wait_for_text(&cluster, primary, "status", "the new probe has never passed");
+    assert!(!run(&cluster, primary, "status").1.contains("is down"), "clients are still served");
+    expect(&cluster, 1, "service set counter --probe none", 0, "changed counter");
 
     expect(&cluster, 1, "service set counter --interval 0.2s --type 0", 0, "changed counter");
     let primary = cluster.server(None);
@@ -298,4 +306,14 @@ fn long_guest_restarts_with_new_hardware_on_a_node_that_never_had_its_files() {
     let hardware = cluster.status(1).unwrap()["services"][0]["hardware"].clone();
     let found = ["memory_bytes", "cpus", "disk_bytes"].map(|field| hardware[field].as_u64().unwrap());
     assert_eq!(found, [192 << 20, 2, 8 << 20]);
+
+    let (_, boot) = peek(&cluster, 0);
+    expect(&cluster, 0, "service set guest --cpu no-such-model --yes", 2, "cannot run this hardware");
+    if hardware["uses_kvm"] == false {
+        expect(&cluster, 0, "service set guest --accel kvm --yes", 2, "cannot run this hardware");
+    }
+    expect(&cluster, 1, "service set guest --memory 160M --no-restart", 0, "pending");
+    assert_eq!(peek(&cluster, 0).1, boot);
+    expect(&cluster, 1, "service set guest --memory 160M --yes", 0, "has restarted");
+    assert_ne!(peek(&cluster, 0).1, boot);
 }

@@ -53,7 +53,7 @@ impl Resources {
             machine: MachineConfig {
                 service: service.name.clone(),
                 node,
-                peers: peers.clone().collect(),
+                peers: peers.collect(),
                 priority: config.own().map_or(0, |own| own.priority),
                 eligible: problem.is_none(),
                 first: wanted.is_first,
@@ -68,7 +68,10 @@ impl Resources {
             kind: service.kind,
             disk: self.disk.clone(),
             definition: service::definition_of(service),
-            standbys: peers.collect(),
+            standbys: match service.is_created {
+                true => Vec::new(),
+                false => config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),
+            },
             cluster: self.cluster.clone(),
             events: self.events.clone(),
             tasks: tasks.clone(),
@@ -78,6 +81,7 @@ impl Resources {
                 deadline: Duration::from_millis(merge.timeout.as_millis()),
             }),
             policy: ServicePolicy {
+                is_created: service.is_created,
                 follows_members: service.adapts_tolerance,
                 cold_boot: service.hardware.cold_boot,
                 minority_needs_operator: !service.minority_takeover(),

@@ -20,7 +20,7 @@ use super::instance::{Instance, Reserved};
 use super::resources::Resources;
 use super::wanted::{self, Wanted};
 use crate::api::boot_files::BootFiles;
-use crate::config::NodeSettings;
+use crate::config::{Consent, NodeSettings};
 use crate::definitions::{Definition, Definitions};
 use crate::limits;
 use crate::logic::Role;
@@ -142,10 +142,15 @@ impl Supervisor {
 
     async fn apply(&mut self, wanted: Wanted) {
         let name = wanted.settings.name.clone();
-        // A VM cannot change its driver, so a change of that consent restarts the service on this node.
-        let has_other_driver =
-            |instance: &Instance| instance.wanted.settings.command != wanted.settings.command;
-        if self.instances.get(&name).is_some_and(has_other_driver) {
+        // A running VM can change neither its driver nor its network, so a change of those consents hands it over.
+        let is_outbound = |wanted: &Wanted| wanted.settings.vm.as_ref().is_some_and(|vm| vm.outbound);
+        let is_withheld =
+            !is_outbound(&wanted) && !self.node.config.options.allow.contains(&Consent::Outbound);
+        let has_other_consent = |instance: &Instance| {
+            instance.wanted.settings.command != wanted.settings.command
+                || (is_withheld && is_outbound(&instance.wanted))
+        };
+        if self.instances.get(&name).is_some_and(has_other_consent) {
             self.stop(&name, true).await;
         }
         if let Some(instance) = self.instances.get_mut(&name) {

@@ -90,8 +90,10 @@ pub(crate) struct Facts {
     pub(crate) can_be_durable: bool,
     /// The reachable standbys know the state that this node reports.
     pub(crate) peers_agree: bool,
-    /// This node and enough others have pinned the frozen state.
-    pub(crate) is_pinned: bool,
+    /// This node has pinned the frozen state.
+    pub(crate) is_pinned_here: bool,
+    /// Enough other nodes have pinned it.
+    pub(crate) is_pinned_elsewhere: bool,
     /// Why snapshots fail.
     pub(crate) snapshot_error: Option<String>,
 }
@@ -224,7 +226,9 @@ impl Operation {
                 self.shut_down(now_ms, how, request_ms)
             }
             (Phase::Pinning, Goal::RollBack { to, force, cold_boot }) => {
-                if facts.is_pinned || (force && elapsed_ms >= AGREEMENT_MS) {
+                if facts.is_pinned_here
+                    && (facts.is_pinned_elsewhere || (force && elapsed_ms >= AGREEMENT_MS))
+                {
                     self.enter(now_ms, Phase::Restoring, Some(Step::Restore { to, cold_boot }))
                 } else if elapsed_ms >= PINNING_MS {
                     self.end(now_ms, Err(Setback::NotPinned), Some(Step::Thaw))
@@ -335,10 +339,12 @@ mod tests {
         let (freeze, restore) =
             (Next::Do(Step::Freeze { to: TO }), Next::Do(Step::Restore { to: TO, cold_boot: false }));
         let refused = [freeze.clone(), Next::Do(Step::Thaw), Next::Done(Err(Setback::NotPinned))];
-        assert_eq!(run(&mut Operation::new(goal(false), 0), 0..99_000, &agreed()), refused);
+        let only_here = Facts { is_pinned_here: true, ..agreed() };
+        assert_eq!(run(&mut Operation::new(goal(false), 0), 0..99_000, &only_here), refused);
+        assert_eq!(run(&mut Operation::new(goal(true), 0), 0..99_000, &agreed()), refused);
         let proceeds = [freeze, restore];
-        assert_eq!(run(&mut Operation::new(goal(true), 0), 0..9_000, &agreed()), proceeds);
-        let pinned = Facts { is_pinned: true, ..agreed() };
+        assert_eq!(run(&mut Operation::new(goal(true), 0), 0..9_000, &only_here), proceeds);
+        let pinned = Facts { is_pinned_elsewhere: true, ..only_here };
         assert_eq!(run(&mut Operation::new(goal(false), 0), 0..300, &pinned), proceeds);
     }
 

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sustain_proto::wire::{Ballot, Call, Reply};
 use sustain_proto::{Forks, Held, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_vmdriver::Vm;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::command::{Answer, Command, LossRequest, STOPPING};
@@ -31,7 +31,11 @@ pub(crate) struct ServiceHandle {
     waiting: WaitingClients,
     leader: watch::Receiver<Option<Term>>,
     primary_clock: Arc<PrimaryClock>,
+    vm_calls: Arc<Semaphore>,
 }
+
+/// The calls of [`ServiceHandle::with_vm`] that may wait in the VM thread's queue, which must keep room for a stop.
+const VM_CALLS_MAX: usize = 2;
 
 /// The last reading of a primary's clock, in milliseconds, and when it arrived.
 type PrimaryClock = Mutex<Option<(Term, u64, Instant)>>;
@@ -58,6 +62,7 @@ impl ServiceHandle {
         let handle = Self {
             leader: leader.subscribe(),
             primary_clock: Arc::default(),
+            vm_calls: Arc::new(Semaphore::new(VM_CALLS_MAX)),
             name,
             commands: sender.clone(),
             target: target.subscribe(),
@@ -97,8 +102,12 @@ impl ServiceHandle {
         &self,
         work: impl FnOnce(&mut dyn Vm) -> T + Send + 'static,
     ) -> Option<T> {
-        self.ask(|answer| Command::ForVm(VmCommand::With(Box::new(move |vm| drop(answer.send(work(vm)))))))
-            .await
+        // The permit stays in the VM thread's queue with the work, also after the caller has given up.
+        let permit = self.vm_calls.clone().acquire_owned().await.ok()?;
+        self.ask(|answer| {
+            Command::ForVm(VmCommand::With(Box::new(move |vm| drop((answer.send(work(vm)), permit)))))
+        })
+        .await
     }
 
     /// The newest snapshot that the primary is known to have taken.

@@ -107,7 +107,9 @@ impl ServiceHealth {
     #[must_use]
     pub fn needs_restart(&self) -> bool {
         self.hardware.as_ref().zip(self.next_hardware.as_ref()).is_some_and(|(now, next)| {
-            *now != Hardware { disk_bytes: next.disk_bytes.max(now.disk_bytes), ..next.clone() }
+            let (disk_bytes, uses_kvm) =
+                (next.disk_bytes.max(now.disk_bytes), next.uses_kvm.or(now.uses_kvm));
+            *now != Hardware { disk_bytes, uses_kvm, ..next.clone() }
         })
     }
 }

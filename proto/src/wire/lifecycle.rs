@@ -51,6 +51,8 @@ pub struct Hardware {
     pub machine: String,
     /// The size of the disk, if that is known.
     pub disk_bytes: Option<u64>,
+    /// Whether it runs under KVM, unless that is left to the host.
+    pub uses_kvm: Option<bool>,
 }
 
 /// The state that a rollback left, which every node pins.
@@ -95,6 +97,8 @@ pub struct Lifecycle {
     /// The pins of the latest rollbacks.
     #[serde(deserialize_with = "bounded::list::<_, _, { Lifecycle::PINS_MAX }>")]
     pub pins: Vec<SharedPin>,
+    /// Authenticates `pins` under the service's key.
+    pub pins_proof: [u8; 32],
 }
 
 impl Lifecycle {

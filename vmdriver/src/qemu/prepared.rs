@@ -130,6 +130,10 @@ impl Restore {
         let accel = match (spec.accel, saved.accelerator()) {
             // Emulation is slower, but a cold boot would lose the guest's memory.
             (Accel::Auto, Some(Accel::Tcg)) => Accel::Tcg,
+            // A changed setting applies at the next boot.
+            (_, Some(saved)) if self.spec.self_contained && spec.accel != Accel::Auto => {
+                qemu.choose_accel(saved)?
+            }
             (wanted, _) => qemu.choose_accel(wanted)?,
         };
         let blueprint = self.chassis.blueprint(spec, accel, saved.has_drive);

@@ -67,6 +67,10 @@ pub(super) fn assign<T: Clone>(value: &mut T, option: &Option<T>) {
 }
 
 impl SpecArgs {
+    pub(super) const fn names_hardware(&self) -> bool {
+        self.disk_size.is_some() || self.cpu.is_some() || self.machine.is_some()
+    }
+
     /// Applies the options that were given.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
         let (service, hardware) = (&mut spec.service, &mut spec.hardware);

@@ -18,6 +18,8 @@ use super::definition::{ForwardArg, accel, merge_config};
 use super::explain::{marked, merge_problem};
 use super::options::{SpecArgs, assign};
 use super::power::{self, ShutdownArgs};
+use crate::client::Client;
+use crate::commands::status;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -158,6 +160,10 @@ impl SetArgs {
         Ok(())
     }
 
+    fn names_hardware(&self) -> bool {
+        self.memory.is_some() || self.cpus.is_some() || self.accel.is_some() || self.spec.names_hardware()
+    }
+
     /// A replaced forward keeps its position, because the first one is the service's main port.
     fn apply_forwards(&self, service: &mut ServiceConfig) -> Result<(), Failure> {
         let forwards = &mut service.forwards;
@@ -184,12 +190,22 @@ impl SetArgs {
     }
 }
 
+/// Whether the service runs with other hardware than its settings describe.
+fn is_pending(client: &Client, name: &ServiceName) -> Result<bool, Failure> {
+    let (_, health) = status::parse(&client.get("/v1/status")?)?;
+    Ok(health.services.iter().any(|health| health.service == *name && health.needs_restart()))
+}
+
 pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (client, name) = (selection.client()?, &args.name);
     let Editable { definition, spec: old, .. } = editable(&client, name)?;
     let mut call = SetCall::new(definition.target(), old.clone());
     args.apply(&mut call.spec)?;
-    let hardware = call.spec.hardware_changes(&old).join(", ");
+    let mut hardware = call.spec.hardware_changes(&old).join(", ");
+    // The same command may have changed the settings before, and then failed to restart the guest.
+    if hardware.is_empty() && args.names_hardware() && is_pending(&client, name)? {
+        "hardware".clone_into(&mut hardware);
+    }
     let is_unchanged = call.spec == old && definition.conflicts.is_empty();
     let restarts = !hardware.is_empty() && !args.no_restart;
     (call.force, call.dry_run) = (args.force, true);

@@ -89,7 +89,10 @@ fn guest_that_powers_off_stays_off_and_can_be_rolled_back() {
     // The guest ends before the agent answers.
     let mut exec = snapctl();
     exec.arg("--config").arg(counter.config(0)).args(["exec", "counter", "--", "poweroff", "-f"]);
-    exec.output().unwrap();
+    counter.wait("the power-off", || {
+        exec.output().unwrap();
+        (counter.service(0)?["power"] == "stopped").then_some(())
+    });
     counter.assert_stopped();
     counter.wait("durability", || {
         let service = counter.service(0)?;

@@ -116,7 +116,9 @@ pub(crate) struct ServiceParts {
 /// The behaviour in which created services differ from those in a configuration file, which have the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ServicePolicy {
-    /// All current members are standbys, and the tolerance is lowered to what the reachable ones can provide.
+    /// Every member with the cluster secret is a standby.
+    pub(crate) is_created: bool,
+    /// The tolerance is lowered to what the reachable members can provide.
     pub(crate) follows_members: bool,
     /// If no reachable node can resume the newest snapshot, the service boots from its disk.
     pub(crate) cold_boot: bool,

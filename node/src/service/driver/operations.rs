@@ -29,6 +29,8 @@ pub(super) struct Operations {
     results: VecDeque<(u64, Result<Outcome, Failure>)>,
     /// A restart that the end of this node's term has interrupted, or that this node has inherited.
     pub(super) unfinished: Option<PendingRestart>,
+    /// When another node was last known to be the primary.
+    pub(super) primary_heard_ms: u64,
 }
 
 struct Current {
@@ -190,6 +192,8 @@ impl Driver {
         let holds = |pins: &[SharedPin]| pins.iter().any(|pin| Some(pin.snapshot) == left && pin.is_held);
         let views = || self.machine.views(now_ms).map(|(_, view)| &view.lifecycle);
         let needed = self.cx.tolerance as usize + 1;
+        let is_standby = |peer: &&_| self.machine.reaches(peer) && !self.machine.is_storage_only(peer);
+        let standbys = self.cx.peers.iter().filter(is_standby).count();
         Facts {
             is_off: self.local.is_off,
             is_saved: mark.is_some_and(|mark| mark.running_seq >= self.local.since_seq),
@@ -198,8 +202,9 @@ impl Driver {
                 .is_some_and(|(_, seq)| seq >= self.local.since_seq),
             can_be_durable: self.machine.reachable() >= needed,
             peers_agree: views().all(|view| view.power == power),
-            is_pinned: holds(self.pins.list())
-                && views().filter(|view| holds(&view.pins)).count() >= needed.min(views().count()),
+            is_pinned_here: holds(self.pins.list()),
+            is_pinned_elsewhere: 2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1
+                && views().filter(|view| holds(&view.pins)).count() >= needed.min(standbys),
             snapshot_error: self.cx.problems.first_of(&[ProblemKind::Snapshot]).map(str::to_owned),
         }
     }
@@ -309,6 +314,7 @@ impl Driver {
     }
 
     fn finish(&mut self, result: Result<bool, Setback>) {
+        let is_pinned_here = self.facts().is_pinned_here;
         let Some(Current { id, logic, left, has_left, is_cold_boot, .. }) = self.operations.current.take()
         else {
             return;
@@ -330,7 +336,7 @@ impl Driver {
         }
         let result = match result {
             Ok(durable) => Ok(Outcome { pinned, cold_boot: is_cold_boot, ..self.outcome(durable) }),
-            Err(setback) => Err(self.report_setback(goal, setback)),
+            Err(setback) => Err(self.report_setback(goal, setback, is_pinned_here)),
         };
         if self.operations.results.len() == RESULTS_KEPT {
             self.operations.results.pop_front();
@@ -339,7 +345,7 @@ impl Driver {
         self.route_by_power();
     }
 
-    fn report_setback(&mut self, goal: Goal, setback: Setback) -> Failure {
+    fn report_setback(&mut self, goal: Goal, setback: Setback, is_pinned_here: bool) -> Failure {
         let service = &self.cx.service;
         let (why, hint) = match setback {
             Setback::StillRunning { timeout_ms } => (
@@ -348,6 +354,10 @@ impl Driver {
                     crate::config::Duration::from_millis(timeout_ms)
                 ),
                 "it may ignore the ACPI power button, or power off later; --force cuts the power".to_owned(),
+            ),
+            Setback::NotPinned if !is_pinned_here => (
+                "the primary could not pin its current state".to_owned(),
+                "its log has the cause; `snapctl unpin` makes room for a pin".to_owned(),
             ),
             Setback::NotPinned => (
                 "too few nodes stored and pinned its current state in time".to_owned(),

@@ -1,11 +1,12 @@
 //! The service's power state as every node knows it, and what follows from it for clients and for the other jobs.
 
-use sustain_proto::wire::{Hardware, Lifecycle, PowerState};
+use sustain_proto::wire::{Hardware, Lifecycle, PowerState, SharedPin};
 use sustain_vmdriver::MachineSpec;
 
 use super::Driver;
 use crate::events::{Happening, NoticeKind};
 use crate::logic::operation::Operation;
+use crate::service::jobs::shared_pins::proof;
 use crate::service::types::{ProblemKind, Target, hardware_of};
 use crate::service::vm::{Start, Started};
 
@@ -59,20 +60,26 @@ impl Driver {
             cannot_resume: self.attempts.cannot_resume(),
             cannot_run: is_unfit || self.host.is_disk_full(),
             pins: self.pins.list().to_vec(),
+            pins_proof: self.prove(self.pins.list()).map(Into::into).unwrap_or_default(),
         }
+    }
+
+    fn prove(&self, pins: &[SharedPin]) -> Option<blake3::Hash> {
+        pins.first()?;
+        Some(proof(&self.cx.store.control_key(&self.cx.service)?, pins))
     }
 
     /// Learns from the peers' views, and asks the primary for a new one while a command is in progress.
     pub(super) fn follow_power(&mut self) {
         for (_, view) in self.machine.views(self.cx.now_ms()) {
-            view.lifecycle
-                .pins
-                .iter()
-                .for_each(|pin| self.pins.record(&self.cx, pin.snapshot, pin.is_released));
+            let Lifecycle { pins, pins_proof, .. } = &view.lifecycle;
+            if self.prove(pins).is_some_and(|proof| proof == *pins_proof) {
+                pins.iter().for_each(|pin| self.pins.record(&self.cx, pin.snapshot, pin.is_released));
+            }
         }
         self.pins.tick(&self.cx);
         if self.primary_lifecycle().is_some() {
-            self.operations.unfinished = None;
+            (self.operations.unfinished, self.operations.primary_heard_ms) = (None, self.cx.now_ms());
             self.cx.problems.clear(&[ProblemKind::Power]);
         }
         self.route_by_power();

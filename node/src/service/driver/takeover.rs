@@ -111,6 +111,9 @@ impl Driver {
             self.notify(NoticeKind::ColdBoot, what);
         }
         let theirs = self.machine.last_view(&origin.parent.node).and_then(|view| view.lifecycle.restart);
+        // If this node lost contact long ago, the restart has ended since, and the service may have been stopped.
+        let silent_ms = self.cx.now_ms().saturating_sub(self.operations.primary_heard_ms);
+        let theirs = theirs.filter(|_| silent_ms <= crate::clock::millis(crate::limits::SHUTDOWN_TIMEOUT));
         let mut restarts = self.operations.unfinished.into_iter().chain(theirs);
         self.operations.unfinished = restarts.find(|restart| restart.term.run() == origin.parent.run());
     }

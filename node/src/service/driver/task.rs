@@ -90,10 +90,16 @@ impl Driver {
         self.unsent_settings.take_if(|settings| vm.send(VmCommand::Reconfigure(Box::new(settings.clone()))));
     }
 
-    /// Adapts the tolerance and the standbys to the members, if the service's policy says so.
+    /// Adapts the standbys to the members, and also the tolerance if the service's policy says so.
     pub(super) fn follow_members(&mut self) {
         let reachable = self.policy.follows_members.then(|| self.machine.reachable());
-        if self.durability.adapt(&mut self.cx, reachable) {
+        // Until a peer has answered, assume that it runs a created service: a standby must not drop complete packs.
+        let is_standby = |peer: &sustain_proto::NodeId| match self.policy.is_created {
+            true => !self.machine.is_storage_only(peer),
+            false => self.durability.is_configured(peer) || self.machine.last_view(peer).is_some(),
+        };
+        let standbys = self.cx.peers.iter().copied().filter(is_standby).collect();
+        if self.durability.adapt(&mut self.cx, reachable, standbys) {
             self.replicate();
             self.vm.send(VmCommand::Refresh);
         }

@@ -35,7 +35,9 @@ pub(crate) struct LevelChange {
 }
 
 pub(crate) struct Durability {
-    /// The standbys, which store complete replicas.
+    /// The standbys that the configuration names.
+    configured: Vec<NodeId>,
+    /// All standbys, which store complete replicas.
     standbys: Vec<NodeId>,
     /// The configured tolerance, which is an upper bound if the service follows the members.
     tolerance: u32,
@@ -51,24 +53,38 @@ fn may_report(cx: &Context, machine: &Machine) -> bool {
 }
 
 impl Durability {
-    pub(crate) const fn new(standbys: Vec<NodeId>, tolerance: u32) -> Self {
-        Self { standbys, tolerance, newest: None, announced: BTreeSet::new(), deferred: None }
+    pub(crate) fn new(configured: Vec<NodeId>, tolerance: u32) -> Self {
+        Self {
+            standbys: configured.clone(),
+            configured,
+            tolerance,
+            newest: None,
+            announced: BTreeSet::new(),
+            deferred: None,
+        }
     }
 
-    pub(crate) fn reconfigure(&mut self, standbys: Vec<NodeId>, tolerance: u32) {
-        (self.standbys, self.tolerance) = (standbys, tolerance);
+    pub(crate) fn reconfigure(&mut self, configured: Vec<NodeId>, tolerance: u32) {
+        (self.configured, self.tolerance) = (configured, tolerance);
+    }
+
+    pub(crate) fn is_configured(&self, peer: &NodeId) -> bool {
+        self.configured.contains(peer)
     }
 
     /// Sets the effective tolerance and standbys, and returns whether they have changed. `reachable` is the number of
     /// reachable peers if the service follows the members.
-    pub(crate) fn adapt(&mut self, cx: &mut Context, reachable: Option<usize>) -> bool {
+    pub(crate) fn adapt(
+        &mut self,
+        cx: &mut Context,
+        reachable: Option<usize>,
+        standbys: Vec<NodeId>,
+    ) -> bool {
         let most = reachable.and_then(|peers| u32::try_from(peers.saturating_sub(1)).ok());
         let tolerance = self.tolerance.min(most.unwrap_or(u32::MAX));
-        let has_new_members = reachable.is_some() && self.standbys != cx.peers;
-        if has_new_members {
-            self.standbys.clone_from(&cx.peers);
-        }
-        std::mem::replace(&mut cx.tolerance, tolerance) != tolerance || has_new_members
+        let has_changed = (cx.tolerance, &self.standbys) != (tolerance, &standbys);
+        (cx.tolerance, self.standbys) = (tolerance, standbys);
+        has_changed
     }
 
     /// Asks the cluster to replicate the branch of which this node is the primary.

@@ -20,6 +20,19 @@ pub(crate) fn pin_name(Held { term, seq }: Held) -> Option<PinName> {
     PinName::new(format!("before-rollback-{seq}-{:08x}", term.nonce as u32)).ok()
 }
 
+/// Authenticates a node's list, so that a member without the service's key can neither set nor release a pin.
+pub(crate) fn proof(control_key: &[u8; 32], pins: &[SharedPin]) -> blake3::Hash {
+    let key = blake3::derive_key("sustain 2026 rollback pins v1", control_key);
+    let mut hasher = blake3::Hasher::new_keyed(&key);
+    for SharedPin { snapshot: Held { term, seq }, is_released, .. } in pins {
+        hasher.update(term.node.as_bytes());
+        for number in [term.counter, term.nonce, *seq, u64::from(*is_released)] {
+            hasher.update(&number.to_le_bytes());
+        }
+    }
+    hasher.finalize()
+}
+
 pub(crate) struct SharedPins {
     /// Oldest first.
     pins: Vec<SharedPin>,

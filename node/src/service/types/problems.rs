@@ -28,6 +28,8 @@ pub(crate) enum ProblemKind {
     Primary,
     /// Admission control serves no client.
     Admission,
+    /// A probe that was changed has never passed, so it may be wrong.
+    NewProbe,
     /// The service fails its probes.
     Unhealthy,
     /// Another branch cannot be merged.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use sustain_proto::ServiceName;
+use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
 
 use super::preflight;
@@ -12,7 +13,7 @@ use super::types::{Changed, DeleteCall, Editable, SetCall};
 use crate::api::admin::lifecycle::check_hardware;
 use crate::api::admin::routes::{AdminState, ApiResult, Body, Params, Shared};
 use crate::api::admin::types::ServiceCall;
-use crate::config::ServiceSpec;
+use crate::config::{Consent, ServiceSpec};
 use crate::definitions::{self, Definition, Quorum, Written};
 use crate::failure::Failure;
 
@@ -109,7 +110,20 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     if let Some(definition) = &written.definition {
         applied(&state, definition).await;
     }
-    Ok(Json(Changed::of(&state, name, written)))
+    let mut changed = Changed::of(&state, name, written);
+    changed.warnings.extend(new_demands(&spec, &old));
+    Ok(Json(changed))
+}
+
+/// Warns of changes after which other nodes may be unable to take over.
+fn new_demands(spec: &ServiceSpec, old: &ServiceSpec) -> impl Iterator<Item = String> {
+    let consent = Consent::missing(&spec.service, &Consent::needed_by(&old.service));
+    let consent = consent.map(|missing| format!("lacks {missing} in the `allow` list of its configuration"));
+    let uses_kvm = |spec: &ServiceSpec| spec.service.vm.as_ref().is_some_and(|vm| vm.accel == Accel::Kvm);
+    let kvm = (uses_kvm(spec) && !uses_kvm(old)).then(|| "lacks KVM".to_owned());
+    let name = spec.service.name.clone();
+    let warning = move |what| format!("a node that {what} can no longer run {name}; check `snapctl status`");
+    consent.into_iter().chain(kvm).map(warning)
 }
 
 pub(super) async fn delete(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {

@@ -90,14 +90,17 @@ impl Host {
         freed_bytes: u64,
     ) -> impl FnOnce() -> Result<(), String> + use<> {
         let settings = self.settings.borrow();
-        let (driver, spec) = (settings.driver.clone(), with_hardware(&settings.spec, hardware));
-        move || match driver.check_machine(&spec) {
-            Err(CheckError::Memory { needed_bytes, available_bytes, .. })
-                if needed_bytes <= available_bytes.saturating_add(freed_bytes) =>
-            {
-                Ok(())
+        let (driver, mut spec) = (settings.driver.clone(), with_hardware(&settings.spec, hardware));
+        move || {
+            let mut checked = driver.check_machine(&spec);
+            if let Err(CheckError::Memory { needed_bytes, available_bytes, .. }) = checked {
+                if needed_bytes <= available_bytes.saturating_add(freed_bytes) {
+                    // The other checks come after that of the memory.
+                    spec.vm.memory_bytes = sustain_vmdriver::limits::MEMORY_BYTES_MIN;
+                    checked = driver.check_machine(&spec);
+                }
             }
-            checked => checked.map(drop).map_err(|error| error_chain(&error)),
+            checked.map(drop).map_err(|error| error_chain(&error))
         }
     }
 

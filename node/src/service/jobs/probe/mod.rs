@@ -63,7 +63,7 @@ impl Prober {
     /// The prober for new settings.
     pub(crate) fn replace(old: Option<Self>, new: Option<Self>, cx: &mut Context) -> Option<Self> {
         let Some(new) = new else {
-            cx.problems.clear(&[ProblemKind::Unhealthy]);
+            cx.problems.clear(&PROBLEMS);
             return None;
         };
         Some(match old {
@@ -116,7 +116,7 @@ impl Prober {
     /// Forgets the service's health while it is stopped or being stopped.
     pub(crate) fn suspend(&mut self, cx: &mut Context) {
         self.health = None;
-        cx.problems.clear(&[ProblemKind::Unhealthy]);
+        cx.problems.clear(&PROBLEMS);
     }
 
     /// Starts tracking the health of a VM that has just been booted or restored.
@@ -143,7 +143,7 @@ impl Prober {
             self.is_on_trial &= outcome.is_err();
             // The network may be at fault, so only the primary acts on a failure.
             match outcome {
-                Ok(()) => cx.problems.clear(&[ProblemKind::Unhealthy]),
+                Ok(()) => cx.problems.clear(&PROBLEMS),
                 Err(why) => cx.show(
                     ProblemKind::Unhealthy,
                     format!("the service fails probes through this node: {why}"),
@@ -154,7 +154,8 @@ impl Prober {
         let (_, health) = self.health.as_mut().filter(|(of, _)| of.run() == term.run())?;
         self.is_on_trial &= outcome.is_err();
         if let (true, Err(why)) = (self.is_on_trial, &outcome) {
-            cx.show(ProblemKind::Unhealthy, format!("the new probe has never passed: {why}"));
+            cx.problems.clear(&[ProblemKind::Unhealthy]);
+            cx.show(ProblemKind::NewProbe, format!("the new probe has never passed: {why}"));
             // Snapshots must not wait for it.
             vm.send(VmCommand::Healthy);
             return None;
@@ -174,7 +175,7 @@ impl Prober {
             }
             (_, Err(why)) => cx.show(ProblemKind::Unhealthy, format!("the service is unhealthy: {why}")),
             (verdict, Ok(())) => {
-                cx.problems.clear(&[ProblemKind::Unhealthy]);
+                cx.problems.clear(&PROBLEMS);
                 if verdict == Verdict::First {
                     vm.send(VmCommand::Healthy);
                 }
@@ -183,6 +184,9 @@ impl Prober {
         None
     }
 }
+
+/// The problems that a passed probe ends.
+const PROBLEMS: [ProblemKind; 2] = [ProblemKind::NewProbe, ProblemKind::Unhealthy];
 
 /// A port of the service on the primary.
 struct Remote {
