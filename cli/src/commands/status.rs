@@ -351,7 +351,8 @@ fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
         number(service.durable_seq),
         match service.durable_survives {
             None => "-".to_owned(),
-            Some(losses) => text::losses(losses),
+            Some(0) => "primary".to_owned(),
+            Some(losses) => format!("primary+{losses}"),
         },
         service.snapshots_held.to_string(),
         service.pause_ms_median.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.0} ms")),

@@ -225,8 +225,8 @@ fn remove(dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Binds a socket without listening. A child that another thread is starting may hold a copy of it for a moment after it
-/// is closed, and a listening one would keep the service from binding the port.
+/// Binds a socket without listening. A child that another thread is starting may hold a copy of it for a moment after
+/// it is closed, and a listening one would keep the service from binding the port.
 fn reserve_port(address: SocketAddr) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
