@@ -84,7 +84,7 @@ pub enum CheckError {
         oldest: &'static str,
     },
     /// The spec requires KVM, which does not work on this host.
-    #[error("KVM is required but does not work on this host; set accel = \"auto\" to fall back to emulation")]
+    #[error("KVM is required but does not work on this host; the accelerator `tcg` emulates the VM instead")]
     NoKvm,
     /// A program of the command driver is missing or failed.
     #[error("cannot run service {service} with its programs")]

@@ -248,7 +248,7 @@ fn describe(created: &Created, node: &NodeStatus) -> String {
     let protection = match durable_survives {
         Some(0) => "its state is durable: it survives the loss of that node".to_owned(),
         Some(more) => {
-            format!("its state is durable: it survives the loss of that node and {}", text::losses(*more))
+            format!("its state is durable: it survives the loss of that node and {more} more")
         }
         None if node.peers.is_empty() => {
             "nothing is protected, because this is the only node: `snapctl invite` adds another".to_owned()

@@ -45,9 +45,10 @@ pub(crate) fn choose(
         }
         (None, None) => store.resolve(text).map_err(|error| match error {
             ReadError::Selector { .. } if text.contains('@') => failed(error),
-            ReadError::Selector { .. } | ReadError::NotFound { .. } => {
-                missing(format!("{} is not a snapshot of {service}, a pin or a time", quoted(text)))
-            }
+            ReadError::Selector { .. } | ReadError::NotFound { .. } => missing(format!(
+                "{} is not a snapshot of {service}, a time, or a pin on this node or the primary",
+                quoted(text)
+            )),
             error => failed(error),
         })?,
     };

@@ -58,10 +58,11 @@ impl LagMonitor {
                     .to_owned();
             }
             let (seconds, needed, causes) = (behind_ms / 1_000, cx.tolerance.saturating_add(1), causes(cx));
-            format!(
-                "no new snapshot has become durable for {seconds} s: fewer than {needed} other nodes have \
-                 it{causes}"
-            )
+            let holders = match needed {
+                1 => "no other node has it".to_owned(),
+                _ => format!("fewer than {needed} other nodes have it"),
+            };
+            format!("no new snapshot has become durable for {seconds} s: {holders}{causes}")
         });
         cx.track(ProblemKind::Lag, what);
     }

@@ -94,7 +94,7 @@ fn keys(keys: &Keys) -> Finding {
 /// Adds the restart that a daemon needs before it probes again.
 fn then_restart(facts: &Facts, fix: &str) -> String {
     if facts.is_running {
-        format!("{fix}; then restart the node: `sudo systemctl restart sustain`")
+        format!("{fix}; then restart the node (if installed: `sudo systemctl restart sustain`)")
     } else {
         fix.to_owned()
     }
