@@ -102,16 +102,18 @@ pub(crate) fn evaluate(
     let same_boot =
         peek.response.boot_id == before.response.boot_id && after.response.boot_id == before.response.boot_id;
     let counter_durable = peek.response.count;
-    // A snapshot includes every request answered before it began, and at most one unanswered request.
+    // A snapshot includes every request answered before it began, and possibly one in progress and those that
+    // timed out.
     let begun_ms = taken.iter().find(|taken| taken.seq == restored_seq).map(|taken| taken.begun_ms);
     let answered = observations
         .before
         .iter()
         .take_while(|observation| begun_ms.is_some_and(|begun| observation.received_ms < begun));
     let at_least = answered.last().map_or(0, |observation| observation.response.count);
-    let from_snapshot = counter_durable >= at_least && counter_durable <= last.response.count + 1;
-    let has_continued =
-        (1..=1 + UNANSWERED_MAX).contains(&after.response.count.saturating_sub(counter_durable));
+    let from_snapshot =
+        (at_least..=last.response.count + 1 + observations.timeouts).contains(&counter_durable);
+    let counted = after.response.count.saturating_sub(counter_durable);
+    let has_continued = (1..=1 + UNANSWERED_MAX + observations.timeouts).contains(&counted);
     Ok(Verdict {
         nodes: outcome.nodes,
         snapshots: taken.len(),

@@ -50,6 +50,8 @@ pub(crate) struct Observations {
     pub(crate) after: Option<Observation>,
     /// Failed requests.
     pub(crate) failures: u64,
+    /// Counting requests that timed out, which a slow guest may have counted nevertheless.
+    pub(crate) timeouts: u64,
 }
 
 #[derive(Default)]
@@ -146,6 +148,8 @@ fn run_client(shared: &Shared, address: SocketAddr) {
             Err(error) => {
                 tracing::debug!(%error, "the client received no response");
                 observations.failures += 1;
+                let is_timeout = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
+                observations.timeouts += u64::from(is_timeout && !down);
                 down = down || (outage && observations.peek.is_none());
             }
         }
