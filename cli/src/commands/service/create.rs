@@ -28,7 +28,6 @@ use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
 use crate::target::Selection;
-use crate::text;
 
 /// The size of the empty disk that an ISO installs to. Unwritten space costs nothing.
 const INSTALL_DISK_BYTES: u64 = 16 << 30;
