@@ -26,6 +26,37 @@ pub const MANIFEST_BYTES_MAX: usize = 64 * 1024;
 /// Maximum packs per manifest.
 pub const MANIFEST_PACKS_MAX: usize = 1_500;
 
+/// Maximum data in a format 2 snapshot, before compression. With as much dead data again, its packs fit in the list.
+pub const DATA_BYTES_MAX: u64 = 6 << 40;
+
+/// Maximum packs that the manifest of a format 2 base lists itself. Older ones are in pages.
+pub const DIRECT_PACKS_MAX: usize = 128;
+
+/// Maximum pages of a pack list. They are half full on average or more, so they hold at least 12 TiB of full packs.
+pub const PAGES_MAX: usize = 768;
+
+/// Maximum packs per page of a pack list.
+pub const PAGE_PACKS_MAX: usize = 2_048;
+
+/// Maximum size of an encoded page. An entry has at most 57 bytes, and typically 44.
+pub const PAGE_BYTES_MAX: usize = 128 * 1024;
+
+/// The highest number in a pack list, low enough that additions cannot overflow.
+pub const PACK_NUMBER_MAX: u64 = 1 << 48;
+
+/// Maximum packs of a format 2 delta. A snapshot that needs more is stored as a base.
+pub const DELTA_PACKS_MAX: usize = 1_024;
+
+/// Maximum entries in the index of a format 2 delta: 4 GiB of chunks. It bounds the memory for reading a delta. A
+/// snapshot that differs more is stored as a base.
+pub const DELTA_CHUNKS_MAX: u64 = 1 << 16;
+
+/// Maximum extensions per manifest.
+pub const EXTENSIONS_MAX: usize = 16;
+
+/// Maximum total size of a manifest's extensions. Larger records belong in a region.
+pub const EXTENSIONS_BYTES_MAX: usize = 1_024;
+
 /// Maximum source snapshots that a rebased base lists.
 pub const CAME_FROM_MAX: usize = 16;
 

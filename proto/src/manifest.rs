@@ -83,7 +83,8 @@ pub struct Manifest {
     pub content: ContentHash,
     /// The content hash under the snapshot's original key, if the key has changed.
     pub first_content: Option<ContentHash>,
-    /// The packs that hold its index and those of its chunks that are not in the base's packs.
+    /// The packs that hold its index and those of its chunks that are not in the base's packs. For a large format 2
+    /// base, the last entries are [pages](crate::VersionedManifest::pages) that list further packs.
     pub packs: Vec<PackRef>,
 }
 
@@ -120,10 +121,16 @@ pub enum ManifestError {
         /// The limit.
         bytes_max: u64,
     },
+    /// The fields of a format 2 manifest contradict each other or exceed a limit.
+    #[error("manifest is invalid: {reason}")]
+    Invalid {
+        /// The reason.
+        reason: &'static str,
+    },
 }
 
 impl Manifest {
-    /// Checks the limits, encodes, and computes the snapshot's id.
+    /// Checks the limits, encodes in format 1, and computes the snapshot's id.
     ///
     /// # Errors
     /// If a limit is exceeded.
@@ -138,15 +145,18 @@ impl Manifest {
     /// Only the canonical encoding, as written by [`encode`](Self::encode), is accepted. Otherwise overlong varints
     /// would give one snapshot several ids.
     ///
+    /// Of a format 2 manifest this returns only the fields that both formats have, which do not encode to the same
+    /// bytes. [`VersionedManifest`](crate::VersionedManifest) has all of them.
+    ///
     /// # Errors
-    /// If the input is not a canonical manifest of this version, or exceeds a limit.
+    /// If the input is not a canonical manifest, or exceeds a limit.
     pub fn decode(bytes: &[u8]) -> Result<(SnapshotId, Self), ManifestError> {
-        let manifest: Self = codec::decode(FORMAT, bytes)?;
-        manifest.check()?;
-        if codec::encode(FORMAT, &manifest)? != bytes {
-            return Err(CodecError::NotCanonical { format: FORMAT.name }.into());
-        }
-        Ok((SnapshotId::of_manifest(bytes), manifest))
+        crate::VersionedManifest::decode(bytes).map(|(id, manifest)| (id, manifest.common))
+    }
+
+    /// Parses a format 1 manifest without checking its limits.
+    pub(crate) fn decode_unchecked(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode(FORMAT, bytes)
     }
 
     /// The base that a delta refers to; none for a base.
@@ -170,7 +180,7 @@ impl Manifest {
         self.regions.iter().fold(0, |sum, region| sum.saturating_add(region.bytes))
     }
 
-    fn check(&self) -> Result<(), ManifestError> {
+    pub(crate) fn check(&self) -> Result<(), ManifestError> {
         check_count("regions", self.regions.len(), limits::REGIONS_MAX)?;
         check_count("parents", self.parents.len(), limits::PARENTS_MAX)?;
         check_count("parts of an index", self.indexes.len(), limits::INDEX_PARTS_MAX)?;

@@ -18,6 +18,7 @@ use crate::fragments::encode::FragmentSink;
 use crate::fragments::error::FragmentError;
 use crate::fragments::sweep::FragmentsFreed;
 use crate::gc::collect::{self, PreparedGc, UnlistedReport};
+use crate::gc::estimate::{self, RebaseEstimate};
 use crate::gc::growth;
 use crate::gc::key_rotation::{self, ChangeKeyError, ServiceKeys};
 use crate::gc::named_pins::{self, NamedPin, PinError};
@@ -41,6 +42,7 @@ use crate::receive::pack::PackReceiver;
 use crate::receive::partial::{self, Later, Partial};
 use crate::state::catalog::bad_packs::{self, BadPack};
 use crate::state::keys::key_files;
+use crate::state::packs::remote::RemoteChunks;
 use crate::sys::disk::Disk;
 use crate::sys::parallel::Pace;
 use crate::sys::progress::{NoProgress, Progress};
@@ -105,6 +107,12 @@ impl Store {
     /// If the service is busy, or the parent cannot be read.
     pub fn begin_push(&self, request: PushRequest) -> Result<Push, PushError> {
         push::begin_push(&self.parts.writer, request)
+    }
+
+    /// Sets or removes the source from which pushes and rebases of a service fetch the few chunks that they need from
+    /// packs that are still on other nodes. Without one, they require a complete snapshot.
+    pub fn set_remote(&self, service: &ServiceName, source: Option<Arc<dyn RemoteChunks>>) {
+        self.parts.catalog.pack_store.remotes.set(service, source);
     }
 }
 
@@ -416,6 +424,14 @@ impl Store {
     /// If the service has no snapshot, or a pin cannot be read.
     pub fn growth(&self, service: &ServiceName, options: &RebaseOptions) -> Result<Growth, ReadError> {
         growth::growth(&self.parts.catalog, service, options)
+    }
+
+    /// Estimates what a rebase of a service would cost and save, without reading any file.
+    ///
+    /// # Errors
+    /// If the service has no snapshot, or the base of its newest one is lost.
+    pub fn rebase_estimate(&self, service: &ServiceName) -> Result<RebaseEstimate, ReadError> {
+        estimate::estimate(&self.parts.catalog, service)
     }
 
     /// Lists the snapshots of a service's newest generation that do not descend from its base, which a rebase has

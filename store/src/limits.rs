@@ -99,6 +99,9 @@ pub const WRITE_BACK_EVERY: std::time::Duration = std::time::Duration::from_mill
 /// memory.
 pub const DIRECTORY_CACHE_RECORDS_MAX: usize = 1 << 20;
 
+/// The cached pages of pack lists, at up to 128 KiB each: those of 4 TiB of full packs.
+pub(crate) const PAGES_KEPT: usize = 128;
+
 /// The number of partly received packs at which those without a receiver are removed.
 pub const INCOMING_FILES_MAX: usize = 256;
 
@@ -122,6 +125,12 @@ pub const REBASE_DEAD_PERCENT: u32 = 100;
 /// The size below which no percentage triggers a rebase: four packs. An estimate: less is not worth a rebase, and
 /// small services would rebase constantly.
 pub const REBASE_BYTES_MIN: u64 = 4 << 20;
+
+/// What each pack in a delta's list adds to every snapshot: its entries in the manifest and in a replication catalog.
+pub(crate) const LISTED_PACK_BYTES: u64 = 75;
+
+/// The size of a format 1 base relative to its index, at 34 bytes per chunk and a compression to a quarter.
+pub(crate) const INDEX_SHARE: u64 = 500;
 
 /// The maximum former ids that still resolve to a snapshot. Each rebase adds one. The ids given up are arbitrary, but
 /// never include the latest.

@@ -6,7 +6,8 @@ use sustain_gossip::membership::{Swim, SwimConfig};
 use sustain_proto::join::{JoinAnswer, JoinRequest, Token};
 use sustain_proto::wire::{AnyRequest, Lane, Message, Reply, Request, Response};
 use sustain_proto::{
-    FRAME_HEADER_BYTES, FrameHeader, Manifest, NodeId, Sheet, SnapshotIndex, decode_frame, encode_frame,
+    FRAME_HEADER_BYTES, FrameHeader, NodeId, Sheet, SnapshotIndex, VersionedManifest, decode_frame,
+    encode_frame,
 };
 
 /// A fuzz target.
@@ -50,7 +51,7 @@ pub const TARGETS: [Target; 22] = [
 
 /// A manifest must have exactly one encoding, or nodes would disagree on its id.
 fn manifest(bytes: &[u8]) {
-    let Ok((id, manifest)) = Manifest::decode(bytes) else { return };
+    let Ok((id, manifest)) = VersionedManifest::decode(bytes) else { return };
     assert!(manifest.encode().is_ok_and(|(same, encoded)| same == id && encoded == bytes));
 }
 

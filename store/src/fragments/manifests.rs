@@ -191,7 +191,7 @@ pub(super) fn read(
         // Retry once, so that a transient read error does not make the manifest's packs uncertain.
         match read().or_else(|fault| if fault.is_unreadable() { read() } else { Err(fault) }) {
             Ok((manifest, encoded)) if manifest.service == *service => {
-                table.manifests.insert(id, Arc::new(KeptManifest { id, manifest, encoded }));
+                table.manifests.insert(id, Arc::new(KeptManifest { id, manifest: manifest.common, encoded }));
             }
             Ok(_) => bad.push(BadFile { path, reason: "the manifest belongs to another service".to_owned() }),
             Err(fault) if fault.is_unreadable() => {

@@ -150,11 +150,11 @@ fn describe_base(
     came_from.extend(old.came_from());
     came_from.truncate(CAME_FROM_MAX);
     let (index_root, _) = index.encode().map_err(RebaseError::Index)?;
-    let mut manifest = old.manifest.clone();
+    let mut manifest = old.manifest.common.clone();
     change_key(&mut manifest, key, index);
     manifest.kind = SnapshotKind::Base { came_from, held };
     manifest.indexes = vec![index_root];
     manifest.packs = packs;
     let (id, encoded) = manifest.encode()?;
-    Ok(Arc::new(Snapshot { id, manifest, encoded, level: old.level }))
+    Ok(Arc::new(Snapshot { id, manifest: manifest.into(), encoded, level: old.level }))
 }

@@ -3,6 +3,7 @@
 pub(crate) mod collect;
 pub(crate) mod decision;
 pub(crate) mod draft;
+pub(crate) mod estimate;
 pub(crate) mod growth;
 pub(crate) mod holds;
 pub(crate) mod key_rotation;

@@ -179,7 +179,7 @@ impl Draft {
         let packs =
             chunks.filter_map(|(_, chunk)| self.written.get(&chunk)).chain(self.indexes.get(&index_root));
         let packs: BTreeMap<PackId, PackRef> = packs.map(|pack| (pack.id, *pack)).collect();
-        let mut manifest = old.snapshot.manifest.clone();
+        let mut manifest = old.snapshot.manifest.common.clone();
         change_key(&mut manifest, self.names.key().id(), &index);
         manifest.kind = SnapshotKind::Delta { base: self.base.id };
         let renamed = |id: &SnapshotId| self.described.get(id).map_or(*id, |new| new.id);
@@ -187,7 +187,7 @@ impl Draft {
         manifest.indexes = vec![index_root];
         manifest.packs = packs.into_values().collect();
         let (id, encoded) = manifest.encode()?;
-        Ok(Arc::new(Snapshot { id, manifest, encoded, level: old.snapshot.level }))
+        Ok(Arc::new(Snapshot { id, manifest: manifest.into(), encoded, level: old.snapshot.level }))
     }
 
     /// Writes the chunks and the index, unless an earlier snapshot of the new generation has them.

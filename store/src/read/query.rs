@@ -119,7 +119,7 @@ pub(crate) fn snapshots_known(catalog: &Catalog, service: &ServiceName) -> Vec<(
 /// Implements [`Store::manifest`](crate::Store::manifest).
 pub(crate) fn manifest(catalog: &Catalog, id: SnapshotId) -> Result<(Manifest, Vec<u8>), ReadError> {
     let snapshot = visible(&catalog.state(), id)?;
-    Ok((snapshot.manifest.clone(), snapshot.encoded.clone()))
+    Ok((snapshot.manifest.common.clone(), snapshot.encoded.clone()))
 }
 
 /// Implements [`Store::manifests_for`](crate::Store::manifests_for).

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{Manifest, ManifestError, PackId, RegionName, SnapshotId, SnapshotIndex};
+use sustain_proto::{ManifestError, PackId, RegionName, SnapshotId, SnapshotIndex, VersionedManifest};
 
 use crate::error::{ErrorKind, Fault, ReadError};
 use crate::format::index_diff::{complete_base, overlay};
@@ -108,7 +108,7 @@ impl ImportBatch {
     pub(crate) fn decode(keys: &Keys, manifests: &[Vec<u8>]) -> Result<Self, ImportError> {
         let mut batch = Self { snapshots: BTreeMap::new(), order: Vec::new() };
         for encoded in manifests {
-            let (id, manifest) = Manifest::decode(encoded)?;
+            let (id, manifest) = VersionedManifest::decode(encoded)?;
             keys.learn(&manifest.service);
             let snapshot = Snapshot { id, manifest, encoded: encoded.clone(), level: None };
             if batch.snapshots.insert(id, Arc::new(snapshot)).is_none() {

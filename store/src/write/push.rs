@@ -347,7 +347,7 @@ impl Push {
         write_manifests(&self.catalog, std::iter::once((id, encoded.as_slice())), &mut undo)?;
         undo.keep();
         let level = self.catalog.state().snapshots.get(&id).and_then(|snapshot| snapshot.level);
-        let snapshot = Arc::new(Snapshot { id, manifest, encoded, level });
+        let snapshot = Arc::new(Snapshot { id, manifest: manifest.into(), encoded, level });
         add_snapshots(&mut commit, vec![snapshot], &listed)?;
         Ok(report)
     }

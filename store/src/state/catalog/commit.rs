@@ -50,7 +50,7 @@ impl<'a> Commit<'a> {
         if changes.is_empty() {
             return Ok(());
         }
-        self.catalog.keys.require_keys(new.iter().map(|snapshot| &snapshot.manifest))?;
+        self.catalog.keys.require_keys(new.iter().map(|snapshot| &*snapshot.manifest))?;
         self.journal.apply(changes)?;
         self.others_pins = None;
         let new = new.into_iter().map(|snapshot| (snapshot.id, snapshot)).collect();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use sustain_proto::limits::MANIFEST_BYTES_MAX;
-use sustain_proto::{Manifest, SnapshotId};
+use sustain_proto::{SnapshotId, VersionedManifest};
 
 use crate::error::Fault;
 use crate::sys::disk::Disk;
@@ -13,11 +13,11 @@ pub(crate) fn read_manifest(
     disk: &dyn Disk,
     path: &Path,
     id: SnapshotId,
-) -> Result<(Manifest, Vec<u8>), Fault> {
+) -> Result<(VersionedManifest, Vec<u8>), Fault> {
     let encoded = disk.read_file(path, MANIFEST_BYTES_MAX, "manifest")?;
     if SnapshotId::of_manifest(&encoded) != id {
         return Err(Fault::damaged(path, "its hash does not match its name"));
     }
-    let (_, manifest) = Manifest::decode(&encoded).map_err(|error| Fault::damaged(path, error))?;
+    let (_, manifest) = VersionedManifest::decode(&encoded).map_err(|error| Fault::damaged(path, error))?;
     Ok((manifest, encoded))
 }

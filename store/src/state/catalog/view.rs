@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{Held, Lineage, Manifest, PackId, ServiceName, SnapshotId, SnapshotKind, Term};
+use sustain_proto::{Held, Lineage, PackId, ServiceName, SnapshotId, SnapshotKind, Term, VersionedManifest};
 
 use crate::state::journal::contents::{Changes, Contents, without};
 
@@ -11,7 +11,7 @@ use crate::state::journal::contents::{Changes, Contents, without};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Snapshot {
     pub(crate) id: SnapshotId,
-    pub(crate) manifest: Manifest,
+    pub(crate) manifest: VersionedManifest,
     pub(crate) encoded: Vec<u8>,
     pub(crate) level: Option<u32>,
 }

@@ -6,6 +6,7 @@ pub(crate) mod directory_cache;
 pub(crate) mod file;
 pub(crate) mod id_table;
 pub(crate) mod quarantine;
+pub(crate) mod remote;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
@@ -13,7 +14,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sustain_proto::{PackId, PackRef};
+use quick_cache::sync::Cache;
+use sustain_proto::limits::PAGE_BYTES_MAX;
+use sustain_proto::{PackId, PackPage, PackRef};
 
 use super::keys::Keys;
 use crate::error::{Fault, no_memory};
@@ -27,6 +30,7 @@ use crate::sys::parallel::concurrently;
 use block_cache::BlockCache;
 use directory_cache::DirectoryCache;
 use file::PackFile;
+use remote::Remotes;
 use writer::PackSink;
 
 /// The pack files of a store and their caches. Only the catalog knows which packs are visible.
@@ -38,6 +42,8 @@ pub(crate) struct PackStore {
     zstd_level: i32,
     pub(crate) directories: DirectoryCache,
     pub(crate) blocks: BlockCache,
+    pub(crate) remotes: Remotes,
+    pages: Cache<PackId, Arc<PackPage>>,
     /// The subdirectories of `packs/` that are known to be durable.
     pack_dirs: Mutex<BTreeSet<PathBuf>>,
 }
@@ -45,7 +51,18 @@ pub(crate) struct PackStore {
 impl PackStore {
     pub(crate) fn new(disk: Arc<dyn Disk>, layout: Layout, keys: Arc<Keys>, zstd_level: i32) -> Self {
         let (directories, blocks) = (DirectoryCache::default(), BlockCache::default());
-        Self { disk, layout, keys, zstd_level, directories, blocks, pack_dirs: Mutex::default() }
+        let pages = Cache::new(limits::PAGES_KEPT);
+        Self {
+            disk,
+            layout,
+            keys,
+            zstd_level,
+            directories,
+            blocks,
+            remotes: Remotes::default(),
+            pages,
+            pack_dirs: Mutex::default(),
+        }
     }
 
     /// Opens a pack, or its quarantined remains.
@@ -75,6 +92,22 @@ impl PackStore {
         let directory = Arc::new(file.directory(&self.keys)?);
         self.directories.put(pack.id, directory.clone());
         Ok(directory)
+    }
+
+    /// Returns a page of a pack list from the cache or from its file, which is verified against its id.
+    pub(crate) fn page(&self, page: &PackRef) -> Result<Arc<PackPage>, Fault> {
+        self.pages.get_or_insert_with(&page.id, || {
+            let file = self.open(&page.id)?;
+            if file.bytes()? != page.bytes || page.bytes > PAGE_BYTES_MAX as u64 {
+                return Err(Fault::damaged(file.path(), "its size does not match the manifest"));
+            }
+            let mut bytes = vec![0; page.bytes as usize];
+            file.read_at(0, &mut bytes)?;
+            if PackId::of(&bytes) != page.id {
+                return Err(Fault::damaged(file.path(), "its hash does not match its name"));
+            }
+            PackPage::decode(&bytes).map(Arc::new).map_err(|error| Fault::damaged(file.path(), error))
+        })
     }
 
     /// Creates any missing pack subdirectories. They are durable only after a sync.

@@ -1,0 +1,62 @@
+//! Estimates the cost and the benefit of a rebase from manifests alone.
+
+use sustain_proto::limits::{CHUNK_BYTES, DELTA_CHUNKS_MAX};
+use sustain_proto::{ServiceName, VersionedManifest};
+
+use crate::error::ReadError;
+use crate::limits;
+use crate::read::loaded::base_of;
+use crate::state::catalog::Catalog;
+
+/// What a rebase of a service would cost now, and what postponing it costs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RebaseEstimate {
+    /// The deltas in the generation of the newest snapshot.
+    pub deltas: u32,
+    /// The bytes that a rebase would write, and that peers would have to receive, apart from compaction.
+    pub write_bytes: u64,
+    /// The bytes by which each further snapshot is larger because of the generation's age.
+    pub overhead_bytes: u64,
+    /// Whether a rebase is due whatever it costs: the key or the store's format has changed, or the newest delta
+    /// approaches the size at which a push must write a base itself.
+    pub is_required: bool,
+}
+
+/// Implements [`Store::rebase_estimate`](crate::Store::rebase_estimate).
+pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<RebaseEstimate, ReadError> {
+    let state = catalog.state();
+    let all = state.all_of_service(service);
+    let newest = all.last().ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?;
+    let base = base_of(&catalog.lost, &state, newest)?;
+    let deltas = all.iter().filter(|snapshot| snapshot.manifest.base() == Some(base.id)).count();
+    let changes_key = catalog.keys.changes_key(&newest.manifest);
+    let mut estimate = RebaseEstimate {
+        deltas: u32::try_from(deltas).unwrap_or(u32::MAX),
+        is_required: changes_key,
+        ..RebaseEstimate::default()
+    };
+    if newest.id != base.id {
+        estimate.write_bytes = write_bytes(&base.manifest, &newest.manifest);
+        let older = newest.manifest.packs.len().saturating_sub(1) as u64;
+        estimate.overhead_bytes = older * limits::LISTED_PACK_BYTES;
+        estimate.is_required |=
+            newest.manifest.v2.as_ref().is_some_and(|v2| v2.chunks > DELTA_CHUNKS_MAX / 2);
+    }
+    if changes_key {
+        estimate.write_bytes = estimate.write_bytes.saturating_add(base.manifest.packs_bytes());
+    }
+    Ok(estimate)
+}
+
+/// A rebase stores each changed chunk whole, and it compresses about as well as the base's chunks do.
+fn write_bytes(base: &VersionedManifest, delta: &VersionedManifest) -> u64 {
+    match base.v2.as_ref().zip(delta.v2.as_ref()) {
+        Some((of_base, of_delta)) => {
+            let chunk_bytes = base.packs_bytes().checked_div(of_base.chunks).unwrap_or(u64::MAX);
+            of_delta.chunks * chunk_bytes.min(CHUNK_BYTES as u64)
+        }
+        // Format 1 does not record the number of chunks, and also writes the entire index.
+        None => delta.packs_bytes() + base.packs_bytes() / limits::INDEX_SHARE,
+    }
+}
